@@ -1,30 +1,28 @@
-/** Calls to a node: its address and token, the limits on connections, and the retry loop. */
+/** The settings of a client, and the kinds of calls that its parts make. */
 
-import {
-  errorOfResponse,
-  foreign,
-  malformed,
-  NotSent,
-  parseObject,
-  RolecastError,
-} from "./errors.js";
-import { Exchange } from "./exchange.js";
-import { type Body, textOf } from "./payload.js";
-import { type CallKind, type Quota, quotasOf } from "./pool.js";
-import { Retry } from "./retry.js";
-import { pollSockets, process } from "./runtime.js";
-import { after, CLOSE_WITHIN_MS, type Duration, now, sleep, toMs, toSeconds } from "./time.js";
-import { isVisitorToken, type Token, TokenCache } from "./token.js";
+import { type Batch, type Call, canResend, parse, type Query } from "./call.js";
+import { Dialer } from "./dialer.js";
+import { MayHaveArrived, RolecastError } from "./errors.js";
+import type { Credit } from "./frames.js";
+import type { Answer } from "./link.js";
+import { checkOptions, type OptionNames } from "./options.js";
+import { env, nodeProcess, refusePrerender, scriptName } from "./runtime.js";
+import { Scheduler } from "./scheduler.js";
+import { CLOSE_WITHIN_MS, Condition, type Duration, sleep, toMs } from "./time.js";
+import { type Token, TokenCache } from "./token.js";
+
+/** The URL of a node, or those of several: as a list, or with commas between them. */
+export type Addresses = string | URL | readonly (string | URL)[];
 
 /** The settings of a client. */
 export interface MeshOptions {
-  /** The address of a node that runs with `--http`: by default `ROLECAST_URL`, or `rolecast dev`. */
-  url?: string | URL | undefined;
+  /** Nodes that run with `--http`, tried in turn: by default `ROLECAST_URL`, or `rolecast dev`. */
+  url?: Addresses | undefined;
   /** The node's token, or a function that gets one. For the default URL, it is `ROLECAST_TOKEN`. */
   token?: Token | undefined;
   /**
    * The name of this program, which all its processes share. What a listener leaves unread goes
-   * only to a listener with the same name. Listeners without a name count as one program.
+   * only to a listener with the same name. By default it is `ROLECAST_PROGRAM`, or the script's.
    */
   program?: string | undefined;
   /** The timeout of messages and requests that do not set their own; 30 s by default. */
@@ -32,53 +30,29 @@ export interface MeshOptions {
   /** For how long a call that delivered nothing is retried; 2 s by default. */
   patience?: Duration | undefined;
   /**
-   * How many calls may be in flight: 768 by default, and 6 in a browser. Further calls wait.
-   * Streams, workers and leases have their own connections.
+   * How many calls may be in flight: 1,536 by default, and 384 in a browser. Further calls wait.
+   * All share one connection. Streams, workers, replies and leases do not count.
    */
   connections?: number | undefined;
+  /** With false, SIGTERM is left to the program, which calls `drain` or `close` when it chooses. */
+  drainOnSigterm?: boolean | undefined;
   /** Gets what no call can report, such as lost messages and failed jobs; `console.warn` by default. */
   onWarning?: ((message: string, cause?: unknown) => void) | undefined;
 }
 
-/** The parameters of a call. An undefined one is left out, and a list repeats its parameter. */
-export type Query = Record<string, string | number | boolean | string[] | undefined>;
-
-/** A request to a node. */
-export interface Call {
-  method: "GET" | "POST" | "DELETE";
-  path: string;
-  query?: Query;
-  /** The parameters, in milliseconds, that count from when the program made its call. */
-  limits?: { timeout?: number | undefined; deadline?: number | undefined; wait?: number };
-  body?: Body;
-  headers?: Record<string, string>;
-  /** How long the node may take; by default the client's timeout. */
-  timeoutMs?: number;
-  /** For how long it is retried, if that is less than the client's patience. */
-  patienceMs?: number;
-  /** Whether it may arrive twice without harm. */
-  isRepeatable?: boolean;
-  /** Whose connections it uses; `short` by default. A call with its `own` never waits for one. */
-  kind?: CallKind | "own";
-  /** A name for calls that wait for a connection together, although their paths differ. */
-  destination?: string;
-  /** How long it may wait for a connection, if that is less than `timeoutMs`. */
-  queuedMsMax?: number;
-  signal?: AbortSignal | undefined;
-}
-
-/** A successful response. */
-export interface Answer {
-  status: number;
-  headers: Headers;
-  body: Uint8Array;
-}
-
-/** The header that asks for a reply or a job as JSON. */
-export const ACCEPT_JSON = { accept: "application/json" };
-
-/** The node's own report of a timeout should come first, so the client waits this much longer. */
-const GRACE_MS = { min: 250, max: 10_000 };
+const OPTIONS: OptionNames<MeshOptions> = {
+  url: true,
+  token: true,
+  program: true,
+  timeout: true,
+  patience: true,
+  connections: true,
+  drainOnSigterm: true,
+  onWarning: true,
+};
+/** A node admits 4,096 calls that wait, and 512 open calls of a visitor. */
+const CALLS_MAX = nodeProcess ? 1536 : 384;
+const ANSWER_AGAIN_AFTER_MS = 200;
 
 /** Makes the calls of one client. */
 export class Caller {
@@ -88,43 +62,61 @@ export class Caller {
   readonly streamPatienceMs: number;
   /** The same for a worker or a ticket. */
   readonly workerPatienceMs: number;
-  readonly connections: number;
+  /** The name, if the program has chosen it. Only then do senders to one holder await its acks. */
   readonly program: string | undefined;
+  readonly callsMax: number;
+  readonly drainsOnSigterm: boolean;
   readonly warn: (message: string, cause?: unknown) => void;
-  readonly #url: string;
-  readonly #tokens: TokenCache;
-  readonly #quotas: Record<CallKind, Quota>;
-  readonly #answers = new Set<Promise<unknown>>();
-  readonly #sends = new Set<Promise<unknown>>();
-  #hasWarnedOfWait = false;
+  readonly #scheduler: Scheduler;
+  readonly #answered = new Condition();
+  readonly #warnedOf = new Set<string>();
+  #answers = 0;
 
   constructor(options: MeshOptions) {
-    const ownUrl = baseOf(process?.env.ROLECAST_URL || "http://127.0.0.1:7480");
-    this.#url = options.url === undefined ? ownUrl : baseOf(options.url);
-    const env = this.#url === ownUrl ? process?.env : undefined;
-    this.#tokens = new TokenCache(options.token ?? (env?.ROLECAST_TOKEN || undefined));
+    this.warn = options.onWarning ?? warnOnConsole;
+    try {
+      checkOptions("new Mesh", options, OPTIONS);
+    } catch (error) {
+      // Programs pass their whole configuration, and have to keep working.
+      this.warn((error as TypeError).message);
+    }
+    const ownUrls = urlsOf(env.ROLECAST_URL || "http://127.0.0.1:7480");
+    const urls = options.url === undefined ? ownUrls : urlsOf(options.url);
+    const ownEnv = urls.every((url) => ownUrls.includes(url)) ? env : {};
     this.program = options.program;
     this.timeoutMs = toMs(options.timeout ?? "30s");
     this.patienceMs = toMs(options.patience ?? "2s");
     // An address that a daemon has given this program is known to be right.
-    const isSupervised = env?.ROLECAST_RUN !== undefined;
+    const isSupervised = ownEnv.ROLECAST_RUN !== undefined;
     this.streamPatienceMs = isSupervised ? Infinity : this.patienceMs;
     this.workerPatienceMs = isSupervised ? Infinity : (toMs(options.patience) ?? Infinity);
-    this.connections = options.connections ?? (process === undefined ? 6 : 768);
-    if (!(this.connections >= 4)) throw new RangeError("connections must be at least 4");
-    this.#quotas = quotasOf(this.connections);
-    this.warn = options.onWarning ?? warnOnConsole;
+    this.callsMax = options.connections ?? CALLS_MAX;
+    if (!(this.callsMax >= 4)) throw new RangeError("connections must be at least 4");
+    this.drainsOnSigterm = options.drainOnSigterm ?? true;
+    const tokens = new TokenCache(options.token ?? (ownEnv.ROLECAST_TOKEN || undefined));
+    const program = options.program ?? (env.ROLECAST_PROGRAM || scriptName());
+    this.#scheduler = new Scheduler(this, new Dialer(urls, tokens, program));
   }
 
   /** Makes a call, and retries it for as long as that is safe and the client has patience. */
-  async call(call: Call): Promise<Answer> {
-    const calling = this.#callWithRetries(call);
-    if (isSend(call)) this.#sends.add(calling);
-    try {
-      return await calling;
-    } finally {
-      this.#sends.delete(calling);
-    }
+  call(call: Call): Promise<Answer> {
+    if (refusePrerender) return refusePrerender().then(() => this.#scheduler.run(call));
+    return this.#scheduler.run(call);
+  }
+
+  /** Opens a stream once, and returns the error with which it has ended. */
+  stream(call: Call, credit: Credit, onBatch: (batch: Batch) => void): Promise<unknown> {
+    const stream = { credit, onBatch };
+    return this.call({
+      ...call,
+      stream,
+      kind: "unlimited",
+      timeoutMs: Infinity,
+      patienceMs: 0,
+    }).then(
+      () => new MayHaveArrived("the node ended the stream", { type: "cut-off" }),
+      (error) => error,
+    );
   }
 
   /** Makes a call whose response is a JSON object. */
@@ -143,130 +135,75 @@ export class Caller {
    * A program that serves others continues when one of them has gone or the node has restarted,
    * so that is a warning and not an error. While `persists` is true, it waits for the node.
    */
-  async answer(call: Call, what: string, persists = () => false): Promise<boolean> {
-    const sending = this.#answer(call, what, persists);
-    this.#answers.add(sending);
-    try {
-      return await sending;
-    } finally {
-      this.#answers.delete(sending);
+  async answer(
+    {
+      path,
+      body,
+      via,
+      timeoutMs = this.timeoutMs,
+    }: Pick<Call, "path" | "body" | "via" | "timeoutMs">,
+    what: string,
+    persists?: () => boolean,
+  ): Promise<boolean> {
+    const call: Call = {
+      method: "POST",
+      path,
+      body,
+      via,
+      timeoutMs,
+      patienceMs: timeoutMs,
+      kind: "unlimited",
+      isRepeatable: true,
+    };
+    for (;;) {
+      this.#answers++;
+      try {
+        await this.call(call);
+        return true;
+      } catch (error) {
+        if (!(error instanceof RolecastError)) throw error;
+        if (!error.isTemporary && error.status !== 404 && error.status !== 409) throw error;
+        if (!(error.isTemporary && canResend(call) && persists?.())) {
+          this.warn(`${what} was discarded: ${error.message}`);
+          return false;
+        }
+        await sleep(ANSWER_AGAIN_AFTER_MS);
+      } finally {
+        if (--this.#answers === 0) this.#answered.notify();
+      }
     }
   }
 
   /** Waits for the replies that are in flight, and for a limited time for the sends. */
   async flush(): Promise<void> {
-    const sent = new AbortController();
-    void Promise.allSettled(this.#sends).then(() => sent.abort());
-    await Promise.allSettled([...this.#answers, sleep(CLOSE_WITHIN_MS, sent.signal)]);
+    const answered = this.#answered.until(() => this.#answers === 0);
+    const unfinished = await this.#scheduler.awaitSends(CLOSE_WITHIN_MS);
+    if (unfinished > 0) {
+      this.warn(
+        `close leaves ${unfinished} messages, requests or jobs unfinished; ` +
+          "they may be lost if the program exits without awaiting them",
+      );
+    }
+    await answered;
   }
 
-  /** Sends a call once, and returns its successful response with the body unread. */
-  async open(call: Call, silenceMs: number, waitedMs = 0): Promise<Exchange> {
-    const { method, body, signal } = call;
-    for (let isFirst = true; ; isFirst = false) {
-      const issued = await this.#tokens.obtain(silenceMs, signal);
-      const url = `${this.#url}${call.path}${searchOf(call, waitedMs, issued?.token)}`;
-      const headers = headersOf(call, issued?.token);
-      await pollSockets();
-      signal?.throwIfAborted();
-      const exchange = await Exchange.open({ method, url, headers, body, silenceMs, signal });
-      const { status } = exchange;
-      if (status >= 200 && status < 300) {
-        this.#tokens.noteAccepted();
-        return exchange;
-      }
-      if (status === 401) this.#tokens.discard(issued);
-      const error = errorOfResponse(status, textOf(await exchange.readAll()));
-      if (status !== 401) throw error;
-      if (!(isFirst && this.#tokens.isRenewable && canResend(call)))
-        throw this.#tokens.errorOf(error);
-    }
+  /** Closes the connection once its calls have ended. */
+  disconnect(): void {
+    this.#scheduler.dialer.retire();
   }
 
-  async #callWithRetries(call: Call): Promise<Answer> {
-    const began = now();
-    const retry = new Retry(Math.min(call.patienceMs ?? Infinity, this.patienceMs));
-    for (;;) {
-      try {
-        return await this.#attempt(call, began);
-      } catch (error) {
-        call.signal?.throwIfAborted();
-        const isNotSent = error instanceof RolecastError && !error.mayHaveArrived;
-        if (!(isNotSent || call.isRepeatable) || !canResend(call)) throw error;
-        await sleep(retry.pauseAfter(error), call.signal);
-      }
-    }
-  }
-
-  async #attempt(call: Call, began: number): Promise<Answer> {
-    const { kind = "short", timeoutMs = this.timeoutMs, signal } = call;
-    const quota = kind === "own" ? undefined : this.#quotas[kind];
-    const destination =
-      call.destination ?? `${call.path} ${call.query?.to} ${call.query?.priority}`;
-    const queuedMsMax = Math.min(timeoutMs, call.queuedMsMax ?? Infinity);
-    signal?.throwIfAborted();
-    const warnAfterMs = quota && queuedMsMax > this.timeoutMs ? this.timeoutMs : Infinity;
-    const cancelWarning = after(warnAfterMs, () => this.#warnOfWait(call));
-    const hasConnection = !quota || (await quota.acquire(destination, queuedMsMax, signal));
-    cancelWarning();
-    if (!hasConnection) {
-      const message = `not sent: other calls used all connections for ${queuedMsMax} ms`;
-      throw new NotSent(`${message}; make fewer at once, or raise connections`, { type: "busy" });
-    }
-    try {
-      const graceMs = Math.max(GRACE_MS.min, Math.min(timeoutMs, GRACE_MS.max));
-      const exchange = await this.open(call, timeoutMs + graceMs, now() - began);
-      return { status: exchange.status, headers: exchange.headers, body: await exchange.readAll() };
-    } finally {
-      quota?.release(destination);
-    }
-  }
-
-  /** The calls that hold the connections may depend on the one that waits, and then never end. */
-  #warnOfWait(call: Call): void {
-    if (this.#hasWarnedOfWait) return;
-    this.#hasWarnedOfWait = true;
-    this.warn(
-      `a call to ${call.path} has waited ${this.timeoutMs} ms for a connection; if jobs wait for ` +
-        "other jobs, this can be a deadlock: submit fewer at once, or raise connections",
-    );
-  }
-
-  async #answer(call: Call, what: string, persists: () => boolean): Promise<boolean> {
-    const patienceMs = call.timeoutMs ?? this.timeoutMs;
-    for (;;) {
-      try {
-        await this.call({ kind: "answer", isRepeatable: true, patienceMs, ...call });
-        return true;
-      } catch (error) {
-        if (!(error instanceof RolecastError)) throw error;
-        if (error.isTemporary && canResend(call) && persists()) {
-          await sleep(200);
-          continue;
-        }
-        if (!error.isTemporary && error.status !== 404 && error.status !== 409) throw error;
-        this.warn(`${what} was discarded: ${error.message}`);
-        return false;
-      }
-    }
+  /** Warns of a mistake that a program would repeat with every call. */
+  warnOnce(topic: string, message: string): void {
+    if (this.#warnedOf.has(topic)) return;
+    this.#warnedOf.add(topic);
+    this.warn(message);
   }
 }
 
-/** Reads a response that is a JSON object. */
-export function parse<T>(answer: Answer): T {
-  const value = parseObject(textOf(answer.body));
-  if (value === undefined) throw foreign("it does not send JSON");
-  return value as T;
-}
-
-/** Escapes the name of a role, a queue or a consumer as one segment of a path. */
-export function segment(name: string): string {
-  if (typeof name !== "string" || name === "" || /\p{Cs}/u.test(name)) {
-    throw malformed(`${JSON.stringify(name)} is not the name of a role or a queue`);
-  }
-  // A URL resolves these segments even if they are escaped, and would name another resource.
-  if (name === "." || name === "..") throw malformed(`fetch cannot send the name "${name}"`);
-  return encodeURIComponent(name);
+function urlsOf(addresses: Addresses): string[] {
+  const list = typeof addresses === "string" ? addresses.split(",") : [addresses].flat();
+  if (list.length === 0) throw new TypeError("the list of URLs is empty");
+  return list.map(baseOf);
 }
 
 function baseOf(address: string | URL): string {
@@ -275,43 +212,6 @@ function baseOf(address: string | URL): string {
     throw new TypeError("the URL of a node has the form http://HOST:PORT, with an optional path");
   }
   return `${url.origin}${url.pathname.replace(/\/+$/, "")}`;
-}
-
-/** Says whether a call delivers something, and does not wait for a worker or a job. */
-function isSend({ method, kind = "short" }: Call): boolean {
-  return method !== "GET" && (kind === "short" || kind === "request");
-}
-
-function canResend(call: Call): boolean {
-  return call.body === undefined || call.body.length !== undefined;
-}
-
-function searchOf(call: Call, waitedMs: number, token: string | undefined): string {
-  const search = new URLSearchParams();
-  for (const [name, values] of Object.entries(call.query ?? {})) {
-    for (const value of [values ?? []].flat()) search.append(name, String(value));
-  }
-  for (const [name, ms] of Object.entries(call.limits ?? {})) {
-    // A limit of 0 has a meaning of its own, so no other limit may shrink to that.
-    if (ms !== undefined) search.append(name, `${toSeconds(ms && Math.max(1, ms - waitedMs))}`);
-  }
-  // A visitor holds nothing, so the node refuses its program's name.
-  if (isVisitorToken(token)) search.delete("program");
-  const text = search.toString();
-  return text && `?${text}`;
-}
-
-/** Returns no header that the call can do without, because a page needs permission for each. */
-function headersOf(call: Call, token: string | undefined): Record<string, string> {
-  const headers = { ...call.headers };
-  if (token !== undefined) headers.authorization = `Bearer ${token}`;
-  // The live page tells the programs of one machine apart by this.
-  if (process !== undefined) headers["user-agent"] = `rolecast-typescript (pid ${process.pid})`;
-  // `fetch` sends header values as Latin-1 and trims them, so all are form-encoded.
-  if (call.body?.headers.length) {
-    headers["rolecast-headers"] = new URLSearchParams(call.body.headers).toString();
-  }
-  return headers;
 }
 
 function warnOnConsole(message: string, cause?: unknown): void {

@@ -6,8 +6,9 @@
  * when a renewal is worth sending.
  */
 
-import type { Call, Caller } from "./caller.js";
-import { foreign, hasType, isTemporary, isUnknownParameter } from "./errors.js";
+import type { Call } from "./call.js";
+import type { Caller } from "./caller.js";
+import { foreign, hasType, isTemporary } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { isMessage } from "./events.js";
 import { conditionsOf } from "./headers.js";
@@ -127,19 +128,24 @@ export class Claim {
       const isSettled = () => this.number !== undefined || !this.#reader.isConnected;
       await this.changed.until(isSettled, undefined, RELEASE_WITHIN_MS);
     }
-    this.#end("released");
+    if (!this.checkOver()) this.#end("released");
     if (this.number !== undefined) await this.#delete(this.number, this.#begunId);
+    this.#reader.disconnect();
   }
 
   /** Releases a claim, and leaves the messages that follow the event `after` to the next owner. */
   async #delete(number: number, after: string): Promise<void> {
-    const call = quickCall("DELETE", `${number}`, RELEASE_WITHIN_MS);
-    try {
-      await this.#caller.call({ ...call, query: { after: after || undefined } });
-    } catch (error) {
-      // A node of release 0.1.3 takes nothing back. A claim that cannot be released expires.
-      if (isUnknownParameter(error, "after")) await this.#caller.call(call).catch(() => {});
-    }
+    const call: Call = {
+      method: "DELETE",
+      path: `/v1/claims/${number}`,
+      query: { after: after || undefined },
+      timeoutMs: RELEASE_WITHIN_MS,
+      patienceMs: 0,
+      kind: "unlimited",
+      via: this.#reader.link,
+    };
+    // A claim that cannot be released expires.
+    await this.#caller.call(call).catch(() => {});
   }
 
   async #follow(): Promise<void> {
@@ -205,13 +211,18 @@ export class Claim {
 
   async #keepRenewing(leaseMs: number): Promise<void> {
     const everyMs = leaseMs / RENEWALS_PER_LEASE;
-    const call = {
-      ...quickCall("POST", `${this.number}/renew`, everyMs),
+    const call: Call = {
+      method: "POST",
+      path: `/v1/claims/${this.number}/renew`,
+      timeoutMs: leaseMs / 2,
+      patienceMs: 0,
+      kind: "urgent",
       signal: this.#reader.closed,
     };
     while (!this.checkOver()) {
       const sent = instant();
       this.#renewAt = sent.monotonicMs + everyMs;
+      call.via = this.#reader.link;
       try {
         const renewal = await this.#caller.json<{ fence: number | null; valid_ms: number }>(call);
         if (!this.checkOver()) this.#onRenewed(renewal.fence, sent, renewal.valid_ms);
@@ -255,16 +266,13 @@ export class Claim {
     this.#dropped += this.#queue.filter(isMessage).length;
     this.#queue = [];
     this.#queuedBytes = 0;
-    this.#reader.disconnect();
+    if (reason === "released") this.#reader.stop();
+    else this.#reader.disconnect();
     this.grant?.lease.end(reason);
     this.changed.notify();
   }
 }
 
-function quickCall(method: Call["method"], path: string, timeoutMs: number): Call {
-  return { method, path: `/v1/claims/${path}`, timeoutMs, patienceMs: 0, kind: "own" };
-}
-
-function sizeOf({ data, fetched }: Arrival): number {
-  return (fetched ?? String(data.payload ?? data.payload_hex ?? "")).length;
+function sizeOf({ data }: Arrival): number {
+  return (data.payload as Uint8Array | undefined)?.length ?? 0;
 }

@@ -1,5 +1,7 @@
 /** The errors of the client, told apart by whether anything may have arrived. */
 
+import { nodeProcess, tagOf } from "./runtime.js";
+
 /** An error as the node writes it, in `application/problem+json`. */
 export interface Problem {
   type?: string;
@@ -27,6 +29,8 @@ const TEMPORARY_TYPES = new Set(["unreachable", "cut-off", "busy", "no-token"]);
 const TEMPORARY_STATUSES = new Set([429, 502, 503, 504]);
 /** These have one of the statuses above, but a retry does not help. */
 const LASTING_TYPES = new Set(["failed", "too-many-roles", "needs-upgrade"]);
+/** Causes can form a cycle. */
+const CAUSES_DEPTH_MAX = 4;
 
 /** Why a call has failed. It is always a {@link NotSent} or a {@link MayHaveArrived}. */
 export abstract class RolecastError extends Error {
@@ -145,16 +149,37 @@ export function isTemporary(error: unknown): error is RolecastError {
   return error instanceof RolecastError && error.isTemporary;
 }
 
-/** Says whether a node has refused a call because its release lacks this parameter. */
-export function isUnknownParameter(error: unknown, name: string): boolean {
-  return error instanceof RolecastError && error.message.includes(`no parameter "${name}"`);
+/** Makes the error for a call that had no connection. */
+export function unreachable(url: string, cause: unknown): RolecastError {
+  const hint = nodeProcess
+    ? "is a node running there? `rolecast dev` starts one"
+    : "does the node run with --http-allow-origin for this page?";
+  const message = `cannot connect to ${url} (${describe(cause)}); ${hint}`;
+  return new Unreachable(message, { type: "unreachable", cause });
 }
 
-/** Describes anything that a program can throw. */
-export function describe(thrown: unknown): string {
+/** Makes the error for a call that was written and got no response. */
+export function cutOff(url: string, cause: unknown): RolecastError {
+  const message = `the connection to ${url} broke (${describe(cause)})`;
+  return new MayHaveArrived(`${message}; what was sent may have arrived`, {
+    type: "cut-off",
+    cause,
+  });
+}
+
+/** Describes anything that a program can throw, with its causes. */
+export function describe(thrown: unknown, depth = 0): string {
   try {
-    const isPlain = typeof thrown === "object" && !(thrown instanceof Error);
-    return isPlain ? JSON.stringify(thrown) : String(thrown);
+    if (typeof thrown !== "object" || thrown === null) return String(thrown);
+    // In a test's sandbox, the errors of Node.js are no instances of `Error`.
+    if (!(thrown instanceof Error) && tagOf(thrown) !== "Error") return JSON.stringify(thrown);
+    const text = String(thrown);
+    const { cause, errors } = thrown as AggregateError;
+    const causes = [cause, ...(Array.isArray(errors) ? errors : [])]
+      .filter((inner) => inner !== undefined && depth < CAUSES_DEPTH_MAX)
+      .map((inner) => describe(inner, depth + 1))
+      .filter((inner) => !text.includes(inner));
+    return causes.length === 0 ? text : `${text}, caused by ${causes.join("; ")}`;
   } catch {
     return "a value that cannot be printed";
   }

@@ -1,11 +1,12 @@
-/** Reads an event stream on demand, over as many connections as it takes. */
+/** Reads a stream of events, over as many connections as it takes. */
 
-import type { Call, Caller, Query } from "./caller.js";
-import { describe, foreign, MayHaveArrived, parseObject } from "./errors.js";
-import { EventParser } from "./event-parser.js";
-import type { Exchange } from "./exchange.js";
+import type { Batch, Call, Query } from "./call.js";
+import type { Caller } from "./caller.js";
+import { describe } from "./errors.js";
+import { Fifo } from "./fifo.js";
+import type { Credit, Item } from "./frames.js";
+import type { Link } from "./link.js";
 import { Retry } from "./retry.js";
-import { watchPage } from "./runtime.js";
 import { Condition, sleep } from "./time.js";
 
 /** An event with its parsed data. */
@@ -13,8 +14,8 @@ export interface Arrival {
   name: string;
   data: Record<string, unknown>;
   id: string;
-  /** The payload that was fetched from `payload_at`. */
-  fetched?: Uint8Array;
+  /** Where it came from, unless the client has made it. */
+  link?: Link;
 }
 
 /** Where a stream gets its events. */
@@ -27,47 +28,51 @@ export interface Source {
   open(signal?: AbortSignal): Promise<void>;
   /** Returns the next event, or undefined after `close`. An aborted read loses nothing. */
   next(signal?: AbortSignal): Promise<Arrival | undefined>;
+  /** Does what `next` does if that need not wait, and otherwise returns undefined. */
+  take?(): Arrival | undefined;
   /** Ends the stream. `isHandled` says whether the program has finished its last event. */
   close(isHandled: boolean): Promise<void>;
 }
 
-/** The node sends a heartbeat every 4 s. */
-const SILENCE_MS_MAX = 20_000;
+/**
+ * What a reader may have unread. A program may send itself messages that it reads only later, so
+ * this is more than the socket buffers of an event stream hold, with a slot for each message.
+ */
+const WINDOW: Credit = { bytes: 8 << 20, slots: 65_536 };
+const GRANT_BYTES_MIN = 128 << 10;
 /** The sender of a streamed payload may pause for 30 s. */
 const PAYLOAD_SILENCE_MS_MAX = 35_000;
 
-/** The events of one resource. It reads from the node only while the program waits for an event. */
+/** The events of one resource. It grants credit only as fast as the program takes them. */
 export class EventReader implements Source {
   readonly confirms = false;
   readonly isHeldForEvent = false;
+  /** Where the latest events came from. */
+  link: Link | undefined;
+  /** Whether a call is open, so that the node may yet send something. */
+  isConnected = false;
+  /** Whether reads have ended. */
+  isStopped = false;
   readonly #caller: Caller;
-  readonly #call: Call;
-  readonly #retry: Retry;
   readonly #closing = new AbortController();
   readonly #changed = new Condition();
-  #connection: { exchange: Exchange; parser: EventParser } | undefined;
-  /** Aborts the connection when the reader is closed, or while the visitor is on another page. */
-  #wanted = new AbortController();
-  #isConnecting = false;
+  readonly #batches = new Fifo<Batch>();
+  /** How many events of the first batch the program has taken. */
+  #taken = 0;
+  #unreadBytes = 0;
+  /** What the program has taken since the last grant. */
+  #owed: Credit = { bytes: 0, slots: 0 };
   #lastId = "";
-  /** The events that the program has not taken, the next one last. */
-  #ready: Arrival[] = [];
-  /** Whether a read or a fetch is in flight. It continues when its reader is cancelled. */
-  #isBusy = false;
+  /** A fetch continues when its reader is cancelled. */
+  #isFetching = false;
   #failure: { error: unknown } | undefined;
 
   constructor(caller: Caller, path: string, query: Query, patienceMs: number) {
     this.#caller = caller;
-    this.#call = { method: "GET", path, query };
-    this.#retry = new Retry(patienceMs, (error) =>
+    const retry = new Retry(patienceMs, (error) =>
       caller.warn(`the stream of ${path} waits for its node: ${error.message}`),
     );
-    // A page in the back/forward cache would keep one of the browser's six connections.
-    watchPage(
-      () => this.#suspend(),
-      () => this.#resume(),
-      this.closed,
-    );
+    this.#follow({ method: "GET", path, query }, retry).catch((error) => this.fail(error));
   }
 
   /** Aborts when the reader is closed or has failed. */
@@ -75,140 +80,135 @@ export class EventReader implements Source {
     return this.#closing.signal;
   }
 
-  /** Whether a request is in flight or open, so that the node may yet send something. */
-  get isConnected(): boolean {
-    return this.#isConnecting || this.#connection !== undefined;
+  open(signal?: AbortSignal): Promise<void> {
+    return this.ready(signal);
   }
 
-  async open(signal?: AbortSignal): Promise<void> {
-    await this.peek(signal);
+  /** Waits until there is an event or the reads have ended. It rejects if the stream has failed. */
+  ready(signal?: AbortSignal): Promise<void> {
+    return this.#changed.until(() => {
+      if (this.#failure && this.#batches.length === 0) throw this.#failure.error;
+      return this.isStopped || this.peek() !== undefined;
+    }, signal);
   }
 
-  /** Waits for the next event, and leaves it in line. */
-  async peek(signal?: AbortSignal): Promise<Arrival | undefined> {
-    while (!this.#isSettled()) await this.#advance(signal);
-    return this.#head();
+  /** Returns the next event if it is complete, and otherwise begins to fetch its payload. */
+  peek(): Arrival | undefined {
+    const batch = this.#batches.peek();
+    const data = batch?.items[this.#taken];
+    if (batch === undefined || data === undefined) return undefined;
+    const { link } = batch;
+    if (data.payload_at === undefined) return { name: data.event, data, id: idOf(data), link };
+    if (!this.#isFetching) void this.#fetchPayload(data, link);
+    return undefined;
+  }
+
+  /** Takes the next event, if it has arrived. */
+  take(): Arrival | undefined {
+    const arrival = this.peek();
+    if (arrival === undefined) return undefined;
+    const { kind } = arrival.data;
+    if (kind === "request" || kind === "single") this.#owed.slots++;
+    if (++this.#taken === this.#batches.peek()?.items.length) this.#finishBatch();
+    return arrival;
   }
 
   async next(signal?: AbortSignal): Promise<Arrival | undefined> {
-    signal?.throwIfAborted();
-    while (!this.#isSettled()) await this.#advance(signal);
-    return this.#head() && this.#ready.pop();
+    for (;;) {
+      await this.ready(signal);
+      const arrival = this.take();
+      if (arrival || this.isStopped) return arrival;
+    }
   }
 
-  /** Ends the stream with an error, which every later read throws. */
+  /** Ends the stream with an error, which reads throw after the events that have arrived. */
   fail(error: unknown): void {
-    if (!this.closed.aborted) this.#failure = { error };
-    this.disconnect();
+    if (!this.isStopped) this.#failure ??= { error };
+    this.#closing.abort();
+    this.#changed.notify();
+  }
+
+  /** Ends the reads, but not the call, so that the node does not take a hand-back for a crash. */
+  stop(): void {
+    this.isStopped = true;
+    this.#batches.takeAll();
+    this.#changed.notify();
   }
 
   /** Ends the stream, and any read that is waiting. */
   disconnect(): void {
+    this.stop();
     this.#closing.abort();
-    this.#wanted.abort();
-    this.#ready = [];
-    this.#changed.notify();
   }
 
   async close(): Promise<void> {
     this.disconnect();
   }
 
-  #suspend(): void {
-    this.#wanted.abort();
-    this.#connection = undefined;
+  async #follow(call: Call, retry: Retry): Promise<void> {
+    const signal = this.closed;
+    const onBatch = (batch: Batch) => {
+      retry.noteSuccess();
+      this.#onBatch(batch);
+    };
+    while (!this.isStopped) {
+      const headers = this.#lastId ? { "last-event-id": this.#lastId } : {};
+      this.isConnected = true;
+      const error = await this.#caller.stream({ ...call, headers, signal }, WINDOW, onBatch);
+      this.isConnected = false;
+      if (this.isStopped) return;
+      await sleep(retry.pauseForNode(error), signal);
+      // Each call has a window of its own, and those must not pile up.
+      await this.#changed.until(() => this.#unreadBytes < 2 * WINDOW.bytes, signal);
+    }
   }
 
-  #resume(): void {
-    if (this.#wanted.signal.aborted) this.#wanted = new AbortController();
+  #onBatch(batch: Batch): void {
+    const last = batch.items.at(-1);
+    if (this.isStopped || last === undefined) return;
+    this.link = batch.link;
+    this.#lastId = idOf(last) || this.#lastId;
+    this.#unreadBytes += batch.bytes;
+    this.#batches.push(batch);
     this.#changed.notify();
   }
 
-  /** Says whether a read can return without waiting. */
-  #isSettled(): boolean {
-    const head = this.#ready.at(-1);
-    return this.closed.aborted || (head !== undefined && head.data.payload_at === undefined);
-  }
-
-  #head(): Arrival | undefined {
-    if (this.#failure) throw this.#failure.error;
-    return this.closed.aborted ? undefined : this.#ready.at(-1);
-  }
-
-  /** Starts a read or a fetch unless one is in flight, and waits for its end. */
-  #advance(signal: AbortSignal | undefined): Promise<void> {
-    if (!this.#isBusy) {
-      this.#isBusy = true;
-      const head = this.#ready.at(-1);
-      void (head === undefined ? this.#read() : this.#fetchPayload(head))
-        .catch((error) => this.fail(error))
-        .finally(() => {
-          this.#isBusy = false;
-          this.#changed.notify();
-        });
-    }
-    return this.#changed.until(() => !this.#isBusy || this.closed.aborted, signal);
-  }
-
-  async #read(): Promise<void> {
-    const { signal } = this.#wanted;
-    if (signal.aborted) {
-      return this.#changed.until(() => !this.#wanted.signal.aborted || this.closed.aborted);
-    }
-    try {
-      this.#connection ??= await this.#connect(signal);
-      const { exchange, parser } = this.#connection;
-      const piece = await exchange.read();
-      if (piece === undefined) {
-        throw new MayHaveArrived("the node ended the stream", { type: "cut-off" });
-      }
-      const events = parser.feed(piece);
-      this.#lastId = events.at(-1)?.id ?? this.#lastId;
-      this.#ready = events
-        .map(({ name, data, id }) => ({ name, id, data: parseObject(data) ?? { data } }))
-        .reverse();
-    } catch (error) {
-      this.#connection?.exchange.close();
-      this.#connection = undefined;
-      if (!signal.aborted) await sleep(this.#retry.pauseForNode(error), signal);
-    }
-  }
-
-  async #connect(signal: AbortSignal): Promise<{ exchange: Exchange; parser: EventParser }> {
-    const headers: Record<string, string> = { accept: "text/event-stream" };
-    if (this.#lastId) headers["last-event-id"] = this.#lastId;
-    this.#isConnecting = true;
-    try {
-      const exchange = await this.#caller.open({ ...this.#call, headers, signal }, SILENCE_MS_MAX);
-      if (!exchange.headers.get("content-type")?.startsWith("text/event-stream")) {
-        exchange.close();
-        throw foreign("it sends no events");
-      }
-      this.#retry.noteSuccess();
-      return { exchange, parser: new EventParser(this.#lastId) };
-    } finally {
-      this.#isConnecting = false;
-    }
+  #finishBatch(): void {
+    const batch = this.#batches.shift() as Batch;
+    this.#taken = 0;
+    this.#unreadBytes -= batch.bytes;
+    this.#owed.bytes += batch.bytes;
+    if (this.#owed.bytes < GRANT_BYTES_MIN) return;
+    batch.grant(this.#owed);
+    this.#owed = { bytes: 0, slots: 0 };
+    this.#changed.notify();
   }
 
   /** Completes an event with its payload, or with the `problem` that kept it from coming. */
-  async #fetchPayload(arrival: Arrival): Promise<void> {
-    const { payload_at: url, ...data } = arrival.data;
+  async #fetchPayload(data: Item, via: Link): Promise<void> {
+    this.#isFetching = true;
     try {
       const { body } = await this.#caller.call({
         method: "GET",
         // The path before the number is that of the node's public URL, which need not be ours.
-        path: `/v1/payloads/${String(url).split("/").at(-1)}`,
+        path: `/v1/payloads/${String(data.payload_at).split("/").at(-1)}`,
         timeoutMs: PAYLOAD_SILENCE_MS_MAX,
         patienceMs: 0,
-        kind: "own",
+        kind: "unlimited",
+        via,
         signal: this.closed,
       });
-      if ((data.bytes ?? body.length) === body.length) arrival.fetched = body;
+      if ((data.bytes ?? body.length) === body.length) data.payload = body;
       else data.problem = `only ${body.length} bytes of its payload came`;
     } catch (error) {
       data.problem = `its payload could not be fetched: ${describe(error)}`;
     }
-    arrival.data = data;
+    delete data.payload_at;
+    this.#isFetching = false;
+    this.#changed.notify();
   }
+}
+
+function idOf({ id }: Item): string {
+  return typeof id === "string" ? id : "";
 }

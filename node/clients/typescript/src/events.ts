@@ -3,6 +3,7 @@
 import type { Caller } from "./caller.js";
 import type { Arrival } from "./event-reader.js";
 import type { MessageHeaders } from "./headers.js";
+import type { Link } from "./link.js";
 import { bodyOf, contentOf, type Payload, Received, type WirePayload } from "./payload.js";
 
 interface WireMessage extends WirePayload {
@@ -45,11 +46,12 @@ export class Message extends Received {
   /** Whether another listener of this program may have begun to handle it. */
   readonly isRedelivered: boolean;
   readonly #caller: Caller;
+  readonly #link: Link | undefined;
   readonly #request: number | undefined;
 
   constructor(caller: Caller, arrival: Arrival) {
     const wire = arrival.data as unknown as WireMessage;
-    super(arrival.fetched ?? contentOf(wire));
+    super(contentOf(wire));
     this.role = wire.role;
     this.kind = wire.kind;
     this.headers = wire.headers ?? {};
@@ -61,6 +63,7 @@ export class Message extends Received {
     this.fence = wire.fence;
     this.isRedelivered = wire.redelivered ?? false;
     this.#caller = caller;
+    this.#link = arrival.link;
     this.#request = wire.request ?? undefined;
   }
 
@@ -83,7 +86,7 @@ export class Message extends Received {
     const path = `/v1/requests/${this.#request}/reply`;
     const body = bodyOf(payload, options);
     const what = `the reply to a request to ${this.role}`;
-    return this.#caller.answer({ method: "POST", path, body }, what);
+    return this.#caller.answer({ path, body, via: this.#link }, what);
   }
 }
 
@@ -166,7 +169,7 @@ export function roleEventOf(caller: Caller, arrival: Arrival): RoleEvent {
     if (!KNOWN.has(name)) return { event: "other", name, data };
     return { ...data, event: name } as RoleEvent;
   }
-  if (arrival.fetched || "payload" in data || "payload_hex" in data) {
+  if (data.payload !== undefined) {
     return new Message(caller, arrival);
   }
   return { problem: "the node sent no payload", ...data, event: "unread" } as RoleEvent;

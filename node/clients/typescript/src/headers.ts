@@ -1,5 +1,6 @@
 /** The headers of messages and jobs, and the filters on them. */
 
+import { bytesOf } from "./bytes.js";
 import { malformed } from "./errors.js";
 
 /** The headers of a message or a job. Received names are in lower case. */
@@ -9,6 +10,8 @@ const HEADERS_MAX = 32;
 const BYTES_MAX = 8 * 1024;
 const NAME = /^[-!#$%&'*+.^_`|~0-9A-Za-z]+$/;
 const NOT_TEXT = /[\p{Cc}\p{Cs}]/u;
+const JSON_TYPE: Header = ["content-type", "application/json"];
+const PREFIX = "rolecast-header-";
 
 type Header = [name: string, value: string];
 
@@ -22,6 +25,7 @@ export function listHeaders(
   isJson: boolean,
   group?: string,
 ): Header[] {
+  if (headers === undefined) return isJson ? [JSON_TYPE] : [];
   const list = checkedEntries(headers ?? {}).map(
     ([name, value]): Header => [name.toLowerCase(), value],
   );
@@ -31,7 +35,7 @@ export function listHeaders(
     throw malformed(`a message has at most ${HEADERS_MAX} headers of ${BYTES_MAX} bytes in total`);
   }
   if (!isJson || names.has("content-type")) return list;
-  const typed: Header[] = [...list, ["content-type", "application/json"]];
+  const typed: Header[] = [...list, JSON_TYPE];
   // The node stores the group of a kept message as a header, which counts towards the limits.
   return fits(group === undefined ? typed : [...typed, ["rolecast-group", group]]) ? typed : list;
 }
@@ -39,6 +43,19 @@ export function listHeaders(
 /** Checks a filter, and returns the values of the parameter `where`. */
 export function conditionsOf(where: MessageHeaders | undefined): string[] {
   return checkedEntries(where ?? {}).map(([name, value]) => `${name}=${value}`);
+}
+
+/** Returns the headers of a reply from the head of its response. */
+export function headersOfReply(fields: ReadonlyMap<string, string>): MessageHeaders {
+  const list: Header[] = [];
+  for (const [name, value] of fields) {
+    if (name.startsWith(PREFIX)) list.push([name.slice(PREFIX.length), value]);
+    else if (name === "traceparent" || name === "tracestate") list.push([name, value]);
+  }
+  // Values with spaces at their ends are repeated here.
+  const exact = fields.get("rolecast-headers");
+  if (exact) list.push(...new URLSearchParams(exact));
+  return list.length === 0 ? {} : Object.fromEntries(list);
 }
 
 function checkedEntries(headers: MessageHeaders): Header[] {
@@ -59,6 +76,6 @@ function checkedEntries(headers: MessageHeaders): Header[] {
 }
 
 function fits(headers: Header[]): boolean {
-  const bytes = new TextEncoder().encode(headers.flat().join(""));
+  const bytes = bytesOf(headers.flat().join(""));
   return headers.length <= HEADERS_MAX && bytes.length <= BYTES_MAX;
 }

@@ -2,7 +2,7 @@
 
 /** The client of a Rolecast node, for Node.js and browsers. Begin with {@link Mesh}. */
 
-export type { MeshOptions } from "./caller.js";
+export type { Addresses, MeshOptions } from "./caller.js";
 export {
   Closed,
   JobFailed,
@@ -14,8 +14,8 @@ export {
 export type { Loss, MeshEvent, Message, OwnerEvent, RoleEvent } from "./events.js";
 export type { MessageHeaders } from "./headers.js";
 export type { Job, Part } from "./job.js";
-export type { ApiObject, DeadLetter, Kept, KeptMessage } from "./kept.js";
-export { Mesh, type VisitorToken } from "./mesh.js";
+export type { ApiObject, ConsumerSettings, DeadLetter, Kept, KeptMessage } from "./kept.js";
+export { Mesh, type VisitorOptions, type VisitorToken } from "./mesh.js";
 export type { Ownership, OwnOptions } from "./ownership.js";
 export { json, type Payload, type Received } from "./payload.js";
 export type { ListenOptions } from "./role-reader.js";

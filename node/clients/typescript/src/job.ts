@@ -1,10 +1,11 @@
 /** A job in the hands of a worker: what its handler sees, and its heartbeats and its end. */
 
-import type { Answer, Caller } from "./caller.js";
+import type { Caller } from "./caller.js";
 import { describe, hasType, isTemporary, MayHaveArrived } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
-import type { JobEnd, JobEnds } from "./job-ends.js";
-import { instant, Lease } from "./lease.js";
+import type { JobEnds } from "./job-ends.js";
+import { elapsedMs, type Instant, instant, Lease } from "./lease.js";
+import type { Answer, Link } from "./link.js";
 import {
   type Body,
   bodyOf,
@@ -36,16 +37,18 @@ export interface WorkerState {
   readonly timeLimitMs: number;
   /** Aborts when the worker is to take no more jobs. */
   readonly draining: AbortSignal;
-  /** How many more jobs may hold a connection, on which they learn of a cancellation at once. */
-  watchesLeft: number;
 }
 
+type JobEnd = "done" | "failed" | "reject" | "back" | "back?begun=true";
+
+/** A worker that is stopping does not wait longer for its node. */
+const BACK_WITHIN_MS = 1000;
 /** One of these many heartbeats has to arrive in time. */
 const HEARTBEATS = 3;
 /** A job that ends sooner costs no heartbeat. */
 const FIRST_HEARTBEAT_AFTER_MS = 50;
 const HEARTBEAT_AGAIN_AFTER_MS = 100;
-/** How long a heartbeat waits for a cancellation: less than proxies allow by default. */
+/** How long a heartbeat waits for a cancellation. The node allows 60 s. */
 const WATCH_MS_MAX = 20_000;
 /** A draining worker gives a keyed job back if no part comes for this long. */
 const PART_WITHIN_MS = 5000;
@@ -124,7 +127,9 @@ export class Job extends Received {
 
   /** Ends the job with its result, and returns whether the node took that. */
   async done(result?: Payload): Promise<boolean> {
-    return this.#attempt.end("done", { ...bodyOf(result), headers: [] });
+    const body = bodyOf(result);
+    body.headers = [];
+    return this.#attempt.end("done", body);
   }
 
   /** Fails this attempt. The job is retried if it has attempts left. */
@@ -144,21 +149,29 @@ export class Attempt {
   readonly lease: Lease;
   readonly takenAt = now();
   readonly #worker: WorkerState;
+  readonly #link: Link;
   readonly #number: number;
-  readonly #cancelFirstHeartbeat: () => void;
+  #cancelFirstHeartbeat: () => void;
   #heartbeats: AbortController | undefined;
   #ending: Promise<boolean> | undefined;
   #partsRead = 0;
 
-  constructor(worker: WorkerState, wire: WireJob) {
+  /** The job has arrived on `link`, no earlier than `since`. */
+  constructor(worker: WorkerState, wire: WireJob, link: Link, since: Instant) {
     const what = `a job of ${worker.queue}`;
     this.#worker = worker;
+    this.#link = link;
     this.#number = wire.job;
     this.job = new Job(wire, worker.queue, this);
-    this.lease = new Lease(what, instant(), this.#validMs(), (reason) => {
+    this.lease = new Lease(what, since, this.#validMs(since), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
     });
-    this.#cancelFirstHeartbeat = after(FIRST_HEARTBEAT_AFTER_MS, () => void this.#keepAlive());
+    this.#cancelFirstHeartbeat = after(FIRST_HEARTBEAT_AFTER_MS, () => {
+      // An end that is on its way needs heartbeats only if it is held up.
+      const pauseMs = this.hasEnded ? worker.aliveMs / HEARTBEATS - elapsedMs(since) : 0;
+      if (pauseMs > 0) this.#cancelFirstHeartbeat = after(pauseMs, () => void this.#keepAlive());
+      else void this.#keepAlive();
+    });
   }
 
   /** Whether its end has been sent or is on its way. */
@@ -167,12 +180,9 @@ export class Attempt {
   }
 
   /** Tells the node how it has ended. After an error, it can be ended in another way. */
-  async end(end: JobEnd["end"], body: Body = bodyOf(undefined)): Promise<boolean> {
+  async end(end: JobEnd, body: Body = bodyOf(undefined)): Promise<boolean> {
     if (this.hasEnded) throw new Error("the job has ended already");
-    const { ends, aliveMs, draining } = this.#worker;
-    const until = now() + aliveMs;
-    const persists = () => now() < until && !draining.aborted;
-    this.#ending = ends.send({ job: this.#number, end, body }, persists);
+    this.#ending = this.#sendEnd(end, body);
     try {
       const isAccepted = await this.#ending;
       if (!isAccepted) this.lease.end("the node did not take its end");
@@ -215,7 +225,8 @@ export class Attempt {
           limits: { wait: PART_WITHIN_MS },
           timeoutMs: PART_SILENCE_MS_MAX,
           patienceMs: 0,
-          kind: "own",
+          kind: "unlimited",
+          via: this.#link,
           signal: this.lease.signal,
         })
         .catch((error) => {
@@ -236,6 +247,16 @@ export class Attempt {
     }
   }
 
+  async #sendEnd(end: JobEnd, body: Body): Promise<boolean> {
+    const { caller, queue, ends, aliveMs, draining } = this.#worker;
+    if (end === "done" && (await ends.sendInBatch(this.#number, body, this.#link))) return true;
+    const until = now() + aliveMs;
+    const persists = () => now() < until && !draining.aborted;
+    const timeoutMs = end.startsWith("back") ? BACK_WITHIN_MS : caller.timeoutMs;
+    const call = { path: `/v1/jobs/${this.#number}/${end}`, body, via: this.#link, timeoutMs };
+    return caller.answer(call, `"${end}" for a job of ${queue}`, persists);
+  }
+
   /** Sends heartbeats until the node has the job's end, which may be held up, or the job is lost. */
   async #keepAlive(): Promise<void> {
     const worker = this.#worker;
@@ -244,12 +265,12 @@ export class Attempt {
     const { signal } = this.#heartbeats;
     while (!signal.aborted && !this.lease.checkLost()) {
       try {
-        if (worker.watchesLeft > 0) {
-          await this.#watch(Math.min(everyMs, WATCH_MS_MAX), signal);
-        } else {
-          await this.#heartbeat(undefined, signal);
-          await sleep(everyMs, signal);
-        }
+        // The first extends the lease at once, and the second waits for a cancellation.
+        await this.#heartbeat(undefined, signal);
+        const pause = sleep(Math.min(everyMs, HEARTBEAT_AGAIN_AFTER_MS), signal);
+        await this.#heartbeat(Math.min(everyMs, WATCH_MS_MAX), signal);
+        // A node that is stopping may not wait.
+        await pause;
       } catch (error) {
         if (!isTemporary(error) && !this.hasEnded && !signal.aborted)
           this.lease.end(describe(error));
@@ -258,33 +279,26 @@ export class Attempt {
     }
   }
 
-  async #watch(waitMs: number, signal: AbortSignal): Promise<void> {
-    this.#worker.watchesLeft--;
-    try {
-      await this.#heartbeat(waitMs, signal);
-    } finally {
-      this.#worker.watchesLeft++;
-    }
-  }
-
   async #heartbeat(wait: number | undefined, signal: AbortSignal): Promise<void> {
     const { caller, aliveMs } = this.#worker;
+    const sent = instant();
     await caller.call({
       method: "POST",
       path: `/v1/jobs/${this.#number}/alive`,
       limits: wait === undefined ? {} : { wait },
       timeoutMs: wait ?? aliveMs / HEARTBEATS,
       patienceMs: 0,
-      kind: wait === undefined ? "answer" : "own",
+      kind: "urgent",
+      via: this.#link,
       signal,
     });
-    this.lease.extend(instant(), this.#validMs());
+    this.lease.extend(sent, this.#validMs(sent));
   }
 
   /** Returns for how long the job stays with this worker without another heartbeat. */
-  #validMs(): number {
+  #validMs(since: Instant): number {
     const { aliveMs, timeLimitMs } = this.#worker;
-    return Math.min(aliveMs, this.takenAt + timeLimitMs - now());
+    return Math.min(aliveMs, this.takenAt + timeLimitMs - since.monotonicMs);
   }
 }
 

@@ -1,14 +1,49 @@
 /** Inspects and cleans up the kept messages of a role. */
 
-import { type Caller, type Query, segment } from "./caller.js";
+import { type Query, segment } from "./call.js";
+import type { Caller } from "./caller.js";
 import { hasType } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
+import { checkOptions, type OptionNames } from "./options.js";
 import { contentOf, Received, type WirePayload } from "./payload.js";
-import { type Abortable, type Duration, toSeconds, toSince } from "./time.js";
+import { type Abortable, type Duration, toRange, toSeconds, toSince } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
 
 /** An object of the HTTP API, with the keys that `/v1/openapi.json` describes. */
 export type ApiObject = Record<string, unknown>;
+
+/** The settings of a consumer of kept messages. Those that are left out stay as they are. */
+export interface ConsumerSettings {
+  /** Takes only the messages with these headers. `{}` removes the filter. */
+  where?: MessageHeaders | undefined;
+  /** How often a message is tried before it becomes a dead letter. */
+  attempts?: number | undefined;
+  /** The first and the longest pause before a retry. */
+  backOff?: readonly [Duration, Duration] | undefined;
+  /** Runs the messages one at a time and in order. */
+  inOrder?: boolean | undefined;
+  /** How long the keepers wait for a worker's node that has fallen silent; 15 s by default. */
+  lease?: Duration | undefined;
+  /** For the consumer `default`: for how long the results of jobs are stored. */
+  keepResults?: Duration | undefined;
+  /** Where a new consumer starts: at a position, or with the next message that is sent. */
+  from?: number | "new" | undefined;
+  /** Where a new consumer starts: at an age or at a time. */
+  since?: Duration | Date | undefined;
+}
+
+/** The names of a consumer's settings. */
+export const CONSUMER_OPTIONS: OptionNames<ConsumerSettings & Abortable> = {
+  where: true,
+  attempts: true,
+  backOff: true,
+  inOrder: true,
+  lease: true,
+  keepResults: true,
+  from: true,
+  since: true,
+  signal: true,
+};
 
 interface WireKept extends WirePayload {
   headers: MessageHeaders;
@@ -116,13 +151,41 @@ export class Kept {
     return (await this.#post<{ again: number }>("again", query, options)).again;
   }
 
-  /** Deletes all messages, or those of at least this age and with these headers, and counts them. */
+  /** Deletes all messages, or those that are this old, match `where` and are `finished`, and counts them. */
   async purge(
-    options: Abortable & { older?: Duration; where?: MessageHeaders } = {},
+    options: Abortable & { older?: Duration; where?: MessageHeaders; finished?: boolean } = {},
   ): Promise<number> {
-    checkSelection("purge", options, ["older", "where", "signal"]);
-    const query = { older: toSeconds(options.older), where: conditionsOf(options.where) };
+    checkSelection("purge", options, ["older", "where", "finished", "signal"]);
+    const query = {
+      older: toSeconds(options.older),
+      where: conditionsOf(options.where),
+      finished: options.finished || undefined,
+    };
     return (await this.#post<{ purged: number }>("purge", query, options)).purged;
+  }
+
+  /** Creates a consumer or changes its settings, and describes it. */
+  async consumer(name: string, settings: ConsumerSettings & Abortable = {}): Promise<ApiObject> {
+    checkOptions("consumer", settings, CONSUMER_OPTIONS);
+    return this.#post(`consumers/${segment(name)}`, consumerQuery(settings), settings);
+  }
+
+  /** Lets no further message of a consumer begin. Its running jobs go on. */
+  async pause(consumer: string, { signal }: Abortable = {}): Promise<void> {
+    const path = `${this.#path}/consumers/${segment(consumer)}/pause`;
+    await this.#caller.call({ method: "POST", path, signal });
+  }
+
+  /** Lets a paused consumer go on. */
+  async resume(consumer: string, { signal }: Abortable = {}): Promise<void> {
+    const path = `${this.#path}/consumers/${segment(consumer)}/resume`;
+    await this.#caller.call({ method: "POST", path, signal });
+  }
+
+  /** Ends the back-off of a consumer's failed messages, and counts them. */
+  async retry(consumer: string, options: Abortable = {}): Promise<number> {
+    const resource = `consumers/${segment(consumer)}/retry`;
+    return (await this.#post<{ retried: number }>(resource, {}, options)).retried;
   }
 
   /** Delivers the stored messages to a consumer again, from a position or a time, and counts them. */
@@ -176,6 +239,23 @@ export class Kept {
   #post<T>(resource: string, query: Query, { signal }: Abortable): Promise<T> {
     return this.#caller.json({ method: "POST", path: `${this.#path}/${resource}`, query, signal });
   }
+}
+
+/** Returns the parameters that apply a consumer's settings. */
+export function consumerQuery(settings: ConsumerSettings): Query {
+  const { where, attempts, from } = settings;
+  const conditions = conditionsOf(where);
+  return {
+    where: where && conditions.length === 0 ? "" : conditions,
+    attempts,
+    back_off: toRange(settings.backOff),
+    in_order: settings.inOrder,
+    lease: toSeconds(settings.lease),
+    keep_results: toSeconds(settings.keepResults),
+    from: from === "new" ? undefined : from,
+    new: from === "new" || undefined,
+    since: toSince(settings.since),
+  };
 }
 
 /** Refuses options that would be ignored, since the call would then apply to all messages. */

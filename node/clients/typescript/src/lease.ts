@@ -1,11 +1,12 @@
 /**
  * How long a program may act as the owner of a role or the worker of a job.
  *
- * The validity of a role's lease counts from when its renewal was sent. However long the response
+ * The validity of a lease counts from when its renewal was sent. However long the response
  * was delayed, the lease therefore ends here before it ends at the node (Gray and Cheriton,
  * "Leases", SOSP 1989).
  */
 
+import { wallClock } from "./runtime.js";
 import { after, now } from "./time.js";
 
 /**
@@ -22,12 +23,12 @@ const CHECK_EVERY_MS = 250;
 
 /** Reads both clocks. */
 export function instant(): Instant {
-  return { monotonicMs: now(), wallMs: Date.now() };
+  return { monotonicMs: now(), wallMs: wallClock.now() };
 }
 
 /** Returns the time since a moment, by the clock that has advanced more. */
 export function elapsedMs(since: Instant): number {
-  return Math.max(now() - since.monotonicMs, Date.now() - since.wallMs);
+  return Math.max(now() - since.monotonicMs, wallClock.now() - since.wallMs);
 }
 
 /** A right that expires unless it is extended. Once it is lost, it stays lost. */

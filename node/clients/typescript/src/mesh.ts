@@ -1,6 +1,7 @@
 /** The client's entry point. Each method names an operation that another module implements. */
 
-import { type Call, Caller, type MeshOptions, segment } from "./caller.js";
+import { type Call, segment } from "./call.js";
+import { type Addresses, Caller, type MeshOptions } from "./caller.js";
 import { Closed, type RolecastError } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
@@ -48,6 +49,16 @@ export interface VisitorToken {
   expiresAt: Date;
 }
 
+/** The options of `visitorToken`. */
+export interface VisitorOptions extends Abortable {
+  /** For how long the token is valid; ten minutes by default. */
+  validFor?: Duration | undefined;
+  /** The roles and patterns within which the visitor may send messages and requests of up to 64 KiB. */
+  send?: readonly string[] | undefined;
+  /** With `send`: how often, per second or as in `"30/m"`; 10 by default. More fail as `too-fast`. */
+  sendRate?: number | string | undefined;
+}
+
 /** The node waits 30 s for dead electors to be declared failed, and 30 s for the new group. */
 const ELECTORS_RECOVERED_WITHIN_MS = 65_000;
 /** The keepers may first have to read their stores. */
@@ -71,9 +82,9 @@ export class Mesh implements AsyncDisposable {
   readonly #workers = new Map<Worker, Promise<void>>();
   #isDrained = false;
 
-  /** Takes the node's URL, or further settings. */
-  constructor(options: MeshOptions | string | URL = {}) {
-    const isUrl = typeof options === "string" || options instanceof URL;
+  /** Takes the URLs of one or more nodes, or further settings. */
+  constructor(options: MeshOptions | Addresses = {}) {
+    const isUrl = typeof options === "string" || "href" in options || Symbol.iterator in options;
     this.#caller = new Caller(isUrl ? { url: options } : options);
     this.#owners = new Owners(this.#caller, this.#closing.signal);
   }
@@ -228,7 +239,7 @@ export class Mesh implements AsyncDisposable {
    * It first waits for the running jobs, which may need locks and streams. Then it aborts the
    * signals of the functions given to `own`, and waits for those. Neither a job nor such a function
    * may await it. It waits up to 5 s for the loops that are handling a message, and then up to 5 s
-   * for the sends in flight.
+   * for the sends in flight, and warns of those that remain.
    *
    * Once the jobs have ended, `own`, `listen`, `events` and `watch` reject with `Closed`.
    * Other calls still work.
@@ -243,6 +254,7 @@ export class Mesh implements AsyncDisposable {
     await Promise.allSettled([...closing, ...this.#workers.values(), this.#owners.settle()]);
     await this.#caller.flush();
     await this.#owners.release();
+    this.#caller.disconnect();
   }
 
   /** Closes the client, as `close` does. */
@@ -251,19 +263,19 @@ export class Mesh implements AsyncDisposable {
   }
 
   /**
-   * Makes a token that may only subscribe to these roles and patterns, for a web server's visitor.
+   * Makes a token that may subscribe to these roles and patterns, for a web server's visitor.
    *
    * It is valid at every node, and cannot exceed the rights of this client's own token.
    */
   async visitorToken(
     subscribe: readonly string[],
-    options: Abortable & { validFor?: Duration | undefined } = {},
+    options: VisitorOptions = {},
   ): Promise<VisitorToken> {
     const issued = await this.#caller.json<{ token: string; expires_unix_ms: number }>({
       method: "POST",
       path: "/v1/tokens",
       query: { valid_for: toSeconds(options.validFor) },
-      body: documentOf({ subscribe }),
+      body: documentOf({ subscribe, send: options.send, send_rate: options.sendRate?.toString() }),
       isRepeatable: true,
       signal: options.signal,
     });

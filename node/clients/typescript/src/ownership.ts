@@ -159,8 +159,17 @@ export class Owners {
       const entry = { close: () => claim.release() };
       return await lead(new Ownership(this.#caller, claim, grant, entry));
     } finally {
-      await claim.release();
+      await this.#release(claim);
     }
+  }
+
+  /** A program that never looks at `lost` must hear that it may not have been the only owner. */
+  #release(claim: Claim): Promise<void> {
+    if (claim.checkOver() && claim.endReason !== "released" && !claim.failure) {
+      const loss = `role ${claim.role} was lost before its release (${claim.endReason})`;
+      this.#caller.warn(`${loss}; another program may have owned it meanwhile`);
+    }
+    return claim.release();
   }
 
   #hold({ claim, grant }: Won, signal: AbortSignal | undefined): Ownership {
@@ -168,7 +177,7 @@ export class Owners {
     const entry = {
       close: async () => {
         unsubscribe();
-        await claim.release();
+        await this.#release(claim);
         this.#held.delete(entry);
       },
     };

@@ -1,6 +1,9 @@
 /** Payloads: how a program's values are sent, and how received bytes are read. */
 
+import { allocate, bytesOf, NO_BYTES, piecesOf, textOf } from "./bytes.js";
+import { describe, MayHaveArrived } from "./errors.js";
 import { listHeaders, type MessageHeaders } from "./headers.js";
+import { encoder, tagOf } from "./runtime.js";
 
 /**
  * What a message, a reply, a job or a result carries.
@@ -21,9 +24,9 @@ export type Payload =
   | null
   | undefined;
 
-/** A payload in the node's JSON. */
+/** A payload in the node's JSON, or in a batch. */
 export interface WirePayload {
-  payload?: string;
+  payload?: string | Uint8Array;
   payload_hex?: string;
 }
 
@@ -34,11 +37,6 @@ export interface Body {
   length: number | undefined;
   headers: [name: string, value: string][];
 }
-
-const encoder = new TextEncoder();
-const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-const strictDecoder = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
-const HEX_DIGITS = encoder.encode("0123456789abcdef");
 
 /** Marks a value to be sent as JSON. Only a string needs this, which is otherwise sent as text. */
 export function json(value: unknown): Payload {
@@ -79,8 +77,8 @@ export function bodyOf(
   const raw = rawDataOf(payload);
   const data = raw ?? encodeJson(payload);
   const headers = listHeaders(options.headers, raw === undefined, options.group);
-  if (data instanceof Uint8Array) return { data, length: data.length, headers };
-  return { data, length: data instanceof Blob ? data.size : undefined, headers };
+  if (ArrayBuffer.isView(data)) return { data, length: data.length, headers };
+  return { data, length: Symbol.asyncIterator in data ? undefined : data.size, headers };
 }
 
 /** Returns the text or the bytes of a payload in the node's JSON. */
@@ -93,53 +91,57 @@ export function contentOf(wire: WirePayload): string | Uint8Array {
   return bytes;
 }
 
-/** Writes bytes as the payload of an item in a batch. */
-export function wireOf(bytes: Uint8Array): WirePayload {
+/** Yields the bytes of a body as its source gives them. */
+export async function* chunksOf(data: Body["data"]): AsyncGenerator<Uint8Array, void> {
+  if (ArrayBuffer.isView(data)) return yield data;
   try {
-    return { payload: strictDecoder.decode(bytes) };
-  } catch {
-    const hex = new Uint8Array(2 * bytes.length);
-    bytes.forEach((byte, at) => {
-      hex[2 * at] = HEX_DIGITS[byte >> 4] as number;
-      hex[2 * at + 1] = HEX_DIGITS[byte & 15] as number;
-    });
-    return { payload_hex: textOf(hex) };
+    for await (const chunk of Symbol.asyncIterator in data ? data : piecesOf(data.stream())) {
+      if (typeof chunk === "string") yield bytesOf(chunk);
+      else if (ArrayBuffer.isView(chunk)) yield viewOf(chunk);
+      else throw new TypeError("a stream has to give text or bytes");
+    }
+  } catch (cause) {
+    const message = `the payload could not be read to its end: ${describe(cause)}`;
+    throw new MayHaveArrived(message, { type: "unreadable", cause });
   }
 }
 
-/** Decodes UTF-8, and keeps a byte order mark. */
-export function textOf(bytes: Uint8Array): string {
-  return decoder.decode(bytes);
+/** Returns the bytes of any typed array, without copying them. */
+export function viewOf(view: ArrayBufferView): Uint8Array {
+  if (view instanceof Uint8Array) return view;
+  return new Uint8Array(view.buffer, view.byteOffset, view.byteLength);
 }
 
-/** Encodes the JSON of a batch or of other arguments, which has no message headers. */
+/** Encodes the JSON of a call's arguments, which has no message headers. */
 export function documentOf(value: object): Body {
   return bodyOf(JSON.stringify(value));
 }
 
 function rawDataOf(payload: unknown): Body["data"] | undefined {
-  if (payload === undefined) return new Uint8Array();
-  if (typeof payload === "string") return encoder.encode(payload);
-  // Bytes are copied, because they are sent later and the caller may reuse its buffer.
-  if (payload instanceof ArrayBuffer) return new Uint8Array(payload).slice();
+  if (payload === undefined) return NO_BYTES;
+  if (typeof payload === "string") return bytesOf(payload);
+  if (typeof payload !== "object" || payload === null) return undefined;
   if (ArrayBuffer.isView(payload)) {
-    return new Uint8Array(payload.buffer, payload.byteOffset, payload.byteLength).slice();
+    // Bytes are copied, because they are sent later and the caller may reuse its buffer.
+    const copy = allocate(payload.byteLength);
+    copy.set(viewOf(payload));
+    return copy;
   }
-  if (payload instanceof Blob) return payload;
-  if (typeof payload === "object" && payload !== null && Symbol.asyncIterator in payload) {
+  const tag = tagOf(payload);
+  if (tag === "ArrayBuffer") return rawDataOf(new Uint8Array(payload as ArrayBuffer));
+  if (tag === "Blob" || tag === "File") return payload as Blob;
+  if (tag === "ReadableStream") return piecesOf(payload as ReadableStream<Uint8Array>);
+  if (tag === "Promise") throw new TypeError("a payload cannot be a promise: await it");
+  if (Symbol.asyncIterator in payload) {
     // An error of a Node.js stream that nothing reads yet would end the process. Reading repeats it.
     (payload as { on?(event: "error", listener: () => void): void }).on?.("error", () => {});
     return payload as AsyncIterable<Uint8Array | string>;
-  }
-  if (payload instanceof ReadableStream) {
-    throw new TypeError("this browser cannot send a stream: pass a Blob");
   }
   return undefined;
 }
 
 function encodeJson(value: unknown): Uint8Array {
-  if (value instanceof Promise) throw new TypeError("a payload cannot be a promise: await it");
   const text: string | undefined = JSON.stringify(value);
   if (text === undefined) throw new TypeError(`JSON cannot encode this ${typeof value}`);
-  return encoder.encode(text);
+  return bytesOf(text);
 }

@@ -1,6 +1,6 @@
 /** When a call is tried again, and when it is given up. */
 
-import { isTemporary, Unreachable } from "./errors.js";
+import { hasType, isTemporary, Unreachable } from "./errors.js";
 import { now } from "./time.js";
 
 const PAUSE_FIRST_MS = 100;
@@ -13,6 +13,7 @@ export class Retry {
   #giveUpAt: number;
   #pauseMs = PAUSE_FIRST_MS;
   #workedAt: number | undefined;
+  #hasWorked = false;
   #hasWarned = false;
   readonly #warn: ((error: Error) => void) | undefined;
 
@@ -25,9 +26,11 @@ export class Retry {
   /** Returns the milliseconds until the next attempt, or throws the error if there is none. */
   pauseAfter(error: unknown): number {
     const leftMs = this.#giveUpAt - now();
-    if (!isTemporary(error) || leftMs <= 0) throw error;
+    // A load balancer that has worked may lose its affinity while its nodes change.
+    const mayPass = isTemporary(error) || (this.#hasWorked && hasType(error, "no-affinity"));
+    if (!mayPass || leftMs <= 0) throw error;
     if (this.#workedAt === undefined) {
-      if (leftMs === Infinity && !this.#hasWarned) this.#warn?.(error);
+      if (leftMs === Infinity && !this.#hasWarned) this.#warn?.(error as Error);
       this.#hasWarned = leftMs === Infinity;
     } else if (now() - this.#workedAt > WORKS_AFTER_MS) {
       this.#pauseMs = PAUSE_FIRST_MS;
@@ -50,6 +53,7 @@ export class Retry {
   /** Records a success, after which the retries never end. */
   noteSuccess(): void {
     this.#giveUpAt = Infinity;
+    this.#hasWorked = true;
     this.#workedAt ??= now();
     this.#hasWarned = false;
   }

@@ -1,6 +1,7 @@
 /** Reads an ordinary role: confirms what the program has handled, and hands back the rest. */
 
-import type { Call, Caller } from "./caller.js";
+import type { Call } from "./call.js";
+import type { Caller } from "./caller.js";
 import { hasType } from "./errors.js";
 import { type Arrival, EventReader, type Source } from "./event-reader.js";
 import { isMessage } from "./events.js";
@@ -85,23 +86,41 @@ export class RoleReader implements Source {
   }
 
   async open(signal?: AbortSignal): Promise<void> {
-    const first = await this.#reader.peek(signal);
+    await this.#reader.ready(signal);
+    const first = this.#reader.peek();
     // A program that closes without reading hands back everything after the greeting.
     if (first?.name === "holding") this.#taken = first;
   }
 
-  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
-    this.#handledId = this.#taken?.id ?? "";
-    if (this.confirms && !this.#isConfirming) void this.#confirm();
-    const arrival = await this.#reader.next(signal);
-    // An event that is overtaken by `close` has been handed back, so the program must not get it.
-    if (arrival === undefined || this.#reader.closed.aborted) return undefined;
-    this.#taken = arrival;
+  take(): Arrival | undefined {
+    this.#noteHandled();
+    const arrival = this.#reader.take();
+    this.#taken = arrival ?? this.#taken;
     return arrival;
   }
 
+  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
+    this.#noteHandled();
+    for (;;) {
+      await this.#reader.ready(signal);
+      const arrival = this.take();
+      if (arrival || this.#reader.isStopped) return arrival;
+    }
+  }
+
   async close(isHandled: boolean): Promise<void> {
+    this.#reader.stop();
+    await this.#handBack(isHandled);
     this.#reader.disconnect();
+  }
+
+  #noteHandled(): void {
+    if (this.#reader.isStopped) return;
+    this.#handledId = this.#taken?.id ?? "";
+    if (this.confirms && !this.#isConfirming) void this.#confirm();
+  }
+
+  async #handBack(isHandled: boolean): Promise<void> {
     const comesAgain = !isHandled && this.isHeldForEvent;
     const after = comesAgain ? this.#handledId : this.#taken?.id;
     if (!after || !this.#handsBack) return;
@@ -111,7 +130,8 @@ export class RoleReader implements Source {
       query: { after },
       timeoutMs: HAND_BACK_WITHIN_MS,
       patienceMs: 0,
-      kind: "answer",
+      kind: "unlimited",
+      via: this.#reader.link,
     };
     // A node that is away has lost the events anyway.
     await this.#caller.call(call).catch(() => {});
@@ -126,7 +146,14 @@ export class RoleReader implements Source {
       const upto = this.#handledId;
       const path = `${this.#path}/ack`;
       try {
-        await this.#caller.call({ method: "POST", path, query: { upto }, kind: "own", signal });
+        await this.#caller.call({
+          method: "POST",
+          path,
+          query: { upto },
+          kind: "unlimited",
+          via: this.#reader.link,
+          signal,
+        });
         this.#confirmedId = upto;
       } catch (error) {
         if (hasType(error, "gone")) this.#confirmedId = upto;

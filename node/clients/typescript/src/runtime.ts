@@ -1,10 +1,13 @@
-/** What differs between Node.js and a browser. No other module knows where it runs. */
+/** What differs between Node.js, browsers, edge runtimes and the sandboxes of test runners. */
 
 /** The part of Node's `process` that the client uses. */
 export interface Process {
+  argv: string[];
   env: Record<string, string | undefined>;
   pid: number;
-  versions?: { node?: string; undici?: string };
+  versions?: { node?: string };
+  getBuiltinModule?(name: string): unknown;
+  nextTick(callback: () => void): void;
   prependListener(signal: "SIGTERM", listener: () => void): void;
   removeListener(signal: "SIGTERM", listener: () => void): void;
   listenerCount(signal: "SIGTERM"): number;
@@ -12,48 +15,54 @@ export interface Process {
   exit(code: number): void;
 }
 
-/** What carries the requests of Node's `fetch`. */
-interface Dispatcher {
-  dispatch(options: object, handler: object): boolean;
-}
-
-const globals = globalThis as {
+type Globals = typeof globalThis & {
   process?: Process;
   setImmediate?: (callback: () => void) => void;
-  [dispatcher: symbol]: Dispatcher | undefined;
 };
+
+const globals = globalThis as Globals;
+/** The edge runtime of Next.js has Node's globals, but they throw when they are called. */
+const isEdge = "EdgeRuntime" in globalThis;
 
 /** The process, or undefined in a browser, where a bundler may have left an imitation. */
-export const process = globals.process?.versions?.node ? globals.process : undefined;
+export const nodeProcess = !isEdge && globals.process?.versions?.node ? globals.process : undefined;
+/** The environment variables, of which a browser has none. */
+export const env = globals.process?.env ?? {};
+/** Whether this is a web page, or a test's imitation of one. */
+export const isPage = "document" in globalThis;
 
-/**
- * Lifts the limit of 300 s that Node's `fetch` puts on a response, because a job may take longer.
- *
- * The request still goes through the global dispatcher, with any proxy that the program has set.
- */
-const withoutTimeouts: Dispatcher = {
-  dispatch(options, handler) {
-    const first = globals[Symbol.for("undici.globalDispatcher.1")];
-    const second = globals[Symbol.for("undici.globalDispatcher.2")];
-    const dispatcher = ("onRequestStart" in handler ? (second ?? first) : first) as Dispatcher;
-    return dispatcher.dispatch({ ...options, headersTimeout: 0, bodyTimeout: 0 }, handler);
-  },
-};
+/** Returns a module of Node.js 20.16 or later, in a way that bundlers do not try to follow. */
+export function builtin<T = Globals>(name: string): T | undefined {
+  return nodeProcess?.getBuiltinModule?.(name) as T | undefined;
+}
 
-/** The options of `fetch`. Browsers have a cache, and frameworks such as Next.js add one. */
-export const fetchOptions: object = {
-  cache: "no-store",
-  ...(process?.versions?.undici && { dispatcher: withoutTimeouts }),
-};
+// Timers and clocks are taken at the start, because a node's time goes on when a test fakes its own.
+const timers = builtin("timers") ?? globals;
+export const startTimer = timers.setTimeout.bind(globalThis);
+export const stopTimer = timers.clearTimeout.bind(globalThis);
+export const monotonicClock = (builtin("perf_hooks") ?? globals).performance;
+export const wallClock = Date;
+const immediate = nodeProcess && unlessFake(timers.setImmediate);
+const nextTick = unlessFake(nodeProcess?.nextTick);
+
+// jsdom hides these globals.
+const codecs = builtin("util") ?? globals;
+export const encoder = new codecs.TextEncoder();
+export const decoder = new codecs.TextDecoder("utf-8", { ignoreBOM: true });
+
+/** Calls a function before the next task; in Node.js, after the promises that are ready. */
+export function endOfTurn(callback: () => void): void {
+  void Promise.resolve().then(nextTick ? () => nextTick(callback) : callback);
+}
 
 /** Calls a function in a later task. It uses no timer, which a background tab would delay. */
 export function nextTurn(callback: () => void): void {
-  if (globals.setImmediate) {
-    globals.setImmediate(callback);
-  } else if (typeof MessageChannel === "undefined") {
-    setTimeout(callback);
+  if (immediate) {
+    immediate(callback);
+  } else if (isEdge || globals.MessageChannel === undefined) {
+    startTimer(callback);
   } else {
-    const { port1, port2 } = new MessageChannel();
+    const { port1, port2 } = new globals.MessageChannel();
     port1.onmessage = () => {
       port1.close();
       callback();
@@ -62,42 +71,34 @@ export function nextTurn(callback: () => void): void {
   }
 }
 
-/** Reports when the visitor leaves the page and returns to it, until the signal aborts. */
-export function watchPage(onHide: () => void, onShow: () => void, signal: AbortSignal): void {
-  globalThis.addEventListener?.("pagehide", onHide, { signal });
-  globalThis.addEventListener?.("pageshow", onShow, { signal });
+/** Lets the event loop read its sockets once. */
+export function pollSockets(): Promise<void> {
+  if (immediate === undefined) return Promise.resolve();
+  // The first may run before the loop polls again.
+  return new Promise((resolve) => immediate(() => immediate(resolve)));
+}
+
+/** Returns the name of the running script, without its folder and its extension. */
+export function scriptName(): string | undefined {
+  const file = nodeProcess?.argv[1]?.split(/[/\\]/).at(-1);
+  return file?.replace(/\.[cm]?[jt]s$/, "").slice(0, 128) || undefined;
 }
 
 /**
- * Lets the event loop poll its sockets once, so that `fetch` drops those that the node has closed.
- *
- * A call that is written to such a socket would have to be reported as "may have arrived".
+ * During `next build`, this throws the error by which Next.js learns that a page is dynamic.
+ * Otherwise the page would make its calls once, while it is built, and never for a visitor.
  */
-export function pollSockets(): Promise<void> {
-  const { setImmediate } = globals;
-  if (setImmediate === undefined) return Promise.resolve();
-  // The first may run before the loop polls again.
-  return new Promise((resolve) => setImmediate(() => setImmediate(resolve)));
+export const refusePrerender =
+  env.NEXT_PHASE === "phase-production-build"
+    ? () => fetch("data:,", { cache: "no-store" })
+    : undefined;
+
+/** Returns the name of a built-in class. Unlike `instanceof`, it works across a test's sandbox. */
+export function tagOf(value: unknown): string {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
 }
 
-/** Starts a timer that does not keep the process alive. */
-export function afterIfAlive(ms: number, callback: () => void): void {
-  (setTimeout(callback, ms) as unknown as { unref?(): void }).unref?.();
-}
-
-/** The cause that Node.js gives for a failed `fetch`. A browser gives none. */
-export interface NetworkCause {
-  message?: string;
-  code?: string;
-  syscall?: string;
-  errors?: NetworkCause[];
-}
-
-const CONNECT_CODES = /CONNECT_TIMEOUT|CERT|UNABLE_TO_|ERR_SSL_WRONG_VERSION_NUMBER/;
-
-/** Says whether a `fetch` is known to have failed before it wrote its request. */
-export function isConnectFailure(cause: NetworkCause): boolean {
-  if (cause.errors?.length) return cause.errors.every(isConnectFailure);
-  const isSystemCall = cause.syscall === "connect" || cause.syscall === "getaddrinfo";
-  return isSystemCall || CONNECT_CODES.test(cause.code ?? "");
+/** The fake timers of Jest, Vitest and Sinon have a `clock`. */
+function unlessFake<T extends object>(schedule: T | undefined): T | undefined {
+  return schedule && "clock" in schedule ? undefined : schedule;
 }

@@ -1,18 +1,13 @@
 /** Messages, batches and requests: their options and their results. */
 
-import { ACCEPT_JSON, type Call, type Caller, type Query, segment } from "./caller.js";
+import { bytesOf } from "./bytes.js";
+import { type Call, parse, type Query, segment, targetOf } from "./call.js";
+import type { Caller } from "./caller.js";
 import { errorOfProblem, type Problem, type RolecastError } from "./errors.js";
-import type { MessageHeaders } from "./headers.js";
+import { encodeBatch } from "./frames.js";
+import { headersOfReply, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
-import {
-  bodyOf,
-  contentOf,
-  documentOf,
-  type Payload,
-  Received,
-  type WirePayload,
-  wireOf,
-} from "./payload.js";
+import { bodyOf, contentOf, type Payload, Received, viewOf, type WirePayload } from "./payload.js";
 import { type Abortable, type Duration, toMs, toSeconds } from "./time.js";
 
 /** Which holders of a role a call is for, and how long it may take. */
@@ -161,6 +156,12 @@ interface WireSent extends Partial<Omit<Sent, "roles">> {
   evicted_id?: boolean;
 }
 
+interface BatchItem {
+  json: string;
+  bytes: Uint8Array;
+  hasId: boolean;
+}
+
 /** What happens to a message to a role that has no receiver. */
 type IfNobody = "drop" | undefined;
 
@@ -207,6 +208,14 @@ const SEND_OPTIONS: OptionNames<SendOptions> = {
   order: true,
 };
 
+/** Most calls have no parameters of their own, so their targets are kept for this many roles. */
+const TEMPLATES_MAX = 1024;
+const templates = {
+  send: new Map<string, Call>(),
+  publish: new Map<string, Call>(),
+  request: new Map<string, Call>(),
+};
+
 /** Sends one message. */
 export async function send(
   caller: Caller,
@@ -217,10 +226,15 @@ export async function send(
 ): Promise<Sent> {
   if (ifNobody === "drop") checkOptions("publish", options, PUBLISH_OPTIONS);
   else checkOptions("send", options, SEND_OPTIONS);
-  const { order, id, key, group } = options;
-  const query = { ...sendQuery(options, ifNobody), order, id, key, group };
-  const call = roleCall(caller, role, "messages", options, query);
-  return sentOf(await caller.json({ ...call, body: bodyOf(payload, options) }));
+  const call = fromTemplate(templates[ifNobody ? "publish" : "send"], caller, role, options, () => {
+    const { order, id, key, group } = options;
+    const query = Object.assign(sendQuery(options, ifNobody), { order, id, key, group });
+    return roleCall(caller, role, "messages", options, query);
+  });
+  call.body = bodyOf(payload, options);
+  const sent = sentOf(parse(await caller.call(call)));
+  if (sent.holders === 0) warnOfPattern(caller, role);
+  return sent;
 }
 
 /** Sends a batch, and returns a result or an error for each message. */
@@ -235,8 +249,22 @@ export async function sendMany(
   else checkOptions("sendMany", options, SEND_MANY_OPTIONS);
   if (typeof messages === "string") throw new TypeError("a batch is a list of messages");
   const call = roleCall(caller, role, "messages/batch", options, sendQuery(options, ifNobody));
-  const body = documentOf({ messages: Array.from(messages, itemOf) });
-  const { results } = await caller.json<{ results: (WireSent | Problem)[] }>({ ...call, body });
+  const items: string[] = [];
+  const payloads: Uint8Array[] = [];
+  call.isRepeatable = true;
+  // A generator may reuse its buffer for the next message.
+  const isLazy = !Array.isArray(messages);
+  for (const message of messages) {
+    const { json, bytes, hasId } = itemOf(message);
+    items.push(json);
+    payloads.push(isLazy ? new Uint8Array(bytes) : bytes);
+    call.isRepeatable &&= hasId;
+  }
+  const data = encodeBatch(items, payloads);
+  call.body = { data, length: data.length, headers: [] };
+  call.headers = { "content-type": "application/vnd.rolecast.batch" };
+  const { results } = await caller.json<{ results: (WireSent | Problem)[] }>(call);
+  if ((results[0] as WireSent | undefined)?.holders === 0) warnOfPattern(caller, role);
   return results.map((result) => ("status" in result ? errorOfProblem(result) : sentOf(result)));
 }
 
@@ -249,7 +277,13 @@ export async function request(
 ): Promise<Reply> {
   checkOptions("request", options, REQUEST_OPTIONS);
   if (options.to === "all") throw new TypeError("use requestAll to ask every holder");
-  return new Reply(await caller.json(requestCall(caller, role, payload, options)));
+  const call = fromTemplate(templates.request, caller, role, options, () =>
+    roleCall(caller, role, "requests", options, {}),
+  );
+  call.body = bodyOf(payload, options);
+  const { headers, body } = await caller.call(call);
+  const node = headers.get("rolecast-node") ?? "";
+  return new Reply({ node, headers: headersOfReply(headers), payload: body });
 }
 
 /** Asks every holder. */
@@ -260,7 +294,8 @@ export async function requestAll(
   options: RequestAllOptions,
 ): Promise<(Reply | NoReply)[]> {
   checkOptions("requestAll", options, REQUEST_ALL_OPTIONS);
-  const call = requestCall(caller, role, payload, { ...options, to: "all" });
+  const call = roleCall(caller, role, "requests", { ...options, to: "all" }, {});
+  call.body = bodyOf(payload, options);
   const { answers } = await caller.json<{ answers: WireReply[] }>(call);
   return answers.map((answer) => {
     const { node, problem, may_have_arrived: mayHaveArrived = true } = answer;
@@ -275,29 +310,52 @@ export function keepQuery(options: KeepOptions): Query {
 }
 
 const FOREIGN_WILDCARD = /(?:^|[:/.])([>#+])(?:$|[:/.])/;
-const warnedOfWildcard = new WeakSet<Caller>();
 
 /** Returns the path of a role, and warns once of the wildcards of NATS, MQTT and RabbitMQ. */
 export function rolePath(caller: Caller, role: string): string {
   const path = `/v1/roles/${segment(role)}`;
   const wildcard = FOREIGN_WILDCARD.exec(role)?.[1];
-  if (wildcard !== undefined && !warnedOfWildcard.has(caller)) {
-    warnedOfWildcard.add(caller);
+  if (wildcard !== undefined) {
     const instead = 'the only wildcard is a "*" at the end, as in "orders:*"';
-    caller.warn(`"${wildcard}" is an ordinary character in the role ${role}; ${instead}`);
+    caller.warnOnce(
+      "wildcard",
+      `"${wildcard}" is an ordinary character in the role ${role}; ${instead}`,
+    );
   }
   return path;
 }
 
-function requestCall(
+function warnOfPattern(caller: Caller, role: string): void {
+  if (role === "*" || !role.endsWith("*")) return;
+  caller.warnOnce(
+    "pattern",
+    `a message to ${role} has reached nobody: a pattern stands for the roles that have a holder, ` +
+      "and not for visitors or other subscribers of patterns; have those listen to a common role",
+  );
+}
+
+/** Returns what `make` would, without encoding the same name and parameters for each call. */
+function fromTemplate(
+  known: Map<string, Call>,
   caller: Caller,
   role: string,
-  payload: Payload,
-  options: RequestOptions,
+  options: RoleOptions,
+  make: () => Call,
 ): Call {
-  const call = roleCall(caller, role, "requests", options, {});
-  // As HTTP headers, a reply's headers could exceed the 16 KiB that Node's `fetch` accepts.
-  return { ...call, kind: "request", headers: ACCEPT_JSON, body: bodyOf(payload, options) };
+  for (const name in options) {
+    if (name !== "headers" && name !== "signal" && name !== "timeout") return make();
+  }
+  let template = known.get(role);
+  if (template?.timeoutMs !== (toMs(options.timeout) ?? caller.timeoutMs)) {
+    template = make();
+    template.target = targetOf(template, 0);
+    template.signal = undefined;
+    if (known.size >= TEMPLATES_MAX) known.clear();
+    if (!FOREIGN_WILDCARD.test(role)) known.set(role, template);
+  }
+  const call = { ...template };
+  call.signal = options.signal;
+  return call;
 }
 
 function roleCall(
@@ -314,11 +372,18 @@ function roleCall(
   return {
     method: "POST",
     path: `${rolePath(caller, role)}/${resource}`,
-    query: { ...query, to, ...place, exact, sticky, prefer_site: options.preferSite },
+    query: Object.assign(query, place, { to, exact, sticky, prefer_site: options.preferSite }),
     limits: { timeout: timeoutMs },
     timeoutMs,
     patienceMs: timeoutMs,
-    kind: query.ack ? "request" : "short",
+    kind: query.ack || resource === "requests" ? "request" : "short",
+    // A node that has gone must not hold back the calls to other holders.
+    destination:
+      to === undefined || to === "one" || to === "all" ? `role ${role}` : `${to} ${role}`,
+    isOrdered: resource !== "requests",
+    isRepeatable: Boolean(query.id),
+    target: undefined,
+    body: undefined,
     signal,
   };
 }
@@ -332,18 +397,20 @@ function sendQuery(options: SendManyOptions, ifNobody: IfNobody): Query {
   };
 }
 
-function itemOf(message: string | Uint8Array | Outgoing): object {
-  const isBare = typeof message === "string" || message instanceof Uint8Array;
-  const { payload, headers, id, key, group, ...unknown } = isBare
-    ? ({ payload: message } as Outgoing)
-    : message;
+function itemOf(message: string | Uint8Array | Outgoing): BatchItem {
+  if (typeof message === "string" || ArrayBuffer.isView(message)) {
+    const bytes = typeof message === "string" ? bytesOf(message) : viewOf(message);
+    return { json: `{"payload":${bytes.length}}`, bytes, hasId: false };
+  }
+  const { payload, headers, id, key, group, ...unknown } = message;
   // Without this check, a value that was meant as JSON would become an empty message.
-  if (!(isBare || "payload" in message) || Object.keys(unknown).length > 0) {
+  if (!("payload" in message) || Object.keys(unknown).length > 0) {
     throw new TypeError("a message of a batch is text, bytes, or { payload, headers, id, … }");
   }
   const body = bodyOf(payload, { headers, group });
-  if (!(body.data instanceof Uint8Array)) throw new TypeError("a batch takes no stream or Blob");
-  return { ...wireOf(body.data), headers: Object.fromEntries(body.headers), id, key, group };
+  if (!ArrayBuffer.isView(body.data)) throw new TypeError("a batch takes no stream or Blob");
+  const item = { payload: body.length, headers: Object.fromEntries(body.headers), id, key, group };
+  return { json: JSON.stringify(item), bytes: body.data, hasId: Boolean(id) };
 }
 
 function sentOf(wire: WireSent): Sent {
@@ -352,7 +419,9 @@ function sentOf(wire: WireSent): Sent {
     holders: wire.holders ?? ("position" in wire ? 0 : 1),
     node: wire.node ?? undefined,
     position: wire.position ?? undefined,
-    roles: Object.fromEntries((wire.roles ?? []).map(({ role, holders }) => [role, holders])),
+    roles: wire.roles
+      ? Object.fromEntries(wire.roles.map(({ role, holders }) => [role, holders]))
+      : {},
     acknowledged: wire.acknowledged ?? undefined,
     lost: wire.lost ?? [],
     skipped: wire.skipped ?? [],

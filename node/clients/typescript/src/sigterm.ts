@@ -5,8 +5,8 @@
  * every process of a service, and a parent such as npm then signals its child again.
  */
 
-import { afterIfAlive, process } from "./runtime.js";
-import { now } from "./time.js";
+import { nodeProcess } from "./runtime.js";
+import { afterIfAlive, now } from "./time.js";
 
 /** A worker, as the signal handler sees it. */
 export interface Drainable {
@@ -22,6 +22,8 @@ const ECHO_WITHIN_MS = 500;
 const EXIT_WITHIN_MS = 5000;
 const GIVE_BACK_WITHIN_MS = 3000;
 const EXIT_CODE = 128 + 15;
+/** Copies of this package share one listener, or each would leave the exit to the other. */
+const SHARED = Symbol.for("rolecast.drainOnSigterm");
 
 const workers = new Set<Drainable>();
 let isListening = false;
@@ -29,8 +31,14 @@ let stop: { since: number; hasOtherHandler: boolean } | undefined;
 
 /** Has SIGTERM drain a worker, until the returned function is called. */
 export function drainOnSigterm(worker: Drainable): () => void {
+  const shared = globalThis as { [SHARED]?: typeof register };
+  shared[SHARED] ??= register;
+  return shared[SHARED](worker);
+}
+
+function register(worker: Drainable): () => void {
   // Coming first, the listener also sees the handlers that `once` is about to remove.
-  if (!isListening) process?.prependListener("SIGTERM", onSigterm);
+  if (!isListening) nodeProcess?.prependListener("SIGTERM", onSigterm);
   isListening = true;
   workers.add(worker);
   if (stop) worker.drain();
@@ -47,7 +55,7 @@ function onSigterm(): void {
     stop = { since: now(), hasOtherHandler: handlerCount() > 1 };
     for (const worker of workers) worker.drain();
   } else if (now() - stop.since >= ECHO_WITHIN_MS) {
-    const exit = () => process?.exit(EXIT_CODE);
+    const exit = () => nodeProcess?.exit(EXIT_CODE);
     afterIfAlive(GIVE_BACK_WITHIN_MS, exit);
     Promise.all([...workers].map((worker) => worker.giveBack())).then(exit, exit);
   }
@@ -60,19 +68,25 @@ function onSigterm(): void {
 function handlerCount(): number {
   const emitters: ({ count?: number } | undefined)[] = [
     Reflect.get(globalThis, Symbol.for("signal-exit: emitter")),
-    Reflect.get(process ?? {}, "__signal_exit_emitter__"),
+    Reflect.get(nodeProcess ?? {}, "__signal_exit_emitter__"),
   ];
   const passive = emitters.reduce((sum, emitter) => sum + (emitter?.count ?? 0), 0);
-  return (process?.listenerCount("SIGTERM") ?? 0) - passive;
+  return (nodeProcess?.listenerCount("SIGTERM") ?? 0) - passive;
 }
 
 function stopListening(): void {
   if (workers.size > 0) return;
-  process?.removeListener("SIGTERM", onSigterm);
+  nodeProcess?.removeListener("SIGTERM", onSigterm);
   isListening = false;
   // Without the workers the signal would have ended the program, so a server must not outlive it.
   if (stop && !stop.hasOtherHandler) {
-    afterIfAlive(EXIT_WITHIN_MS, () => process?.kill(process.pid, "SIGTERM"));
+    afterIfAlive(EXIT_WITHIN_MS, terminate);
   }
   stop = undefined;
+}
+
+function terminate(): void {
+  // The kernel ignores a signal to process 1 of a container, unless that has a handler.
+  if (nodeProcess?.pid === 1) nodeProcess.exit(EXIT_CODE);
+  else nodeProcess?.kill(nodeProcess.pid, "SIGTERM");
 }

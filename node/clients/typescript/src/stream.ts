@@ -75,6 +75,8 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
    */
   async next({ signal }: Abortable = {}): Promise<IteratorResult<T, undefined>> {
     if (this.#reading && !this.#reading.signal?.aborted) this.#refuseSecondReader();
+    const value = this.#reading || signal ? undefined : this.#takeBuffered();
+    if (value !== undefined) return { done: false, value };
     const reading = { signal };
     this.#reading = reading;
     try {
@@ -128,6 +130,21 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     );
   }
 
+  /** Takes an item of a backlog, without the promises that a wait needs. */
+  #takeBuffered(): T | undefined {
+    if (this.#endsAfterItem || duePause()) return undefined;
+    const arrival = this.#source.take?.();
+    return arrival && this.#begin(arrival);
+  }
+
+  #begin(arrival: Arrival): T | undefined {
+    const value = this.#convert(arrival);
+    if (value === undefined) return undefined;
+    if (this.#hasLoop) this.#enter("handling");
+    noteBusy();
+    return value;
+  }
+
   async #take(signal: AbortSignal | undefined): Promise<IteratorResult<T, undefined>> {
     if (this.#endsAfterItem) void this.#end(true);
     this.#enter("pausing");
@@ -141,11 +158,8 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
         this.#signal?.throwIfAborted();
         return { done: true, value: undefined };
       }
-      const value = this.#convert(arrival);
-      if (value === undefined) continue;
-      if (this.#hasLoop) this.#enter("handling");
-      noteBusy();
-      return { done: false, value };
+      const value = this.#begin(arrival);
+      if (value !== undefined) return { done: false, value };
     }
   }
 

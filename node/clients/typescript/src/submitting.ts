@@ -1,8 +1,10 @@
 /** Submits jobs, and waits for their results or returns their tickets. */
 
-import { type Answer, type Call, type Caller, parse, segment } from "./caller.js";
+import { type Call, parse, segment } from "./call.js";
+import type { Caller } from "./caller.js";
 import { hasType, MayHaveArrived, RolecastError } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
+import type { Answer } from "./link.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import { type Body, bodyOf, type Payload } from "./payload.js";
 import { type KeepOptions, keepQuery } from "./sending.js";
@@ -87,8 +89,9 @@ export async function submit(
   }
   // Only its ticket finds a kept job again after the node has restarted.
   const began = now();
-  const issued = parse<WireTicket>(await post(caller, queue, body, { ...options, wait: false }));
-  const ticket = new Ticket(caller, issued.ticket, issued);
+  const answer = await post(caller, queue, body, { ...options, wait: false });
+  const issued = parse<WireTicket>(answer);
+  const ticket = new Ticket(caller, issued.ticket, issued, answer.link);
   if (!waits) return ticket;
   try {
     const result = await ticket.result({ timeout: leftMs(options, began), signal: options.signal });
@@ -125,8 +128,8 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
   const isKeyed = key !== undefined;
   const waitsForWorker = wait || (isKeyed && (body.length ?? Infinity) > BUFFERED_PART_BYTES_MAX);
   let kind: Call["kind"] = "short";
-  // The parts that hold the connections would wait for those that get none.
-  if (waitsForWorker) kind = isKeyed ? "own" : "result";
+  // The parts in flight would wait for those beyond the limit.
+  if (waitsForWorker) kind = isKeyed ? "unlimited" : "result";
   return {
     method: "POST",
     path: `/v1/queues/${segment(queue)}/jobs`,
@@ -144,6 +147,13 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
     patienceMs: firstLimitMs,
     queuedMsMax: firstLimitMs,
     kind,
+    // An urgent job must not wait behind others, unless they are of its group.
+    destination: isKeyed
+      ? undefined
+      : `queue ${group === undefined ? (priority ?? 0) : 0} ${queue}`,
+    isOrdered: !waitsForWorker,
+    // A job that has been rescheduled and has run would be stored again.
+    isRepeatable: Boolean(id) && !options.reschedule,
     signal,
   };
 }

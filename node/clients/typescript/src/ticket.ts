@@ -1,7 +1,9 @@
 /** Jobs whose result is fetched later. An error in asking about a job is never the job's outcome. */
 
-import { type Answer, type Call, type Caller, parse, segment } from "./caller.js";
+import { type Call, parse, segment } from "./call.js";
+import type { Caller } from "./caller.js";
 import { hasType, JobFailed, MayHaveArrived, RolecastError, Unreachable } from "./errors.js";
+import type { Answer, Link } from "./link.js";
 import { Received } from "./payload.js";
 import { Retry } from "./retry.js";
 import { type Abortable, type Duration, now, sleep, toMs } from "./time.js";
@@ -57,7 +59,7 @@ export class Result extends Received {
 
 /** How long one request waits for a result: less than proxies allow by default. */
 const POLL_MS = 20_000;
-/** A wait that gets no connection for so long asks without waiting. This is a guess. */
+/** A wait that gets no turn for so long asks without waiting. This is a guess. */
 const LOOK_EVERY_MS = 5000;
 /** How long a lookup may continue after the timeout of its wait. This is a guess. */
 const LAST_LOOK_MS = 5000;
@@ -74,14 +76,17 @@ export class Ticket {
   /** If so: how far that job had come. */
   readonly duplicateOf: JobStatus | undefined;
   readonly #caller: Caller;
+  /** The way to the only node that knows a job which is not kept. */
+  readonly #via: Link | undefined;
   readonly #path: string;
   readonly #patienceMs: number;
 
-  constructor(caller: Caller, id: number | string, issued?: WireTicket) {
+  constructor(caller: Caller, id: number | string, issued?: WireTicket, link?: Link) {
     this.id = /^\d+$/.test(String(id)) ? Number(id) : id;
     this.isDuplicate = issued?.duplicate ?? false;
     this.duplicateOf = issued?.duplicate && issued.phase ? statusOf(issued) : undefined;
     this.#caller = caller;
+    this.#via = typeof this.id === "number" ? link : undefined;
     this.#path = `/v1/tickets/${segment(String(id))}`;
     this.#patienceMs = issued ? Infinity : caller.workerPatienceMs;
   }
@@ -120,7 +125,7 @@ export class Ticket {
   /** Says whether the job is `waiting`, `running`, `done` or `failed`. */
   async state(options: Abortable = {}): Promise<JobState> {
     try {
-      const answer = await this.#look(options.signal);
+      const answer = await this.#look(this.#lookup(options.signal));
       if (answer.status !== 202) return "done";
       return parse<WireTicket>(answer).state === "running" ? "running" : "waiting";
     } catch (error) {
@@ -131,26 +136,37 @@ export class Ticket {
 
   /** Says how far the job has come, in more detail than `state`, and with its last error. */
   async status(options: Abortable = {}): Promise<JobStatus> {
+    const call = { ...this.#lookup(options.signal), path: `${this.#path}/status`, limits: {} };
+    const status = statusOf(parse(await this.#look(call)));
+    const hasRun = status.phase === "done" || status.phase === "failed";
+    const lacksDetails = hasRun && !(status.attempt > 0 && (status.node ?? status.lastError));
+    return lacksDetails ? this.#statusOfOutcome(status, options) : status;
+  }
+
+  /** Adds the attempts, the node and the reason from the job's outcome, while that is stored. */
+  async #statusOfOutcome(known: JobStatus, options: Abortable): Promise<JobStatus> {
     try {
-      const answer = await this.#look(options.signal);
+      const answer = await this.#look(this.#lookup(options.signal));
       if (answer.status === 202) return statusOf(parse(answer));
       const { attempts, node } = new Result(answer);
       return { phase: "done", attempt: attempts, node };
     } catch (error) {
       if (!this.#isOutcome(error)) throw error;
-      const phase = error.phase as JobPhase | undefined;
-      if (error instanceof JobFailed) {
-        return { phase: phase ?? "failed", attempt: error.attempts, lastError: error.reason };
-      }
-      if (phase === undefined) throw error;
-      return { phase, attempt: 0 };
+      if (!(error instanceof JobFailed)) return known;
+      return { phase: known.phase, attempt: error.attempts, lastError: error.reason };
     }
   }
 
   /** Cancels the job and deletes the ticket. It returns whether that came before the job was done. */
   async cancel({ signal }: Abortable = {}): Promise<boolean> {
     try {
-      const call = { method: "DELETE", path: this.#path, isRepeatable: true, signal } as const;
+      const call = {
+        method: "DELETE",
+        path: this.#path,
+        isRepeatable: true,
+        via: this.#via,
+        signal,
+      } as const;
       return (await this.#caller.call(call)).headers.get("rolecast-cancelled") !== "false";
     } catch (error) {
       if (hasType(error, "gone")) return false;
@@ -158,7 +174,7 @@ export class Ticket {
     }
   }
 
-  /** Waits for the job's end once, or only looks at the job if no connection is free for that. */
+  /** Waits for the job's end once, or only looks at the job if too many calls are waiting. */
   async #poll(leftMs: number, signal: AbortSignal | undefined): Promise<Answer> {
     const wait = Math.min(POLL_MS, leftMs);
     const timeoutMs = Math.max(wait, Math.min(this.#caller.timeoutMs, leftMs + LAST_LOOK_MS));
@@ -189,20 +205,27 @@ export class Ticket {
   }
 
   /** Looks at the job, with the client's usual patience. */
-  async #look(signal: AbortSignal | undefined): Promise<Answer> {
+  async #look(call: Call): Promise<Answer> {
     const retry = new Retry(this.#caller.patienceMs);
     for (;;) {
       try {
-        return await this.#caller.call(this.#lookup(signal));
+        return await this.#caller.call(call);
       } catch (error) {
         if (this.#isOutcome(error)) throw asOutcome(error);
-        await sleep(retry.pauseAfter(ofQuestion(error)), signal);
+        await sleep(retry.pauseAfter(ofQuestion(error)), call.signal);
       }
     }
   }
 
   #lookup(signal: AbortSignal | undefined): Call {
-    return { method: "GET", path: this.#path, limits: { wait: 0 }, patienceMs: 0, signal };
+    return {
+      method: "GET",
+      path: this.#path,
+      limits: { wait: 0 },
+      patienceMs: 0,
+      via: this.#via,
+      signal,
+    };
   }
 
   /** Says whether the error of a lookup is how the job ended, and not trouble in asking. */

@@ -1,6 +1,6 @@
 /** Durations, timers, and waits that a signal can end. */
 
-import { pollSockets } from "./runtime.js";
+import { monotonicClock, pollSockets, startTimer, stopTimer } from "./runtime.js";
 
 /** Milliseconds, or a text with a unit, such as `"30s"` or `"7d"`. */
 export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
@@ -43,23 +43,29 @@ export function toRange(pauses: readonly [Duration, Duration] | undefined): stri
 
 /** Writes an age or a point in time as the node reads it. */
 export function toSince(since: Duration | Date | undefined): string | undefined {
-  return since instanceof Date ? since.toISOString() : toSeconds(since);
+  return typeof since === "object" ? since.toISOString() : toSeconds(since);
 }
 
 /** Reads the monotonic clock, in milliseconds. */
 export function now(): number {
-  return performance.now();
+  return monotonicClock.now();
 }
 
 /** Calls a function after any delay, or never if that is infinite. The result cancels the timer. */
-export function after(ms: number, callback: () => void): () => void {
+export function after(ms: number, callback: () => void, keepsAlive = true): () => void {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const arm = (left: number) => {
     const fire = left > TIMER_MS_MAX ? () => arm(left - TIMER_MS_MAX) : callback;
-    timer = setTimeout(fire, Math.max(0, Math.min(Math.ceil(left), TIMER_MS_MAX)));
+    timer = startTimer(fire, Math.max(0, Math.min(Math.ceil(left), TIMER_MS_MAX)));
+    if (!keepsAlive) (timer as { unref?(): void }).unref?.();
   };
   if (ms !== Infinity) arm(ms);
-  return () => clearTimeout(timer);
+  return () => stopTimer(timer);
+}
+
+/** Starts a timer that does not keep the process alive. */
+export function afterIfAlive(ms: number, callback: () => void): () => void {
+  return after(ms, callback, false);
 }
 
 /**
@@ -68,11 +74,11 @@ export function after(ms: number, callback: () => void): () => void {
  * After a blocked event loop, timers fire before the sockets are read. The time by which this timer
  * is late is therefore added once, up to `ms`, so that a response that has arrived is not dropped.
  */
-export function afterSilence(ms: number, callback: () => void): () => void {
+export function afterSilence(ms: number, callback: () => void, start = after): () => void {
   const dueAt = now() + ms;
   let isCancelled = false;
-  let cancelTimer = after(ms, () => {
-    cancelTimer = after(Math.min(now() - dueAt, ms), async () => {
+  let cancelTimer = start(ms, () => {
+    cancelTimer = start(Math.min(now() - dueAt, ms), async () => {
       await pollSockets();
       if (!isCancelled) callback();
     });
@@ -137,6 +143,7 @@ export class Condition {
 
   /** Has every waiting task check its state again. */
   notify(): void {
+    if (this.#waiters.size === 0) return;
     for (const wake of this.#waiters) wake();
   }
 

@@ -24,7 +24,7 @@ export function isVisitorToken(token: string | undefined): boolean {
 export class TokenCache {
   readonly #source: Token | undefined;
   #pending: Issue | undefined;
-  #current: { token: string } | undefined;
+  #current: string | undefined;
   #wasAccepted = false;
 
   constructor(source: Token | undefined) {
@@ -36,24 +36,26 @@ export class TokenCache {
     return typeof this.#source === "function";
   }
 
-  /** Returns the token in an object, which identifies it for `discard`. */
-  async obtain(withinMs: number, signal?: AbortSignal): Promise<{ token: string } | undefined> {
+  /** Whether the function has been called and has not returned. */
+  get isPending(): boolean {
+    return this.#pending !== undefined;
+  }
+
+  /** Returns the token for a new connection. */
+  async obtain(signal: AbortSignal): Promise<string | undefined> {
     const source = this.#source;
-    if (typeof source !== "function") {
-      return source === undefined ? undefined : { token: checked(source) };
-    }
+    if (typeof source !== "function") return source === undefined ? undefined : checked(source);
     if (this.#current) return this.#current;
     if (!this.#pending || now() - this.#pending.askedAt >= RETURNS_WITHIN_MS) {
       this.#pending = { token: this.#ask(source), askedAt: now() };
       this.#adopt(this.#pending);
     }
-    const token = await within(this.#pending.token, Math.min(withinMs, RETURNS_WITHIN_MS), signal);
-    return this.#current ?? { token };
+    return within(this.#pending.token, RETURNS_WITHIN_MS, signal);
   }
 
-  /** Forgets a token that the node has refused, unless it has been replaced already. */
-  discard(refused: { token: string } | undefined): void {
-    if (this.#current === refused) this.#current = undefined;
+  /** Forgets a token that the node has refused. */
+  discard(): void {
+    this.#current = undefined;
   }
 
   /** Records that the node has accepted a token. */
@@ -82,15 +84,12 @@ export class TokenCache {
 
   /** Keeps the function's result, even if no call waits for it any more. */
   #adopt(issue: Issue): void {
-    const settle = (current: { token: string } | undefined) => {
+    const settle = (current: string | undefined) => {
       if (this.#pending !== issue) return;
       this.#pending = undefined;
       this.#current = current;
     };
-    issue.token.then(
-      (token) => settle({ token }),
-      () => settle(undefined),
-    );
+    issue.token.then(settle, () => settle(undefined));
   }
 }
 

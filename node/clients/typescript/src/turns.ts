@@ -5,7 +5,7 @@
  * pause, many short handlers would add up to one long block, in which no lease is renewed.
  */
 
-import { nextTurn, pollSockets, process } from "./runtime.js";
+import { nextTurn, nodeProcess, pollSockets } from "./runtime.js";
 import { now, sleep } from "./time.js";
 
 const BUSY_MS_MAX = 10;
@@ -37,7 +37,7 @@ export function duePause(): Promise<void> | undefined {
 }
 
 async function pauseAfter(busyMs: number): Promise<void> {
-  if (process === undefined) {
+  if (nodeProcess === undefined) {
     await new Promise<void>(nextTurn);
   } else {
     await pollSockets();

@@ -1,34 +1,26 @@
 /** Takes the jobs of a queue, runs a handler for each, and drains. */
 
-import { ACCEPT_JSON, type Answer, type Call, type Caller, parse, segment } from "./caller.js";
-import { describe, foreign, isUnknownParameter } from "./errors.js";
-import { conditionsOf, type MessageHeaders } from "./headers.js";
+import { type Batch, type Call, segment } from "./call.js";
+import type { Caller } from "./caller.js";
+import { describe, hasType } from "./errors.js";
 import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
-import { BATCH_MAX, JobEnds } from "./job-ends.js";
+import { JobEnds } from "./job-ends.js";
+import { CONSUMER_OPTIONS, type ConsumerSettings, consumerQuery } from "./kept.js";
+import { elapsedMs, instant } from "./lease.js";
+import type { Link } from "./link.js";
 import type { OptionNames } from "./options.js";
 import type { Payload } from "./payload.js";
 import { Retry } from "./retry.js";
+import { endOfTurn, pollSockets } from "./runtime.js";
 import { type Drainable, drainOnSigterm } from "./sigterm.js";
-import {
-  after,
-  afterSilence,
-  Condition,
-  type Duration,
-  now,
-  onAbort,
-  sleep,
-  toMs,
-  toRange,
-  toSeconds,
-  toSince,
-} from "./time.js";
+import { after, Condition, type Duration, now, onAbort, sleep, toMs, toSeconds } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
 
 /** Does a job. What it returns is the result, and what it throws fails the attempt. */
 export type Handler = (job: Job) => unknown;
 
-/** The options of `work`. */
-export interface WorkOptions {
+/** The options of `work`. The settings of a consumer need `keptAs`. */
+export interface WorkOptions extends ConsumerSettings {
   /** How many jobs run at a time; 1 by default. */
   atOnce?: number | undefined;
   /**
@@ -44,18 +36,6 @@ export interface WorkOptions {
   signal?: AbortSignal | undefined;
   /** The name of the consumer, for a worker that takes kept messages. */
   keptAs?: string | undefined;
-  /** With `keptAs`: takes only the messages with these headers. `{}` removes the filter. */
-  where?: MessageHeaders | undefined;
-  /** With `keptAs`: how often a message is tried before it becomes a dead letter. */
-  attempts?: number | undefined;
-  /** With `keptAs`: the first and the longest pause before a retry. */
-  backOff?: readonly [Duration, Duration] | undefined;
-  /** With `keptAs`: runs the messages one at a time and in order. */
-  inOrder?: boolean | undefined;
-  /** Where a new consumer starts: at a position, or with the next message that is sent. */
-  from?: number | "new" | undefined;
-  /** Where a new consumer starts: at an age or at a time. */
-  since?: Duration | Date | undefined;
 }
 
 /** The names of the options of `work` without a handler. */
@@ -63,32 +43,44 @@ export const JOB_LOOP_OPTIONS: OptionNames<Omit<WorkOptions, "atOnce">> = {
   alive: true,
   timeLimit: true,
   rate: true,
-  signal: true,
   keptAs: true,
-  where: true,
-  attempts: true,
-  backOff: true,
-  inOrder: true,
-  from: true,
-  since: true,
+  ...CONSUMER_OPTIONS,
 };
 /** The names of the options of `work` with a handler. */
 export const WORK_OPTIONS: OptionNames<WorkOptions> = { atOnce: true, ...JOB_LOOP_OPTIONS };
 
-/**
- * How long one poll waits for a job.
- *
- * `fetch` cannot withdraw a poll and still read a job that is on its way, and such a job would lose
- * an attempt. A draining worker therefore lets its poll end, so polls are short.
- */
-const POLL_MS = 2000;
-/** A draining worker does not wait longer for a node that leaves its poll unanswered. */
-const LAST_POLL_MS = POLL_MS + 2000;
-const POLL_SILENCE_MS_MAX = 10_000;
+/** The first event of a worker's stream. */
+interface Working {
+  feed: number;
+  era?: string | null;
+  notice?: string | null;
+  warning?: string | null;
+  start_ignored?: boolean;
+}
+
+/** One stream of jobs. */
+interface Feed {
+  id: number;
+  link: Link;
+  grant: Batch["grant"];
+  /** How many jobs the worker has accepted from it. The node requeues the others. */
+  accepted: number;
+  /** The slots that the node has and has not used. */
+  slots: number;
+  /** The bytes that have arrived since the last grant. */
+  owedBytes: number;
+}
+
+/** Slots limit the jobs, so this only has to be enough for a batch. */
+const WINDOW_BYTES = 4 << 20;
+/** More than a node ever runs, and few enough for a credit frame. */
+const SLOTS_MAX = 65_536;
+/** A draining worker does not wait longer for a node that does not respond. */
+const DELETE_FEED_WITHIN_MS = 2000;
+/** A job's first lease begins early by at most one such part of its length. */
+const CHECKS_PER_LEASE = 20;
 /** A job that waits no longer than this is begun, however short its time limit is. */
 const LATE_MS_MIN = 50;
-/** With the default limit of connections, 64 jobs of a worker learn of a cancellation at once. */
-const CONNECTIONS_PER_WATCH = 12;
 
 /** Keeps up to `atOnce` jobs running, until it is drained. */
 export class Worker implements Drainable {
@@ -97,17 +89,16 @@ export class Worker implements Drainable {
   readonly #state: WorkerState;
   readonly #options: WorkOptions;
   readonly #atOnce: number;
-  readonly #take: Call;
+  readonly #call: Call;
   readonly #id = randomId();
   readonly #attempts = new Set<Attempt>();
   readonly #changed = new Condition();
   readonly #draining = new AbortController();
-  readonly #abandonPoll = new AbortController();
   #failure: { error: unknown } | undefined;
-  /** A take that fails is repeated with its number, so that the node requeues the jobs in it. */
-  #takeNumber = 1;
-  /** A node of release 0.1.3 refuses the ids of workers and takes. */
-  #areIdsRefused = false;
+  #feed: Feed | undefined;
+  #isGrantDue = false;
+  /** When the sockets were last known to be read. A job may have lain in one since then. */
+  #polledAt = instant();
   #hasAnswer = false;
   #isStandby = false;
   #notice = "";
@@ -123,13 +114,12 @@ export class Worker implements Drainable {
     this.#state = {
       caller,
       queue,
-      ends: new JobEnds(caller, queue),
+      ends: new JobEnds(caller),
       aliveMs: toMs(options.alive ?? "30s"),
       timeLimitMs: toMs(options.timeLimit) ?? Infinity,
       draining: this.#draining.signal,
-      watchesLeft: Math.floor(caller.connections / CONNECTIONS_PER_WATCH),
     };
-    this.#take = { ...takeCall(this.#state, options), signal: this.#abandonPoll.signal };
+    this.#call = workCall(this.#state, options);
   }
 
   drain(): void {
@@ -148,21 +138,15 @@ export class Worker implements Drainable {
   }
 
   async giveBack(): Promise<void> {
-    await Promise.all([...this.#attempts].map((attempt) => attempt.giveBack(!this.#areIdsRefused)));
+    await Promise.all([...this.#attempts].map((attempt) => attempt.giveBack(true)));
   }
 
   /** Works until it is drained. An error that lasts is thrown once the running jobs have ended. */
   async run(handler: Handler): Promise<void> {
-    let cancelTimer = () => {};
-    const cleanups = [
-      onAbort(this.#draining.signal, () => {
-        cancelTimer = afterSilence(LAST_POLL_MS, () => this.#abandonPoll.abort());
-      }),
-      onAbort(this.#options.signal, () => this.drain()),
-      drainOnSigterm(this),
-    ];
+    const cleanups = [onAbort(this.#options.signal, () => this.drain())];
+    if (this.#state.caller.drainsOnSigterm) cleanups.push(drainOnSigterm(this));
+    void this.#watchEventLoop();
     await this.#takeJobs(handler).catch((error) => this.#fail(error));
-    cancelTimer();
     await this.idle();
     // A program that calls `work` in a loop must not starve its timers once it is drained.
     await sleep(0);
@@ -171,63 +155,132 @@ export class Worker implements Drainable {
   }
 
   async #takeJobs(handler: Handler): Promise<void> {
-    const { caller, queue, draining, aliveMs, timeLimitMs } = this.#state;
-    // After a poll that took this long, as in a blocked event loop, another worker may have its jobs.
-    const staleAfterMs = Math.max(LAST_POLL_MS, Math.min(aliveMs, timeLimitMs));
+    const { caller, queue, draining } = this.#state;
     const retry = new Retry(caller.workerPatienceMs, (error) =>
       caller.warn(`the worker of ${queue} waits for its node: ${error.message}`),
     );
     while (!draining.aborted) {
       try {
-        const polledAt = now();
-        const jobs = await this.#poll();
-        const isStale = now() - polledAt >= staleAfterMs;
-        this.#takeNumber++;
-        retry.noteSuccess();
-        // All their leases begin before a handler can block the event loop.
-        const attempts = jobs.map((job) => new Attempt(this.#state, job));
-        for (const attempt of attempts) void this.#occupySlot(attempt, handler, isStale);
+        await this.#deleteFeed();
+        if (!draining.aborted) await this.#readFeed(handler, retry);
       } catch (error) {
-        // After any other error, the node may come back with another release.
-        this.#areIdsRefused = !this.#areIdsRefused && isUnknownParameter(error, "worker");
-        if (!draining.aborted && !this.#areIdsRefused) {
-          await sleep(retry.pauseForNode(error), draining);
-        }
+        if (!draining.aborted) await sleep(retry.pauseForNode(error), draining);
       }
-      await this.#changed.until(() => draining.aborted || this.#attempts.size < this.#atOnce);
+    }
+    // The jobs of a feed that cannot be deleted return when their leases end.
+    await this.#deleteFeed().catch(() => {});
+  }
+
+  /** Runs the jobs of one stream until the worker drains, or throws why the stream has ended. */
+  async #readFeed(handler: Handler, retry: Retry): Promise<void> {
+    const { caller, draining } = this.#state;
+    const query = { ...this.#call.query, worker: this.#id, era: this.#era };
+    const call = { ...this.#call, query, signal: draining };
+    // Handlers start from this task, so that they have the async context of the call of `work`.
+    const batches: Batch[] = [];
+    const arrived = new Condition();
+    let end: { error: unknown } | undefined;
+    const onBatch = (batch: Batch) => {
+      batches.push(batch);
+      arrived.notify();
+    };
+    void caller.stream(call, { bytes: WINDOW_BYTES, slots: 0 }, onBatch).then((error) => {
+      end = { error };
+      arrived.notify();
+    });
+    for (;;) {
+      await arrived.until(() => batches.length > 0 || end !== undefined);
+      if (draining.aborted) return;
+      if (end) throw end.error;
+      retry.noteSuccess();
+      for (const batch of batches.splice(0)) this.#onBatch(batch, handler);
     }
   }
 
-  async #poll(): Promise<WireJob[]> {
-    const count = Math.min(this.#atOnce - this.#attempts.size, BATCH_MAX);
-    const ids = this.#areIdsRefused
-      ? {}
-      : { worker: this.#id, take_id: this.#takeNumber, era: this.#era };
-    // The first response has the era, which the worker needs as soon as its node restarts.
-    const wait = this.#hasAnswer || this.#options.keptAs === undefined ? {} : { wait: 0 };
-    const take = { ...this.#take, query: { ...this.#take.query, ...ids, ...wait } };
-    const call =
-      count === 1 ? take : { ...take, path: `${take.path}/batch`, query: { ...take.query, count } };
-    const answer = await this.#state.caller.call(call);
-    this.#era = answer.headers.get("rolecast-era") ?? this.#era;
-    this.#passOnWarnings(answer);
-    if (answer.status === 204) return [];
-    const jobs = count === 1 ? [parse<WireJob>(answer)] : parse<{ jobs?: WireJob[] }>(answer).jobs;
-    if (!jobs?.every(({ job }) => typeof job === "number")) throw foreign("it sends no jobs");
-    return jobs;
+  #onBatch({ items, bytes, link, grant }: Batch, handler: Handler): void {
+    // After a long block of the event loop, another worker may have these jobs, or soon will.
+    const isStale = elapsedMs(this.#polledAt) > Math.max(LATE_MS_MIN, (this.#leaseMs() * 2) / 3);
+    if (isStale) void this.#notePoll();
+    for (const item of items) {
+      if (item.event === "working") {
+        const working = item as unknown as Working;
+        this.#feed ??= { id: working.feed, link, grant, accepted: 0, slots: 0, owedBytes: 0 };
+        this.#era = working.era ?? this.#era;
+        this.#passOnWarnings(working);
+      } else if (item.event === "job" && this.#feed) {
+        this.#feed.accepted++;
+        this.#feed.slots--;
+        const attempt = new Attempt(this.#state, item as unknown as WireJob, link, this.#polledAt);
+        void this.#occupySlot(attempt, handler, isStale);
+      }
+    }
+    if (this.#feed) this.#feed.owedBytes += bytes;
+    this.#grantSoon();
   }
 
-  /** Warns once of what the node repeats with every response. */
-  #passOnWarnings({ headers }: Answer): void {
+  /** Grants the slots that become free in this turn with one frame. */
+  #grantSoon(): void {
+    if (this.#isGrantDue) return;
+    this.#isGrantDue = true;
+    endOfTurn(() => {
+      this.#isGrantDue = false;
+      const feed = this.#feed;
+      if (feed === undefined) return;
+      const slots = Math.min(this.#atOnce, SLOTS_MAX) - this.#attempts.size - feed.slots;
+      if (slots === 0 && feed.owedBytes < WINDOW_BYTES / 2) return;
+      feed.grant({ bytes: feed.owedBytes, slots });
+      feed.slots += slots;
+      feed.owedBytes = 0;
+    });
+  }
+
+  /** Tells the node which jobs have arrived, so that the others cost no attempt. */
+  async #deleteFeed(): Promise<void> {
+    const feed = this.#feed;
+    if (feed === undefined) return;
+    try {
+      await this.#state.caller.call({
+        method: "DELETE",
+        path: `/v1/feeds/${feed.id}`,
+        query: { after: feed.accepted },
+        timeoutMs: DELETE_FEED_WITHIN_MS,
+        patienceMs: 0,
+        kind: "unlimited",
+        via: feed.link,
+      });
+    } catch (error) {
+      if (!hasType(error, "gone")) throw error;
+    }
+    this.#feed = undefined;
+  }
+
+  async #watchEventLoop(): Promise<void> {
+    const { draining } = this.#state;
+    while (!draining.aborted) {
+      await this.#notePoll();
+      await sleep(this.#leaseMs() / CHECKS_PER_LEASE, draining);
+    }
+  }
+
+  async #notePoll(): Promise<void> {
+    const before = instant();
+    await pollSockets();
+    this.#polledAt = before;
+  }
+
+  #leaseMs(): number {
+    return Math.min(this.#state.aliveMs, this.#state.timeLimitMs);
+  }
+
+  /** Warns once of what the node repeats with every stream. */
+  #passOnWarnings({ warning, notice, start_ignored: isStartIgnored }: Working): void {
     const { caller, queue } = this.#state;
-    // Later polls find the consumer that the first one has created.
-    if (!this.#hasAnswer && headers.has("rolecast-start-ignored")) {
+    // Later streams find the consumer that the first one has created.
+    if (!this.#hasAnswer && isStartIgnored) {
       const consumer = `the consumer ${this.#options.keptAs} of ${queue}`;
       caller.warn(`${consumer} exists and resumes where it was; kept(role).rewind() moves it back`);
     }
-    const warning = headers.get("rolecast-warning");
     if (warning && !this.#isStandby) caller.warn(`the worker of ${queue} waits: ${warning}`);
-    const notice = headers.get("rolecast-notice");
     if (notice && notice !== this.#notice) caller.warn(notice);
     this.#notice = notice ?? "";
     this.#hasAnswer = true;
@@ -237,6 +290,8 @@ export class Worker implements Drainable {
   async #occupySlot(attempt: Attempt, handler: Handler, isStale: boolean): Promise<void> {
     this.#attempts.add(attempt);
     try {
+      // Each job gets a task of its own, or `AsyncLocalStorage.enterWith` would reach the next.
+      await undefined;
       for (let pause = duePause(); pause; pause = duePause()) await pause;
       noteBusy();
       const { draining, timeLimitMs } = this.#state;
@@ -249,6 +304,7 @@ export class Worker implements Drainable {
     } finally {
       attempt.stop();
       this.#attempts.delete(attempt);
+      this.#grantSoon();
       this.#changed.notify();
     }
   }
@@ -268,13 +324,14 @@ export class Worker implements Drainable {
       if (!attempt.hasEnded) await attempt.job.fail(describe(error));
       return;
     }
-    await attempt.awaitEnd();
+    if (attempt.hasEnded) await attempt.awaitEnd();
     if (!attempt.hasEnded) await this.#finish(attempt.job, result);
   }
 
   /** Runs the handler. One that ignores its signal is left behind at the time limit. */
-  #withinTimeLimit(attempt: Attempt, handler: Handler): Promise<unknown> {
+  #withinTimeLimit(attempt: Attempt, handler: Handler): unknown {
     const { timeLimitMs } = this.#state;
+    if (timeLimitMs === Infinity) return handler(attempt.job);
     return new Promise((resolve, reject) => {
       const cancel = after(attempt.takenAt + timeLimitMs - now(), () => {
         const message = `the time limit of ${timeLimitMs} ms was exceeded`;
@@ -298,9 +355,8 @@ export class Worker implements Drainable {
       }
       const problem = `cannot be sent: ${describe(error)}`;
       this.#state.caller.warn(`the result of a job of ${job.queue} ${problem}`);
-      // Only the consumer `default` runs kept jobs, for whose results a client may wait.
-      const hasResults = (this.#options.keptAs ?? "default") === "default";
-      await (hasResults ? job.reject(`its result ${problem}`) : job.done());
+      // A kept job would become a dead letter, which an operator is told to run again.
+      await (job.position === undefined ? job.reject(`its result ${problem}`) : job.done());
     }
   }
 
@@ -361,31 +417,17 @@ function randomId(): string {
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-function takeCall({ caller, queue, aliveMs }: WorkerState, options: WorkOptions): Call {
-  const { rate, attempts, from } = options;
-  const conditions = conditionsOf(options.where);
+function workCall({ queue, aliveMs }: WorkerState, options: WorkOptions): Call {
   return {
     method: "POST",
-    path: `/v1/queues/${segment(queue)}/take`,
+    path: `/v1/queues/${segment(queue)}/work`,
     query: {
-      wait: toSeconds(POLL_MS),
       parts: true,
       alive: toSeconds(aliveMs),
       time_limit: toSeconds(options.timeLimit),
-      rate,
+      rate: options.rate,
       as: options.keptAs,
-      where: options.where && conditions.length === 0 ? "" : conditions,
-      attempts,
-      back_off: toRange(options.backOff),
-      in_order: options.inOrder,
-      from: from === "new" ? undefined : from,
-      new: from === "new" || undefined,
-      since: toSince(options.since),
-      program: caller.program,
+      ...consumerQuery(options),
     },
-    headers: ACCEPT_JSON,
-    timeoutMs: POLL_SILENCE_MS_MAX,
-    patienceMs: 0,
-    kind: "own",
   };
 }

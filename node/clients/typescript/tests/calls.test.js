@@ -3,9 +3,8 @@ import { getEventListeners, once } from "node:events";
 import { createReadStream } from "node:fs";
 import { createRequire } from "node:module";
 import { test } from "node:test";
-import { setImmediate, setTimeout } from "node:timers/promises";
+import { setTimeout } from "node:timers/promises";
 import { Mesh } from "../dist/index.js";
-import { Quota } from "../dist/pool.js";
 import { block, mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js";
 
 test("calls share one listener on a long-lived signal, and leave none", async (t) => {
@@ -24,19 +23,11 @@ test("calls share one listener on a long-lived signal, and leave none", async (t
   assert.equal(process.listenerCount("SIGTERM"), 0);
 });
 
-test("a call outlasts the timeout of Node's fetch", async (t) => {
+test("a wait for a job outlasts the client's timeout", async (t) => {
   const url = await mockNode(t, (_, response) =>
-    setTimeout(2000).then(() => sendJson(response, 17)),
+    setTimeout(1000).then(() => sendJson(response, 17)),
   );
-  // The first use of `Headers` loads the dispatcher, whose 300 s this test shortens.
-  new Headers();
-  const key = Symbol.for("undici.globalDispatcher.1");
-  const usual = globalThis[key];
-  globalThis[key] = new usual.constructor({ headersTimeout: 1 });
-  t.after(() => {
-    globalThis[key] = usual;
-  });
-  assert.equal((await new Mesh(url).submit("slow")).json(), 17);
+  assert.equal((await new Mesh({ url, timeout: 10 }).submit("slow")).json(), 17);
 });
 
 test("a name that a URL would resolve is refused instead of reaching another resource", async (t) => {
@@ -124,10 +115,15 @@ test("a loop over jobs fails the job that it does not end", async (t) => {
 
 test("a call bypasses the cache that a framework adds to fetch", async (t) => {
   const calls = [];
-  const url = await mockNode(t, (request, response) => {
-    calls.push(request.url);
-    sendJson(response, { findings: [{ kind: "no-worker" }] });
-  });
+  const url = await mockNode(
+    t,
+    (request, response) => {
+      calls.push(request.url);
+      sendJson(response, { findings: [{ kind: "no-worker" }] });
+    },
+    { lacksUpgrade: true },
+  );
+  if (process.getBuiltinModule) t.mock.method(process, "getBuiltinModule", () => undefined);
   const { mock } = t.mock.method(globalThis, "fetch");
   assert.deepEqual(await new Mesh(url).findings(), [{ kind: "no-worker" }]);
   assert.deepEqual(calls, ["/v1/findings"]);
@@ -178,7 +174,7 @@ test("own and work refuse a function after their options", async (t) => {
   assert.throws(() => mesh.work("jobs", { atOnce: 2 }, assert.fail), order);
 });
 
-test("a submit that waits long for a connection warns once, and goes on", async (t) => {
+test("a submit that waits long for its turn warns once, and goes on", async (t) => {
   const warnings = [];
   const warned = new AbortController();
   const mayRespond = Promise.race([
@@ -196,46 +192,13 @@ test("a submit that waits long for a connection warns once, and goes on", async 
   assert.match(warnings[0], /crawl.*raise connections/);
 });
 
-test("a free connection goes to the oldest call that has room", async () => {
-  const quota = new Quota(1);
-  const order = [];
-  const call = async (name) => {
-    await quota.acquire(name, Infinity);
-    order.push(name);
-    quota.release(name);
-  };
-  await Promise.all([..."xaaabc"].map(call));
-  assert.equal(order.join(""), "xaaabc");
-});
-
-test("a flood of calls to one name keeps its order, and leaves room for others", async () => {
-  const quota = new Quota(4);
-  const granted = [];
-  for (const name of ["a1", "a2", "a3", "b1", "a4", "a5", "c1"]) {
-    void quota.acquire(name[0], Infinity).then(() => granted.push(name));
-  }
-  for (const name of "bcaaa") quota.release(name);
-  await setImmediate();
-  assert.deepEqual(granted, ["a1", "a2", "a3", "b1", "c1", "a4", "a5"]);
-});
-
-test("calls to many names leave a busy name its share", async () => {
-  const quota = new Quota(4, 3);
-  const granted = [];
-  for (const name of "wxyzaaaabc")
-    void quota.acquire(name, Infinity).then(() => granted.push(name));
-  for (const name of "wxyz") quota.release(name);
-  await setImmediate();
-  assert.equal(granted.join(""), "wxyzaaab");
-});
-
 test("a stream disconnects while its page is hidden, and then resumes", async (t) => {
   const page = new EventTarget();
   globalThis.addEventListener = page.addEventListener.bind(page);
   t.after(() => delete globalThis.addEventListener);
   const connections = [];
   const url = await mockNode(t, ({ headers }, response) => {
-    connections.push(response);
+    connections.push(response.socket);
     sendEvent(response, connections.length, "message", { payload: headers["last-event-id"] ?? "" });
   });
   const stream = await new Mesh(url).listen("chat", { release: true });
@@ -252,12 +215,18 @@ test("a stream disconnects while its page is hidden, and then resumes", async (t
 
 test("tools that ignore exports find the module and its types", () => {
   const { main, types, exports } = createRequire(import.meta.url)("../package.json");
-  assert.deepEqual({ types, default: main }, exports["."]);
+  assert.deepEqual({ types, default: main }, exports["."].require);
+});
+
+test("the package works as CommonJS", async (t) => {
+  const required = createRequire(import.meta.url)("rolecast");
+  assert.notEqual(required.Mesh, Mesh);
+  await new required.Mesh(await mockNode(t, simpleNode())).publish("chat");
 });
 
 test("a buffer may be reused as soon as the call has begun", async (t) => {
-  const url = await mockNode(t, async (request, response) => {
-    sendJson(response, Buffer.concat(await request.toArray()).toString());
+  const url = await mockNode(t, (request, response) => {
+    sendJson(response, request.body.toString());
   });
   const buffer = Buffer.from("first");
   const result = new Mesh(url).submit("echo", buffer);
@@ -280,8 +249,7 @@ test("jobs that a blocked loop has not begun go back before their time limit", a
   const node = simpleNode({ jobs: 4, calls });
   const url = await mockNode(t, (request, response) => {
     node(request, response);
-    // The worker polls again when it has run or returned its jobs.
-    if (calls.filter((call) => call.includes("/take")).length > 1) mesh.drain();
+    if (calls.filter((call) => /\/(done|back)$/.test(call)).length === 4) mesh.drain();
   });
   const mesh = new Mesh(url);
   let runs = 0;
@@ -302,12 +270,9 @@ test("a generator that does not run to its end fails its kept message", async (t
   for (const handler of [never, broken]) {
     const calls = [];
     const node = simpleNode({ calls });
-    // A node answers only once it has the whole body.
     const url = await mockNode(t, (request, response) => {
-      request.resume().on("end", () => {
-        node(request, response);
-        if (calls.filter((call) => call.includes("/take")).length > 1) mesh.drain();
-      });
+      node(request, response);
+      if (/\/(done|failed)/.test(request.url)) mesh.drain();
     });
     const mesh = new Mesh({ url, onWarning() {} });
     await mesh.work("orders", handler, { keptAs: "billing" });
@@ -328,22 +293,28 @@ test("an exact send asks the node to refuse a pattern", async (t) => {
   );
 });
 
-test("a worker and an owner leave out what an older node refuses", async (t) => {
-  const calls = [];
-  const respond = simpleNode({ calls });
-  const url = await mockNode(t, (request, response) => {
-    const [, name] = request.url.match(/[?&](worker|take_id|after|program)=/) ?? [];
-    if (name === undefined) return respond(request, response);
-    const detail = `this resource has no parameter "${name}"`;
-    sendJson(response, { type: "urn:rolecast:malformed", detail }, 400);
-  });
-  const mesh = new Mesh({ url });
-  await mesh.work("jobs", () => mesh.drain());
-  await mesh.own("leader", () => {});
-  assert.ok(calls.includes("DELETE /v1/claims/17"));
-  const named = new Mesh({ url, program: "shop" });
-  await assert.rejects(named.work("jobs", assert.fail), /no parameter "program"/);
-  await (await named.listen("chat", { observe: true })).close();
+test("a program is named after its option, its environment or its script", async (t) => {
+  const url = await mockNode(t, ({ hello }, response) => sendJson(response, hello));
+  const nameOf = async (program) => (await new Mesh({ url, program }).node()).program;
+  process.env.ROLECAST_PROGRAM = "billing";
+  assert.deepEqual([await nameOf("shop"), await nameOf()], ["shop", "billing"]);
+  delete process.env.ROLECAST_PROGRAM;
+  assert.equal(await nameOf(), "calls.test");
+});
+
+test("an unknown option of the client is a warning", () => {
+  const warnings = [];
+  new Mesh({ servers: "a", onWarning: (message) => warnings.push(message) });
+  assert.match(warnings.join(), /no option "servers": it takes url/);
+});
+
+test("a publish to a pattern that reaches nobody warns once", async (t) => {
+  const warnings = [];
+  const url = await mockNode(t, (_, response) => sendJson(response, { holders: 0 }));
+  const mesh = new Mesh({ url, onWarning: (message) => warnings.push(message) });
+  for (const role of ["user:17", "user:*", "user:*"]) await mesh.publish(role);
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /user:\* has reached nobody/);
 });
 
 test("a loop that is left confirms a request, but not a message to one holder", async (t) => {
@@ -351,7 +322,7 @@ test("a loop that is left confirms a request, but not a message to one holder", 
   const url = await mockNode(t, (request, response) => {
     const { pathname, searchParams } = new URL(request.url, "http://node");
     if (request.method === "DELETE") handedBack.push(searchParams.get("after"));
-    if (request.method !== "GET") return response.writeHead(204).end();
+    if (request.method !== "GET") return response.send(204);
     sendEvent(response, 1, "holding");
     sendEvent(response, 2, "message", { kind: pathname.split("/")[3], payload: "x" });
   });

@@ -112,3 +112,12 @@ test("a job that close waits for keeps its lock and its stream, and gets more", 
   assert.ok(calls.includes("DELETE /v1/roles/news/messages?after=2"));
   await assert.rejects(mesh.own("later"), Closed);
 });
+
+test("close warns of the jobs that it leaves unfinished", async (t) => {
+  const warnings = [];
+  const url = await mockNode(t, () => {});
+  const mesh = new Mesh({ url, onWarning: (message) => warnings.push(message) });
+  for (const to of "abc") mesh.submit("mail", to, { wait: false }).catch(() => {});
+  await mesh.close();
+  assert.match(warnings.join(), /leaves 3 .* unfinished/);
+});

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Mesh } from "../dist/index.js";
-import { block, mockNode, simpleNode } from "./mock-node.js";
+import { block, mockNode, simpleNode, until } from "./mock-node.js";
 
 const CHECKS = {
   lost: (owner) => assert.equal(owner.lost, true),
@@ -11,7 +11,7 @@ const CHECKS = {
 
 for (const [name, check] of Object.entries(CHECKS)) {
   test(`${name} shows an expired lease before a blocked loop runs again`, async (t) => {
-    const mesh = new Mesh(await mockNode(t, simpleNode({ leaseMs: 500 })));
+    const mesh = new Mesh({ url: await mockNode(t, simpleNode({ leaseMs: 500 })), onWarning() {} });
     await mesh.own("leader", (owner) => {
       block(510);
       check(owner);
@@ -20,7 +20,7 @@ for (const [name, check] of Object.entries(CHECKS)) {
 }
 
 test("a lease expires while the machine is suspended, and stays lost", async (t) => {
-  const mesh = new Mesh(await mockNode(t, simpleNode()));
+  const mesh = new Mesh({ url: await mockNode(t, simpleNode()), onWarning() {} });
   await mesh.own("leader", (owner) => {
     assert.equal(owner.signal.aborted, false);
     owner.signal.throwIfAborted();
@@ -49,3 +49,46 @@ for (const limit of ["alive", "timeLimit"]) {
     assert.deepEqual(seen, [false, true]);
   });
 }
+
+/** Returns a function that moves the wall clock forward. */
+function skippingClock(t) {
+  const original = Date.now;
+  let skippedMs = 0;
+  t.mock.method(Date, "now", () => original() + skippedMs);
+  return (ms) => {
+    skippedMs += ms;
+  };
+}
+
+test("a job's lease counts from when its heartbeat was sent", async (t) => {
+  const skip = skippingClock(t);
+  const serve = simpleNode();
+  const heartbeats = [];
+  const url = await mockNode(t, (request, response) =>
+    request.url.includes("/alive") ? heartbeats.push(response) : serve(request, response),
+  );
+  const mesh = new Mesh({ url, onWarning() {} });
+  const seen = [];
+  const handler = async (job) => {
+    mesh.drain();
+    await until(() => heartbeats.length === 1);
+    skip(400_000);
+    heartbeats[0].send(204);
+    await until(() => heartbeats.length === 2);
+    seen.push(job.lost);
+    skip(200_001);
+    seen.push(job.lost);
+  };
+  await mesh.work("jobs", handler, { alive: "10m" });
+  assert.deepEqual(seen, [false, true]);
+});
+
+test("own warns if its function has outlasted the lease", async (t) => {
+  const skip = skippingClock(t);
+  const warnings = [];
+  const url = await mockNode(t, simpleNode());
+  const mesh = new Mesh({ url, onWarning: (message) => warnings.push(message) });
+  await mesh.own("quick", () => {});
+  await mesh.own("slow", () => skip(60_000));
+  assert.match(warnings.join(), /^role slow was lost/);
+});

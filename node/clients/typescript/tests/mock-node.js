@@ -1,29 +1,135 @@
-/** A stand-in for a node, for what a real one does not do on demand. */
+/** A stand-in for a node, for what a real one does not do on demand. It has its own codec. */
 
 import { once } from "node:events";
 import { createServer } from "node:http";
+import { setTimeout as sleep } from "node:timers/promises";
+import { WebSocketServer } from "ws";
 
-/** Serves `respond(request, response)` until the test ends, and returns the URL. */
-export async function mockNode(test, respond) {
-  const server = createServer(respond);
+const [HELLO, CALL, RESPONSE, BATCH, CONTINUATION, CANCEL, CREDIT, PING, PONG, CLOSE] = [
+  1, 2, 3, 4, 5, 6, 7, 8, 9, 10,
+];
+const MORE = 128;
+
+/**
+ * Serves `respond(request, response)` for each complete call until the test ends, and returns the URL.
+ *
+ * `node` may change meanwhile. It can have `accepts(hello)`, `isStopping`, `ignoresPings`,
+ * `lacksUpgrade`, `lacksAffinity`, and a `refusal` with the status and body for every request.
+ */
+export async function mockNode(test, respond, node = {}) {
+  const sessions = [];
+  const sockets = new Set();
+  const server = createServer(async (request, response) => {
+    const { method, url, headers } = request;
+    const body = Buffer.concat(await request.toArray().catch(() => []));
+    const send = (status, text) => response.writeHead(status).end(text);
+    if (node.refusal) return send(...node.refusal);
+    if (url !== "/v1/connection") return respond({ method, url, headers, body }, { send });
+    if (method === "GET") {
+      response.writeHead(200, { "rolecast-connection": sessions.length }).flushHeaders();
+      return sessions.push(
+        session(request.socket, (bytes) => response.write(bytes), respond, node),
+      );
+    }
+    if (node.lacksAffinity) return sendProblem({ send }, 404, "gone");
+    sessions[headers["rolecast-connection"]](body);
+    send(204);
+  });
+  const verifyClient = (_, decide) => decide(!node.refusal && !node.lacksUpgrade, 426);
+  new WebSocketServer({ server, verifyClient }).on("connection", (webSocket, { socket }) => {
+    webSocket.on(
+      "message",
+      session(socket, (bytes) => webSocket.send(bytes), respond, node),
+    );
+  });
+  server.on("connection", (socket) => sockets.add(socket));
   server.keepAliveTimeout = 600_000;
   await once(server.listen(0, "127.0.0.1"), "listening");
   test.after(() => {
     server.close();
-    server.closeAllConnections();
+    for (const socket of sockets) socket.destroy();
   });
   return `http://127.0.0.1:${server.address().port}`;
 }
 
-/** Responds with JSON. */
-export function sendJson(response, value, status = 200) {
-  response.writeHead(status).end(JSON.stringify(value));
+function session(socket, write, respond, node) {
+  const calls = new Map();
+  let hello;
+  const send = (kind, id, content = "") =>
+    write(Buffer.concat([Buffer.of(kind), number(id), sized(content)]));
+  const onPiece = (id, piece, hasMore) => {
+    const { request, response } = calls.get(id);
+    request.body = Buffer.concat([request.body, piece]);
+    if (hasMore) send(CREDIT, id, Buffer.concat([number(piece.length), number(0)]));
+    else respond(request, response);
+  };
+  const handlers = {
+    [HELLO](_, content) {
+      hello = JSON.parse(content);
+      if (node.accepts?.(hello) === false) send(CLOSE, 0, problem(401, "unauthorized"));
+      else send(HELLO, 0, JSON.stringify({ protocol: 1, stopping: node.isStopping }));
+    },
+    [CALL](id, content, hasMore) {
+      const end = content.indexOf("\n\n");
+      const [first, ...lines] = content.toString("utf8", 0, end).split("\n");
+      const [method, url] = first.split(" ");
+      const headers = Object.fromEntries(lines.map((line) => line.split(": ")));
+      const response = {
+        socket,
+        send: (status, body = "") => send(RESPONSE, id, `${status}\n\n${body}`),
+        sendBatch: (items) => send(BATCH, id, batch(items)),
+      };
+      calls.set(id, { request: { method, url, headers, hello, body: Buffer.of() }, response });
+      onPiece(id, content.subarray(end + 2), hasMore);
+    },
+    [CONTINUATION]: onPiece,
+    [CANCEL]: (id) => calls.delete(id),
+    [CREDIT]: (id, content) => calls.get(id)?.response.onSlots?.(content.readUInt32BE(4)),
+    [PING]: (id) => node.ignoresPings || send(PONG, id),
+    [PONG]() {},
+  };
+  return (message) => {
+    for (let at = 0; at < message.length; ) {
+      const end = at + 9 + message.readUInt32BE(at + 5);
+      const handle = handlers[message[at] % MORE];
+      handle(message.readUInt32BE(at + 1), message.subarray(at + 9, end), message[at] >= MORE);
+      at = end;
+    }
+  };
 }
 
-/** Writes an event, and begins the stream if it is the first. */
-export function sendEvent(response, id, name, data = {}) {
-  if (!response.headersSent) response.writeHead(200, { "content-type": "text/event-stream" });
-  response.write(`id: ${id}\nevent: ${name}\ndata: ${JSON.stringify(data)}\n\n`);
+function number(value) {
+  return Buffer.of(value >> 24, value >> 16, value >> 8, value);
+}
+
+function sized(content) {
+  return Buffer.concat([number(Buffer.byteLength(content)), Buffer.from(content)]);
+}
+
+function batch(items) {
+  const list = items.map((item) => ({ ...item, payload: item.payload?.length }));
+  const payloads = items.map((item) => Buffer.from(item.payload ?? ""));
+  return Buffer.concat([sized(JSON.stringify(list)), ...payloads]);
+}
+
+/** Returns the JSON of an error after which nothing has arrived. */
+export function problem(status, type) {
+  return JSON.stringify({ type: `urn:rolecast:${type}`, status, may_have_arrived: false });
+}
+
+/** Responds with such an error. */
+export function sendProblem(response, status, type) {
+  response.send(status, problem(status, type));
+}
+
+/** Responds with JSON. */
+export function sendJson(response, value, status = 200) {
+  response.send(status, JSON.stringify(value));
+}
+
+/** Writes an event of a stream. */
+export function sendEvent(response, id, event, data = {}) {
+  response.sendBatch([{ ...data, event, id: `${id}` }]);
 }
 
 function sendMessages(response, count) {
@@ -33,8 +139,16 @@ function sendMessages(response, count) {
 }
 
 /** Serves one role with `messages` messages, one lock, and a queue with `jobs` jobs. It records the calls. */
-export function simpleNode({ leaseMs = 60_000, messages = 1, jobs = 1, calls = [] } = {}) {
+export function simpleNode({
+  leaseMs = 60_000,
+  messages = 1,
+  jobs = 1,
+  job,
+  onHandedOver,
+  calls = [],
+} = {}) {
   let taken = 0;
+  const nextJob = () => ({ event: "job", job: ++taken, attempt: 1, payload: "x", ...job });
   return (request, response) => {
     const { method, url } = request;
     calls.push(`${method} ${url}`);
@@ -46,21 +160,24 @@ export function simpleNode({ leaseMs = 60_000, messages = 1, jobs = 1, calls = [
       sendMessages(response, messages);
     } else if (url.endsWith("/renew")) {
       sendJson(response, { fence: 5, valid_ms: leaseMs });
-    } else if (url.includes("/take/batch") && taken < jobs) {
-      const batch = Array.from({ length: jobs }, () => ({
-        job: ++taken,
-        attempt: 1,
-        payload: "x",
-      }));
-      sendJson(response, { jobs: batch });
-    } else if (url.includes("/take") && taken < jobs) {
-      sendJson(response, { job: ++taken, attempt: 1, payload: "x" });
-    } else if (url.includes("/take")) {
-      setTimeout(() => response.writeHead(204).end(), 50);
+    } else if (url.includes("/work?")) {
+      response.sendBatch([{ event: "working", feed: 9 }]);
+      response.onSlots = (slots) => {
+        const length = Math.min(slots, jobs - taken);
+        if (length === 0) return;
+        response.sendBatch(Array.from({ length }, nextJob));
+        onHandedOver?.(response);
+      };
     } else if (!url.includes("/alive")) {
       sendJson(response, { holders: 1 });
     }
   };
+}
+
+/** Waits until a condition holds. */
+export async function until(isMet) {
+  const signal = AbortSignal.timeout(30_000);
+  while (!isMet()) await sleep(5, undefined, { signal });
 }
 
 /** Blocks the event loop. */

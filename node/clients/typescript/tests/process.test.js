@@ -4,13 +4,14 @@ import { once } from "node:events";
 import { describe, test } from "node:test";
 import { mockNode, simpleNode } from "./mock-node.js";
 
+const COPY = new URL("../dist/cjs/index.js", import.meta.url);
 const INDEX = new URL("../dist/index.js", import.meta.url);
 /** This is less than any of the timeouts, leases and keep-alives that a program could wait for. */
 const EXIT_WITHIN_MS = 20_000;
 
 /** Runs a program that has a `mesh`, and returns its exit code or signal. */
-async function run(t, code) {
-  const env = { ROLECAST_URL: await mockNode(t, simpleNode()) };
+async function run(t, code, { node, leaseMs } = {}) {
+  const env = { ROLECAST_URL: await mockNode(t, simpleNode({ leaseMs }), node) };
   const program = `import { Mesh } from "${INDEX}"; const mesh = new Mesh(); ${code}`;
   const options = { env, stdio: "inherit", timeout: EXIT_WITHIN_MS, killSignal: "SIGKILL" };
   const child = spawn(process.execPath, ["--input-type=module", "--eval", program], options);
@@ -18,7 +19,7 @@ async function run(t, code) {
   return exitCode ?? signal;
 }
 
-describe("a process", { concurrency: true }, () => {
+describe("a process", { concurrency: 4 }, () => {
   test("exits by itself when it has nothing left to do", async (t) => {
     const code = `
       await mesh.publish("chat", "hello");
@@ -59,6 +60,60 @@ describe("a process", { concurrency: true }, () => {
       setInterval(() => {}, 1000);
       await mesh.work("jobs", () => process.kill(process.pid, "SIGTERM"));`;
     assert.equal(await run(t, code), 7);
+  });
+
+  for (const lacksUpgrade of [false, true]) {
+    test(`is not kept alive by an idle ${lacksUpgrade ? "GET" : "WebSocket"}`, async (t) => {
+      const code = `
+        await mesh.publish("chat");
+        await new Promise((resolve) => setTimeout(resolve, 10));
+        await mesh.publish("chat");
+        setTimeout(() => process.exit(1), 5000).unref();`;
+      assert.equal(await run(t, code, { node: { lacksUpgrade } }), 0);
+    });
+  }
+
+  test("works while a test has stopped the timers", async (t) => {
+    const code = `
+      for (const name of ["setTimeout", "setInterval", "setImmediate"]) globalThis[name] = () => {};
+      await mesh.publish("chat");
+      await mesh.work("jobs", () => mesh.drain());`;
+    assert.equal(await run(t, code), 0);
+  });
+
+  test("keeps a lock while it computes in slices of almost a quarter of the lease", async (t) => {
+    const code = `
+      await mesh.own("leader", async ({ signal }) => {
+        for (let slice = 0; slice < 7; slice++) {
+          Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 900);
+          await new Promise(setImmediate);
+          signal.throwIfAborted();
+        }
+      });`;
+    assert.equal(await run(t, code, { leaseMs: 4000 }), 0);
+  });
+
+  test("does not outlive a SIGTERM with two copies of the client", async (t) => {
+    const code = `
+      const copy = await import("${COPY}");
+      setInterval(() => {}, 1000);
+      for (const own of [mesh, new copy.Mesh()]) own.work("jobs", () => process.kill(process.pid));`;
+    assert.equal(await run(t, code), "SIGTERM");
+  });
+
+  test("does not outlive a SIGTERM as process 1, whose own signal the kernel ignores", async (t) => {
+    const code = `
+      Object.defineProperties(process, { kill: { value() {} }, pid: { value: 1 } });
+      setInterval(() => {}, 1000);
+      await mesh.work("jobs", () => process.emit("SIGTERM"));`;
+    assert.equal(await run(t, code), 143);
+  });
+
+  test("can keep SIGTERM to itself", async (t) => {
+    const code = `
+      const own = new Mesh({ drainOnSigterm: false });
+      await own.work("jobs", () => process.exit(10 + process.listenerCount("SIGTERM")));`;
+    assert.equal(await run(t, code), 10);
   });
 
   test("decides for itself if it has a handler for SIGTERM", async (t) => {

@@ -1,39 +1,36 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Mesh } from "../dist/index.js";
-import { mockNode, sendEvent, sendJson } from "./mock-node.js";
-
-function refuse(response) {
-  sendJson(response, { type: "urn:rolecast:unauthorized", may_have_arrived: false }, 401);
-}
+import { mockNode, sendEvent, sendJson, sendProblem } from "./mock-node.js";
 
 test("a stream resumes with the next token, even if the function fails once", async (t) => {
   const seen = [];
-  const url = await mockNode(t, ({ method, headers }, response) => {
+  const respond = ({ method, headers, hello }, response) => {
     if (method !== "GET") return sendJson(response, {});
-    seen.push([headers.authorization, headers["last-event-id"]]);
-    if (seen.length === 2) return refuse(response);
-    sendEvent(response, seen.length, "message", { payload: headers.authorization });
-    response.end();
-  });
+    seen.push([hello.token, headers["last-event-id"]]);
+    sendEvent(response, seen.length, "message", { payload: hello.token });
+    if (seen.length === 1) response.socket.end();
+  };
+  const shown = [];
+  const url = await mockNode(t, respond, { accepts: ({ token }) => shown.push(token) !== 2 });
   const tokens = [() => "old", () => Promise.reject(new Error("offline")), async () => "new"];
   const mesh = new Mesh({ url, token: () => tokens.shift()(), onWarning() {} });
   const stream = await mesh.listen("user:17");
-  assert.equal((await stream.next()).value.text(), "Bearer old");
-  assert.equal((await stream.next()).value.text(), "Bearer new");
+  assert.equal((await stream.next()).value.text(), "old");
+  assert.equal((await stream.next()).value.text(), "new");
   await stream.close();
   const expected = [
-    ["Bearer old", undefined],
-    ["Bearer old", "1"],
-    ["Bearer new", "1"],
+    ["old", undefined],
+    ["new", "1"],
   ];
   assert.deepEqual(seen, expected);
+  assert.deepEqual(shown, ["old", "old", "new"]);
 });
 
 test("calls that are refused together share one call of the function", async (t) => {
-  const url = await mockNode(t, ({ headers }, response) =>
-    headers.authorization === "Bearer 1" ? refuse(response) : sendJson(response, {}),
-  );
+  const url = await mockNode(t, (_, response) => sendJson(response, {}), {
+    accepts: ({ token }) => token !== "1",
+  });
   let calls = 0;
   const mesh = new Mesh({ url, token: () => `${++calls}` });
   assert.equal(calls, 0);
@@ -42,7 +39,7 @@ test("calls that are refused together share one call of the function", async (t)
 });
 
 test("a call fails if the next token is refused too", async (t) => {
-  const url = await mockNode(t, (_, response) => refuse(response));
+  const url = await mockNode(t, assert.fail, { accepts: () => false });
   let calls = 0;
   const mesh = new Mesh({ url, token: () => `${++calls}` });
   await assert.rejects(mesh.listen("chat"), { name: "NotSent", status: 401 });
@@ -60,15 +57,34 @@ test("a function that hangs does not hold a call beyond its timeout", {
 
 test("a stream that has worked outlasts bad results of the function", async (t) => {
   let streams = 0;
-  const url = await mockNode(t, ({ headers: { authorization } }, response) => {
-    if (authorization !== (streams === 0 ? "Bearer old" : "Bearer new")) return refuse(response);
-    sendEvent(response, ++streams, "message", { payload: authorization });
-    response.end();
-  });
+  const respond = ({ hello }, response) => {
+    sendEvent(response, ++streams, "message", { payload: hello.token });
+    response.socket.end();
+  };
+  const accepts = ({ token }) => token === (streams === 0 ? "old" : "new");
+  const url = await mockNode(t, respond, { accepts });
   const tokens = ["old", "Service Unavailable", "<html>\r\n</html>", "new"];
   const mesh = new Mesh({ url, token: () => tokens.shift(), onWarning() {} });
   const stream = await mesh.listen("user:17", { release: true });
   await stream.next();
-  assert.equal((await stream.next()).value.text(), "Bearer new");
+  assert.equal((await stream.next()).value.text(), "new");
   await stream.close();
+});
+
+test("a name that the token lacks is tried with the next token, and other streams go on", async (t) => {
+  const streams = [];
+  const url = await mockNode(t, ({ url, hello }, response) => {
+    if (!url.includes(`room${hello.token}`)) return sendProblem(response, 403, "not-allowed");
+    sendEvent(response, streams.push(response), "holding");
+  });
+  let calls = 0;
+  const mesh = new Mesh({ url, token: () => `${++calls}` });
+  t.after(() => mesh.close());
+  const first = await mesh.listen("room1");
+  await mesh.listen("room2");
+  await assert.rejects(mesh.listen("secret"), { status: 403 });
+  sendEvent(streams[0], 2, "message", { payload: "hello" });
+  assert.equal((await first.next()).value.text(), "hello");
+  await mesh.close();
+  assert.equal(calls, 3);
 });

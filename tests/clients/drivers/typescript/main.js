@@ -111,6 +111,10 @@ const steps = {
   keptPurge: ({ role, ...options }) => mesh.kept(role).purge(options),
   keptRewind: ({ role, consumer, ...start }) => mesh.kept(role).rewind(consumer, start),
   keptLimit: ({ role, bytesMax, signal }) => mesh.kept(role).limit(bytesMax ?? null, { signal }),
+  keptConsumer: ({ role, consumer, ...settings }) => mesh.kept(role).consumer(consumer, settings),
+  keptPause: ({ role, consumer, signal }) => mesh.kept(role).pause(consumer, { signal }),
+  keptResume: ({ role, consumer, signal }) => mesh.kept(role).resume(consumer, { signal }),
+  keptRetry: ({ role, consumer, signal }) => mesh.kept(role).retry(consumer, { signal }),
   keptForget: ({ role, consumer, signal }) => mesh.kept(role).forget(consumer, { signal }),
 };
 

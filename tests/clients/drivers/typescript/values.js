@@ -5,7 +5,7 @@ import { JobFailed, json, RolecastError } from "../../../../node/clients/typescr
 const LITERAL_BYTES_MAX = 16 * 1024;
 const DURATIONS = new Set([
   ...["patience", "timeout", "lease", "deadline", "alive", "time_limit", "seconds"],
-  ...["keep", "delay", "older", "since", "valid_for", "back_off"],
+  ...["keep", "delay", "older", "since", "valid_for", "back_off", "keep_results"],
 ]);
 /** The keys of these objects are data, and not the names of fields. */
 const VERBATIM = new Set(["headers", "roles"]);

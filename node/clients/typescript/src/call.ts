@@ -1,0 +1,119 @@
+/** What a call to a node consists of, and how it is written as a request. */
+
+import { textOf } from "./bytes.js";
+import { foreign, malformed, parseObject } from "./errors.js";
+import type { Credit, Item } from "./frames.js";
+import type { Answer, Link, Request } from "./link.js";
+import type { Body } from "./payload.js";
+
+/** The parameters of a call. An undefined one is left out, and a list repeats its parameter. */
+export type Query = Record<string, string | number | boolean | string[] | undefined>;
+
+/**
+ * What a call waits for: the node alone (`short`), the holders of a role (`request`), or a worker
+ * (`result`). Each of these has a limit for its calls in flight. Other calls depend on those that
+ * are `unlimited`, and an `urgent` one also passes them on the connection.
+ */
+export type CallKind = "short" | "request" | "result" | "unlimited" | "urgent";
+
+/** A call to a node. */
+export interface Call {
+  method: "GET" | "POST" | "DELETE";
+  path: string;
+  query?: Query;
+  /** The parameters, in milliseconds, that count from when the program made its call. */
+  limits?: { timeout?: number | undefined; deadline?: number | undefined; wait?: number };
+  /** The result of `targetOf` for a call that has not waited, if it is known. */
+  target?: string | undefined;
+  body?: Body | undefined;
+  headers?: Record<string, string>;
+  /** How long the node may take; by default the client's timeout. */
+  timeoutMs?: number;
+  /** For how long it is retried, if that is less than the client's patience. */
+  patienceMs?: number;
+  /** Whether it may arrive twice without harm. */
+  isRepeatable?: boolean;
+  /** `short` by default. */
+  kind?: CallKind;
+  /** Calls with the same destination are sent in the order in which they were made. */
+  destination?: string | undefined;
+  /** Whether it fails rather than arrive after a later such call to its destination. */
+  isOrdered?: boolean;
+  /** How long it may wait for its turn, if that is less than `timeoutMs`. */
+  queuedMsMax?: number;
+  /** The link to use while that is open, because the call concerns something at its node. */
+  via?: Link | undefined;
+  /** Makes the call a stream. */
+  stream?: { credit: Credit; onBatch(batch: Batch): void };
+  signal?: AbortSignal | undefined;
+}
+
+/** What has arrived on a stream. */
+export interface Batch {
+  items: Item[];
+  bytes: number;
+  link: Link;
+  /** Adds to the stream's credit, unless the stream has ended. */
+  grant(credit: Credit): void;
+}
+
+/** Writes a call that the program made `waitedMs` ago. */
+export function requestOf(call: Call, link: Link, waitedMs: number): Request {
+  // A visitor holds nothing, so the node refuses its program's name.
+  if (link.isVisitor && call.query?.program !== undefined) {
+    return requestOf({ ...call, query: { ...call.query, program: undefined } }, link, waitedMs);
+  }
+  const { method, body } = call;
+  const target = (waitedMs < 1 && call.target) || targetOf(call, Math.floor(waitedMs));
+  const headers = body?.headers.length
+    ? { ...call.headers, "rolecast-headers": new URLSearchParams(body.headers).toString() }
+    : call.headers;
+  return {
+    method,
+    target,
+    headers,
+    body,
+    isUrgent: call.kind === "urgent",
+    credit: call.stream?.credit,
+  };
+}
+
+/** Returns the path of a call with its parameters. */
+export function targetOf({ path, query, limits }: Call, waitedMs: number): string {
+  if (query === undefined && limits === undefined) return path;
+  const search = new URLSearchParams();
+  for (const name in query) {
+    const value = query[name];
+    if (Array.isArray(value)) for (const item of value) search.append(name, item);
+    else if (value !== undefined && value !== null) search.append(name, String(value));
+  }
+  for (const [name, ms] of Object.entries(limits ?? {})) {
+    // A limit of 0 has a meaning of its own, so no other limit may shrink to that.
+    if (ms !== undefined)
+      search.append(name, `${ms && Math.max(1, Math.round(ms - waitedMs)) / 1000}`);
+  }
+  const text = search.toString();
+  return text ? `${path}?${text}` : path;
+}
+
+/** Says whether a call's body can be read again, which a stream cannot. */
+export function canResend(call: Call): boolean {
+  return call.body === undefined || call.body.length !== undefined;
+}
+
+/** Reads a response that is a JSON object. */
+export function parse<T>(answer: Answer): T {
+  const value = parseObject(textOf(answer.body));
+  if (value === undefined) throw foreign("it does not send JSON");
+  return value as T;
+}
+
+/** Escapes the name of a role, a queue or a consumer as one segment of a path. */
+export function segment(name: string): string {
+  if (typeof name !== "string" || name === "" || /\p{Cs}/u.test(name)) {
+    throw malformed(`${JSON.stringify(name)} is not the name of a role or a queue`);
+  }
+  // A URL resolves these segments even if they are escaped, and would name another resource.
+  if (name === "." || name === "..") throw malformed(`a URL cannot have the name "${name}"`);
+  return encodeURIComponent(name);
+}

@@ -1,0 +1,191 @@
+/** Which node a client uses: it connects on demand, tries each address, and leaves a stopping node. */
+
+import { Connection } from "./connection.js";
+import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./errors.js";
+import { type Link, SingleRequests } from "./link.js";
+import { nodeProcess } from "./runtime.js";
+import { afterSilence, now, unlessAborted } from "./time.js";
+import { isVisitorToken, type TokenCache } from "./token.js";
+import { openTransport } from "./transports.js";
+
+/** How long a node has for its hello, and less if there are others to try. These are guesses. */
+const CONNECT_WITHIN_MS = { only: 20_000, oneOfSeveral: 4000 };
+const UPGRADE_WITHIN_MS = 2500;
+/** While all nodes are stopping, they are not asked more often than this. */
+const LEAVE_EVERY_MS = 250;
+/** The live page tells the programs of one machine apart by this. */
+const AGENT = `rolecast-typescript${nodeProcess ? ` (pid ${nodeProcess.pid})` : ""}`;
+
+/** The links of one client. Only the current one gets new calls; older ones finish theirs. */
+export class Dialer {
+  readonly #urls: string[];
+  readonly #tokens: TokenCache;
+  readonly #program: string | undefined;
+  readonly #connections = new Set<Connection>();
+  #latest: Link | undefined;
+  /** The address that has worked last. Its node has this client's jobs, locks and readers. */
+  #index = 0;
+  #dialing: { done: Promise<void>; abandon: AbortController } | undefined;
+  #leaveAt = 0;
+  #hasConnected = false;
+  /** Resolves when the visitor is on this page. */
+  #shown: Promise<unknown> | undefined;
+
+  constructor(urls: string[], tokens: TokenCache, program: string | undefined) {
+    this.#urls = urls;
+    this.#tokens = tokens;
+    this.#program = program;
+  }
+
+  /** The link for new calls, if there is one. */
+  get current(): Link | undefined {
+    return this.#latest?.isOpen ? this.#latest : undefined;
+  }
+
+  /** Tries each address once. All callers share one attempt, which may end without a link. */
+  connect(first = this.#index): Promise<void> {
+    if (this.#dialing === undefined) {
+      const abandon = new AbortController();
+      const done = this.#dialWithToken(first, abandon.signal)
+        .catch((error) => {
+          if (!abandon.signal.aborted) throw error;
+        })
+        .finally(() => {
+          this.#dialing = undefined;
+        });
+      this.#dialing = { done, abandon };
+    }
+    return this.#dialing.done;
+  }
+
+  /** Ends an attempt that no call waits for, since it would keep the process alive. */
+  abandon(): void {
+    if (this.#dialing && this.current === undefined) this.#dialing.abandon.abort();
+  }
+
+  /** Returns the error for a call whose time has run out during `connect`. */
+  overdueError(): RolecastError {
+    if (!this.#tokens.isPending) return unreachable(this.#urls.join(", "), "no response");
+    return new NotSent("not sent: the token function has not returned", { type: "no-token" });
+  }
+
+  /** Looks for another node, because this one is stopping. Until then, calls still go to it. */
+  leave(link: Link): void {
+    if (link !== this.#latest || now() < this.#leaveAt) return;
+    this.#leaveAt = now() + LEAVE_EVERY_MS;
+    this.connect(this.#index + 1).catch(() => {});
+  }
+
+  /** Gives later calls another token than this link's, and returns whether there can be one. */
+  renewToken(link: Link): boolean {
+    if (!this.#tokens.isRenewable) return false;
+    if (link === this.#latest) {
+      this.#tokens.discard();
+      this.#latest = undefined;
+      link.retire();
+    }
+    return true;
+  }
+
+  /** Closes each connection when its calls have ended. A later call connects again. */
+  retire(): void {
+    for (const connection of this.#connections) connection.retire();
+  }
+
+  async #dialWithToken(first: number, signal: AbortSignal): Promise<void> {
+    await this.#shown;
+    for (let isFirst = true; ; isFirst = false) {
+      try {
+        await this.#dialEach(first, await this.#tokens.obtain(signal), signal);
+        return this.#tokens.noteAccepted();
+      } catch (error) {
+        if (!hasType(error, "unauthorized")) throw error;
+        this.#tokens.discard();
+        if (!isFirst || !this.#tokens.isRenewable) throw this.#tokens.errorOf(error);
+      }
+    }
+  }
+
+  async #dialEach(first: number, token: string | undefined, signal: AbortSignal): Promise<void> {
+    const errors: unknown[] = [];
+    let stopping: Link | undefined;
+    for (let turn = 0; turn < this.#urls.length && !signal.aborted; turn++) {
+      const index = (first + turn) % this.#urls.length;
+      try {
+        const link = await this.#dial(this.#urls[index] as string, token, signal);
+        // The node that was in use has running jobs, whose ends only it can take.
+        const isFormer = this.#hasConnected && !this.current && link.url === this.#latest?.url;
+        if (!link.isStopping || isFormer) {
+          stopping?.retire();
+          return this.#use(link);
+        }
+        if (stopping ?? this.current) link.retire();
+        else stopping = link;
+      } catch (error) {
+        errors.push(error);
+        // Calls with short timeouts would otherwise never get past a node that hangs.
+        if (signal.aborted) this.#index = index + 1;
+      }
+    }
+    if (stopping) return this.#use(stopping);
+    if (errors.length === 0) return;
+    const refusal = errors.find((error) => hasType(error, "unauthorized"));
+    throw refusal ?? errors.find(isTemporary) ?? errors[0];
+  }
+
+  #use(link: Link): void {
+    this.#latest = link;
+    this.#index = this.#urls.indexOf(link.url);
+    this.#hasConnected = true;
+  }
+
+  async #dial(url: string, token: string | undefined, abandoned: AbortSignal): Promise<Link> {
+    const withinMs = CONNECT_WITHIN_MS[this.#urls.length > 1 ? "oneOfSeveral" : "only"];
+    const givingUp = new AbortController();
+    const { signal } = givingUp;
+    const giveUp = () => givingUp.abort();
+    const cancelTimer = afterSilence(withinMs, giveUp);
+    abandoned.addEventListener("abort", giveUp);
+    const bearer = token === undefined ? {} : { authorization: `Bearer ${token}` };
+    // A proxy may check the token too. A page would need permission for each header.
+    const headers = nodeProcess ? { ...bearer, "user-agent": AGENT } : {};
+    try {
+      const transport = await openTransport({
+        url,
+        headers,
+        upgradeWithinMs: Math.min(UPGRADE_WITHIN_MS, withinMs / 3),
+        signal,
+      });
+      const connection = new Connection(url, transport, isVisitorToken(token));
+      const hello = { protocol: 1, token, program: this.#program, agent: AGENT };
+      await unlessAborted(connection.greet(hello), signal);
+      this.#track(connection);
+      return connection;
+    } catch (error) {
+      const why = signal.aborted ? `it was silent for ${withinMs} ms` : error;
+      giveUp();
+      if (hasType(why, "gone")) return new SingleRequests(url, { ...headers, ...bearer });
+      // Where a node has been, a proxy's own response says only that the node is away.
+      const isProxy = this.#hasConnected && hasType(why, "foreign");
+      if (isProxy || !(why instanceof RolecastError)) throw unreachable(url, why);
+      throw new NotSent(why.message, why);
+    } finally {
+      cancelTimer();
+      abandoned.removeEventListener("abort", giveUp);
+    }
+  }
+
+  #track(connection: Connection): void {
+    // An open connection would keep a page out of the back/forward cache.
+    const onHide = () => {
+      this.#shown = new Promise((show) => addEventListener("pageshow", show, { once: true }));
+      connection.end("the visitor has left the page");
+    };
+    globalThis.addEventListener?.("pagehide", onHide);
+    this.#connections.add(connection);
+    connection.onEnd = () => {
+      globalThis.removeEventListener?.("pagehide", onHide);
+      this.#connections.delete(connection);
+    };
+  }
+}

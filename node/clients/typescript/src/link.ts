@@ -1,0 +1,124 @@
+/** What a call needs of the way to its node, and such a way for a client that has no connection. */
+
+import { readAll, textOf } from "./bytes.js";
+import { cutOff, NotSent, RolecastError, unreachable } from "./errors.js";
+import type { Credit, Item } from "./frames.js";
+import { httpRequest, isConnectFailure } from "./http.js";
+import { type Body, chunksOf } from "./payload.js";
+import { now } from "./time.js";
+
+/** A response. */
+export interface Answer {
+  status: number;
+  headers: ReadonlyMap<string, string>;
+  body: Uint8Array;
+  /** Where it came from. Only that node knows the numbers in it. */
+  link: Link;
+}
+
+/** One attempt at a call. */
+export interface Request {
+  method: string;
+  target: string;
+  headers: Record<string, string> | undefined;
+  body: Body | undefined;
+  /** Whether it is a renewal or a heartbeat, which passes all other calls. */
+  isUrgent: boolean;
+  /** For a stream: its first credit. */
+  credit: Credit | undefined;
+}
+
+/** Gets the outcome of a request, never before `start` has returned, and not after `cancel`. */
+export interface Receiver {
+  onAnswer(answer: Answer): void;
+  onError(error: RolecastError): void;
+  onBatch(items: Item[], bytes: number): void;
+  /** A piece of a long body has passed. */
+  onProgress(): void;
+}
+
+/** A request that has been started. */
+export interface Exchange {
+  /** Whether the node may have it. */
+  readonly isWritten: boolean;
+  grant(credit: Credit): void;
+  cancel(): void;
+}
+
+/** A way to a node. */
+export interface Link {
+  readonly url: string;
+  /** Whether it takes further requests. */
+  readonly isOpen: boolean;
+  /** Whether requests arrive in the order in which they were started. */
+  readonly isOrdered: boolean;
+  /** Whether its node has said that it is about to stop. */
+  readonly isStopping: boolean;
+  /** Whether its streams are those of a visitor. */
+  readonly isVisitor?: boolean;
+  start(request: Request, receiver: Receiver): Exchange;
+  /** Closes it as soon as it has no requests. */
+  retire(): void;
+}
+
+/** After this time the client tries again to get a connection. This is a guess. */
+const SINGLE_REQUESTS_FOR_MS = 10_000;
+
+/**
+ * Makes each call an HTTP request, behind a load balancer with neither WebSocket nor affinity.
+ *
+ * It uses the resources themselves, since frames in a single POST get no credit for a long body.
+ */
+export class SingleRequests implements Link {
+  readonly url: string;
+  readonly isOrdered = false;
+  readonly isStopping = false;
+  readonly #headers: Record<string, string>;
+  readonly #until = now() + SINGLE_REQUESTS_FOR_MS;
+
+  constructor(url: string, headers: Record<string, string>) {
+    this.url = url;
+    this.#headers = headers;
+  }
+
+  get isOpen(): boolean {
+    return now() < this.#until;
+  }
+
+  start(request: Request, receiver: Receiver): Exchange {
+    const cancelling = new AbortController();
+    const { signal } = cancelling;
+    this.#send(request, signal).then(
+      (answer) => signal.aborted || receiver.onAnswer(answer),
+      (error) => signal.aborted || receiver.onError(this.#errorOf(error)),
+    );
+    return { isWritten: true, grant() {}, cancel: () => cancelling.abort() };
+  }
+
+  retire(): void {}
+
+  async #send(request: Request, signal: AbortSignal): Promise<Answer> {
+    if (request.credit) {
+      const message =
+        `the load balancer at ${this.url} spreads this program's requests over several nodes: ` +
+        "listeners, workers and locks need one that passes WebSocket on, or has session affinity";
+      throw new NotSent(message, { type: "no-affinity" });
+    }
+    const { status, headers, body } = await httpRequest(this.url + request.target, {
+      method: request.method,
+      headers: { ...this.#headers, ...request.headers },
+      body: request.body && (await readAll(chunksOf(request.body.data))),
+      signal,
+    });
+    // The node writes UTF-8, which HTTP libraries read as Latin-1.
+    for (const [name, value] of headers) {
+      headers.set(name, textOf(Uint8Array.from(value, (letter) => letter.charCodeAt(0))));
+    }
+    return { status, headers, body: await readAll(body), link: this };
+  }
+
+  #errorOf(error: unknown): RolecastError {
+    if (error instanceof RolecastError) return error;
+    return isConnectFailure(error) ? unreachable(this.url, error) : cutOff(this.url, error);
+  }
+}

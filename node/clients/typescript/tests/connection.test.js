@@ -1,0 +1,217 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { FrameWriter, frameReader } from "../dist/frames.js";
+import { Mesh } from "../dist/index.js";
+import {
+  mockNode,
+  problem,
+  sendEvent,
+  sendJson,
+  sendProblem,
+  simpleNode,
+  until,
+} from "./mock-node.js";
+
+const PATIENT = { patience: "30s", onWarning() {} };
+
+test("frames are read however their bytes are split", () => {
+  const bytes = new FrameWriter().add(3, 70_000, Buffer.from("grün")).add(9, 0).take();
+  for (let at = 0; at <= bytes.length; at++) {
+    const frames = [];
+    const read = frameReader((kind, id, content) =>
+      frames.push(`${kind} ${id} ${Buffer.from(content)}`),
+    );
+    read(bytes.subarray(0, at));
+    read(bytes.subarray(at));
+    assert.deepEqual(frames, ["3 70000 grün", "9 0 "]);
+  }
+});
+
+for (const refusal of [
+  [404, "not-found"],
+  [401, "unauthorized"],
+]) {
+  test(`a node that answers with ${refusal[1]} is too old`, async (t) => {
+    const node = { refusal: [refusal[0], problem(...refusal)] };
+    const mesh = new Mesh(await mockNode(t, assert.fail, node));
+    const error = { name: "NotSent", type: "needs-upgrade", message: /too old/ };
+    await assert.rejects(mesh.publish("chat"), error);
+    await assert.rejects(mesh.work("jobs", assert.fail), error);
+  });
+}
+
+const TRANSPORTS = {
+  WebSocket: {},
+  "plain HTTP": { lacksUpgrade: true },
+  "single requests": { lacksUpgrade: true, lacksAffinity: true },
+};
+
+for (const [name, node] of Object.entries(TRANSPORTS)) {
+  test(`over ${name}, repeated messages keep their order`, async (t) => {
+    const arrived = [];
+    let tries = 0;
+    const respond = ({ body }, response) => {
+      if (`${body}` === "0") tries++;
+      if (tries < 3) return sendProblem(response, 503, "no-holder");
+      arrived.push(Number(body));
+      sendJson(response, {});
+    };
+    const mesh = new Mesh({ url: await mockNode(t, respond, node), connections: 60, ...PATIENT });
+    const numbers = Array.from({ length: 50 }, (_, number) => number);
+    await Promise.all(numbers.map((number) => mesh.send("chat", number)));
+    assert.deepEqual(arrived, numbers);
+  });
+
+  test(`over ${name}, a long stream arrives even if it cannot be iterated`, async (t) => {
+    const url = await mockNode(t, ({ body }, response) => sendJson(response, body.length), node);
+    const stream = new Blob([new Uint8Array(2_000_000)]).stream();
+    stream[Symbol.asyncIterator] = undefined;
+    assert.equal((await new Mesh(url).submit("size", stream)).json(), 2_000_000);
+  });
+}
+
+test("with neither WebSocket nor affinity, listeners, workers and locks say why they fail", async (t) => {
+  const mesh = new Mesh(await mockNode(t, assert.fail, TRANSPORTS["single requests"]));
+  const error = { name: "NotSent", message: /WebSocket.*affinity/ };
+  await assert.rejects(mesh.listen("chat"), error);
+  await assert.rejects(mesh.work("jobs", assert.fail), error);
+  await assert.rejects(mesh.own("leader"), error);
+});
+
+test("a message that a later one has overtaken is not repeated", async (t) => {
+  let count = 0;
+  const url = await mockNode(t, (_, response) =>
+    ++count === 1 ? sendProblem(response, 503, "busy") : sendJson(response, {}),
+  );
+  const mesh = new Mesh({ url, ...PATIENT });
+  await Promise.all([assert.rejects(mesh.send("chat"), { type: "busy" }), mesh.send("chat")]);
+  assert.equal(count, 2);
+});
+
+test("a send is repeated after a cut only if it has an id", async (t) => {
+  let count = 0;
+  const url = await mockNode(t, (_, response) =>
+    ++count % 2 ? response.socket.destroy() : sendJson(response, { results: [], ticket: "a@1" }),
+  );
+  const mesh = new Mesh({ url, ...PATIENT });
+  const keep = "1h";
+  await mesh.send("a", "x", { keep, id: "1" });
+  await mesh.sendMany("a", [{ payload: "x", id: "2" }], { keep });
+  await mesh.submit("a", "x", { keep, id: "3", wait: false });
+  await assert.rejects(mesh.send("a", "x", { keep }), { name: "MayHaveArrived" });
+  assert.equal(count, 7);
+});
+
+test("a send whose repeat finds no node may still have arrived", async (t) => {
+  const node = {};
+  const vanish = (_, response) => {
+    node.refusal = [502, "no upstream"];
+    response.socket.destroy();
+  };
+  const mesh = new Mesh({ url: await mockNode(t, vanish, node), patience: 200 });
+  await assert.rejects(mesh.send("a", "x", { keep: "1h", id: "1" }), { name: "MayHaveArrived" });
+});
+
+test("a worker outlasts a proxy's own errors", async (t) => {
+  const node = {};
+  const serve = simpleNode();
+  const statuses = [404, 500];
+  const respond = (request, response) => {
+    if (statuses.length === 0 || !request.url.includes("/work")) return serve(request, response);
+    node.refusal = [statuses.pop(), "not here"];
+    response.sendBatch([{ event: "working", feed: 1 }]);
+    response.onSlots = (slots) => slots > 0 && response.socket.destroy();
+  };
+  const url = await mockNode(t, respond, node);
+  const mesh = new Mesh({ url, onWarning: () => delete node.refusal });
+  await mesh.work("jobs", () => mesh.drain());
+});
+
+test("a worker leaves a stopping node, and ends its job there", async (t) => {
+  const calls = { old: [], next: [] };
+  let feed;
+  const onHandedOver = (response) => {
+    feed = response;
+  };
+  const url = [
+    await mockNode(t, assert.fail, { isStopping: true }),
+    await mockNode(t, simpleNode({ calls: calls.old, onHandedOver })),
+    await mockNode(t, simpleNode({ calls: calls.next, jobs: 0 })),
+  ];
+  const mesh = new Mesh(url);
+  await mesh.work("jobs", async () => {
+    sendProblem(feed, 503, "closed");
+    while (calls.next.length === 0) await mesh.publish("chat");
+    mesh.drain();
+  });
+  assert.ok(calls.old.includes("POST /v1/jobs/1/done"));
+});
+
+test("a reader resumes while its program is busy with a message", async (t) => {
+  const log = [];
+  const url = await mockNode(t, ({ method, headers }, response) => {
+    if (method !== "GET") return response.send(204);
+    const lastId = headers["last-event-id"];
+    if (lastId) log.push(`resumed after ${lastId}`);
+    sendEvent(response, lastId ? 2 : 1, "message", { payload: "x" });
+    if (!lastId) response.send(204);
+  });
+  const stream = await new Mesh(url).listen("chat", { slow: "wait" });
+  await stream.next();
+  await until(() => log.length > 0);
+  log.push("handled");
+  await stream.next();
+  await stream.close();
+  assert.deepEqual(log, ["resumed after 1", "handled"]);
+});
+
+for (const name of ["WebSocket", "plain HTTP"]) {
+  test(`over ${name}, a renewal waits neither for an upload nor for fetch`, async (t) => {
+    if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
+    t.mock.method(globalThis, "fetch", assert.fail);
+    const calls = [];
+    const node = { ...TRANSPORTS[name], ignoresPings: true };
+    const mesh = new Mesh(await mockNode(t, simpleNode({ calls, leaseMs: 6000 }), node));
+    await mesh.own("leader", async ({ signal }) => {
+      calls.length = 0;
+      mesh.publish("files", new Uint8Array(1 << 20), { signal }).catch(() => {});
+      await until(() => calls.length > 0);
+      assert.deepEqual(calls, ["POST /v1/claims/17/renew"]);
+    });
+  });
+}
+
+/** Makes a request for each name, with room for `limit`. A name's first letter is its role. */
+async function flood(t, limit, names) {
+  const open = new Map();
+  const url = await mockNode(t, ({ method, body }, response) =>
+    method === "GET" ? sendJson(response, {}) : open.set(`${body}`, response),
+  );
+  const mesh = new Mesh({ url, connections: 3 * limit + 1, patience: 0 });
+  await mesh.node();
+  const calls = new Map(names.map((name) => [name, mesh.request(name[0], name).catch(() => {})]));
+  await mesh.node();
+  return async (answered) => {
+    for (const name of answered) {
+      open.get(name).send(200);
+      await calls.get(name);
+      await mesh.node();
+    }
+    return [...open.keys()].join(" ");
+  };
+}
+
+test("free room goes to the oldest call", async (t) => {
+  const answer = await flood(t, 1, ["x", "a1", "a2", "b", "c"]);
+  assert.equal(await answer(["x", "a1", "a2", "b"]), "x a1 a2 b c");
+});
+
+test("a flood of calls to one name keeps its order, and leaves room for others", async (t) => {
+  const answer = await flood(t, 4, ["a1", "a2", "a3", "b1", "a4", "a5", "c1"]);
+  assert.equal(await answer(["b1", "c1", "a1", "a2", "a3"]), "a1 a2 a3 b1 c1 a4 a5");
+});
+
+test("calls to many names leave a busy name its share", async (t) => {
+  const answer = await flood(t, 12, [..."opqrstuvwxyz", "a1", "a2", "a3", "a4", "b", "c"]);
+  assert.match(await answer("wxyz"), / z a1 a2 a3 b$/);
+});

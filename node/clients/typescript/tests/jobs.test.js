@@ -1,0 +1,71 @@
+import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { test } from "node:test";
+import { Mesh } from "../dist/index.js";
+import { mockNode, sendJson, simpleNode } from "./mock-node.js";
+
+/** Runs a handler for one kept job, and returns how that has ended. */
+async function endOf(t, handler) {
+  let end;
+  const serve = simpleNode({ job: { position: 1 } });
+  const url = await mockNode(t, (request, response) => {
+    serve(request, response);
+    if (!/\/(done|failed|reject)$/.test(request.url)) return;
+    end = `${request.url.split("/").at(-1)}: ${request.body}`;
+    mesh.drain();
+  });
+  const mesh = new Mesh({ url, onWarning() {} });
+  await mesh.work("jobs", handler);
+  return end;
+}
+
+test("a kept job whose result cannot be encoded is done", async (t) => {
+  assert.equal(await endOf(t, () => ({ id: 17n })), "done: ");
+});
+
+test("the reason of a failure has its causes, even if they form a cycle", async (t) => {
+  const refusal = new Error("ECONNREFUSED");
+  refusal.cause = new Error("fetch failed", { cause: new AggregateError([refusal]) });
+  const end = await endOf(t, () => Promise.reject(refusal.cause));
+  assert.match(end, /^failed: Error: fetch failed, caused by .*ECONNREFUSED/);
+});
+
+test("each job has the async context of its worker, and not that of another job", async (t) => {
+  const mesh = new Mesh(await mockNode(t, simpleNode({ jobs: 4 })));
+  const tenant = new AsyncLocalStorage();
+  const seen = [];
+  const handler = () => {
+    if (seen.push(tenant.getStore()) === 4) mesh.drain();
+    tenant.enterWith("job");
+  };
+  await tenant.run("first call", () => mesh.publish("chat"));
+  await tenant.run("worker", () => mesh.work("jobs", handler, { atOnce: 2 }));
+  assert.deepEqual(seen, Array(4).fill("worker"));
+});
+
+test("results share a call, and one that the node has not taken is sent again", async (t) => {
+  const serve = simpleNode({ jobs: 3 });
+  const ends = [];
+  const url = await mockNode(t, (request, response) => {
+    const { url, body } = request;
+    if (url.endsWith("/done")) ends.push(body.toString("hex"));
+    if (!url.endsWith("/batch")) return serve(request, response);
+    ends.push(
+      JSON.parse(body)
+        .jobs.map(({ payload }) => payload)
+        .join(),
+    );
+    sendJson(response, { results: [null, { status: 503 }] });
+  });
+  const mesh = new Mesh(url);
+  const results = ["a", "b", Uint8Array.of(255)];
+  const running = [];
+  const handler = () =>
+    new Promise((resolve) => {
+      if (running.push(resolve) < results.length) return;
+      mesh.drain();
+      for (const finish of running) finish(results.shift());
+    });
+  await mesh.work("jobs", handler, { atOnce: 3 });
+  assert.deepEqual(ends.sort(), ["62", "a,b", "ff"]);
+});
