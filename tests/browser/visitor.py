@@ -25,6 +25,8 @@ from harness.browser import Browser
 DIST = Path(__file__).resolve().parents[2] / "node/clients/typescript/dist"
 ADMIN_TOKEN = "the-token-of-the-web-server"
 OWN_NAMES = "user:17:*"
+TABS = 20
+ROLES = [f"user:17:room{number}" for number in range(5)]
 
 PAGE = b"""<!doctype html>
 <script type="module">
@@ -48,6 +50,18 @@ PAGE = b"""<!doctype html>
 </script>
 """
 
+TAB = b"""<!doctype html>
+<script type="module">
+  import { Mesh } from "/index.js";
+
+  const query = new URLSearchParams(location.search);
+  window.mesh = new Mesh({ url: query.get("node"), token: query.get("token"), patience: "30s" });
+  const streams = await Promise.all(query.getAll("role").map((role) => mesh.listen(role)));
+  window.heard = [];
+  for (const stream of streams) heard.push((await stream.next()).value.text());
+</script>
+"""
+
 
 class Site:
     """A web server with the page, the client's modules, and tokens for user 17."""
@@ -61,9 +75,11 @@ class Site:
                 elif name.endswith(".js"):
                     kind, body = "text/javascript", (DIST / name).read_bytes()
                 else:
-                    kind, body = "text/html", PAGE
+                    kind, body = "text/html", TAB if name == "tab" else PAGE
                 self.send_response(200)
                 self.send_header("Content-Type", kind)
+                if name.endswith(".js"):
+                    self.send_header("Cache-Control", "max-age=600")
                 self.end_headers()
                 self.wfile.write(body)
 
@@ -224,6 +240,30 @@ def check_other_origin(app: Application, browser: Browser) -> None:
     passed("a page of an origin that is not allowed cannot listen")
 
 
+def check_tabs(app: Application, browser: Browser) -> None:
+    """A browser has six HTTP connections to a host for all its tabs."""
+    rights = {"subscribe": [OWN_NAMES], "send": [OWN_NAMES], "send_rate": "100"}
+    token = app.post("v1/tokens", rights)["token"]
+    query = urllib.parse.urlencode({"node": app.front_url, "token": token, "role": ROLES}, True)
+    browser.open(f"{app.site.origin}/tab?{query}")
+    others = "Array.from({ length: arguments[0] }, () => open(location.href))"
+    browser.run(f"window.tabs = [window, ...{others}]", TABS - 1)
+
+    def await_tabs(what: str, expected: list[str]) -> None:
+        eventually(
+            lambda: browser.run("return tabs.map((tab) => tab.heard)"),
+            what,
+            until=lambda heard: heard == [expected] * TABS,
+        )
+
+    await_tabs("all tabs listen", [])
+    send = "(role) => mesh.publish(role, role).then(() => 'sent', (error) => error.type)"
+    outcomes = browser.run(f"return Promise.all(arguments[0].map({send}))", [*ROLES, "user:18:a"])
+    expect("the visitor's sends", outcomes, ["sent"] * len(ROLES) + ["not-allowed"])
+    await_tabs("all tabs have the message of each role", ROLES)
+    passed(f"{TABS} tabs listen to {len(ROLES)} roles each, and get what a visitor sends")
+
+
 def check(lab: Lab, browser_name: str) -> None:
     if not (DIST / "index.js").exists():
         raise Failure("the client is not built: run `.ci/tools typescript`.")
@@ -235,6 +275,7 @@ def check(lab: Lab, browser_name: str) -> None:
     check_restart(app, visit)
     check_other_names(app, browser)
     check_other_origin(app, browser)
+    check_tabs(app, browser)
 
 
 if __name__ == "__main__":
