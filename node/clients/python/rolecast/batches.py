@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from json.encoder import encode_basestring
 from typing import Any, TypeAlias, TypedDict
-from urllib.parse import quote
 
-from .calls import Answer, Call, Endpoint, Query, Seconds, Steps
+from .calls import Call, CallKind, Endpoint, Seconds, Steps
+from .connection import Connection
 from .errors import NotSent, RolecastError, error_of
+from .frames import batch_of
 from .headers import json_field
 from .operations import Place, Sent, check_keywords, query_of, sent_of
-from .payload import NO_JSON, Body, body_of, payload_of
-from .pool import CallKind
+from .payload import NO_JSON, Body, body_of
+
+REPLIES_MAX = 24
+"""So many short replies fit into one frame."""
 
 # A longer result is cheaper as the body of a call of its own than in JSON.
 _SHORT_BYTES_MAX = 4 * 1024
-NO_BATCHES = {403, 404}
-"""How a node of release 0.1.2 refuses a batch, without a token and with a limited one."""
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
-_HINTS = {
-    "not-found": "the node is of a release without batches: upgrade it",
-    "too-large": "split the batch: as JSON, binary payloads take several times their length",
-}
+_BINARY = {"content-type": "application/vnd.rolecast.batch"}
 
 
 class Outgoing(TypedDict, total=False):
@@ -58,15 +54,19 @@ def send_many(
     """Send messages with a call from `role_call`, and give what became of each."""
     if isinstance(messages, (str, bytes, Mapping)):
         raise TypeError("give a list of messages, and not one")
-    body = Body(_batch_of(list(messages)))
+    listed = list(messages)
+    body = Body(_batch_of(listed))
+    have_ids = all(isinstance(one, Mapping) and one.get("id") is not None for one in listed)
     query = {**call.query, "ack": ack or None, **query_of("send_many", options, BatchOptions)}
-    kind = CallKind.REQUEST if ack else CallKind.SHORT
+    kind: CallKind = "request" if ack else "short"
+    call = replace(call, path=f"{call.path}/batch", query=query, body=body, kind=kind)
+    call.fields, call.is_repeatable = _BINARY, have_ids
     try:
-        answer = yield replace(call, path=f"{call.path}/batch", query=query, body=body, kind=kind)
+        answer = yield call
     except NotSent as error:
-        if error.type not in _HINTS:
+        if error.type != "too-large":
             raise
-        detail = f"{_HINTS[error.type]} ({error.detail})"
+        detail = f"split the batch ({error.detail})"
         raise NotSent(detail, type=error.type, status=error.status) from None
     return [
         error_of(said["status"], "json", json.dumps(said).encode())
@@ -84,89 +84,67 @@ def publish_many(
     return send_many(endpoint, replace(call, query=query), messages, ack, {})
 
 
-def take_many(take: Call, count: int) -> Call:
-    """Make a call that takes one job into one that takes up to `count`."""
-    query: Query = {**take.query, "count": count}
-    return replace(take, path=f"{take.path}/batch", query=query, accept="application/json")
-
-
-def answer_of(job: Mapping[str, Any]) -> Answer:
-    """Give a job of a batch as it would have come alone, but without its headers."""
-    fields = {"rolecast-job": job["job"], "rolecast-attempt": job["attempt"]}
-    if "position" in job:
-        fields["rolecast-position"] = job["position"]
-    for name in ("id", "key", "group", "job_key"):
-        if text := job.get(name):
-            fields[f"rolecast-{name.replace('_', '-')}"] = quote(text) if "%" in text else text
-    return Answer(200, fields, payload_of(job))
-
-
-def is_short_end(call: Call) -> bool:
-    """Say whether a call that ends a job belongs in a batch."""
-    return call.body is not None and is_short(call.body)
-
-
 def is_short(body: Body) -> bool:
-    """Say whether a reply or a result is cheaper in a batch than alone."""
+    """Say whether a result is cheaper in a batch than alone."""
     return body.data is not None and len(body.data) <= _SHORT_BYTES_MAX
 
 
-def replies_of(replies: Iterable[tuple[int, object]]) -> bytes:
-    """Encode the numbers of requests and the payloads of their replies."""
-    items = [{"request": request, **_payload_item(payload)} for request, payload in replies]
-    return _encode({"replies": items}).encode()
+def finish_many(
+    endpoint: Endpoint, via: Connection | None, results: Sequence[tuple[int, Body]]
+) -> Steps[list[bool]]:
+    """End jobs with their short results, and say for each whether that has succeeded."""
+    jobs = ",".join(
+        f'{{"job":{job},"end":"done","payload_hex":"{(body.data or b"").hex()}"}}'
+        for job, body in results
+    )
+    return _tell_many(endpoint, via, "/v1/jobs/batch", f'{{"jobs":[{jobs}]}}')
 
 
-def taken_of(answer: Answer, count: int) -> list[bool]:
-    """Say for each reply of a batch whether the node is known to have taken it."""
-    with contextlib.suppress(ValueError, KeyError, TypeError):
-        if answer.status == 200 and len(results := json.loads(answer.body)["results"]) == count:
-            return [result is None for result in results]
-    return [False] * count
+def reply_many(
+    endpoint: Endpoint, via: Connection | None, replies: Sequence[tuple[int, Body]]
+) -> Steps[list[bool]]:
+    """Do the same for short replies without headers."""
+    items = [
+        f'{{"request":{request},"payload_hex":"{(body.data or b"").hex()}"}}'
+        for request, body in replies
+    ]
+    return _tell_many(endpoint, via, "/v1/requests/batch", f'{{"replies":[{",".join(items)}]}}')
 
 
-def end_many(endpoint: Endpoint, calls: Sequence[Call]) -> Steps[list[bool]]:
-    """Make short calls that end jobs as one, and say for each whether it has succeeded."""
-    jobs = []
-    for call in calls:
-        assert call.body is not None
-        assert call.body.data is not None, "only short bodies are batched"
-        _, job, end = call.path.rsplit("/", 2)
-        jobs.append({"job": int(job), "end": end, **_payload_item(call.body.data)})
-    body = Body(_encode({"jobs": jobs}))
-    answer = yield replace(calls[0], path="/v1/jobs/batch", body=body, patience=0)
-    return [result is None for result in endpoint.parse(answer)["results"]]
+def _tell_many(
+    endpoint: Endpoint, via: Connection | None, path: str, text: str
+) -> Steps[list[bool]]:
+    call = Call("POST", path, body=Body(text), timeout=endpoint.timeout, patience=0, via=via)
+    return [result is None for result in endpoint.parse((yield call))["results"]]
 
 
-def _batch_of(messages: list[Any]) -> str:
-    """Encode messages. Bare texts are the usual case, and need no object for each."""
+def _batch_of(messages: list[Any]) -> bytes:
+    """Encode messages. Bare payloads are the usual case, and need no object for each."""
     kinds = set(map(type, messages))
     if kinds in ({str}, {bytes}):
-        with contextlib.suppress(UnicodeDecodeError):
-            texts = messages if str in kinds else map(bytes.decode, messages)
-            items = '},{"payload":'.join(map(encode_basestring, texts))
-            return f'{{"messages":[{{"payload":{items}}}]}}'
-    return _encode({"messages": [_item_of(message) for message in messages]})
+        payloads = messages if bytes in kinds else list(map(str.encode, messages))
+        items = '{"payload":%d},' * len(payloads) % tuple(map(len, payloads))
+        return batch_of(f"[{items[:-1]}]", payloads)
+    pairs = [_item_of(message) for message in messages]
+    listed = _encode([{**item, "payload": len(payload)} for item, payload in pairs])
+    return batch_of(listed, [payload for _, payload in pairs])
 
 
-def _item_of(message: bytes | str | Outgoing) -> dict[str, Any]:
+def _item_of(message: bytes | str | Outgoing) -> tuple[dict[str, Any], bytes]:
     if not isinstance(message, Mapping):
-        return _payload_item(message)
+        return {}, _bytes_of(message)
     check_keywords("send_many", message, Outgoing)
     item: dict[str, Any] = dict(message)
     body = body_of(item.pop("payload", None), item.pop("json", NO_JSON))
     item["headers"] = headers = dict(message.get("headers") or {})
     if body.is_json and json_field(headers, message.get("group")):
         headers["content-type"] = "application/json"
-    return item | _payload_item(body.data)
+    return item, _bytes_of(body.data)
 
 
-def _payload_item(payload: object) -> dict[str, str]:
+def _bytes_of(payload: object) -> bytes:
     if isinstance(payload, str):
-        return {"payload": payload}
+        return payload.encode()
     if not isinstance(payload, (bytes, bytearray, memoryview)):
         raise TypeError(f"a payload in a batch is bytes or str, and not {type(payload).__name__}")
-    try:
-        return {"payload": str(payload, "utf-8")}
-    except UnicodeDecodeError:
-        return {"payload_hex": payload.hex()}
+    return bytes(payload)

@@ -1,38 +1,38 @@
-"""Makes calls on blocking connections."""
+"""Makes calls, and blocks the calling thread or greenlet until they end."""
 
 from __future__ import annotations
 
 import os
-import threading
+import sys
 import time
-from http.client import (
-    BadStatusLine,
-    HTTPConnection,
-    HTTPException,
-    HTTPResponse,
-    RemoteDisconnected,
-)
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
 from typing import TypeVar
 
 from . import operations
-from .calls import Answer, Call, Endpoint, Steps, may_repeat
-from .connection import Connections, Interrupt
-from .errors import RolecastError
+from .calls import Answer, Call, Endpoint, Steps
+from .connection import Connection, Exchange, Outcome, Upload
+from .driver import Driver, is_in_turn
+from .errors import Unreachable
+from .greenlets import own_flag
+from .lease import now
 from .payload import Body
-from .pool import Permit, Quota, quotas
 
 T = TypeVar("T")
 
 
 class Caller:
-    """Calls one node. Threads may share it."""
+    """Calls the mesh. Threads may share it, and its connection ends with it."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
-        self.connections = Connections(endpoint.address, endpoint.tls)
-        self._reset_quotas()
+        self._renew_driver()
+        _callers.add(self)
 
-    def run(self, steps: Steps[T], interrupt: Interrupt | None = None) -> T:
+    def run(self, steps: Steps[T]) -> T:
         """Make the calls of an operation, and give its result."""
         try:
             call = next(steps)
@@ -40,7 +40,7 @@ class Caller:
                 try:
                     if call.pause:
                         time.sleep(call.pause)
-                    answer = self.call(call, interrupt=interrupt)
+                    answer = self.call(call)
                 except BaseException as error:
                     call = steps.throw(error)
                 else:
@@ -49,119 +49,85 @@ class Caller:
             result: T = end.value
             return result
 
-    def call(
-        self, call: Call, body: Body | None = None, interrupt: Interrupt | None = None
-    ) -> Answer:
-        """Send a request and wait for the answer; errors say whether anything may have arrived.
+    def call(self, call: Call, body: Body | None = None) -> Answer:
+        """Make a call, with its retries; errors say whether anything may have arrived."""
+        if not can_wait():
+            detail = "not sent: the client cannot wait for its node in this finalizer or handler"
+            raise Unreachable(detail, type="unreachable")
+        driver, flag = self.driver, own_flag()
+        news: deque[Outcome | Upload] = deque()
 
-        It is sent again for a short while if nothing has arrived, and the node may be back soon.
-        """
-        body, began = body or call.body, time.monotonic()
-        if call.kind is None:
-            return self._call_with_retries(call, body, interrupt, began)
-        if self._process != os.getpid():
-            self._reset_quotas()
-        lock, quota, permit = self._lock, self._quotas[call.kind], Permit(call.destination)
+        def tell(found: Outcome | Upload) -> None:
+            news.append(found)
+            flag.set()
+
+        exchange = Exchange(call, body or call.body, tell)
+        # A file may belong to this thread or greenlet.
+        exchange.read_file = tell
         try:
-            if self._wait_for(quota, permit, call):
-                call = call.after_waiting(time.monotonic() - began)
-            return self._call_with_retries(call, body, interrupt, began)
+            driver.post(exchange)
+            while True:
+                while not news:
+                    flag.wait()
+                if not isinstance(found := news.popleft(), Upload):
+                    break
+                driver.read_block(found)
+        except BaseException:
+            driver.post(partial(driver.session.cancel, exchange))
+            raise
+        if isinstance(found, Answer):
+            return found
+        try:
+            raise found
         finally:
-            with lock:
-                quota.release(permit)
+            # The traceback refers to this frame, and a cycle would keep the connection open.
+            del found, exchange
 
-    def reply(self, request: int, body: Body) -> bool:
+    def reply(self, via: Connection | None, request: int, body: Body) -> bool:
         """Answer a request; say whether the node took the reply."""
-        return self.run(operations.reply(self.endpoint, request, body))
+        return self.run(operations.reply(self.endpoint, via, request, body))
 
-    def broken(self, error: BaseException) -> RolecastError:
-        """Make the error for an answer that could not be read."""
-        if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
-            return self.endpoint.foreign("it does not speak HTTP")
-        return self.endpoint.unanswered(error)
+    def _renew_driver(self) -> None:
+        self.driver = Driver(self.endpoint)
+        weakref.finalize(self, self.driver.close).atexit = False
 
-    def _reset_quotas(self) -> None:
-        """Start with all connections free. The calls of a parent do not go on in its forked child."""
-        # Reentrant, because finalizers and signal handlers run between any two statements.
-        self._lock = threading.RLock()
-        self._quotas = quotas()
-        self._process = os.getpid()
 
-    def _wait_for(self, quota: Quota, permit: Permit, call: Call) -> bool:
-        """Block until a permit is granted; say whether the call had to wait."""
-        with self._lock:
-            quota.request(permit)
-            if permit.is_granted:
-                return False
-            granted = threading.Event()
-            permit.wake = granted.set
-        if not granted.wait(call.queued_max):
-            raise self.endpoint.crowded(call)
-        return True
+class Watched:
+    """Something that changes in the session's turns, and for which the program can wait."""
 
-    def _call_with_retries(
-        self, call: Call, body: Body | None, interrupt: Interrupt | None, began: float
-    ) -> Answer:
-        retry = self.endpoint.retry(call, began)
-        while True:
-            try:
-                return self._call_once(call, body, interrupt)
-            except RolecastError as error:
-                if not may_repeat(call, body, error):
-                    raise
-                pause = retry.pause_after(error)
-            time.sleep(pause)
+    def __init__(self) -> None:
+        self.wakers: set[Callable[[], object]] = set()
+        """Functions that are called, in any thread, whenever something has changed."""
 
-    def _call_once(self, call: Call, body: Body | None, interrupt: Interrupt | None) -> Answer:
-        connection = self.connections.take(call.connect_within)
-        stays_open = False
+    def until(self, attempt: Callable[[], T | None], timeout: float | None = None) -> T | None:
+        """Block until `attempt` gives something, or for `timeout` seconds."""
+        deadline = inf if timeout is None else now() + timeout
+        if not can_wait():
+            return attempt()
+        flag = own_flag()
+        self.wakers.add(flag.set)
         try:
-            connection.sock.settimeout(call.silence_max)
-            cut_off = self._send(connection, call, body)
-            if interrupt is not None:
-                interrupt.watch(connection.sock)
-            try:
-                with connection.getresponse() as response:
-                    answer = answer_of(response, response.read())
-            except (OSError, HTTPException) as error:
-                raise cut_off or self.broken(error) from error
-            stays_open = cut_off is None and not response.will_close
+            while (found := attempt()) is None and (left := deadline - now()) > 0:
+                flag.wait(left)
+            return found
         finally:
-            if (interrupt is None or interrupt.unwatch()) and stays_open:
-                self.connections.give_back(connection)
-            else:
-                # Also after Ctrl-C: the answer to this call must not be taken for that to the next.
-                connection.close()
-        if answer.status >= 300:
-            raise answer.error()
-        return answer
+            self.wakers.discard(flag.set)
 
-    def _send(
-        self, connection: HTTPConnection, call: Call, body: Body | None
-    ) -> RolecastError | None:
-        """Send a request; an error is what it comes to unless the node has answered early."""
-        headers = self.endpoint.headers(call.accept)
-        content = None
-        if body is not None:
-            content = body.blocks() if body.data is None else body.data
-            if body.fields:
-                headers.update(body.fields)
-            if body.length is not None:
-                headers["Content-Length"] = str(body.length)
-        elif call.method == "POST":
-            headers["Content-Length"] = "0"
-        try:
-            connection.request(call.method, self.endpoint.target(call), content, headers)
-        except OSError as error:
-            if body is not None and body.problem is error:
-                raise
-            cut_off = self.endpoint.unfinished(body, error)
-            if isinstance(error, TimeoutError):
-                raise cut_off from error
-            return cut_off
-        return None
+    def _notify(self) -> None:
+        for wake in list(self.wakers):
+            wake()
 
 
-def answer_of(response: HTTPResponse, body: bytes) -> Answer:
-    """Make an answer of a response and its body."""
-    return Answer(response.status, {k.lower(): v for k, v in response.headers.items()}, body)
+def can_wait() -> bool:
+    """Say whether the session can take a turn while this thread waits."""
+    return not is_in_turn() and not sys.is_finalizing()
+
+
+def _after_fork() -> None:
+    for caller in _callers:
+        caller._renew_driver()
+
+
+_callers: weakref.WeakSet[Caller] = weakref.WeakSet()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -9,19 +9,23 @@ from __future__ import annotations
 import json
 import os
 import ssl
+import sys
 import time
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
-from functools import cached_property
-from typing import Any, TypeAlias, TypeVar
+from math import inf
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
-from .connection import CONNECT_WITHIN_S, Address
-from .errors import MayHaveArrived, NotSent, RolecastError, error_of, reason_of
-from .payload import STREAMED_ABOVE_BYTES, Body
-from .pool import CallKind
+from . import frames
+from .address import Address
+from .errors import MayHaveArrived, NotSent, RolecastError, error_of
+from .payload import Body
 from .retry import Retry
+
+if TYPE_CHECKING:
+    from .connection import Connection
 
 T = TypeVar("T")
 
@@ -30,12 +34,20 @@ Seconds: TypeAlias = float | str | timedelta
 
 Query: TypeAlias = dict[str, str | int | float | bool | timedelta | list[str] | None]
 
+CallKind: TypeAlias = Literal["short", "request", "result"]
+"""What a send waits for: the node alone, holders, or workers."""
+
 # The node's own answer that the time is over comes first.
 _GRACE_S = 10.0
 
 _PATIENCE_S = 2.0
 
 _VISITOR_TOKEN_PREFIX = "rcv1."
+_PROGRAM_CHARS_MAX = 128
+# This leaves room in the first frame for the encoded headers of a message.
+_HEAD_BYTES_MAX = 38 << 10
+# Calls that differ in these parameters do not wait for each other.
+_ROUTING = ("to", "priority", "site", "host", "service", "instance")
 
 # The parameters that count from when the program made its call.
 _TIME_LIMITS = ("timeout", "deadline", "wait")
@@ -52,35 +64,59 @@ class Call:
     query: Query = field(default_factory=dict)
     """What stands behind the `?`, but for None. A list repeats its parameter."""
     body: Body | None = None
-    accept: str = "*/*"
+    fields: Mapping[str, str] = field(default_factory=dict)
     timeout: float | None = None
     """How many seconds the node may take; None is as long as it lives."""
     patience: float | None = None
     """For how many seconds it is tried again at most; None is as long as the endpoint says."""
     is_repeatable: bool = False
     """Whether it may arrive twice without harm."""
-    connect_within: float = CONNECT_WITHIN_S
-    kind: CallKind | None = CallKind.SHORT
-    """Whose connections it uses. With None it never waits for one: a worker, a stream or a claim
-    makes only one such call at a time."""
+    is_ordered: bool = False
+    """Whether it must not arrive after a later call to its destination."""
+    is_urgent: bool = False
+    via: Connection | None = None
+    """The connection to the node that knows what it names. It is used while it is open."""
+    kind: CallKind | None = None
+    """Whose limit it counts towards. With None it never waits for other calls."""
     shares_with: str | None = None
     """A name for the calls that count as one destination, if their paths differ."""
     queue_within: float | None = None
-    """How many seconds it may wait for a connection, if that is less than `timeout`."""
+    """How many seconds it may wait for other calls, if that is less than `timeout`."""
     pause: float = 0.0
     """How many seconds an operation waits before it makes this call."""
 
-    @cached_property
-    def destination(self) -> str:
-        """What the calls have in common that wait for a connection in one queue."""
-        query = self.query
-        return self.shares_with or f"{self.path} {query.get('to')} {query.get('priority')}"
+    head: bytes = field(default=b"", init=False)
+    destination: str = field(default="", init=False)
+    """The name of its lane."""
+    silence_max: float = field(default=inf, init=False)
+    """After how many seconds without progress it is given up."""
+
+    def encode(self) -> bytes:
+        """Derive `head`, `destination` and `silence_max` for all its uses, and give the head."""
+        query = [
+            (name, _text(value))
+            for name, values in self.query.items()
+            if values is not None
+            for value in (values if isinstance(values, list) else (values,))
+        ]
+        target = f"{self.path}?{urlencode(query)}" if query else self.path
+        head = f"{self.method} {target}\n".encode() + frames.lines_of(self.fields)
+        if len(head) > _HEAD_BYTES_MAX:
+            raise NotSent("not sent: its name and its options are too long", type="malformed")
+        if self.kind is not None:
+            routing = [pair for pair in query if pair[0] in _ROUTING]
+            path, is_kept = self.path.removesuffix("/batch"), self.query.get("keep") is not None
+            self.destination = self.shares_with or f"{path} {routing} {is_kept} {self.is_ordered}"
+        if self.timeout is not None:
+            self.silence_max = self.timeout + min(self.timeout, _GRACE_S)
+        self.head = head
+        return head
 
     @property
-    def queued_max(self) -> float | None:
-        """After how many seconds without a connection it is given up."""
+    def queued_max(self) -> float:
+        """After how many seconds behind other calls it is given up."""
         limits = (self.timeout, self.queue_within)
-        return min((limit for limit in limits if limit is not None), default=None)
+        return min((limit for limit in limits if limit is not None), default=inf)
 
     def after_waiting(self, seconds: float) -> Call:
         """Give this call with the time that is left of its limits."""
@@ -91,11 +127,6 @@ class Call:
         }
         return replace(self, query=self.query | left)
 
-    @property
-    def silence_max(self) -> float | None:
-        """After how many seconds without a byte the connection counts as broken."""
-        return None if self.timeout is None else self.timeout + min(self.timeout, _GRACE_S)
-
 
 @dataclass(slots=True)
 class Answer:
@@ -105,6 +136,7 @@ class Answer:
     headers: Mapping[str, str]
     """The headers, with their names in lower case."""
     body: bytes
+    via: Connection | None = None
 
     def error(self) -> RolecastError:
         """Make an error of an answer whose status is not a success."""
@@ -116,11 +148,11 @@ Steps: TypeAlias = Generator[Call, Answer, T]
 
 
 class Endpoint:
-    """A node, and how it is called: what `Mesh` was told, or what the environment says."""
+    """The nodes, and how they are called: what `Mesh` was told, or what the environment says."""
 
     def __init__(
         self,
-        url: str | None,
+        url: str | Sequence[str] | None,
         token: str | None,
         timeout: float,
         patience: float | None,
@@ -129,10 +161,13 @@ class Endpoint:
     ) -> None:
         own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
         url = own_url if url is None else url
+        url = url if isinstance(url, str) else ",".join(url)
         if token is None and url == own_url:
             token = os.environ.get("ROLECAST_TOKEN") or None
-        self.address = Address(url)
-        self.tls = (tls or ssl.create_default_context()) if self.address.is_https else None
+        self.addresses = [Address(part.strip()) for part in url.split(",")]
+        self.url = ",".join(map(str, self.addresses))
+        has_https = any(address.is_https for address in self.addresses)
+        self.tls = (tls or ssl.create_default_context()) if has_https else None
         self.timeout = timeout
         self.patience = _PATIENCE_S if patience is None else patience
         self.is_supervised = url == own_url and "ROLECAST_RUN" in os.environ
@@ -141,37 +176,41 @@ class Endpoint:
         """How long a stream waits for a node that it has never reached; None is for ever."""
         self.worker_patience = None if self.is_supervised else patience
         """The same for a worker."""
-        is_visitor = token is not None and token.strip().startswith(_VISITOR_TOKEN_PREFIX)
-        self.program = None if is_visitor else program
-        """The name that listeners and workers send. A visitor holds nothing, so it has none."""
-        # The node's page tells the programs of one machine apart by this.
-        self._headers = {"User-Agent": f"rolecast-python (pid {os.getpid()})"}
-        if token is not None:
-            self._headers["Authorization"] = f"Bearer {token.strip()}"
+        self._program = _own_name() if program is None else program
+        self._token = None if token is None else token.strip()
+        is_visitor = (self._token or "").startswith(_VISITOR_TOKEN_PREFIX)
+        self.given_program = None if is_visitor else program
+        """Only with this name do senders to one holder wait for a listener's confirmations."""
+        if self._token and not self._token.isprintable():
+            raise ValueError("a token has only one line")
 
-    def target(self, call: Call) -> str:
-        """Give the path of a request as it is sent."""
-        query = [
-            (name, _text(value))
-            for name, values in call.query.items()
-            if values is not None
-            for value in (values if isinstance(values, list) else (values,))
-        ]
-        return f"{self.address.path}{call.path}{'?' if query else ''}{urlencode(query)}"
+    def fields(self) -> dict[str, str]:
+        """Give the fields of every HTTP request. A proxy may want to see the token too."""
+        # The node's page tells the processes of one program apart by this.
+        fields = {"User-Agent": f"rolecast-python (pid {os.getpid()})"}
+        if self._token is not None:
+            fields["Authorization"] = f"Bearer {self._token}"
+        return fields
 
-    def headers(self, accept: str) -> dict[str, str]:
-        """Give what every request has to say."""
-        return {**self._headers, "Accept": accept}
+    def hello(self) -> bytes:
+        """Give the first frame of a connection."""
+        agent = self.fields()["User-Agent"]
+        hello = {"protocol": 1, "token": self._token, "program": self._program, "agent": agent}
+        return frames.frame(frames.HELLO, 0, json.dumps(hello).encode())
 
-    def retry(self, call: Call, began: float) -> Retry:
+    def retry(self, call: Call, began: float, first: RolecastError) -> Retry:
         """Give the pauses between the attempts at a call that began at this monotonic time."""
-        patience = self.patience if call.patience is None else min(call.patience, self.patience)
-        return Retry(f"{call.method} {call.path}", patience - (time.monotonic() - began))
+        spent = time.monotonic() - began
+        # The time for which a node had the call does not count against the patience.
+        patience = self.patience - (0.0 if first.may_have_arrived else spent)
+        if call.patience is not None:
+            patience = min(patience, call.patience - spent)
+        return Retry(f"{call.method} {call.path}", patience)
 
     def parse(self, answer: Answer) -> dict[str, Any]:
         """Read an answer that is a JSON object."""
         try:
-            said = json.loads(answer.body)
+            said = frames.decode_json(answer.body.decode())[0]
         except ValueError:
             said = None
         if not isinstance(said, dict):
@@ -180,30 +219,16 @@ class Endpoint:
 
     def foreign(self, why: str, status: int | None = None) -> RolecastError:
         """Make the error for an answer that no node would give."""
-        detail = f"what answers at {self.address} is no Rolecast node: {why}"
+        detail = f"what answers at {self.url} is no Rolecast node: {why}"
         return MayHaveArrived(detail, type="foreign", status=status)
 
     def crowded(self, call: Call) -> RolecastError:
-        """Make the error for a call that got no connection in time."""
+        """Make the error for a call whose turn did not come in time."""
         return NotSent(
-            f"not sent: other calls used all connections to {self.address} for "
-            f"{call.queued_max:g} s; make fewer calls at once, or raise the limit of open files",
+            f"not sent: it waited behind other calls to {self.url} for {call.queued_max:g} s; "
+            "make fewer calls at once",
             type="busy",
         )
-
-    def unanswered(self, error: BaseException) -> RolecastError:
-        """Make the error for a connection that broke after the request was sent."""
-        return MayHaveArrived(
-            f"{self.address} broke off without an answer ({reason_of(error)}); what was sent may "
-            "have arrived",
-            type="cut-off",
-        )
-
-    def unfinished(self, body: Body | None, error: BaseException) -> RolecastError:
-        """Make the error for a connection that broke while the request was sent."""
-        length = 0 if body is None else body.length
-        kind = NotSent if length is not None and length <= STREAMED_ABOVE_BYTES else MayHaveArrived
-        return kind(f"{self.address} broke off in the middle ({reason_of(error)})", type="cut-off")
 
 
 def may_repeat(call: Call, body: Body | None, error: RolecastError) -> bool:
@@ -227,6 +252,15 @@ def range_of(pauses: tuple[float, float] | None) -> str | None:
 def since_of(since: Seconds | datetime | None) -> Seconds | None:
     """Give a point in time as the node reads it. A `datetime` without a zone is local time."""
     return since.astimezone(timezone.utc).isoformat() if isinstance(since, datetime) else since
+
+
+def _own_name() -> str | None:
+    """Name this program: as its daemon does, or by its module or script."""
+    main = sys.modules.get("__main__")
+    module = getattr(getattr(main, "__spec__", None), "name", "").removesuffix("__main__")
+    script = (getattr(main, "__file__", None) or "").removesuffix(f"{os.sep}__main__.py")
+    name = os.environ.get("ROLECAST_PROGRAM") or module.rstrip(".") or os.path.basename(script)
+    return name.encode(errors="replace").decode()[:_PROGRAM_CHARS_MAX] or None
 
 
 def _text(value: str | int | float | bool | timedelta | None) -> str:

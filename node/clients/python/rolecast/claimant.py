@@ -1,7 +1,7 @@
 """A program's claim to a unique role, for both clients.
 
-One thread reads the claim's stream and another renews the claim, so that neither a busy program nor a
-silent stream delays a renewal. Only the answer to a renewal makes the program the owner; the stream
+The session's turns read the claim's stream and renew the claim, so that a busy program does not
+delay a renewal. Only the answer to a renewal makes the program the owner; the stream
 merely says when a renewal is worth sending.
 
 A claim gives at most one lease. After a loss the claim is no longer renewed, and it is released only
@@ -13,24 +13,26 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any, Literal
 
-from .caller import Caller
-from .calls import Call, Steps
-from .errors import NotSent, RolecastError, is_unknown_parameter
-from .event_source import Arrival, Cursor, EventSource
+from .caller import Caller, Watched
+from .calls import Answer, Call, Query
+from .connection import Connection, Outcome
+from .errors import NotSent, RolecastError
 from .events import MESSAGE_EVENTS
+from .frames import Item
+from .greenlets import native_rlock
 from .lease import Lease, now
+from .subscription import ENDED_WITHIN_S, Subscription
 
 logger = logging.getLogger("rolecast")
-
-T = TypeVar("T")
 
 # Two renewals in a row may fail without loss.
 _RENEWALS_PER_LEASE = 4
@@ -55,24 +57,15 @@ class _Claim:
     lease_s: float
     begun_id: str
     """The id of the last message that the program has taken, or else that of the greeting."""
+    via: Connection | None
     renew_at: float = 0.0
+    is_renewing: bool = False
     lease: Lease | None = None
     is_over: bool = False
     is_released: bool = False
 
 
-class _Queued(NamedTuple):
-    """An event that the program has not taken."""
-
-    id: str
-    arrival: Arrival
-
-    @property
-    def is_message(self) -> bool:
-        return self.arrival[0] in MESSAGE_EVENTS
-
-
-class Claimant:
+class Claimant(Watched):
     """Claims a role until `close`, and gives the events that the program is allowed to see."""
 
     def __init__(
@@ -83,21 +76,21 @@ class Claimant:
         waits: bool = False,
         where: list[str] | None = None,
     ) -> None:
+        super().__init__()
         self.role = role
         self._where = where
-        self.wakers: set[Callable[[], object]] = set()
-        """Functions that are called, in any thread, whenever something has changed."""
         self.is_closed = False
-        self._is_forked = False
+        self._driver = caller.driver
         self._caller = caller
         self._lease_s = lease_s
-        self._changed = threading.Condition()
+        # Reentrant, because finalizers and signal handlers run between any two statements.
+        self._lock = native_rlock()
         self._source = self._make_source(waits)
         self._claim: _Claim | None = None
         self._error: Exception | None = None
         # The lease of which the program was told `owner`, and not yet `lost`.
         self._announced: Lease | None = None
-        self._queue: deque[_Queued] = deque()
+        self._queue: deque[Item] = deque()
         self._queued_bytes = 0
         self._dropped = 0
         # The stream is read on demand, so that the node sees how far the program really is.
@@ -108,17 +101,13 @@ class Claimant:
         self._has_warned = False
         # The last event that said why the program does not own the role.
         self._verdict: str | None = None
+        self._releases = 0
+        self._is_released = False
+        self._look_at = inf
+        self._claim_again_at = 0.0
+        self._closed_at = inf
         _claimants.add(self)
-        for name, target in (("rolecast-claim", self._read), ("rolecast-renew", self._renew)):
-            threading.Thread(target=target, name=name, daemon=True).start()
-
-    def until(self, attempt: Callable[[], T | None], timeout: float | None = None) -> T | None:
-        """Block until `attempt` gives something, or for `timeout` seconds."""
-        deadline = None if timeout is None else now() + timeout
-        with self._changed:
-            while (found := attempt()) is None and (pause := self.pause(deadline)) is not None:
-                self._changed.wait(pause)
-            return found
+        self._driver.post(self._advance)
 
     def acquire(self, timeout: float | None) -> Lease:
         """Block until the program owns the role; any error withdraws the claim."""
@@ -132,38 +121,30 @@ class Claimant:
             raise
         return lease
 
-    def pause(self, deadline: float | None) -> float | None:
-        """Say how long a reader may wait before it looks again; None after its deadline."""
-        at, lease = now(), self._announced
-        if deadline is not None and at >= deadline:
-            return None
-        ends = [deadline, lease.valid_until if lease and lease.reason is None else None]
-        return max(0.0, min([_LOOK_EVERY_S, *(end - at for end in ends if end is not None)]))
-
     def poll_claimed(self) -> bool | None:
         """Give True once the node has the claim, or this is closed; raise if the node refuses."""
-        with self._changed:
+        with self._lock:
             if self._claim is None and self._error is not None:
                 raise self._error
             return self._claim is not None or self.is_closed or None
 
-    def poll_event(self) -> Arrival | bool | None:
+    def poll_event(self) -> Item | Literal[False] | None:
         """Give the next event, None if there is none yet, or False after `close`."""
-        with self._changed:
+        with self._lock:
             if self.is_closed:
                 return False
             self._check_clock()
             if (lease := self._announced) is not None and lease.lost:
                 self._announced = None
-                return self._arrival("lost", fence=lease.fence, reason=lease.reason)
+                return self._own_event("lost", fence=lease.fence, reason=lease.reason)
             if self._error is not None:
                 raise self._error
             return self._take()
 
     def poll_lease(self) -> Lease | None:
         """Give the lease once the program owns the role. From then on nothing counts as read."""
-        with self._changed:
-            while self._announced is None and isinstance(self.poll_event(), tuple):
+        with self._lock:
+            while self._announced is None and self.poll_event():
                 pass
             if self._announced is not None:
                 self._count_reader(-1)
@@ -171,12 +152,12 @@ class Claimant:
 
     def poll_verdict(self) -> Lease | bool | None:
         """Give the lease, False once the node has said that another program owns the role, or None."""
-        with self._changed:
+        with self._lock:
             return self.poll_lease() or (False if self._verdict == "taken" else None)
 
-    def poll_owned(self, lease: Lease) -> Arrival | bool | None:
+    def poll_owned(self, lease: Lease) -> Item | Literal[False] | None:
         """Give the next event under this lease, None if there is none yet, or False after it."""
-        with self._changed:
+        with self._lock:
             return False if lease.lost else self._take()
 
     @contextlib.contextmanager
@@ -194,64 +175,67 @@ class Claimant:
         if self._verdict == "taken":
             why = "another program owns it"
         elif self._claim is None and not self._source.is_connected:
-            why = f"no node with electors answers at {self._caller.endpoint.address}"
+            why = f"no node with electors answers at {self._caller.endpoint.url}"
         detail = f"this program did not get the role {self.role} within {timeout} s: {why}"
         return NotSent(detail, type="timeout")
 
     def abandon(self) -> None:
-        """End the lease without waiting for anything; `close` has to follow."""
-        with self._changed:
+        """End the lease; `release` has to follow."""
+        with self._lock:
             self.is_closed = True
-            if self._claim is not None and not self._is_forked:
+            if self._claim is not None and not self._driver.is_forked:
                 self._end_claim("released")
 
-    def close(self) -> None:
+    def release(self) -> None:
         """End the lease, and then release the role."""
-        if self._is_forked:
-            return
-        with self._changed:
-            self.is_closed = True
-            # A claim whose number is still on its way would block the role until it expires.
-            self._changed.wait_for(
-                lambda: self._claim is not None or not self._source.is_connected, _RELEASE_WITHIN_S
-            )
-            self._end_claim("released")
-        self._release(self._claim)
+        self.abandon()
+        if not self.poll_released():
+            self._closed_at = min(self._closed_at, now())
+            self._driver.post(self._advance)
+
+    def poll_released(self) -> bool | None:
+        """Give True once `release` has nothing left to tell the node."""
+        return self._is_released or self._driver.is_forked or None
+
+    def close(self) -> None:
+        """Do what `release` does, and block until the node knows."""
+        self.release()
+        self.until(self.poll_released, ENDED_WITHIN_S)
 
     def _count_reader(self, change: int) -> None:
-        with self._changed:
+        with self._lock:
             self._readers += change
             self._warn_at = None
-            self._changed.notify_all()
+            self._advance_soon()
 
-    def _take(self) -> Arrival | None:
+    def _take(self) -> Item | None:
         """Give the next event from the queue; a message only behind `owner`."""
         if self._dropped:
             dropped, self._dropped = self._dropped, 0
-            return "skipped", {"event": "skipped", "events": dropped}
-        while self._queue and (self._announced or not self._queue[0].is_message):
-            if self._claim is not None and self._queue[0].is_message:
-                self._claim.begun_id = self._queue[0].id
-            arrival = self._pop()
+            return {"event": "skipped", "events": dropped}
+        while self._queue and (self._announced or not _is_message(self._queue[0])):
+            if self._claim is not None and _is_message(self._queue[0]):
+                self._claim.begun_id = self._queue[0].get("id") or self._claim.begun_id
+            item = self._pop()
             # The stream may lag behind the renewal that made this program the owner.
-            if not (self._announced and arrival[0] == "taken"):
-                return arrival
+            if not (self._announced and item["event"] == "taken"):
+                return item
         lease = self._claim and self._claim.lease
         if self._announced is None and lease and not lease.lost:
             self._announced = lease
-            return self._arrival("owner", fence=lease.fence)
+            return self._own_event("owner", fence=lease.fence)
         if not self._is_wanted:
             self._is_wanted = True
-            self._changed.notify_all()
+            self._advance_soon()
         return None
 
-    def _arrival(self, name: str, **data: Any) -> Arrival:
-        return name, {"event": name, "role": self.role, "unix_ms": int(time.time() * 1000), **data}
+    def _own_event(self, name: str, **data: Any) -> Item:
+        return {"event": name, "role": self.role, "unix_ms": int(time.time() * 1000), **data}
 
-    def _pop(self) -> Arrival:
-        arrival = self._queue.popleft().arrival
-        self._queued_bytes -= _size(arrival)
-        return arrival
+    def _pop(self) -> Item:
+        item = self._queue.popleft()
+        self._queued_bytes -= _size(item)
+        return item
 
     def _check_clock(self) -> None:
         claim = self._claim
@@ -263,24 +247,24 @@ class Claimant:
             self._claim.is_over = True
             if self._claim.lease is not None:
                 self._claim.lease.end(reason)
-        kept = deque(queued for queued in self._queue if not queued.is_message)
+        kept = deque(queued for queued in self._queue if not _is_message(queued))
         self._dropped += len(self._queue) - len(kept)
         self._queue, self._queued_bytes = kept, 0
         self._is_wanted = False
-        self._source.close()
+        if not self._source.is_closed:
+            self._dropped += sum(map(_is_message, self._source.ready.copy()))
+            self._source.wakers.clear()
+            self._source.end()
+            had_lease = self._claim is not None and self._claim.lease is not None
+            self._claim_again_at = 0.0 if had_lease else now() + _CLAIM_AGAIN_AFTER_S
         self._notify()
 
     def _fail(self, error: Exception) -> None:
-        with self._changed:
+        with self._lock:
             if not self._readers:
                 logger.warning("role %s is lost: %s", self.role, error)
             self._error = error
             self._end_claim("closed")
-
-    def _notify(self) -> None:
-        self._changed.notify_all()
-        for wake in list(self.wakers):
-            wake()
 
     def _has_ended(self) -> bool:
         return self.is_closed or self._error is not None
@@ -289,91 +273,124 @@ class Claimant:
         """Release the role, and leave the messages that the program has not taken to its next owner."""
         if claim is None or claim.is_released:
             return
-        try:
-            self._caller.run(_release_steps(claim))
-        except RolecastError as error:
-            logger.debug("the claim to %s is left to expire: %s", self.role, error)
         claim.is_released = True
+        self._releases += 1
+        query: Query = {"after": claim.begun_id or None}
+        path, within = f"/v1/claims/{claim.number}", _RELEASE_WITHIN_S
+        call = Call("DELETE", path, query, timeout=within, patience=0, via=claim.via)
+        self._driver.session.call(call, self._on_released)
 
-    def _make_source(self, waits: bool) -> EventSource:
-        cursor = Cursor.of_role(
-            self._caller.endpoint, self.role, True, self._lease_s, waits, self._where
+    def _on_released(self, outcome: Outcome) -> None:
+        if isinstance(outcome, Exception):
+            logger.debug("the claim to %s is left to expire: %s", self.role, outcome)
+        self._releases -= 1
+        self._advance()
+
+    def _make_source(self, waits: bool) -> Subscription:
+        source = Subscription.of_role(
+            self._caller,
+            self.role,
+            unique=True,
+            lease=self._lease_s,
+            waits=waits,
+            where=self._where,
         )
-        return EventSource(self._caller, cursor)
+        source.wakers.add(self._advance)
+        return source
+
+    def _advance_soon(self) -> None:
+        if not self._has_ended():
+            self._driver.post(self._advance)
+
+    def _advance(self) -> None:
+        """Do whatever is due. It runs in the session's turns."""
+        with self._lock:
+            self._check_clock()
+            if self._source.is_closed and not self._has_ended():
+                self._claim_again()
+            try:
+                self._read()
+            except RolecastError as error:
+                self._fail(error)
+            if self._closed_at < inf:
+                self._wind_up()
+            elif not self._has_ended():
+                self._warn_of_unread()
+                if (claim := self._claim) is not None and not claim.is_over:
+                    self._keep(claim)
+
+    def _look_again(self, at: float) -> None:
+        at = min(at, now() + _LOOK_EVERY_S)
+        if at < self._look_at:
+            self._look_at = at
+            self._driver.session.call_later(at - now(), partial(self._look, at))
+
+    def _look(self, at: float) -> None:
+        if at == self._look_at:
+            self._look_at = inf
+            self._advance()
+
+    def _wind_up(self) -> None:
+        # A claim whose number is still on its way would block the role until it expires.
+        until = self._closed_at + _RELEASE_WITHIN_S
+        if self._claim is None and self._source.is_connected and now() < until:
+            self._look_again(until)
+            return
+        self._end_claim("released")
+        self._release(self._claim)
+        self._is_released = not self._releases
+        self._notify()
+
+    def _claim_again(self) -> None:
+        if not self._is_wanted or self._announced is not None:
+            return
+        if now() < self._claim_again_at:
+            self._look_again(self._claim_again_at)
+            return
+        self._release(self._claim)
+        if not self._releases:
+            self._claim, self._source = None, self._make_source(waits=True)
 
     def _read(self) -> None:
-        """Follow one claim after the other."""
-        try:
-            while True:
-                try:
-                    self._follow(self._source)
-                finally:
-                    self._source.disconnect()
-                if not self._begin_next_claim():
-                    return
-        except Exception as error:
-            self._fail(error)
+        has_news = False
+        while (self._is_wanted or not self._readers) and (item := self._source.poll()):
+            has_news = True
+            if item["event"] == "holding":
+                self._on_holding(item)
+            self._on_event(item)
+        if has_news:
+            self._is_wanted = self._claim is None
+            self._notify()
 
-    def _begin_next_claim(self) -> bool:
-        with self._changed:
-            if self._claim is None or self._claim.lease is None:
-                self._changed.wait_for(self._has_ended, _CLAIM_AGAIN_AFTER_S)
-            self._changed.wait_for(
-                lambda: self._has_ended() or (self._is_wanted and self._announced is None)
-            )
-            if self._has_ended():
-                return False
-        self._release(self._claim)
-        with self._changed:
-            self._claim, self._source = None, self._make_source(waits=True)
-            return not self._has_ended()
-
-    def _follow(self, source: EventSource) -> None:
-        while not source.is_closed:
-            for event_id, arrival in source.read_with_ids():
-                if arrival[0] == "holding":
-                    self._on_holding(event_id, arrival[1])
-                self._on_event(event_id, arrival if source.is_closed else source.complete(arrival))
-            with self._changed:
-                self._is_wanted = self._claim is None
-                self._notify()
-                self._changed.wait_for(
-                    lambda: self._is_wanted or not self._readers or source.is_closed
-                )
-
-    def _on_holding(self, event_id: str, data: dict[str, Any]) -> None:
-        if "claim" not in data:
+    def _on_holding(self, item: Item) -> None:
+        if "claim" not in item:
             raise self._caller.endpoint.foreign("it renews no claims")
-        claim = _Claim(data["claim"], data["lease_ms"] / 1000, begun_id=event_id)
-        with self._changed:
-            if self._claim is None and not self._source.is_closed:
-                self._claim = claim
-            if self._claim is not None and self._claim.number == claim.number:
-                return
+        claim = _Claim(item["claim"], item["lease_ms"] / 1000, item.get("id", ""), self._source.via)
+        self._claim = self._claim or claim
+        if self._claim.number == claim.number:
+            self._claim.via = claim.via
+        else:
             # The node has forgotten the claim, and took the reconnect for another one.
             self._end_claim("gone")
-        self._release(claim)
+            self._release(claim)
 
-    def _on_event(self, event_id: str, arrival: Arrival) -> None:
-        name, data = arrival
-        with self._changed:
-            if name == "no-quorum" and self._verdict != name:
-                logger.warning("role %s waits for a majority of the electors", self.role)
-            if name in ("taken", "no-quorum"):
-                self._verdict = name
-            if name in ("lost", "closed"):
-                self._end_claim(data.get("reason", "lease") if name == "lost" else "closed")
-            if name == "owner" and self._claim is not None:
+    def _on_event(self, item: Item) -> None:
+        name = item["event"]
+        if name == "no-quorum" and self._verdict != name:
+            logger.warning("role %s waits for a majority of the electors", self.role)
+        if name in ("taken", "no-quorum"):
+            self._verdict = name
+        if name in ("lost", "closed"):
+            self._end_claim(item.get("reason", "lease") if name == "lost" else "closed")
+        if name == "owner" and self._claim is not None:
+            self._claim.renew_at = 0.0
+        elif not self._source.is_closed or name == "closed":
+            self._queue.append(item)
+            self._queued_bytes += _size(item)
+            if not self._readers:
+                self._trim()
+            if name in MESSAGE_EVENTS and self._claim and self._claim.lease is None:
                 self._claim.renew_at = 0.0
-            elif self._source.is_closed and name != "closed":
-                self._dropped += name in MESSAGE_EVENTS
-            else:
-                self._queue.append(_Queued(event_id, arrival))
-                self._queued_bytes += _size(arrival)
-                if not self._readers:
-                    self._trim()
-                if name in MESSAGE_EVENTS and self._claim and self._claim.lease is None:
-                    self._claim.renew_at = 0.0
 
     def _trim(self) -> None:
         while len(self._queue) > 1 and (
@@ -385,7 +402,7 @@ class Claimant:
     def _warn_of_unread(self) -> None:
         if self._has_warned or self._readers:
             return
-        if self._warn_at is None and any(queued.is_message for queued in self._queue):
+        if self._warn_at is None and any(_is_message(queued) for queued in self._queue):
             self._warn_at = now() + _UNREAD_WARN_AFTER_S
         if self._warn_at is not None and now() >= self._warn_at:
             self._has_warned = True
@@ -396,46 +413,32 @@ class Claimant:
                 _KEPT_EVENTS_MAX,
             )
 
-    def _renew(self) -> None:
-        try:
-            while claim := self._next_due():
-                self._renew_once(claim)
-        except Exception as error:
-            self._fail(error)
+    def _keep(self, claim: _Claim) -> None:
+        """Renew a claim if that is due."""
+        if not claim.is_renewing and (sent := now()) >= claim.renew_at:
+            pause = claim.lease_s / _RENEWALS_PER_LEASE
+            claim.is_renewing, claim.renew_at = True, sent + pause
+            path = f"/v1/claims/{claim.number}/renew"
+            call = Call("POST", path, timeout=pause, patience=0, is_urgent=True, via=claim.via)
+            self._driver.session.call(call, partial(self._on_renewal, claim, sent))
+        expires_at = inf if claim.lease is None else claim.lease.valid_until
+        self._look_again(min(expires_at, inf if claim.is_renewing else claim.renew_at))
 
-    def _next_due(self) -> _Claim | None:
-        """Wait until a claim has to be renewed; give None at the end."""
-        with self._changed:
-            while not self._has_ended():
-                self._check_clock()
-                self._warn_of_unread()
-                claim = self._claim
-                if claim is None or claim.is_over:
-                    self._changed.wait()
-                elif (left := claim.renew_at - now()) > 0:
-                    self._changed.wait(min(left, _LOOK_EVERY_S))
-                else:
-                    claim.renew_at = now() + claim.lease_s / _RENEWALS_PER_LEASE
-                    return claim
-            return None
-
-    def _renew_once(self, claim: _Claim) -> None:
-        path = f"/v1/claims/{claim.number}/renew"
-        sent = now()
-        try:
-            answer = self._caller.call(_quick("POST", path, claim.lease_s / _RENEWALS_PER_LEASE))
-        except RolecastError as error:
-            if not error.is_temporary and error.type != "gone":
-                raise
-            with self._changed:
-                claim.renew_at = min(claim.renew_at, now() + claim.lease_s / 20)
-                if error.type == "gone" and not claim.is_over:
-                    self._end_claim("gone")
-            return
-        said = self._caller.endpoint.parse(answer)
-        with self._changed:
-            if not claim.is_over:
+    def _on_renewal(self, claim: _Claim, sent: float, outcome: Outcome) -> None:
+        with self._lock:
+            claim.is_renewing = False
+            if claim.is_over:
+                return
+            if isinstance(outcome, Answer):
+                said = self._caller.endpoint.parse(outcome)
                 self._on_renewed(claim, said["fence"], sent, said["valid_ms"] / 1000)
+            elif isinstance(outcome, RolecastError) and outcome.type == "gone":
+                self._end_claim("gone")
+            elif isinstance(outcome, RolecastError) and outcome.is_temporary:
+                claim.renew_at = min(claim.renew_at, now() + claim.lease_s / 20)
+            else:
+                self._fail(outcome)
+            self._advance()
 
     def _on_renewed(self, claim: _Claim, fence: int | None, sent: float, valid_s: float) -> None:
         if claim.lease is not None and fence != claim.lease.fence:
@@ -451,8 +454,8 @@ class Claimant:
 
     def _disown(self) -> None:
         """Leave the claim to the parent of this forked process, whose threads are not here."""
-        self._changed = threading.Condition()
-        self.is_closed = self._is_forked = True
+        self._lock = native_rlock()
+        self.is_closed = True
         if self._claim is not None and self._claim.lease is not None:
             self._claim.lease.end("released")
 
@@ -466,6 +469,7 @@ class BaseOwnership:
         """A number larger than that of every owner before, to be checked by what the owner writes to."""
         self._claimant = claimant
         self._lease = lease
+        self._knows_loss = False
         weakref.finalize(self, claimant.close)
 
     def __repr__(self) -> str:
@@ -477,10 +481,20 @@ class BaseOwnership:
 
         It is true before another program can own the role, and then stays true.
         """
-        return self._lease.lost
+        self._knows_loss = is_lost = self._lease.lost
+        return is_lost
 
-    def _poll(self) -> Arrival | bool | None:
-        return self._claimant.poll_owned(self._lease)
+    def _poll(self) -> Item | Literal[False] | None:
+        return False if self.lost else self._claimant.poll_owned(self._lease)
+
+    def _warn_of_unseen_loss(self) -> None:
+        if not self._knows_loss and self.lost and self._lease.reason != "released":
+            logger.warning(
+                "role %s was lost (%s) before the program released it, so another program may "
+                "have owned it meanwhile; check `owner.lost`",
+                self.role,
+                self._lease.reason,
+            )
 
 
 def verdict_within(timeout: float | None) -> float:
@@ -488,23 +502,12 @@ def verdict_within(timeout: float | None) -> float:
     return max(0.0, _VERDICT_WITHIN_S - (timeout or 0.0))
 
 
-def _release_steps(claim: _Claim) -> Steps[None]:
-    call = _quick("DELETE", f"/v1/claims/{claim.number}", _RELEASE_WITHIN_S)
-    try:
-        yield replace(call, query={"after": claim.begun_id or None})
-    except RolecastError as error:
-        # A node of release 0.1.3 takes nothing back.
-        if not is_unknown_parameter(error, "after"):
-            raise
-        yield call
+def _is_message(item: Item) -> bool:
+    return item["event"] in MESSAGE_EVENTS
 
 
-def _quick(method: str, path: str, within: float) -> Call:
-    return Call(method, path, timeout=within, patience=0, connect_within=2 * within, kind=None)
-
-
-def _size(arrival: Arrival) -> int:
-    return len(arrival[1].get("payload") or arrival[1].get("payload_hex") or "")
+def _size(item: Item) -> int:
+    return len(item.get("payload") or b"")
 
 
 def _after_fork() -> None:

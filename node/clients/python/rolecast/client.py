@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Sequence
 
 from .caller import Caller
 from .calls import Call, Endpoint
@@ -15,20 +16,21 @@ class BaseMesh:
 
     def __init__(
         self,
-        url: str | None = None,
+        url: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
         timeout: float = 30.0,
         patience: float | None = None,
         tls: ssl.SSLContext | None = None,
         program: str | None = None,
+        drain_on_sigterm: bool = True,
     ) -> None:
         self._endpoint = Endpoint(url, token, timeout, patience, tls, program)
         self._blocking = Caller(self._endpoint)
-        self._workers = Workers()
+        self._workers = Workers(drain_on_sigterm)
 
     def __repr__(self) -> str:
-        return f"Mesh({str(self._endpoint.address)!r})"
+        return f"Mesh({self._endpoint.url!r})"
 
     def drain(self) -> None:
         """Have every `work` of this mesh finish its job and return, as SIGTERM does.

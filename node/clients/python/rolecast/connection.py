@@ -1,212 +1,289 @@
-"""Where a node is, and the connections to it."""
+"""One connection of the client protocol, without I/O: calls and bytes in, frames and outcomes out.
+
+Sockets and proxies buffer megabytes, behind which a renewal would come too late. Long frames
+therefore wait for a window, which the node's pongs open, and short ones pass them.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import os
-import select
-import socket
-import ssl
-import threading
 import time
-import weakref
 from collections import deque
-from http.client import HTTPConnection, HTTPSConnection
-from urllib.parse import quote, urlsplit
+from collections.abc import Callable
+from math import inf
+from typing import TYPE_CHECKING, TypeAlias
 
-from .errors import NotSent, Unreachable, reason_of
+from . import frames
+from .address import Address
+from .calls import Answer, Call
+from .errors import MayHaveArrived, NotSent, RolecastError, error_of
+from .frames import CALL, CONTENT_BYTES_MAX, CONTINUATION, HEADER, MORE, RESPONSE, Item, frame
+from .payload import Body
+from .retry import Retry
 
-# A node closes connections that are idle for longer, and what is sent at that moment would be lost.
-IDLE_MAX_S = 5.0
-CONNECT_WITHIN_S = 10.0
-_IDLE_CONNECTIONS_MAX = 16
-_BLOCK_BYTES = 256 * 1024
-# A peer that vanished without a word is noticed after about half a minute.
-_KEEPALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+if TYPE_CHECKING:
+    from .lanes import Lane
 
+Outcome: TypeAlias = Answer | Exception
 
-class Address:
-    """The address of a node: `http://127.0.0.1:7480`, `https://[2001:db8::1]:7480/mesh`."""
+SHORT_BYTES_MAX = 1 << 10
+"""A call with a longer body waits for the window."""
 
-    def __init__(self, url: str) -> None:
-        parts = urlsplit(url if "://" in url else f"http://{url}")
-        if parts.scheme not in ("http", "https") or not parts.hostname:
-            raise ValueError(f"{url!r} is no address such as http://127.0.0.1:7480")
-        if parts.username is not None or parts.query or parts.fragment:
-            raise ValueError(f"{url!r} has more than a host, a port and a path; use token=...")
-        self.is_https = parts.scheme == "https"
-        self.host = parts.hostname
-        self.port = parts.port or (443 if self.is_https else 80)
-        self.path = quote(parts.path.rstrip("/"), safe="/%:@!$&'()*+,;=")
-
-    def __str__(self) -> str:
-        return f"{'https' if self.is_https else 'http'}://{self.authority}{self.path}"
-
-    @property
-    def authority(self) -> str:
-        """The host and the port."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-    def unreachable(self, error: BaseException) -> NotSent:
-        """Explain why no connection could be opened, and what to do about it."""
-        if isinstance(error, ssl.SSLCertVerificationError):
-            return NotSent(
-                f"the certificate of {self} is not trusted ({error.verify_message}); if it is its "
-                "own, name it: Mesh(..., tls=ssl.create_default_context(cafile=...))",
-                type="certificate",
-            )
-        reason = reason_of(error)
-        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
-            detail = f"{self} does not speak HTTPS ({reason}); try http://"
-            is_plain = getattr(error, "reason", None) == "WRONG_VERSION_NUMBER"
-            return Unreachable(detail, type="foreign" if is_plain else "unreachable")
-        return Unreachable(
-            f"no node answers at {self} ({reason}), and nothing was sent; "
-            f"start one with `rolecast node --http {self.authority}`, or with `rolecast dev`",
-            type="unreachable",
-        )
+# The protocol sets these two.
+_WINDOW_BYTES = 256 << 10
+_UPLOAD_CREDIT_BYTES = 256 << 10
+_ID_MAX = (1 << 32) - 1
 
 
-class Interrupt:
-    """Lets another thread end the wait for an answer."""
+class Exchange:
+    """A call from its start to its outcome, over all its attempts.
 
-    def __init__(self) -> None:
-        # Reentrant, because finalizers and signal handlers run between any two statements.
-        self._lock = threading.RLock()
-        self._sock: socket.socket | None = None
-        self._how: int | None = None
-
-    def watch(self, sock: socket.socket) -> None:
-        """Note the connection on which the answer is awaited."""
-        with self._lock:
-            self._sock = sock
-            if self._how is not None:
-                shut_down(sock, self._how)
-
-    def unwatch(self) -> bool:
-        """Forget the connection; say whether it can be used again."""
-        with self._lock:
-            self._sock = None
-            return self._how is None
-
-    def shut_down(self, how: int) -> None:
-        """Shut down this connection, and every later one, as `socket.shutdown` does."""
-        with self._lock:
-            self._how = how
-            if self._sock is not None:
-                shut_down(self._sock, how)
-
-
-class Connections:
-    """Opens connections to a node, and keeps those that are idle for the next call.
-
-    Threads may share it: each connection is in the hands of one at a time.
+    The defaults are attributes of the class, because most calls never change them.
     """
 
-    def __init__(self, address: Address, tls: ssl.SSLContext | None) -> None:
+    on_batch: Callable[[Exchange, list[Item], int], None] | None = None
+    """If it is a stream: what gets the items and the length of each batch."""
+    credit: tuple[int, int] | None = None
+    """If it is a stream: the bytes and the slots with which it begins."""
+    read_file: Callable[[Upload], None] | None = None
+    """What reads the next block of its file, if that is not left to a thread."""
+    is_ordered = False
+    """Whether it fails rather than arrive after a later call of its lane."""
+    lane: Lane | None = None
+    place = 0
+    is_admitted = False
+    connection: Connection | None = None
+    number = 0
+    """Its id on that connection, or 0 until its frame is made."""
+    deadline = inf
+    retry: Retry | None = None
+    error: RolecastError | None = None
+    """What it reports if it gets no further attempt."""
+
+    def __init__(self, call: Call, body: Body | None, on_done: Callable[[Outcome], object]) -> None:
+        self.call = call
+        self.body = body
+        self.on_done = on_done
+        self.via = call.via
+        self.head = call.head or call.encode()
+        self.began = time.monotonic()
+
+
+class Upload:
+    """The part of a body that follows its call in continuations."""
+
+    def __init__(self, exchange: Exchange, body: Body) -> None:
+        self.exchange = exchange
+        self.credit = _UPLOAD_CREDIT_BYTES
+        self.block = memoryview(body.data or b"")
+        self.blocks = body.blocks() if body.data is None else None
+        """The rest of its file."""
+        self.is_reading = False
+        self.is_over = False
+
+
+class Connection:
+    """The open calls at one node, which has answered the hello."""
+
+    has_streams = True
+
+    def __init__(
+        self, address: Address, on_outcome: Callable[[Exchange, Outcome], None], is_stopping: bool
+    ) -> None:
         self.address = address
-        self._tls = tls
-        # Its methods are atomic, so that no lock can be left locked in a forked process.
-        self._idle: deque[tuple[HTTPConnection, float, int]] = deque(maxlen=_IDLE_CONNECTIONS_MAX)
-        weakref.finalize(self, _close_all, self._idle)
+        self.is_stopping = is_stopping
+        self.is_open = True
+        self.heard_at = time.monotonic()
+        self.output: list[bytes] = []
+        self.urgent: list[bytes] = []
+        """Renewals and heartbeats, which may pass the `output`."""
+        self.starved: list[Upload] = []
+        """The uploads that need the next block of their file."""
+        self._on_outcome = on_outcome
+        self._open: dict[int, Exchange] = {}
+        self._last_id = 0
+        self._backlog: deque[Exchange] = deque()
+        self._uploads: dict[int, Upload] = {}
+        self._window = _WINDOW_BYTES
+        self._unpinged_bytes = 0
+        self._pings: deque[int] = deque()
+        self._unparsed = b""
+        self._partial: dict[int, tuple[int, list[bytes]]] = {}
 
-    def take(self, within: float) -> HTTPConnection:
-        """Give an idle connection, or a new one."""
-        while self._idle:
-            try:
-                connection, idle_since, process = self._idle.pop()
-            except IndexError:
-                break
-            is_fresh = time.monotonic() < idle_since + IDLE_MAX_S
-            if is_fresh and process == os.getpid() and not is_closed(connection.sock):
-                return connection
-            connection.close()
-        return self.open(within)
-
-    def give_back(self, connection: HTTPConnection) -> None:
-        """Keep a connection for the next call."""
-        self._idle.append((connection, time.monotonic(), os.getpid()))
-
-    def open(self, within: float = CONNECT_WITHIN_S) -> HTTPConnection:
-        """Open a connection; `Unreachable` says that there is none."""
-        address = self.address
-        if address.is_https:
-            connection: HTTPConnection = HTTPSConnection(
-                address.host,
-                address.port,
-                timeout=within,
-                context=self._tls,
-                blocksize=_BLOCK_BYTES,
-            )
+    def start(self, exchange: Exchange) -> None:
+        """Make an attempt at a call."""
+        body = exchange.body
+        data = b"" if body is None else body.data
+        is_short = data is not None and len(data) <= SHORT_BYTES_MAX
+        if is_short and not (self._backlog and exchange.lane):
+            self._write_call(exchange)
         else:
-            connection = HTTPConnection(
-                address.host, address.port, timeout=within, blocksize=_BLOCK_BYTES
-            )
-        try:
-            connection.connect()
-        except OSError as error:
-            connection.close()
-            raise address.unreachable(error) from error
-        prepare(connection.sock)
-        return connection
+            self._backlog.append(exchange)
+            self._fill_window()
 
-    def close(self) -> None:
-        """Close the idle connections."""
-        _close_all(self._idle)
+    def cancel(self, exchange: Exchange) -> None:
+        """Withdraw a call, which gets no outcome from here."""
+        if self._forget(exchange.number):
+            self.output.append(frame(frames.CANCEL, exchange.number))
+        elif exchange in self._backlog:
+            self._backlog.remove(exchange)
 
+    def grant(self, exchange: Exchange, size: int, slots: int) -> None:
+        """Add to the credit of a stream."""
+        self.output.append(frame(frames.CREDIT, exchange.number, frames.GRANT.pack(size, slots)))
 
-def shut_down(sock: socket.socket, how: int) -> None:
-    """Shut down a socket that may be closed already, and on which another thread may wait."""
-    with contextlib.suppress(OSError):
-        # The method of a TLS socket would take the encryption away from under a reading thread.
-        socket.socket.shutdown(sock, how)
+    def handle_bytes(self, data: bytes) -> None:
+        """Take what the node has sent; `ValueError` says that the connection cannot go on."""
+        self.heard_at = time.monotonic()
+        found, self._unparsed = frames.split(self._unparsed + data)
+        for kind, number, content in found:
+            if kind == RESPONSE:
+                self._on_response(number, content)
+            else:
+                self._on_frame(kind, number, content)
 
-
-def _leave_to_parent() -> None:
-    """Let go of all connections in a forked child, so that they end with the parent.
-
-    The descriptors stay taken, because their socket objects will close them.
-    """
-    for descriptor, inode in _inodes.items():
-        with contextlib.suppress(OSError):
-            if os.path.samestat(os.fstat(descriptor), inode):
-                with socket.socket() as unconnected:
-                    os.dup2(unconnected.fileno(), descriptor, inheritable=False)
-    _inodes.clear()
-
-
-# What each descriptor was when it last belonged to a connection.
-_inodes: dict[int, os.stat_result] = {}
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leave_to_parent)
-
-
-def prepare(sock: socket.socket) -> None:
-    """Have the system probe a silent connection, and keep it from forked children."""
-    if hasattr(os, "register_at_fork"):
-        _inodes[sock.fileno()] = os.fstat(sock.fileno())
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _KEEPALIVE.items():
-        # Not every system has them.
-        option = getattr(socket, name, None)
-        if option is not None:
-            sock.setsockopt(socket.IPPROTO_TCP, option, value)
-
-
-def is_closed(sock: socket.socket | None) -> bool:
-    """Say whether the node has closed an idle connection: nothing else can come there."""
-    if sock is None:
-        return True
-    if hasattr(select, "poll"):
-        poll = select.poll()
-        poll.register(sock, select.POLLIN)
-        return bool(poll.poll(0))
-    return bool(select.select([sock], [], [], 0)[0])
-
-
-def _close_all(idle: deque[tuple[HTTPConnection, float, int]]) -> None:
-    while idle:
-        try:
-            idle.pop()[0].close()
-        except IndexError:
+    def handle_block(self, upload: Upload, block: bytes | memoryview | Exception) -> None:
+        """Take the next block of a file, which is empty at its end."""
+        if upload.is_over:
             return
+        if isinstance(block, Exception):
+            self.cancel(upload.exchange)
+            self._on_outcome(upload.exchange, block)
+            return
+        upload.block, upload.is_reading = memoryview(block), False
+        if not block:
+            upload.blocks = None
+        self._note_progress(upload.exchange)
+        self._fill_window()
+
+    def waits_for_file(self, exchange: Exchange) -> bool:
+        """Say whether a call is held up by its own file, and not by the node."""
+        upload = self._uploads.get(exchange.number)
+        return upload is not None and upload.is_reading
+
+    def close(self, reason: str, unread: bytes = b"") -> None:
+        """Fail the open calls. The node is known not to have read the frames in `unread`."""
+        self.is_open = False
+        unwritten = frames.split(b"".join([unread, *self.urgent, *self.output]))[0]
+        unsent = {0} | {number for kind, number, _ in unwritten if kind & ~MORE == CALL}
+        exchanges = [*self._open.values(), *self._backlog]
+        self._backlog.clear()
+        self.output, self.urgent = [], []
+        for exchange in exchanges:
+            self._forget(exchange.number)
+            self._on_outcome(exchange, self.cut_off(reason, exchange.number not in unsent))
+
+    def cut_off(self, reason: str, was_sent: bool = True) -> RolecastError:
+        """Make the error for a call that gets no response."""
+        detail = f"{self.address} broke off without an answer ({reason})"
+        if was_sent:
+            return MayHaveArrived(f"{detail}; what was sent may have arrived", type="cut-off")
+        return NotSent(f"{detail}, and nothing was sent", type="cut-off")
+
+    def _write_call(self, exchange: Exchange) -> int:
+        """Make the first frame of a call, and give its length."""
+        number = self._last_id % _ID_MAX + 1
+        while number in self._open:
+            number = number % _ID_MAX + 1
+        exchange.number = self._last_id = number
+        self._open[number] = exchange
+        kind, content, body = CALL, exchange.head, exchange.body
+        if body is not None and body.fields:
+            content += frames.lines_of(body.fields)
+        if body is None:
+            content += b"\n"
+        elif body.data is not None and len(content) + len(body.data) < CONTENT_BYTES_MAX:
+            content += b"\n" + body.data
+        else:
+            kind |= MORE
+            content += b"\n" if body.length is None else b"content-length: %d\n\n" % body.length
+            self._uploads[number] = Upload(exchange, body)
+        output = self.urgent if exchange.call.is_urgent else self.output
+        output.append(HEADER.pack(kind, number, len(content)) + content)
+        if exchange.credit:
+            self.grant(exchange, *exchange.credit)
+        return len(content)
+
+    def _fill_window(self) -> None:
+        """Let the waiting calls and the uploads take turns."""
+        while self._window > 0 and self.is_open:
+            size = self._write_call(self._backlog.popleft()) if self._backlog else 0
+            size += self._continue_upload()
+            if not size:
+                return
+            self._window -= size
+            self._unpinged_bytes += size
+            if self._unpinged_bytes >= CONTENT_BYTES_MAX:
+                self._pings.append(self._unpinged_bytes)
+                self._unpinged_bytes = 0
+                self.output.append(frame(frames.PING, 1))
+
+    def _continue_upload(self) -> int:
+        """Make a frame for the first upload that can go on, and give its length."""
+        for number, upload in self._uploads.items():
+            if not upload.block and upload.blocks is not None:
+                if not upload.is_reading:
+                    upload.is_reading = True
+                    self.starved.append(upload)
+            elif upload.credit or not upload.block:
+                piece = upload.block[: min(upload.credit, CONTENT_BYTES_MAX)]
+                upload.block = upload.block[len(piece) :]
+                upload.credit -= len(piece)
+                kind = CONTINUATION
+                del self._uploads[number]
+                if upload.block or upload.blocks is not None:
+                    kind |= MORE
+                    self._uploads[number] = upload
+                self.output.append(frame(kind, number, piece))
+                self._note_progress(upload.exchange)
+                return HEADER.size + len(piece)
+        return 0
+
+    def _on_frame(self, kind: int, number: int, content: bytes) -> None:
+        if kind == frames.PING:
+            self.output.append(frame(frames.PONG, number))
+        elif kind == frames.PONG:
+            if number and self._pings:
+                self._window += self._pings.popleft()
+                self._fill_window()
+        elif kind == frames.CLOSE:
+            raise ValueError(error_of(500, "json", content).detail)
+        elif exchange := self._open.get(number):
+            self._on_frame_of(exchange, kind, content)
+
+    def _on_frame_of(self, exchange: Exchange, kind: int, content: bytes) -> None:
+        number = exchange.number
+        if kind == frames.BATCH and exchange.on_batch:
+            exchange.on_batch(exchange, frames.parse_batch(content), len(content))
+        elif kind == RESPONSE:
+            self._on_response(number, content)
+        elif kind & ~MORE == CONTINUATION and number in self._partial:
+            self._partial[number][1].append(content)
+            self._note_progress(exchange)
+            if kind == CONTINUATION:
+                first_kind, pieces = self._partial.pop(number)
+                self._on_frame_of(exchange, first_kind, b"".join(pieces))
+        elif kind in (RESPONSE | MORE, frames.BATCH | MORE):
+            self._partial[number] = (kind & ~MORE, [content])
+        elif kind == frames.CREDIT and (upload := self._uploads.get(number)):
+            upload.credit += int.from_bytes(content[:4], "big")
+            self._fill_window()
+        elif kind == frames.CANCEL:
+            self._forget(number)
+            self._on_outcome(exchange, self.cut_off("the response is incomplete"))
+
+    def _on_response(self, number: int, content: bytes) -> None:
+        head, _, body = content.partition(b"\n\n")
+        status, fields = frames.parse_head(head)
+        if exchange := self._forget(number):
+            answer = Answer(status, fields, body, self)
+            self._on_outcome(exchange, answer if status < 300 else answer.error())
+
+    def _forget(self, number: int) -> Exchange | None:
+        if self._partial:
+            self._partial.pop(number, None)
+        if self._uploads and (upload := self._uploads.pop(number, None)):
+            upload.is_over = True
+        return self._open.pop(number, None)
+
+    def _note_progress(self, exchange: Exchange) -> None:
+        exchange.deadline = time.monotonic() + exchange.call.silence_max

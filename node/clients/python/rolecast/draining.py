@@ -25,7 +25,8 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any, Protocol
 
-from .greenlets import call_from_signal_handler
+from .driver import is_in_turn
+from .greenlets import start_thread
 
 # A master passes a signal on within milliseconds, and a person takes longer to repeat a command.
 _ECHO_WITHIN_S = 0.5
@@ -36,6 +37,10 @@ _TRACEBACK_HEAD = b"Stack (most recent call first):"
 
 class Drainable(Protocol):
     """A worker, as a signal handler sees it."""
+
+    is_draining: bool
+    has_failed: bool
+    """Whether it drains because of an error, and not because the program is in a hurry."""
 
     def drain(self) -> None:
         """Take no more jobs. It must neither block nor take a lock."""
@@ -145,14 +150,16 @@ class _Sigterm:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._workers and not callable(self._previous):
             signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
+            _terminate()
         is_second = self._drain()
         try:
             if callable(self._previous):
                 self._previous(number, frame)
         finally:
-            if is_second:
-                call_from_signal_handler(self._exit)
+            if is_second and is_in_turn():
+                start_thread(self._exit, "rolecast-exit")
+            elif is_second:
+                self._exit()
 
     def _watch(self, read_end: int) -> None:
         sock = socket.socket(fileno=read_end)
@@ -193,7 +200,7 @@ class _Sigterm:
         with self._changed:
             self._changed.wait_for(lambda: not self._workers)
         time.sleep(_EXIT_WITHIN_S)
-        os.kill(os.getpid(), signal.SIGTERM)
+        _terminate()
 
 
 @contextlib.contextmanager
@@ -209,6 +216,13 @@ def drained_on_sigterm(worker: Drainable) -> Iterator[None]:
 def echo_wait_s() -> float:
     """Say how long a drained worker has to stay, so that an echo does not kill the program's clean-up."""
     return _sigterm.echo_wait_s()
+
+
+def _terminate() -> None:
+    # Process 1 of a container gets no signal for which it has no handler.
+    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        os._exit(128 + signal.SIGTERM)
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _is_main_thread() -> bool:

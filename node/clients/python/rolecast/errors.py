@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from typing import ClassVar
 
 _TYPE_PREFIX = "urn:rolecast:"
@@ -110,14 +109,6 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
     return error
 
 
-def is_unknown_parameter(error: RolecastError, name: str) -> bool:
-    """Say whether a node has refused a call because its release lacks this parameter."""
-    return f'no parameter "{name}"' in error.detail
-
-
 def reason_of(error: BaseException) -> str:
     """Describe an error of the system or of a connection in a few words."""
-    if isinstance(error, ConnectionError) and error.errno:
-        # asyncio replaces the system's words with "Connect call failed".
-        return os.strerror(error.errno)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

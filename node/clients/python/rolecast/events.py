@@ -6,10 +6,11 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from .frames import Item
 from .headers import NO_HEADERS, Headers
-from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
+from .payload import NO_JSON, Body, Payload, Readable, body_of, with_headers
 
 logger = logging.getLogger("rolecast")
 
@@ -50,6 +51,14 @@ class Message(Event, Readable):
     headers: Headers = NO_HEADERS
     is_redelivered: bool = False
     """Whether another listener of this program may have begun to handle it."""
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            # Few programs read `data`, so it is made on demand.
+            if name != "data":
+                raise AttributeError(f"'Message' object has no attribute {name!r}")
+            return self.__dict__.setdefault("data", _data_of(self._item))
 
     @property
     def is_request(self) -> bool:
@@ -226,18 +235,22 @@ class RoleParser:
     """Makes objects of a role's events, with what messages need to be answered."""
 
     def __init__(
-        self, message: type[Message], reply: Callable[[int, Body], Any], fence: int | None = None
+        self,
+        message: type[Message],
+        reply: Callable[[Any, int, Body], Any],
+        fence: int | None = None,
     ) -> None:
         self._class = message
         self._reply = reply
         self._fence = fence
 
-    def __call__(self, name: str, data: dict[str, Any]) -> Event:
+    def __call__(self, data: Item) -> Event:
         """Make an object of an event. A payload behind `payload_at` has to be fetched first."""
+        name = data["event"]
         if name in MESSAGE_EVENTS:
             if data.get("problem"):
                 return _event(Unread, name, data)
-            if "payload" not in data and "payload_hex" not in data:
+            if data.get("payload") is None:
                 return _event(Unread, name, data, problem="the node sent no payload")
             return self._message(name, data)
         event = _event(_KINDS.get(name, Event), name, data)
@@ -248,34 +261,25 @@ class RoleParser:
         return event
 
     def _message(self, name: str, data: dict[str, Any]) -> Message:
-        get = data.get
-        request, text = get("request"), get("payload")
         # The constructor of a frozen dataclass takes several times as long.
         message = object.__new__(self._class)
-        fields = {
-            "name": name,
-            "data": data,
-            "payload": text.encode() if type(text) is str else payload_of(data),
-            "role": get("role", ""),
-            "kind": get("kind", "multicast"),
-            "origin": get("origin", ""),
-            "epoch": get("epoch", 0),
-            "seq": get("seq"),
-            "position": get("position"),
-            "unix_ms": get("unix_ms", 0),
-            "fence": self._fence,
-            "_reply": None if request is None else partial(self._reply, request),
-        }
-        if headers := get("headers"):
-            fields["headers"] = Headers(headers)
-        if get("redelivered"):
-            fields["is_redelivered"] = True
+        fields = data.copy()
+        fields["name"], fields["_item"], fields["fence"] = name, data, self._fence
+        headers = data.get("headers")
+        fields["headers"] = Headers(headers) if headers else NO_HEADERS
+        if "kind" not in data:
+            fields["kind"] = "multicast"
+        if (request := data.get("request")) is not None:
+            fields["_reply"] = partial(self._reply, data["via"], request)
+        if "redelivered" in data:
+            fields["is_redelivered"] = data["redelivered"]
         object.__setattr__(message, "__dict__", fields)
         return message
 
 
-def mesh_event(name: str, data: dict[str, Any]) -> Event:
+def mesh_event(data: Item) -> Event:
     """Make an object of an event of the mesh."""
+    name = data["event"]
     return _event(_KINDS[name] if name in ("skipped", "closed") else MeshEvent, name, data)
 
 
@@ -296,7 +300,18 @@ def _event(event: type[Event], name: str, data: dict[str, Any], **more: Any) -> 
     said = {name: value for name, value in data.items() if name in known}
     if "headers" in said:
         said["headers"] = Headers(said["headers"])
-    return event(name=name, data=data, **{**said, **more})
+    return event(name=name, data=_data_of(data), **{**said, **more})
+
+
+def _data_of(item: Item) -> dict[str, Any]:
+    """Give an event as the JSON of the HTTP API has it."""
+    data = {name: value for name, value in item.items() if name not in ("id", "via", "payload")}
+    if (payload := item.get("payload")) is not None:
+        try:
+            data["payload"] = payload.decode()
+        except UnicodeDecodeError:
+            data["payload_hex"] = payload.hex()
+    return data
 
 
 _MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)

@@ -1,4 +1,4 @@
-"""What differs in a program that gevent has patched, where threads are greenlets.
+"""Threads of the system and ways to wait for them, also in a program that gevent has patched.
 
 This module never imports gevent: a program that has not done so does not use it.
 """
@@ -9,77 +9,82 @@ import _thread
 import contextlib
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from math import inf
+from types import ModuleType
 from typing import Any
 
-# These are guesses.
-_THREAD_ENDS_WITHIN_S = 2.0
-_LOOK_EVERY_S = 0.005
+# gevent takes a wait without a timeout for a deadlock, and on Windows Ctrl-C does not end one.
+_WAIT_MAX_S = 0.5 if sys.platform == "win32" else 3600.0
 
 
-class NativeFlag:
-    """Wakes a thread of `native_thread`. A wait clears it."""
+def original(module: ModuleType, name: str) -> Any:
+    """Give a function of the standard library as it is without gevent."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
+
+
+native_lock: Callable[[], _thread.LockType] = original(_thread, "allocate_lock")
+native_rlock: Callable[[], threading.RLock] = original(_thread, "RLock")
+native_ident: Callable[[], int] = original(_thread, "get_ident")
+
+
+class Flag:
+    """Wakes a thread of the system. Any thread and any signal handler may set it."""
 
     def __init__(self) -> None:
-        allocate = _original("allocate_lock") or _thread.allocate_lock
-        self._unset: _thread.LockType = allocate()
+        self._unset = native_lock()
         self._unset.acquire()
 
     def set(self) -> None:
         """End the current wait, or the next one."""
-        if self._unset.locked():
-            with contextlib.suppress(RuntimeError):
-                self._unset.release()
+        try:  # noqa: SIM105
+            self._unset.release()
+        except RuntimeError:
+            pass
 
-    def wait(self, seconds: float = -1) -> bool:
-        """Say whether it was set in time."""
-        return self._unset.acquire(timeout=seconds)
-
-
-@contextlib.contextmanager
-def native_thread(function: Callable[[], object], name: str) -> Iterator[None]:
-    """Run a function in a thread of the system, which goes on while a greenlet does not yield.
-
-    The block has to make the function return.
-    """
-    start = _original("start_new_thread")
-    if start is None:
-        threading.Thread(target=function, name=name, daemon=True).start()
-        yield
-        return
-    has_ended = NativeFlag()
-
-    def run() -> None:
-        try:
-            function()
-        finally:
-            # gevent gives each thread an event loop, whose descriptors would outlive the thread.
-            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
-            has_ended.set()
-
-    start(run, ())
-    try:
-        yield
-    finally:
-        # The interpreter can crash if it exits while another thread switches greenlets.
-        until = time.monotonic() + _THREAD_ENDS_WITHIN_S
-        while not has_ended.wait(0) and time.monotonic() < until:
-            time.sleep(_LOOK_EVERY_S)
+    def wait(self, seconds: float = inf) -> None:
+        """Wait at most this long until it is set, and clear it."""
+        self._unset.acquire(True, min(seconds, _WAIT_MAX_S))
 
 
-def call_from_signal_handler(function: Callable[[], object]) -> None:
-    """Call a function that blocks. gevent's event loop must not block, so there it gets a greenlet."""
-    gevent = sys.modules.get("gevent")
-    if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):
-        gevent.spawn(function)
+class _GreenletFlag(Flag):
+    def __init__(self) -> None:
+        self._loop = sys.modules["gevent"].get_hub().loop
+        self._event = sys.modules["gevent.event"].Event()
+
+    def set(self) -> None:
+        # The loop may have been destroyed.
+        with contextlib.suppress(ValueError):
+            self._loop.run_callback_threadsafe(self._event.set)
+
+    def wait(self, seconds: float = inf) -> None:
+        self._event.wait(min(seconds, _WAIT_MAX_S))
+        self._event.clear()
+
+
+def own_flag() -> Flag:
+    """Make a flag for which the calling thread or greenlet can wait."""
+    if _is_patched("socket") and not _is_in_hub():
+        __import__("gevent.event")
+        return _GreenletFlag()
+    return Flag()
+
+
+def start_thread(function: Callable[[], object], name: str) -> None:
+    """Run a function in a thread of the system, which goes on while a greenlet does not yield."""
+    if _is_patched("threading"):
+        original(_thread, "start_new_thread")(function, ())
     else:
-        function()
+        threading.Thread(target=function, name=name, daemon=True).start()
 
 
-def _original(name: str) -> Any:
-    """Give a function of `_thread` that gevent has replaced, or None."""
+def _is_in_hub() -> bool:
+    """Say whether gevent's event loop is running, as it is for a signal handler. It cannot yield."""
+    gevent = sys.modules["gevent"]
+    return isinstance(gevent.getcurrent(), gevent.hub.Hub)
+
+
+def _is_patched(module: str) -> bool:
     monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_object_patched("_thread", name):
-        return None
-    return monkey.get_original("_thread", name)
+    return monkey is not None and bool(monkey.is_module_patched(module))

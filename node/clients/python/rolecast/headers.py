@@ -21,8 +21,6 @@ _PREFIX = "rolecast-header-"
 _ENCODED = "rolecast-headers"
 _TRACE_CONTEXT = ("traceparent", "tracestate")
 _TOKEN = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
-# nginx drops a field with any other name.
-_USUAL_NAME = re.compile(r"[-0-9a-z]+")
 _NOT_TEXT = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
@@ -54,30 +52,22 @@ NO_HEADERS = Headers()
 
 
 def to_fields(headers: Mapping[str, str]) -> dict[str, str]:
-    """Check headers, and give the fields of a request for them, with a character for each byte."""
+    """Check headers, and give the fields of a request for them."""
     _check_mapping("headers", headers)
     if len(headers) > _HEADERS_MAX:
         raise _refused(f"a message has at most {_HEADERS_MAX} headers, and not {len(headers)}")
-    fields: dict[str, str] = {}
     encoded: dict[str, str] = {}
-    names: set[str] = set()
     size = 0
     for given, value in headers.items():
         _check(given, value)
         name, data = given.lower(), value.encode()
-        if name in names:
+        if name in encoded:
             raise _refused(f"the header {name} is given twice, and can have only one value")
-        names.add(name)
+        encoded[name] = value
         size += len(name) + len(data)
-        if value and value == value.strip(" ") and _USUAL_NAME.fullmatch(name):
-            fields[name if name in _TRACE_CONTEXT else _PREFIX + name] = data.decode("latin-1")
-        else:
-            encoded[name] = value
     if size > _BYTES_MAX:
         raise _refused(f"headers have at most {_BYTES_MAX} bytes together, and these have {size}")
-    if encoded:
-        fields[_ENCODED] = urlencode(encoded)
-    return fields
+    return {_ENCODED: urlencode(encoded)}
 
 
 def json_field(headers: Mapping[str, str], group: str | None) -> dict[str, str]:
@@ -97,7 +87,7 @@ def from_fields(fields: Mapping[str, str]) -> Headers:
     """Read the headers in the fields of a response, whose names are in lower case."""
     # Most have none, which this tells without a loop.
     names = "".join(fields)
-    if _PREFIX not in names and "trace" not in names:
+    if "rolecast-header" not in names and "trace" not in names:
         return NO_HEADERS
     values = {
         name.removeprefix(_PREFIX): value.encode("latin-1").decode(errors="replace")

@@ -5,13 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .caller import Caller
 from .calls import Call, Endpoint, Query, Seconds, Steps, segment, since_of
 from .errors import RolecastError
 from .headers import Headers, conditions_of
+from .jobs import ConsumerSettings, query_of_settings
+from .operations import check_keywords
 from .payload import Readable, payload_of
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 # The keepers may first have to read their stores.
 _RECOVERED_WITHIN_S = 120.0
@@ -79,13 +84,26 @@ class BaseKept:
                 return None
             raise
 
-    def _purge(self, older: Seconds | None, where: Mapping[str, str] | None) -> Steps[int]:
-        query: Query = {"older": older, "where": conditions_of(where)}
+    def _purge(
+        self, older: Seconds | None, where: Mapping[str, str] | None, finished: bool
+    ) -> Steps[int]:
+        query: Query = {"older": older, "finished": finished or None, "where": conditions_of(where)}
         return int((yield from self._ask("POST", "purge", query))["purged"])
 
     def _again(self, consumer: str | None, position: int | None) -> Steps[int]:
         query: Query = {"as": consumer, "position": position}
         return int((yield from self._ask("POST", "again", query))["again"])
+
+    def _consumer(self, name: str, settings: ConsumerSettings) -> Steps[dict[str, Any]]:
+        check_keywords("consumer", settings, ConsumerSettings)
+        return self._ask("POST", f"consumers/{segment(name)}", query_of_settings(settings))
+
+    def _control(self, consumer: str, action: str) -> Steps[None]:
+        yield self._call("POST", f"{self._path}/consumers/{segment(consumer)}/{action}", {})
+
+    def _retry(self, consumer: str) -> Steps[int]:
+        said = yield from self._ask("POST", f"consumers/{segment(consumer)}/retry", {})
+        return int(said["retried"])
 
     def _rewind(
         self, consumer: str, start: int | None, since: Seconds | datetime | None
@@ -139,9 +157,18 @@ class Kept(BaseKept):
         """Give the newest message with this key, if one is stored."""
         return self._caller.run(self._last(key))
 
-    def purge(self, *, older: Seconds | None = None, where: Mapping[str, str] | None = None) -> int:
-        """Remove all messages, or those of at least this age and with these headers; count them."""
-        return self._caller.run(self._purge(older, where))
+    def purge(
+        self,
+        *,
+        older: Seconds | None = None,
+        where: Mapping[str, str] | None = None,
+        finished: bool = False,
+    ) -> int:
+        """Remove all messages, or those of at least this age and with these headers; count them.
+
+        With `finished=True`, only those that every consumer has finished are removed.
+        """
+        return self._caller.run(self._purge(older, where, finished))
 
     def dead(self) -> Iterator[DeadLetter]:
         """Give the dead letters of all consumers."""
@@ -153,6 +180,22 @@ class Kept(BaseKept):
     def again(self, *, consumer: str | None = None, position: int | None = None) -> int:
         """Send all dead letters again, or those of a consumer or at a position; count them."""
         return self._caller.run(self._again(consumer, position))
+
+    def consumer(self, name: str, **settings: Unpack[ConsumerSettings]) -> dict[str, Any]:
+        """Create a consumer, or change the given settings, which are those of `work`; describe it."""
+        return self._caller.run(self._consumer(name, settings))
+
+    def pause(self, consumer: str) -> None:
+        """Let no further message of a consumer begin. Its running jobs go on."""
+        self._caller.run(self._control(consumer, "pause"))
+
+    def resume(self, consumer: str) -> None:
+        """Let a paused consumer go on."""
+        self._caller.run(self._control(consumer, "resume"))
+
+    def retry(self, consumer: str) -> int:
+        """End the back-off of a consumer's failed messages, and count them."""
+        return self._caller.run(self._retry(consumer))
 
     def rewind(
         self, consumer: str, *, start: int | None = None, since: Seconds | datetime | None = None

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from .caller import Caller
 from .claimant import BaseOwnership, Claimant
-from .event_source import Arrival, Cursor, EventSource, Slow, waits_if
 from .events import Event, Message, RoleParser, log_event, mesh_event
+from .frames import Item
 from .lease import Lease
+from .subscription import Slow, Subscription, waits_if
 
 
 class Events(Iterator[Event]):
@@ -19,21 +19,19 @@ class Events(Iterator[Event]):
     One thread reads it; any thread may close it. It also ends with a `with` block.
     """
 
-    def __init__(
-        self, source: EventSource | _ClaimSource, parse: Callable[[str, dict[str, Any]], Event]
-    ) -> None:
+    def __init__(self, source: _Source | _ClaimSource, parse: Callable[[Item], Event]) -> None:
         source.open()
         self._source = source
         self._parse = parse
 
     def __next__(self) -> Event:
-        return self._parse(*next(self._source))
+        return self._parse(next(self._source))
 
     def __iter__(self) -> Events:
         return self.__enter__()
 
     def __enter__(self) -> Events:
-        if isinstance(self._source, EventSource):
+        if isinstance(self._source, _Source):
             self._source.has_block = True
         return self
 
@@ -100,29 +98,69 @@ class Ownership(BaseOwnership):
         While nothing reads them, the last 1,024 are kept, requests time out, and a warning is logged.
         """
         with self._claimant.reading():
-            while isinstance(arrival := self._claimant.until(self._poll), tuple):
-                if isinstance(event := self._parse(*arrival), Message):
+            while item := self._claimant.until(self._poll):
+                if isinstance(event := self._parse(item), Message):
                     yield event
                 else:
                     log_event(self.role, event)
 
     def close(self) -> None:
         """Make `lost` true, and then release the role."""
+        self._warn_of_unseen_loss()
         self._claimant.close()
 
 
-class _ClaimSource(Iterator[Arrival]):
+class _Source(Iterator[Item]):
+    """The events of a subscription, which ends with this object, or with the program."""
+
+    def __init__(self, subscription: Subscription) -> None:
+        self.has_block = False
+        """Whether `for` or `with` will show if the program has finished its last event."""
+        self.finish = subscription.finish
+        self._subscription = subscription
+        self._is_reading = False
+        weakref.finalize(self, subscription.finish, is_interrupted=True)
+
+    def __next__(self) -> Item:
+        subscription = self._subscription
+        self._is_reading = True
+        try:
+            if subscription.confirms:
+                subscription.confirm()
+            if item := subscription.poll() or subscription.until(subscription.poll):
+                return item
+            raise StopIteration
+        finally:
+            self._is_reading = False
+            if subscription.is_closed:
+                self.close()
+
+    def open(self) -> None:
+        try:
+            self._subscription.until(self._subscription.poll_open)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._subscription.close()
+        # A read may yet take an event, and a block may yet confirm one.
+        if not self._is_reading and not (self.has_block and self._subscription.has_unhandled):
+            self.finish(is_interrupted=True)
+
+
+class _ClaimSource(Iterator[Item]):
     """The events of a unique role. The claim ends with this object, or with the program."""
 
     def __init__(self, claimant: Claimant) -> None:
         self._claimant = claimant
         weakref.finalize(self, claimant.close)
 
-    def __next__(self) -> Arrival:
-        arrival = self._claimant.until(self._claimant.poll_event)
-        if not isinstance(arrival, tuple):
+    def __next__(self) -> Item:
+        item = self._claimant.until(self._claimant.poll_event)
+        if not item:
             raise StopIteration
-        return arrival
+        return item
 
     def open(self) -> None:
         try:
@@ -135,7 +173,7 @@ class _ClaimSource(Iterator[Arrival]):
         self._claimant.close()
 
     def finish(self, is_interrupted: bool) -> None:
-        """Do nothing: the claimant's thread frees the connection."""
+        """Do nothing: `close` has released the role."""
 
 
 def events_of_role(
@@ -152,15 +190,15 @@ def events_of_role(
     confirms = waits_if(slow, unique)
     if unique:
         return Events(_ClaimSource(Claimant(caller, role, lease, where=where)), parse)
-    cursor = Cursor.of_role(
-        caller.endpoint, role, lease=lease, where=where, release=release, confirms=confirms
+    subscription = Subscription.of_role(
+        caller, role, lease=lease, where=where, release=release, confirms=confirms
     )
-    return Events(EventSource(caller, cursor), parse)
+    return Events(_Source(subscription), parse)
 
 
 def events_of_mesh(caller: Caller) -> Events:
     """Read what happens in the mesh."""
-    return Events(EventSource(caller, Cursor.of_mesh(caller.endpoint)), mesh_event)
+    return Events(_Source(Subscription.of_mesh(caller)), mesh_event)
 
 
 def own(caller: Caller, role: str, lease_s: float | None, timeout: float | None) -> Ownership:

@@ -10,7 +10,6 @@ from .batches import Batch, BatchOptions, Outcomes
 from .caller import Caller
 from .calls import Seconds
 from .client import BaseMesh
-from .event_source import Slow
 from .headers import conditions_of
 from .jobs import ConsumerOptions, WorkerConfig
 from .kept import Kept, keepers, readmit, recover
@@ -31,6 +30,7 @@ from .operations import (
     VisitorToken,
 )
 from .payload import NO_JSON, Payload, body_of, with_headers
+from .subscription import Slow
 from .working import Handler, Job, Worker
 
 if TYPE_CHECKING:
@@ -70,10 +70,11 @@ class Ticket(BaseTicket):
 class Mesh(BaseMesh):
     """The mesh, as seen through a node that was started with `rolecast node --http 127.0.0.1:7480`.
 
-    It opens connections when they are needed, so that making one never fails but for a wrong address.
+    It opens its connection when that is needed, so that making one never fails but for a wrong address.
     Threads may share it; what `listen`, `events`, `watch` and `work` give belongs to one thread each.
 
     - `url`: by default `ROLECAST_URL`, which a daemon sets for its programs, or `http://127.0.0.1:7480`.
+      With several addresses, in a list or with commas, it moves on when its node stops or dies.
     - `token`: the first line of the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
     - `timeout`: how many seconds a message or a request may take, unless it has a time of its own.
     - `patience`: for how many seconds something is tried again if nothing has arrived, because the
@@ -81,7 +82,8 @@ class Mesh(BaseMesh):
       worker waits for ever for a node that it has never reached.
     - `tls`: whom to trust with https, if not the authorities that the system knows.
     - `program`: the name of this program, which all its processes share. What a listener leaves unread
-      goes only to a listener with the same name. Listeners without a name count as one program.
+      goes only to a listener with the same name. By default `ROLECAST_PROGRAM`, or the script's name.
+    - `drain_on_sigterm`: with False, workers leave SIGTERM to the program, which can call `drain`.
     """
 
     def __enter__(self) -> Mesh:
@@ -91,8 +93,8 @@ class Mesh(BaseMesh):
         self.close()
 
     def close(self) -> None:
-        """Close idle connections. The mesh can be used again, and streams go on."""
-        self._blocking.connections.close()
+        """Close the connection once nothing uses it. The mesh can be used again, and streams go on."""
+        self._blocking.driver.close()
 
     def send(
         self,
@@ -119,7 +121,7 @@ class Mesh(BaseMesh):
           the same one for this key.
         - `keep`: store it on disk for at most this long, until every consumer has finished with it;
           `ack=True` then waits for that. These need it:
-        - `id`: a message with the same id is stored once, so a call that fails can be repeated.
+        - `id`: a message with the same id is stored once, so the client repeats a call that fails.
         - `key`: `kept(role).last(key)` gives the newest message with it.
         - `group`: each consumer gets the messages of a group one at a time, and in order.
         - `replace=True`: remove the earlier messages with the same `key`, as in a key-value store.
@@ -130,7 +132,8 @@ class Mesh(BaseMesh):
         """
         call = self._role_call(role, "messages", to, timeout)
         body = with_headers(body_of(payload, json), headers, options.get("group"))
-        return self._blocking.run(operations.send(self._endpoint, call, body, order, ack, options))
+        answer = self._blocking.call(operations.send(call, order, ack, options), body)
+        return operations.sent_of(self._endpoint.parse(answer))
 
     def publish(
         self,
@@ -149,7 +152,8 @@ class Mesh(BaseMesh):
         """
         call = self._role_call(role, "messages", None, timeout)
         body = with_headers(body_of(payload, json), headers)
-        return self._blocking.run(operations.publish(self._endpoint, call, body, ack, place))
+        answer = self._blocking.call(operations.publish(call, ack, place), body)
+        return operations.published(role, self._endpoint.parse(answer))
 
     def send_many(
         self,
@@ -389,7 +393,7 @@ class Mesh(BaseMesh):
           and an `async def` function is cancelled.
         - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
         - `kept_as`: do the kept messages of the role `queue`, as the consumer with this name.
-          `where`, `attempts`, `back_off` and `in_order` are that consumer's settings.
+          `where`, `attempts`, `back_off`, `in_order`, `lease` and `keep_results` are its settings.
           While a live worker of the consumer has another `where`, this one warns and gets no jobs.
         - `start`, `since`: where a consumer starts that does not exist yet. `start` is a position, or
           `"new"` to skip the stored messages; `since` is an age, or a `datetime`.
@@ -443,13 +447,21 @@ class Mesh(BaseMesh):
         return self._blocking.run(operations.revoke(self._endpoint, credential_id))
 
     def visitor_token(
-        self, subscribe: Iterable[str], *, valid_for: Seconds | None = None
+        self,
+        subscribe: Iterable[str] = (),
+        *,
+        valid_for: Seconds | None = None,
+        send: Iterable[str] = (),
+        send_rate: float | str | None = None,
     ) -> VisitorToken:
         """Issue a token with which a browser may subscribe to these roles and patterns, at any node.
 
+        It may also `send` to those names, at most at `send_rate`, such as `"10/s"`.
         It allows nothing else, and is valid for ten minutes unless `valid_for` says otherwise.
         """
-        return self._blocking.run(operations.visitor_token(self._endpoint, subscribe, valid_for))
+        return self._blocking.run(
+            operations.visitor_token(self._endpoint, subscribe, valid_for, send, send_rate)
+        )
 
     def resize_electors(self, seats: int) -> dict[str, Any]:
         """Change the number of electors and keepers while the mesh keeps working. It needs a token.

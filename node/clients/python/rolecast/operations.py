@@ -11,20 +11,30 @@ from functools import lru_cache, partial
 from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, cast
 from urllib.parse import quote
 
-from .calls import Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
+from .calls import (
+    Answer,
+    Call,
+    CallKind,
+    Endpoint,
+    Query,
+    Seconds,
+    Steps,
+    may_repeat,
+    range_of,
+    segment,
+)
+from .connection import Connection
 from .errors import (
     JobFailed,
     MayHaveArrived,
     NotSent,
     RolecastError,
     Unreachable,
-    is_unknown_parameter,
 )
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
-from .pool import CallKind
 from .retry import Retry
-from .wildcards import warn_of_foreign_wildcard
+from .wildcards import warn_of_foreign_wildcard, warn_of_published_pattern
 
 logger = logging.getLogger("rolecast")
 
@@ -35,7 +45,7 @@ JobPhase: TypeAlias = Literal[
 TicketT = TypeVar("TicketT", bound="BaseTicket")
 
 POLL_S = 20.0
-"""How long one request waits for a job or a result: less than proxies allow by default."""
+"""How long one call waits for the end of a job."""
 
 # The node waits 30 s for dead electors to be declared failed, and 30 s for the new group.
 _RECOVERED_WITHIN_S = 65.0
@@ -45,9 +55,9 @@ _PAYLOAD_SILENT_S = 35.0
 _GONE = {404, 409}
 # Errors of a lookup that say nothing about the job.
 _NO_OUTCOME = frozenset({"foreign", "busy", "closed", "no-keepers", "no-quorum"})
-# The ends of a job, for which a node of release 0.1.2 names no phase.
+# The ends of a job, whether or not the node names a phase.
 _OUTCOMES = frozenset({"failed", "expired", "result-dropped", "send-again", "gone"})
-# A wait for a result that gets no connection for so long asks without waiting. This is a guess.
+# A wait for a result that is behind others for so long asks without waiting. This is a guess.
 _LOOK_EVERY_S = 5.0
 # How long a lookup may go on after the timeout of its wait. This is a guess.
 _LAST_LOOK_S = 5.0
@@ -56,18 +66,11 @@ _TELL_AGAIN_AFTER_S = 0.2
 _BUFFERED_PART_BYTES_MAX = 1 << 20
 # The node's default.
 _ATTEMPTS = 3
-# What earlier nodes lack: each parameter with its feature, and its form in this client.
-_LATER_PARAMETERS = {
-    "where": ("filters", "where="),
-    "if_nobody": ("publishing to nobody", "publish()"),
-    "release": ("early release", "release="),
-    "exact": ("exact names", "exact="),
-    "slow": ("back-pressure", "slow="),
-    "program": ("names of programs", "program="),
-    **{
-        name: ("addressing", f"{name}=")
-        for name in ("site", "host", "service", "instance", "prefer_site", "sticky")
-    },
+_STATES: dict[JobPhase, JobState] = {
+    "running": "running",
+    "done": "done",
+    "failed": "failed",
+    "expired": "failed",
 }
 
 
@@ -263,9 +266,11 @@ class Submission:
 
     def ticket(self, endpoint: Endpoint, make: Callable[[int | str], TicketT]) -> Steps[TicketT]:
         """Leave the job at the node, or with the keepers, and give its ticket."""
-        said = endpoint.parse((yield from self._post(0)))
+        answer = yield from self._post(0)
+        said = endpoint.parse(answer)
         ticket = make(said["ticket"])
         ticket._has_reached_node = True
+        ticket._via = answer.via if self.keep is None else None
         ticket.is_duplicate = said.get("duplicate", False)
         if ticket.is_duplicate and "phase" in said:
             ticket.duplicate_of = _status_of(said)
@@ -305,9 +310,9 @@ class Submission:
             "reschedule": self.reschedule or None,
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
-        kind: CallKind | None = CallKind.RESULT if wait is None else CallKind.SHORT
+        kind: CallKind | None = "result" if wait is None else "short"
         if self.key is not None and (wait is None or not _is_buffered(self.body)):
-            # The parts that hold the connections would wait for those that get none.
+            # The parts that are open would wait for those behind them.
             kind = None
         return Call(
             "POST",
@@ -317,6 +322,8 @@ class Submission:
             timeout=self.timeout if wait is None or self.key is not None else POLL_S,
             patience=min(limits, default=None),
             kind=kind,
+            is_repeatable=self.id is not None,
+            is_ordered=kind == "short",
             queue_within=min(limits, default=None),
         )
 
@@ -333,6 +340,7 @@ class BaseTicket:
         """If so: how far that job had come."""
         self._endpoint = endpoint
         self._has_reached_node = False
+        self._via: Connection | None = None
         self._path = f"/v1/tickets/{quote(str(self.id), safe='')}"
 
     def __repr__(self) -> str:
@@ -360,13 +368,13 @@ class BaseTicket:
                 raise MayHaveArrived(detail, type="timeout")
 
     def _poll(self, until: float, pause: float) -> Steps[Answer]:
-        """Wait for the job's end once, or only look at the job if no connection is free for that."""
+        """Wait for the job's end once, or only look at the job if too many calls wait."""
         left = max(0.0, until - time.monotonic() - pause)
         call = self._lookup(min(POLL_S, left), pause)
         call.timeout = max(min(POLL_S, left), min(self._endpoint.timeout, left + _LAST_LOOK_S))
         if not left:
             return (yield call)
-        waiting = replace(call, kind=CallKind.RESULT, queue_within=min(_LOOK_EVERY_S, left))
+        waiting = replace(call, kind="result", queue_within=min(_LOOK_EVERY_S, left))
         waiting.shares_with = f"tickets of {str(self.id).rpartition('@')[0]}"
         try:
             return (yield waiting)
@@ -387,35 +395,38 @@ class BaseTicket:
             raise _of_question(error) from None
 
     def _state(self) -> Steps[JobState]:
+        phase = (yield from self._progress()).phase
+        if phase == "cancelled":
+            error = MayHaveArrived(f"ticket {self.id} was cancelled", type="gone", status=404)
+            error.phase = phase
+            raise error
+        return _STATES.get(phase, "waiting")
+
+    def _progress(self) -> Steps[JobStatus]:
+        path, timeout = f"{self._path}/status", self._endpoint.timeout
         try:
-            answer = yield from self._get()
+            answer = yield Call("GET", path, timeout=timeout, is_repeatable=True, via=self._via)
         except RolecastError as error:
-            if error.type == "result-dropped":
-                return "done"
-            if error.type != "gone" and self._is_outcome(error):
-                return "failed"
-            raise
-        if answer.status != 202:
-            return "done"
-        return "running" if self._endpoint.parse(answer)["state"] == "running" else "waiting"
+            raise _of_question(_as_outcome(error)) from None
+        return _status_of(self._endpoint.parse(answer))
 
     def _status(self) -> Steps[JobStatus]:
+        status = yield from self._progress()
+        if status.phase not in ("done", "failed") or status.attempt:
+            return status
+        # Only its outcome has the details of a job that has ended.
         try:
-            answer = yield from self._get()
-        except RolecastError as error:
-            if isinstance(error, JobFailed):
-                phase = cast(JobPhase, error.phase or "failed")
-                return JobStatus(phase, error.attempts, last_error=error.reason)
-            if error.phase is None or not self._is_outcome(error):
-                raise
-            return JobStatus(cast(JobPhase, error.phase))
-        if answer.status == 202:
-            return _status_of(self._endpoint.parse(answer))
-        result = _result_of(answer)
-        return JobStatus("done", result.attempts, result.node)
+            result = _result_of((yield self._lookup(0.0, 0.0)))
+        except JobFailed as error:
+            return replace(status, attempt=error.attempts, last_error=error.reason)
+        except RolecastError:
+            return status
+        return replace(status, attempt=result.attempts, node=result.node)
 
     def _cancel(self) -> Steps[bool]:
-        call = Call("DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True)
+        call = Call(
+            "DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True, via=self._via
+        )
         try:
             answer = yield call
         except RolecastError as error:
@@ -424,23 +435,17 @@ class BaseTicket:
             raise _of_question(error) from None
         return answer.headers.get("rolecast-cancelled") != "false"
 
-    def _get(self) -> Steps[Answer]:
-        """Look at the job, with the usual patience. An error is its outcome only if `_is_outcome`."""
-        retry, pause = Retry(f"GET {self._path}", self._endpoint.patience), 0.0
-        while True:
-            try:
-                return (yield self._lookup(0.0, pause))
-            except RolecastError as error:
-                if self._is_outcome(error):
-                    raise _as_outcome(error) from None
-                try:
-                    pause = retry.pause_after(error)
-                except RolecastError:
-                    raise _of_question(error) from None
-
     def _lookup(self, wait: float, pause: float) -> Call:
         timeout = self._endpoint.timeout
-        return Call("GET", self._path, {"wait": wait}, timeout=timeout, patience=0, pause=pause)
+        return Call(
+            "GET",
+            self._path,
+            {"wait": wait},
+            timeout=timeout,
+            patience=0,
+            pause=pause,
+            via=self._via,
+        )
 
     def _is_outcome(self, error: RolecastError) -> bool:
         """Say whether the error of a lookup is how the job ended, and not trouble in asking."""
@@ -452,35 +457,36 @@ class BaseTicket:
         return isinstance(self.id, int) and error.status >= 500
 
 
-def send(
-    endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: bool, options: SendOptions
-) -> Steps[Sent]:
-    """Send a message with a call from `role_call`."""
+def send(call: Call, order: str | None, ack: bool, options: SendOptions) -> Call:
+    """Add the options of a message to a call from `role_call`."""
+    if not (order or ack or options):
+        return call
     query = {**call.query, "order": order, "ack": ack or None}
-    if options:
-        query |= query_of("send", options, SendOptions)
-    kind = CallKind.REQUEST if ack else CallKind.SHORT
-    try:
-        answer = yield replace(call, query=query, body=body, kind=kind)
-    except RolecastError as error:
-        if (better := explained(error)) is not error:
-            raise better from None
-        raise
-    return sent_of(endpoint.parse(answer))
+    query |= query_of("send", options, SendOptions)
+    has_id = options.get("id") is not None
+    return replace(call, query=query, kind="request" if ack else "short", is_repeatable=has_id)
 
 
-def publish(endpoint: Endpoint, call: Call, body: Body, ack: bool, place: Place) -> Steps[Sent]:
-    """Send a message that needs no receiver, with a call from `role_call`."""
-    query = {**call.query, "if_nobody": "drop", **query_of("publish", place, Place)}
-    return send(endpoint, replace(call, query=query), body, None, ack, {})
+def publish(call: Call, ack: bool, place: Place) -> Call:
+    """Do the same for a message that needs no receiver."""
+    return send(addressed(_dropping(call), "publish", place, Place), None, ack, {})
 
 
-def sent_of(said: Mapping[str, Any]) -> Sent:
+def published(role: str, said: dict[str, Any]) -> Sent:
+    """Read what the node says of a message that needs no receiver."""
+    sent = sent_of(said)
+    if not sent.holders and role.endswith("*"):
+        warn_of_published_pattern(role)
+    return sent
+
+
+def sent_of(said: dict[str, Any]) -> Sent:
     """Read what the node says of a message."""
     if len(said) == 2 and "holders" in said:
         # The usual case. The constructor of a frozen dataclass takes several times as long.
         sent = object.__new__(Sent)
-        object.__setattr__(sent, "__dict__", {**said, "roles": {}})
+        said["roles"] = {}
+        object.__setattr__(sent, "__dict__", said)
         return sent
     return Sent(
         id=said.get("id"),
@@ -509,15 +515,6 @@ def addressed(call: Call, function: str, given: Mapping[str, object], known: typ
     return replace(call, query=call.query | query_of(function, given, known)) if given else call
 
 
-def explained(error: RolecastError) -> RolecastError:
-    """Add what to do to the refusal of a node that does not know a parameter."""
-    for parameter, (feature, argument) in _LATER_PARAMETERS.items():
-        if is_unknown_parameter(error, parameter):
-            detail = f"the node is of a release without {feature}: upgrade it to use {argument}"
-            return NotSent(f"{detail} ({error.detail})", type=error.type, status=error.status)
-    return error
-
-
 def check_keywords(function: str, given: Mapping[str, object], known: type) -> None:
     """Refuse a keyword argument that a `TypedDict` lacks, as Python does for a signature."""
     if unknown := given.keys() - known.__annotations__.keys():
@@ -526,7 +523,7 @@ def check_keywords(function: str, given: Mapping[str, object], known: type) -> N
 
 def request_all(endpoint: Endpoint, call: Call, body: Body) -> Steps[list[Reply | NoReply]]:
     """Ask every holder with a call from `role_call`."""
-    said = endpoint.parse((yield replace(call, body=body, accept="application/json")))
+    said = endpoint.parse((yield replace(call, body=body, fields={"accept": "application/json"})))
     return [
         NoReply(answer["node"], answer["problem"], answer.get("may_have_arrived", True))
         if "problem" in answer
@@ -547,61 +544,74 @@ def role_call(role: str, resource: str, to: str | None, timeout: float) -> Call:
     path = f"/v1/roles/{segment(role)}/{resource}"
     warn_of_foreign_wildcard(role)
     query: Query = {"to": to, "timeout": float(timeout)}
-    kind = CallKind.REQUEST if resource == "requests" else CallKind.SHORT
-    return Call("POST", path, query, timeout=timeout, patience=timeout, kind=kind)
+    kind: CallKind = "request" if resource == "requests" else "short"
+    return Call(
+        "POST",
+        path,
+        query,
+        timeout=timeout,
+        patience=timeout,
+        kind=kind,
+        is_ordered=kind == "short",
+    )
 
 
-def reply(endpoint: Endpoint, request: int, body: Body) -> Steps[bool]:
+def reply(endpoint: Endpoint, via: Connection | None, request: int, body: Body) -> Steps[bool]:
     """Answer a request; say whether the node took the reply."""
-    path = f"/v1/requests/{request}/reply"
-    return tell(path, body, endpoint.timeout, f"the reply to request {request}")
+    call = telling(f"/v1/requests/{request}/reply", body, endpoint.timeout, via)
+    return tell(call, f"the reply to request {request}")
 
 
-def tell(
-    path: str, body: Body, timeout: float, what: str, persists: Callable[[], bool] = lambda: False
-) -> Steps[bool]:
+def telling(path: str, body: Body | None, timeout: float, via: Connection | None) -> Call:
+    """Describe a call with a reply or a result."""
+    return Call(
+        "POST", path, body=body, timeout=timeout, is_repeatable=True, patience=timeout, via=via
+    )
+
+
+def is_discarded(error: RolecastError) -> bool:
+    """Say whether a reply or a result has failed through no fault of the program."""
+    return error.status in _GONE or error.is_temporary
+
+
+def tell(call: Call, what: str, persists: Callable[[], bool] = lambda: False) -> Steps[bool]:
     """Bring the node a reply or a result; say whether it took it.
 
     A program that serves others goes on when one of them is gone, or the node has restarted:
     that is logged, and not raised. While `persists` is true, it waits for a busy or absent node.
     """
-    call = Call("POST", path, body=body, timeout=timeout, is_repeatable=True, patience=timeout)
-    call.connect_within = min(call.connect_within, timeout)
-    call.kind = CallKind.ANSWER
-    # A file may take long, and must not hold up the short answers.
-    call.shares_with = "files" if body.data is None else None
     while True:
         try:
             yield call
         except RolecastError as error:
-            if error.is_temporary and body.is_repeatable and persists():
+            if error.is_temporary and may_repeat(call, call.body, error) and persists():
                 call.pause = _TELL_AGAIN_AFTER_S
                 continue
-            if error.status in _GONE or error.is_temporary:
+            if is_discarded(error):
                 logger.warning("%s was discarded: %s", what, error)
                 return False
             raise
         return True
 
 
-def fetch_payload(data: dict[str, Any]) -> Steps[dict[str, Any]]:
-    """Complete an event that has `payload_at` with its `payload`, or with the `problem`."""
+def fetch_payload(data: dict[str, Any], via: Connection | None) -> Steps[dict[str, Any]]:
+    """Give the `payload` of an event that has `payload_at`, or the `problem`."""
     # The path before the number is that of the node's public URL, which need not be ours.
     number = str(data["payload_at"]).rpartition("/")[2]
     path = f"/v1/payloads/{number}"
     try:
-        answer = yield Call("GET", path, timeout=_PAYLOAD_SILENT_S, patience=0, kind=None)
+        answer = yield Call("GET", path, timeout=_PAYLOAD_SILENT_S, patience=0, via=via)
     except RolecastError as error:
         why = "it was cut short" if error.type == "cut-off" else error.detail
-        return {**data, "problem": f"its payload could not be fetched: {why}"}
+        return {"problem": f"its payload could not be fetched: {why}"}
     if data.get("bytes") not in (None, len(answer.body)):
-        return {**data, "problem": f"only {len(answer.body)} bytes of its payload came"}
-    return {**data, "payload": answer.body}
+        return {"problem": f"only {len(answer.body)} bytes of its payload came"}
+    return {"payload": answer.body}
 
 
 def look_at(endpoint: Endpoint, what: str) -> Steps[dict[str, Any]]:
     """Get the JSON document at `/v1/{what}`."""
-    call = Call("GET", f"/v1/{what}", accept="application/json", is_repeatable=True)
+    call = Call("GET", f"/v1/{what}", is_repeatable=True)
     call.timeout = endpoint.timeout
     return endpoint.parse((yield call))
 
@@ -628,11 +638,19 @@ def recover_electors(endpoint: Endpoint) -> Steps[list[int]]:
 
 
 def visitor_token(
-    endpoint: Endpoint, subscribe: Iterable[str], valid_for: Seconds | None
+    endpoint: Endpoint,
+    subscribe: Iterable[str],
+    valid_for: Seconds | None,
+    send: Iterable[str],
+    send_rate: float | str | None,
 ) -> Steps[VisitorToken]:
     """Have the node issue a token for a visitor."""
-    names = [subscribe] if isinstance(subscribe, str) else list(subscribe)
-    body = body_of(None, {"subscribe": names})
+    rights: dict[str, object] = {"subscribe": _names(subscribe)}
+    if names := _names(send):
+        rights["send"] = names
+    if send_rate is not None:
+        rights["send_rate"] = send_rate if isinstance(send_rate, str) else f"{send_rate:g}/s"
+    body = body_of(None, rights)
     call = Call("POST", "/v1/tokens", {"valid_for": valid_for}, body, is_repeatable=True)
     call.timeout = endpoint.timeout
     said = endpoint.parse((yield call))
@@ -646,6 +664,15 @@ def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:
         raise ValueError("the id of a credential has 32 hexadecimal digits")
     answer = yield Call("POST", f"/v1/revocations/{credential_id}")
     return list(endpoint.parse(answer)["unconfirmed"])
+
+
+@lru_cache(maxsize=1024)
+def _dropping(call: Call) -> Call:
+    return replace(call, query={**call.query, "if_nobody": "drop"})
+
+
+def _names(given: Iterable[str]) -> list[str]:
+    return [given] if isinstance(given, str) else list(given)
 
 
 def _is_buffered(part: Body) -> bool:
@@ -691,7 +718,7 @@ def _result_of(answer: Answer) -> Result:
 def _status_of(said: Mapping[str, Any]) -> JobStatus:
     due_in_ms = said.get("due_in_ms")
     return JobStatus(
-        phase=said.get("phase", said["state"]),
+        phase=said["phase"],
         attempt=said.get("attempt", 0),
         node=said.get("node"),
         due_in=None if due_in_ms is None else due_in_ms / 1_000,

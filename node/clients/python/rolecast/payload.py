@@ -133,6 +133,8 @@ def with_headers(body: Body, headers: Mapping[str, str] | None, group: str | Non
 
     JSON also gets its `content-type`, if there is room for that beside them and a kept message's `group`.
     """
+    if not headers and not body.is_json:
+        return body
     fields = to_fields(headers) if headers else {}
     if body.is_json:
         fields |= json_field(headers or {}, group)
@@ -172,6 +174,4 @@ def payload_of(data: Mapping[str, Any]) -> bytes:
     """Read the payload in a JSON object, where it is text or hexadecimal digits."""
     if "payload_hex" in data:
         return bytes.fromhex(data["payload_hex"])
-    payload = data.get("payload", "")
-    # A payload that was fetched is there as bytes.
-    return payload if isinstance(payload, bytes) else str(payload).encode()
+    return str(data.get("payload", "")).encode()

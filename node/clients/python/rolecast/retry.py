@@ -28,11 +28,12 @@ class Retry:
         self._until = None if patience is None else time.monotonic() + patience
         self._pause = _PAUSE_FIRST_S
         self._failed_at = 0.0
-        self._is_failing = False
+        self._is_failing = self._has_worked = False
 
     def pause_after(self, error: RolecastError) -> float:
         """Say for how many seconds to wait; raise the error if there is no use in that."""
-        if not error.is_temporary:
+        # A balancer may lose its affinity for a moment, when its nodes change.
+        if not error.is_temporary and not (self._has_worked and error.type == "no-affinity"):
             raise error
         now = time.monotonic()
         if now > self._failed_at + _WORKS_AFTER_S:
@@ -62,3 +63,4 @@ class Retry:
             logger.info("%s goes on", self._what)
         self._until = None
         self._is_failing = False
+        self._has_worked = True

@@ -1,4 +1,4 @@
-"""The wildcards of NATS, MQTT and RabbitMQ, which are ordinary characters here."""
+"""Warnings about wildcards that do not work as they do in NATS, MQTT or RabbitMQ."""
 
 from __future__ import annotations
 
@@ -15,6 +15,16 @@ def warn_of_foreign_wildcard(role: str) -> None:
     """Log a warning, once, if a segment of the name is `>`, `#` or `+`."""
     if found := _FOREIGN.search(role):
         _warn(role[: found.start()], found.group())
+
+
+@lru_cache(maxsize=1024)
+def warn_of_published_pattern(pattern: str) -> None:
+    """Log a warning, once, for a message to a pattern that has reached no receiver."""
+    logger.warning(
+        "a message to %r was dropped: a pattern reaches only roles that have a holder, and not "
+        "the listeners of other patterns, such as visitors",
+        pattern,
+    )
 
 
 @lru_cache(maxsize=1024)

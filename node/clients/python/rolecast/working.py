@@ -2,43 +2,30 @@
 
 from __future__ import annotations
 
-import _thread
+import contextvars
 import inspect
 import os
-import socket
 import threading
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import ExitStack, closing
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, TypeAlias
 
 from .caller import Caller
-from .calls import Answer
-from .connection import Interrupt
-from .draining import drained_on_sigterm, echo_wait_s
-from .errors import RolecastError
-from .greenlets import NativeFlag, native_thread
-from .jobs import (
-    LEAVE_WITHIN_S,
-    WATCHED_AFTER_S,
-    BaseJob,
-    BaseWorker,
-    Part,
-    Returned,
-    WorkerConfig,
-    Workers,
-    await_result,
-    is_failure,
-)
-from .payload import NO_JSON, Payload, body_of
+from .draining import echo_wait_s
+from .feed import STOPPED_WITHIN_S, Feed
+from .frames import Item
+from .jobs import BaseJob, Part, Returned, WorkerConfig, Workers, await_result, is_failure
+from .payload import NO_JSON, Body, Payload, body_of
 
 
 class Job(BaseJob):
     """A job, which is this program's until it says `done` or `failed`."""
 
-    def __init__(self, caller: Caller, queue: str, answer: Answer) -> None:
-        super().__init__(queue, answer)
+    def __init__(self, caller: Caller, queue: str, item: Item) -> None:
+        super().__init__(queue, item)
         self._caller = caller
 
     @cached_property
@@ -75,22 +62,32 @@ class Job(BaseJob):
 Handler: TypeAlias = Callable[[Job], Returned | Awaitable[Returned]]
 
 
-class Worker(BaseWorker):
-    """Takes jobs on blocking connections, while a thread sends the heartbeats."""
+class Worker:
+    """Does the jobs of a feed, one after the other."""
 
     def __init__(self, caller: Caller, config: WorkerConfig, workers: Workers) -> None:
-        super().__init__(caller, config)
+        self._caller = caller
+        self._config = config
         self._workers = workers
-        self._poll = Interrupt()
-        self._is_woken = threading.Event()
-        self._is_over = threading.Event()
-        self._has_news = NativeFlag()
-        self._has_stopped = NativeFlag()
 
     def jobs(self) -> Generator[Job, None, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
-        with native_thread(self._send_heartbeats, "rolecast-alive"):
-            yield from self._jobs()
+        while True:
+            feed = Feed(self._caller, self._config, partial(Job, self._caller))
+            in_hand: list[Job] = []
+            # A generator that is still open at the exit is closed only when no thread runs any more.
+            stop = weakref.finalize(self, _stop, feed, in_hand)
+            stop.atexit = threading.current_thread() is threading.main_thread()
+            with self._workers.running(feed):
+                try:
+                    yield from _jobs_of(feed, in_hand)
+                finally:
+                    stop()
+                if seconds := echo_wait_s():
+                    time.sleep(seconds)
+            # A forked child that asks for a job is another worker.
+            if not feed.driver.is_forked:
+                return
 
     def run(self, function: Handler) -> None:
         """Do jobs with a function, whose exceptions are failures."""
@@ -99,75 +96,39 @@ class Worker(BaseWorker):
         with closing(_Coroutines(function)) as coroutines, closing(self.jobs()) as jobs:
             for job in jobs:
                 try:
-                    result = function(job)
+                    # What one job sets must not reach the next.
+                    context = contextvars.copy_context()
+                    result = context.run(function, job)
                     if isinstance(result, Awaitable):
-                        result = coroutines.run(await_result(job, result, self.config.time_limit))
+                        limited = await_result(job, result, self._config.time_limit)
+                        result = context.run(coroutines.run, limited)
                 except BaseException as error:
                     if not is_failure(error) or process != os.getpid():
                         raise
-                    self.blocking.run(job._fail(error))
+                    self._caller.run(job._fail(error))
                 else:
-                    self.blocking.run(job._finish(result, self.config))
+                    body = job._encode(result)
+                    self._caller.run(job._send_result(body) if isinstance(body, Body) else body)
 
-    def drain(self) -> None:
-        """Take no more jobs. Any thread and any signal handler may call this."""
-        if not self.is_draining:
-            super().drain()
-            # Events and `threading.Thread` take locks that the interrupted code may hold.
-            _thread.start_new_thread(self._withdraw_poll, ())
 
-    def _jobs(self) -> Generator[Job, None, None]:
-        self._workers.add(self)
-        process = os.getpid()
-        try:
-            with drained_on_sigterm(self):
-                while job := self._next_job():
-                    try:
-                        yield job
-                    finally:
-                        # A child that the job has forked passes here when it exits.
-                        if process == os.getpid():
-                            self.blocking.run(job._abandon())
-                        self.job = None
-                if seconds := echo_wait_s():
-                    time.sleep(seconds)
-        finally:
-            self._workers.running.discard(self)
-            self._is_over.set()
-            self._has_stopped.set()
-            self._has_news.set()
+def _jobs_of(feed: Feed[Job], in_hand: list[Job]) -> Iterator[Job]:
+    feed.start()
+    while job := feed.until(feed.poll):
+        if feed.begin(job):
+            in_hand.append(job)
+            yield job
+            if feed.driver.is_forked:
+                return
+            feed.end(in_hand.pop(), job._abandon())
 
-    def _withdraw_poll(self) -> None:
-        # Closing only the sending half ends the poll, but a job that is on its way still arrives.
-        self._poll.shut_down(socket.SHUT_WR)
-        self._is_woken.set()
-        if not self._is_over.wait(LEAVE_WITHIN_S):
-            self._poll.shut_down(socket.SHUT_RDWR)
 
-    def _next_job(self) -> Job | None:
-        while not self.is_draining:
-            try:
-                answer = self.blocking.call(self._poll_call(), interrupt=self._poll)
-            except RolecastError as error:
-                self._is_woken.wait(self._pause_after(error))
-                continue
-            if self._has_job(answer):
-                self._begin(job := Job(self.blocking, self.config.queue, answer))
-                self._has_news.set()
-                if not self.is_draining:
-                    return job
-                self.blocking.run(job._leave("back"))
-        return None
-
-    def _send_heartbeats(self) -> None:
-        # Under gevent, a connection belongs to the thread that opened it.
-        caller = Caller(self.blocking.endpoint)
-        with closing(caller.connections):
-            while not self._is_over.is_set():
-                self._has_news.wait()
-                job, pause = self.job, min(WATCHED_AFTER_S, self.config.heartbeat_s)
-                while not self._has_stopped.wait(pause) and job is not None and job is self.job:
-                    pause = caller.run(self._heartbeat(job))
+def _stop(feed: Feed[Job], in_hand: list[Job]) -> None:
+    # A child that a job has forked passes here when it exits.
+    if not feed.driver.is_forked:
+        feed.drain()
+        for job in in_hand:
+            feed.end(job, job._abandon())
+        feed.until(feed.poll_ended, STOPPED_WITHIN_S)
 
 
 class _Coroutines:

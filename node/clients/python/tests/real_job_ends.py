@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import rolecast.aio
 from rolecast import JobFailed, MayHaveArrived, Mesh
 
-from .clients import ALIVE_S, Blocking, RealCase, in_thread, on_loop
+from .clients import ALIVE_S, RealCase, in_thread, on_loop
 from .harness import PATIENCE_S, Node, eventually
 
 
@@ -163,13 +163,13 @@ class Restart(JobCase):
     def test_the_waits_of_both_clients_for_kept_jobs_survive_it(self):
         node = Node(self.lab, seed=self.node).start()
         self.addCleanup(lambda: node.process.kill())
-        meshes = [Mesh(node.url, patience=0), Blocking(rolecast.aio.Mesh(node.url, patience=0))]
-        eventually(meshes[0].keepers)
         waits = []
-        for mesh in meshes:
-            self.addCleanup(mesh.close)
+        for self.is_aio in (False, True):
+            # The node shows only the last call of each connection.
+            mesh, other = (self.connect(node.url, patience=0) for _ in range(2))
+            eventually(mesh.keepers)
             ticket = mesh.submit(self.name, "a", keep=60, wait=False)
-            waits += [in_thread(ticket.result), in_thread(mesh.submit, self.name, "b", keep=60)]
+            waits += [in_thread(ticket.result), in_thread(other.submit, self.name, "b", keep=60)]
 
         def all_wait():
             with urlopen(f"{node.url}/v1/clients") as clients:

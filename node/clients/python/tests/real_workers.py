@@ -73,7 +73,7 @@ class Workers(RealCase):
 
         def is_connected():
             with urlopen(f"{self.node.url}/v1/clients") as clients:
-                return f"/v1/roles/{self.name}/".encode() in clients.read()
+                return f'["{self.name}"]'.encode() in clients.read()
 
         self.assertTrue(is_connected())
         parent.send_signal(signal.SIGKILL)

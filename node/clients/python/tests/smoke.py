@@ -5,7 +5,6 @@ With a token, it is in ROLECAST_HTTP_TOKEN. The exit code is 0 if all is well.
 """
 
 import os
-import socket
 import sys
 import threading
 from contextlib import contextmanager
@@ -82,9 +81,11 @@ def come_back(mesh):
         assert isinstance(next(events), Holding)
         mesh.send(role, "1")
         assert next_message(events).text == "1"
-        events._source._sock.shutdown(socket.SHUT_RDWR)
-        mesh.send(role, "2")
-        mesh.send(role, "3")
+        (transport,) = mesh._blocking.driver._transports.values()
+        transport.channel.shut_down()
+        with Mesh(mesh._endpoint.url, token=mesh._endpoint._token) as sender:
+            sender.send(role, "2")
+            sender.send(role, "3")
         assert [next_message(events).text for _ in range(2)] == ["2", "3"]
 
 

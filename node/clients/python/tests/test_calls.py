@@ -6,11 +6,15 @@ import pickle
 import unittest
 
 from rolecast import Mesh, NotSent, Unreachable
-from rolecast.connection import Address
+from rolecast.address import Address
 
 from .case import NodeCase
 from .harness import Lab
-from .mock_node import Respond, document, problem
+from .mock_node import (
+    Respond,
+    document,
+    problem,
+)
 
 SEND = "POST /v1/roles/chat/messages"
 ASK = "POST /v1/roles/db%3Amaster/requests"
@@ -82,8 +86,7 @@ class Calls(NodeCase):
             self.assertEqual(mesh.revoke("ab"), ["f"])
             self.node.on("GET /v1/node", document({"node": "f"}))
             self.assertEqual(mesh.node(), {"node": "f"})
-        for request in self.node.requests:
-            self.assertEqual(request.headers["Authorization"], "Bearer open sesame")
+        self.assertEqual([hello["token"] for hello in self.node.hellos], ["open sesame"])
 
     def test_what_is_no_node_is_told_apart(self):
         self.node.on("GET /v1/members", Respond(body=b"<html>"))

@@ -1,4 +1,4 @@
-"""Listening: the format of event streams, what comes of them, and what breaks."""
+"""Listening: what comes of a stream of events, and what breaks."""
 
 import asyncio
 import contextlib
@@ -6,8 +6,6 @@ import itertools
 import signal
 import threading
 import time
-import unittest
-from unittest import mock
 
 from rolecast import (
     Event,
@@ -18,48 +16,24 @@ from rolecast import (
     Unread,
     aio,
 )
-from rolecast.event_source import SILENT_MAX_S, EventParser
+from rolecast.session import SILENT_MAX_S
 
 from .case import NodeCase
 from .clients import ClientCase
-from .mock_node import BreakOff, MockNode, Respond, Stream, event, problem
+from .mock_node import (
+    BATCH,
+    BreakOff,
+    MockNode,
+    Respond,
+    Stream,
+    Unfinished,
+    event,
+    problem,
+    together,
+)
 
 READ = "GET /v1/roles/chat/messages"
 CONFIRM = "POST /v1/roles/chat/ack"
-
-
-class Parser(unittest.TestCase):
-    STREAM = (
-        "\ufeff: hello\n\nid: 7-1\nevent: a\ndata: {\ndata:  1}\n\ndata:x\nretry: 5\n\n"
-        "event: without data\n\nid: 7-2\n\ndata: \u2028grün\x85🌍\x0b\n\nevent: cut short\ndata: 1"
-    )
-
-    def test_events_however_they_are_cut(self):
-        expected = [
-            ("a", "{\n 1}", "7-1"),
-            ("message", "x", "7-1"),
-            ("message", "\u2028grün\x85🌍\x0b", "7-2"),
-        ]
-        for end, size in itertools.product(["\n", "\r\n", "\r"], [1, 2, 3, 7, 1000]):
-            with self.subTest(end=end, size=size):
-                data = self.STREAM.replace("\n", end).encode()
-                parser = EventParser()
-                pieces = [data[at : at + size] for at in range(0, len(data), size)]
-                events = [event for piece in pieces for event in parser.feed(piece)]
-                self.assertEqual([(e.name, e.data, e.id) for e in events], expected)
-
-    def test_the_nodes_events_are_decoded_however_they_are_cut(self):
-        texts = ['{"n":"grün"}', '{"n":2}', '{"n":{}', '{"n":4}', '{"n":5},{}', '{"n":6}']
-        events = [f"id: 7-{n}\nevent: a\ndata: {text}\n\n" for n, text in enumerate(texts)]
-        data = "".join([*events[:2], ":\n", *events[2:4], ":\n", *events[4:]]).encode()
-        objects = [{"n": "grün"}, {"n": 2}, {"data": texts[2]}, {"n": 4}, {"n": 5}, {"n": 6}]
-        for size in range(1, len(data) + 1):
-            parser = EventParser()
-            parts = [parser.decode(data[at : at + size]) for at in range(0, len(data), size)]
-            self.assertEqual([one for ids, _ in parts for one in ids], [f"7-{n}" for n in range(6)])
-            self.assertEqual(
-                [one for _, some in parts for one in some], [("a", o) for o in objects]
-            )
 
 
 class Listening(NodeCase):
@@ -70,7 +44,7 @@ class Listening(NodeCase):
                 [
                     event("holding", "1-1-0", role="chat"),
                     event("message", "1-1-1", kind="multicast", payload="a\u2028\r\n", seq=4),
-                    event("message", "1-1-2", kind="single", payload_hex="00ff", origin="f"),
+                    event("message", "1-1-2", kind="single", payload=b"\0\xff", origin="f"),
                     event("message", "1-1-3", kind="request", payload="?", request=17, new=1),
                     event("large", "1-1-4", payload="long", bytes=4, seq=5),
                 ]
@@ -82,6 +56,7 @@ class Listening(NodeCase):
             self.assertEqual((multicast.text, multicast.seq), ("a\u2028\r\n", 4))
             self.assertEqual((single.payload, single.origin), (b"\0\xff", "f"))
             self.assertEqual((large.payload, large.kind, large.seq), (b"long", "multicast", 5))
+            self.assertEqual((large.data["payload"], single.data["payload_hex"]), ("long", "00ff"))
             self.assertFalse(multicast.reply(b"42"), "nobody waits for it")
             self.assertTrue(request.is_request)
             self.assertTrue(request.reply(b"42"))
@@ -113,7 +88,7 @@ class Listening(NodeCase):
         self.assertIsInstance(message, Message)
 
     def test_a_broken_stream_goes_on_behind_the_last_event(self):
-        half = event("message", "1-1-3", payload="never whole")[:30]
+        half = Unfinished(BATCH, b'\0\0\0\x40[{"event":"message","id":"1-1-3"', cuts=True)
         first = [event("message", "1-1-1", payload="1"), event("message", "1-1-2", payload="2")]
         # What the node says first to who comes back has no id.
         back = [event("holding", role="chat")]
@@ -125,10 +100,10 @@ class Listening(NodeCase):
             Stream(back, stays=False),
             Stream([event("message", "1-1-3", payload="3")]),
         )
-        with self.mesh.listen("chat") as messages, self.assertLogs("rolecast", "WARNING"):
+        with self.assertLogs("rolecast", "WARNING"), self.mesh.listen("chat") as messages:
             texts = [message.text for message in itertools.islice(messages, 3)]
         self.assertEqual(texts, ["1", "2", "3"])
-        ids = [request.headers.get("Last-Event-ID") for request in self.node.of(READ)]
+        ids = [request.headers.get("last-event-id") for request in self.node.of(READ)]
         self.assertEqual(ids, [None] + ["1-1-2"] * 4)
 
     def test_another_thread_ends_it(self):
@@ -167,7 +142,7 @@ class HandingBack(ClientCase):
         self.addCleanup(self.node.close)
         greeting = event("holding", 1)
         messages = [event("message", n, kind="multicast", payload="x") for n in (2, 3)]
-        self.node.on(READ, Stream([greeting[:9], greeting[9:], *messages]))
+        self.node.on(READ, Stream([greeting, *messages]))
         self.node.on("POST /v1/roles/chat/ack", Respond(204))
         return self.connect(self.node.url).listen("chat", **options)
 
@@ -200,7 +175,7 @@ class Confirming(ClientCase):
     def listen(self, *events):
         self.node = MockNode()
         self.addCleanup(self.node.close)
-        self.node.on(READ, Stream([b"".join([event("holding", 1), *events])]))
+        self.node.on(READ, Stream([together([event("holding", 1), *events])]))
         self.node.on(CONFIRM, Respond(204))
         return self.connect(self.node.url).listen("chat", slow="wait")
 
@@ -224,11 +199,7 @@ class Confirming(ClientCase):
 
     def test_finished_messages_are_confirmed_during_a_slow_one(self):
         backlog = [event("message", n, kind="multicast", payload="x") for n in range(2, 7)]
-        # However slow the machine is, no read is late enough to confirm by itself.
-        with (
-            mock.patch("rolecast.event_source._CONFIRMED_EVERY_S", float("inf")),
-            self.listen(*backlog) as messages,
-        ):
+        with self.listen(*backlog) as messages:
             for _ in range(4):
                 next(messages)
             for count in itertools.count(1):
@@ -279,7 +250,7 @@ class ClosingWithAnUnconfirmedMessage(NodeCase):
 class ListeningWithAsyncio(NodeCase):
     def serve(self, count):
         messages = [event("message", n + 2, kind="multicast", payload="x") for n in range(count)]
-        self.node.on(READ, Stream([b"".join([event("holding", 1), *messages])]))
+        self.node.on(READ, Stream([together([event("holding", 1), *messages])]))
         self.node.on("POST /v1/roles/chat/ack", Respond(204))
 
     def test_a_close_during_the_body_confirms_only_if_the_body_finishes(self):

@@ -1,29 +1,22 @@
 """Headers and filters that are refused: by the client, or by a node that knows none."""
 
-import json
-
 from rolecast import NotSent
 
 from .clients import ClientCase
-from .mock_node import MockNode, Respond
-
-# As release 0.1.1 words it.
-REFUSAL = {
-    "type": "urn:rolecast:malformed",
-    "detail": 'this resource has no parameter "where": it takes unique',
-    "may_have_arrived": False,
-}
+from .mock_node import (
+    CONNECT,
+    MockNode,
+    problem_page,
+)
 
 
 class OlderNode(ClientCase):
     def test_a_filter_is_not_ignored(self):
         node = MockNode()
         self.addCleanup(node.close)
-        kind = {"Content-Type": "application/problem+json"}
-        node.on("GET /v1/roles/chat/messages", Respond(400, json.dumps(REFUSAL).encode(), kind))
-        with self.assertRaisesRegex(NotSent, "upgrade it"):
+        node.on(CONNECT, problem_page(404, "not-found"))
+        with self.assertRaisesRegex(NotSent, "too old.*upgrade the nodes"):
             self.connect(node.url).listen("chat", where={"region": "eu"})
-        self.assertEqual(node.requests[0].query, {"where": "region=eu"})
 
     def test_arguments_of_the_wrong_type_are_named(self):
         node = MockNode()

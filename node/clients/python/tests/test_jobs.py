@@ -11,15 +11,19 @@ from rolecast import Mesh, NotSent, aio
 
 from .case import NodeCase
 from .harness import PATIENCE_S, eventually
-from .mock_node import BreakOff, Respond, problem, refusal
+from .mock_node import (
+    CONNECT,
+    BreakOff,
+    Feed,
+    Respond,
+    event,
+    job,
+    problem,
+    problem_page,
+)
 
 SUBMIT = "POST /v1/queues/resize/jobs"
-TAKE = "POST /v1/queues/resize/take"
-
-
-def job(number, payload=b"photo", attempt=1):
-    headers = {"Rolecast-Job": str(number), "Rolecast-Attempt": str(attempt)}
-    return Respond(body=payload, headers=headers)
+WORK = "POST /v1/queues/resize/work"
 
 
 class Jobs(NodeCase):
@@ -31,8 +35,8 @@ class Jobs(NodeCase):
             self.node.on(f"POST /v1/jobs/{number}/{how}", Respond(204))
 
     def test_a_worker_that_waits_for_another_filter_warns_once(self):
-        standby = Respond(204, headers={"Rolecast-Warning": "another filter"})
-        self.node.on(TAKE, standby, standby, job(1))
+        standby = event("working", feed=9, warning="another filter")
+        self.node.on(WORK, Feed(standby, standby, job(1)))
         self.accept(1)
         jobs = self.mesh.work("resize", kept_as="a", where={"region": "eu"})
         with self.assertLogs("rolecast", "WARNING") as logs:
@@ -42,7 +46,7 @@ class Jobs(NodeCase):
         self.assertRegex(line, "another filter.*kept_as")
 
     def test_jobs_are_done_one_after_the_other(self):
-        self.node.on(TAKE, Respond(204), job(1), job(2, b"\xff", attempt=2), job(3))
+        self.node.on(WORK, Feed(job(1), job(2, b"\xff", attempt=2), job(3)))
         self.accept(1, 2, 3)
         jobs = self.mesh.work("resize", alive=60)
         first = next(jobs)
@@ -60,44 +64,44 @@ class Jobs(NodeCase):
         self.assertEqual(self.ended(2, "failed"), [b"no photo"])
         self.assertIn(b"neither a result nor a reason", self.ended(3, "failed")[0])
         self.assertEqual(
-            self.node.of(TAKE)[0].query,
-            {"wait": "20.000", "parts": "true", "alive": "60.000", "worker": ANY, "take_id": ANY},
+            self.node.of(WORK)[0].query,
+            {"parts": "true", "alive": "60.000", "worker": ANY},
         )
 
     def take_one(self):
         self.accept(1)
         with closing(self.mesh.work("resize")) as jobs:
             next(jobs).done()
-        return [request.query for request in self.node.of(TAKE)]
+        return [request.query for request in self.node.of(WORK)]
 
-    def test_only_a_take_that_has_failed_is_repeated_with_its_id(self):
-        self.node.on(TAKE, Respond(204), BreakOff(), job(1))
-        self.take_one()
-        empty, failed, repeated, other = self.take_one()
-        self.assertNotEqual(empty["take_id"], failed["take_id"])
+    def test_only_a_worker_that_was_cut_off_comes_again_with_its_id(self):
+        self.node.on(WORK, Feed(BreakOff(), feed=8), Feed(job(1)))
+        with self.assertLogs("rolecast"):
+            self.take_one()
+        failed, repeated, other = self.take_one()
         self.assertEqual(failed, repeated)
-        self.assertEqual(empty["worker"], failed["worker"])
-        self.assertNotEqual(empty["worker"], other["worker"])
+        self.assertNotEqual(failed["worker"], other["worker"])
+        self.assertEqual(self.node.wait_for("DELETE /v1/feeds/8").query, {"after": "0"})
+        self.assertEqual(self.node.wait_for("DELETE /v1/feeds/9").query, {"after": "1"})
 
-    def test_a_worker_leaves_out_what_an_older_node_refuses(self):
-        self.node.on(TAKE, refusal("parts"), refusal("worker"), job(1))
-        self.assertEqual(self.take_one()[-1].keys(), {"wait", "alive"})
-
-    def test_a_refused_program_is_an_error(self):
-        self.node.on(TAKE, refusal("worker"), refusal("program"))
-        with self.assertRaisesRegex(NotSent, "upgrade it to use program="):
+    def test_an_older_node_is_an_error(self):
+        self.node.on(CONNECT, problem_page(401, "unauthorized"))
+        with self.assertRaisesRegex(NotSent, "too old"):
             next(Mesh(self.node.url, program="shop").work("resize"))
 
     def test_a_function_does_them_and_its_exceptions_are_failures(self):
-        self.node.on(TAKE, job(1), job(2), job(3), job(4), problem(401, "unauthorized"))
+        self.node.on(WORK, Feed(job(1), job(2), job(3), job(4), problem(401, "unauthorized")))
         self.accept(1, 2, 3, 4)
 
+        begun = []
+
         def resize(job):
-            if len(self.node.of(TAKE)) == 2:
+            begun.append(job)
+            if len(begun) == 2:
                 raise RuntimeError("no caf\udce9.jpg")
-            if len(self.node.of(TAKE)) == 3:
+            if len(begun) == 3:
                 return 42
-            if len(self.node.of(TAKE)) == 4:
+            if len(begun) == 4:
                 job.done("by itself")
                 return None
             return b"small"
@@ -113,7 +117,7 @@ class Jobs(NodeCase):
     # The heartbeats come every 0.1 s, and yet no delay lets the job expire.
     @mock.patch("rolecast.jobs._HEARTBEATS", 6000)
     def test_a_slow_job_is_kept_alive_until_it_is_lost(self):
-        self.node.on(TAKE, job(1), job(2))
+        self.node.on(WORK, Feed(job(1), job(2)))
         self.accept(2)
         self.node.on("POST /v1/jobs/1/alive", Respond(204))
         self.node.on("POST /v1/jobs/1/done", problem(404, "gone"))
@@ -128,8 +132,8 @@ class Jobs(NodeCase):
         self.assertTrue(slow.is_lost)
         next(jobs).done()
         jobs.close()
-        names = [thread.name for thread in threading.enumerate()]
-        self.assertLessEqual(names.count("rolecast-alive"), 1, "it ends with the worker")
+        self.mesh.close()
+        eventually(lambda: self.node.peers[0].has_left, "nothing outlasts the worker")
 
     def test_a_cancelled_asyncio_worker_tells_its_thread_before_the_node(self):
         running, lost_when_told = [], []
@@ -137,9 +141,9 @@ class Jobs(NodeCase):
         self.addCleanup(may_end.set)
 
         class Told(Respond):
-            def send(self, handler):
+            def send(self, call):
                 lost_when_told.append(running[0].is_lost)
-                super().send(handler)
+                super().send(call)
 
         def resize(job):
             running.append(job)
@@ -153,7 +157,7 @@ class Jobs(NodeCase):
                 worker.cancel()
                 await asyncio.wait([worker])
 
-        self.node.on(TAKE, job(1))
+        self.node.on(WORK, Feed(job(1)))
         for how in ("alive", "back"):
             self.node.on(f"POST /v1/jobs/1/{how}", Respond(204))
         self.node.on("POST /v1/jobs/1/failed", Told(204))

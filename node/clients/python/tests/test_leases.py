@@ -9,7 +9,16 @@ from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped
 
 from .clients import ClientCase, in_thread, next_of
 from .harness import PATIENCE_S, eventually
-from .mock_node import BreakOff, MockNode, Respond, Stream, document, event, problem, refusal
+from .mock_node import (
+    MockNode,
+    Respond,
+    Stream,
+    Unfinished,
+    document,
+    event,
+    problem,
+    together,
+)
 
 READ = "GET /v1/roles/cron/messages"
 RENEW = "POST /v1/claims/1/renew"
@@ -39,9 +48,9 @@ class Late:
     seconds: float
     is_sent: threading.Event = field(default_factory=threading.Event)
 
-    def send(self, handler):
+    def send(self, call):
         time.sleep(self.seconds)
-        self.answer.send(handler)
+        self.answer.send(call)
         self.is_sent.set()
 
 
@@ -52,14 +61,14 @@ class Leases(ClientCase):
         self.node.on(RELEASE, Respond(204))
         self.mesh = self.connect(self.node.url)
 
-    def test_a_release_names_the_last_begun_message_unless_the_node_refuses_that(self):
-        self.node.on("DELETE /v1/claims/2", refusal("after"), Respond(204))
+    def test_a_release_names_the_last_begun_message(self):
+        self.node.on("DELETE /v1/claims/2", Respond(204))
         self.node.on("POST /v1/claims/2/renew", valid(60_000))
         self.node.on(READ, Stream([holding(2) + message(2) + message(3)]))
         with self.mesh.listen("cron", unique=True) as messages:
             next(messages)
         releases = self.node.of("DELETE /v1/claims/2")
-        self.assertEqual([request.query for request in releases], [{"after": "1-1-2"}, {}])
+        self.assertEqual([request.query for request in releases], [{"after": "1-1-2"}])
 
     def test_validity_counts_from_when_the_renewal_was_sent(self):
         self.node.on(READ, Stream([holding(), event("owner", "1-1-1", fence=7), message(2)]))
@@ -81,14 +90,14 @@ class Leases(ClientCase):
 
     def test_lost_needs_no_thread_to_become_true(self):
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(LEASE_MS), Late(BreakOff(), 2 * LEASE_S))
-        with self.mesh.own("cron") as owner, owner._claimant._changed:
+        self.node.on(RENEW, valid(LEASE_MS), Late(Unfinished(), 2 * LEASE_S))
+        with self.mesh.own("cron") as owner, owner._claimant._lock:
             eventually(lambda: owner.lost)
 
     def test_lost_comes_before_buffered_messages_and_another_claim_follows(self):
         first = holding() + event("owner", "1-1-1", fence=7) + message(2) + message(3)
         self.node.on(READ, Stream([first]), Stream([holding(2), message(4)]))
-        self.node.on(RENEW, valid(LEASE_MS), BreakOff())
+        self.node.on(RENEW, valid(LEASE_MS), Unfinished())
         self.node.on("POST /v1/claims/2/renew", valid(60_000, fence=9))
         with self.mesh.events("cron", unique=True) as events:
             self.assertIsInstance(next(events), Holding)
@@ -104,7 +113,7 @@ class Leases(ClientCase):
             last = next_of(Message, events)
             self.assertEqual((last.text, last.fence), ("4", 9))
         self.assertEqual(len(self.node.of(RELEASE)), 1)
-        self.assertNotIn("Last-Event-ID", self.node.of(READ)[1].headers)
+        self.assertNotIn("last-event-id", self.node.of(READ)[1].headers)
 
     @mock.patch("rolecast.claimant._RELEASE_WITHIN_S", PATIENCE_S)
     def test_a_claim_that_is_closed_before_its_number_came_is_released(self):
@@ -125,7 +134,7 @@ class Leases(ClientCase):
         def pieces():
             yield holding()
             gate.wait(PATIENCE_S)
-            yield b"".join(message(number) for number in range(3000))
+            yield together(message(number) for number in range(3000))
 
         self.node.on(READ, Stream(pieces()))
         self.node.on(RENEW, valid(60_000))

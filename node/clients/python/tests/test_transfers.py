@@ -2,38 +2,48 @@
 
 import io
 import threading
-from dataclasses import dataclass
 
 from rolecast import MayHaveArrived, Message, NotSent, RolecastError, Unread
 
 from .clients import ClientCase, in_thread, next_of, on_loop
 from .harness import PATIENCE_S
-from .mock_node import BreakOff, Early, MockNode, Respond, Stream, event, problem
+from .mock_node import (
+    BATCH,
+    CONNECT,
+    BreakOff,
+    Early,
+    Feed,
+    MockNode,
+    Raw,
+    Respond,
+    Stream,
+    Unfinished,
+    event,
+    job,
+    page,
+    problem,
+    problem_page,
+    together,
+)
 
 ASK = "POST /v1/roles/db/requests"
 READ = "GET /v1/roles/db/messages"
-TAKE = "POST /v1/queues/resize/take"
+WORK = "POST /v1/queues/resize/work"
 SUBMIT = "POST /v1/queues/resize/jobs"
 
 
-@dataclass
-class Raw:
-    """Bytes, written one by one, and then the end of the connection."""
+class CrossesTheDeletion:
+    """A job that is sent just as its worker deletes the feed."""
 
-    data: bytes
+    def __init__(self):
+        self.has_slot = threading.Event()
 
-    def send(self, handler):
-        for at in range(len(self.data)):
-            handler.wfile.write(self.data[at : at + 1])
-        handler.close_connection = True
-
-
-class CrossesTheWithdrawal:
-    """A job that is sent just as its worker withdraws the poll."""
-
-    def send(self, handler):
-        handler.rfile.read()
-        Respond(body=b"photo", headers={"Rolecast-Job": "1"}).send(handler)
+    def send(self, call):
+        if self.has_slot.is_set():
+            self.stream.send_batch(job(1))
+            Respond(204).send(call)
+        self.stream = call
+        self.has_slot.set()
 
 
 class Transfers(ClientCase):
@@ -43,6 +53,8 @@ class Transfers(ClientCase):
         self.mesh = self.connect(self.node.url, timeout=PATIENCE_S)
 
     def test_every_framing_of_an_answer_is_read(self):
+        self.node.upgrades = False
+        self.node.on("POST /v1/connection", problem_page(404, "gone"))
         for answer in [
             b"HTTP/1.0 200 OK\r\n\r\n42",
             b"HTTP/1.1 200 OK\r\nConnection: close\r\ncontent-LENGTH: 2\r\n\r\n42",
@@ -55,15 +67,15 @@ class Transfers(ClientCase):
                 self.assertEqual(self.mesh.request(role, b"?").payload, b"42")
 
     def test_a_stream_may_end_with_its_connection_and_resumes(self):
-        head = b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream; charset=utf-8\r\n\r\n"
+        self.node.upgrades = False
         first, second = (event("message", f"1-1-{n}", payload=str(n)) for n in (1, 2))
-        self.node.on(READ, Raw(head + first + second[:20]), Stream([second]))
-        with self.mesh.listen("db") as messages, self.assertLogs("rolecast", "WARNING"):
+        self.node.on(READ, Stream([first, Unfinished(BATCH, cuts=True)]), Stream([second]))
+        with self.assertLogs("rolecast", "WARNING"), self.mesh.listen("db") as messages:
             self.assertEqual([next(messages).text for _ in range(2)], ["1", "2"])
-        self.assertEqual(self.node.of(READ)[1].headers["Last-Event-ID"], "1-1-1")
+        self.assertEqual(self.node.of(READ)[1].headers["last-event-id"], "1-1-1")
 
     def test_half_an_answer_or_none_is_an_error(self):
-        half = Raw(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n42")
+        half = Unfinished(cuts=True)
         self.node.on(ASK, half, BreakOff(), Stream([]))
         for _ in range(3):
             with self.assertRaises(MayHaveArrived) as caught:
@@ -82,8 +94,8 @@ class Transfers(ClientCase):
         large[3]["request"] = 5
         self.node.on(READ, Stream([event("large", "1", **data) for data in [{}, *large]]))
         self.node.on("GET /v1/payloads/1", problem(404, "gone"))
-        self.node.on("GET /v1/payloads/2", Stream([b"ab"], stays=False))
-        self.node.on("GET /v1/payloads/3", Raw(b"HTTP/1.0 200 OK\r\n\r\nab"))
+        self.node.on("GET /v1/payloads/2", Unfinished())
+        self.node.on("GET /v1/payloads/3", Respond(body=b"ab"))
         self.node.on("GET /v1/payloads/4", Respond(body=b"abc"))
         with self.mesh.events("db") as events:
             for why in ["no payload", "it is gone", "cut short", "only 2 bytes"]:
@@ -108,19 +120,23 @@ class Transfers(ClientCase):
             self.assertEqual(len(self.node.requests), posts)
 
     def test_a_job_that_arrives_as_its_worker_stops_is_given_back(self):
-        self.node.on(TAKE, CrossesTheWithdrawal())
-        self.node.on("POST /v1/jobs/1/back", Respond(204))
+        crossing = CrossesTheDeletion()
+        self.node.on(WORK, Feed(crossing))
+        self.node.on("DELETE /v1/feeds/9", crossing)
         begun = threading.Event()
         returned = in_thread(self.mesh.work, "resize", lambda _: begun.set())
-        self.node.wait_for(TAKE)
+        crossing.has_slot.wait(PATIENCE_S)
         self.mesh.drain()
         returned()
-        self.assertEqual(len(self.node.of("POST /v1/jobs/1/back")), 1)
+        self.assertEqual(
+            [call.query for call in self.node.of("DELETE /v1/feeds/9")], [{"after": "0"}]
+        )
         self.assertFalse(begun.is_set())
 
     def test_a_worker_does_not_wait_for_what_is_no_node(self):
-        answers = [Respond(body=b"<html>"), Respond(404), Raw(b"SSH-2.0\r\n"), problem(401, "no")]
-        self.node.on(TAKE, *answers)
+        # A handshake that is refused is followed by a plain GET.
+        answers = [page(200), page(200), page(404), Raw(b"SSH-2.0\r\n"), problem_page(401, "no")]
+        self.node.on(CONNECT, *answers)
         for name in ["foreign", "foreign", "foreign", "no"]:
             with self.assertRaises(RolecastError) as caught:
                 in_thread(self.mesh.work, "resize", print)()
@@ -130,9 +146,9 @@ class Transfers(ClientCase):
 class AioTransfers(Transfers):
     is_aio = True
 
-    def test_replies_that_a_broken_pipeline_lost_are_sent_again(self):
+    def test_replies_that_a_broken_connection_lost_are_sent_again(self):
         requests = [event("message", str(n), payload="?", request=n) for n in range(3)]
-        self.node.on(READ, Stream([b"".join(requests)]))
+        self.node.on(READ, Stream([together(requests)]))
         for number, answers in enumerate([[], [BreakOff()], []]):
             self.node.on(f"POST /v1/requests/{number}/reply", *answers, Respond(204))
 

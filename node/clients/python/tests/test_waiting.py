@@ -1,4 +1,4 @@
-"""Waiting for a connection, and for a node that cannot answer for the moment."""
+"""Waiting behind other calls, and for a node that cannot answer for the moment."""
 
 import json
 import threading
@@ -7,11 +7,21 @@ import unittest
 from unittest import mock
 
 from rolecast import MayHaveArrived, NotSent
-from rolecast.pool import Permit, Quota
+from rolecast.calls import Call
+from rolecast.connection import Exchange
+from rolecast.lanes import Lanes
 
 from .clients import ClientCase, in_thread
 from .harness import PATIENCE_S
-from .mock_node import BreakOff, MockNode, Respond, document, problem
+from .mock_node import (
+    BreakOff,
+    Feed,
+    MockNode,
+    Respond,
+    document,
+    job,
+    problem,
+)
 
 TICKET = "GET /v1/tickets/q%405"
 ASK = "POST /v1/roles/db/requests"
@@ -23,9 +33,9 @@ class Held:
     def __init__(self):
         self.released = threading.Event()
 
-    def send(self, handler):
+    def send(self, call):
         self.released.wait(PATIENCE_S)
-        Respond().send(handler)
+        Respond().send(call)
 
 
 def outcome(status, name, phase):
@@ -44,7 +54,7 @@ class Waiting(ClientCase):
         ticket = self.mesh.ticket("q@5")
         troubles = [problem(503, name) for name in ["closed", "busy", "no-quorum", "needs-upgrade"]]
         troubles += [problem(504, "no-answer"), Respond(503), outcome(503, "closed", "failed")]
-        self.node.on(TICKET, *(answer for answer in troubles for _ in range(2)))
+        self.node.on(f"{TICKET}/status", *(answer for answer in troubles for _ in range(2)))
         self.node.on("DELETE /v1/tickets/q%405", problem(503, "closed"))
         for ask in [ticket.state, ticket.status] * len(troubles) + [ticket.cancel]:
             with self.assertRaises(MayHaveArrived) as caught:
@@ -52,6 +62,7 @@ class Waiting(ClientCase):
             self.assertGreaterEqual(caught.exception.status, 503)
 
     def test_a_job_that_no_worker_began_in_time_has_ended(self):
+        self.node.on("GET /v1/tickets/5/status", document({"phase": "expired"}))
         self.node.on("GET /v1/tickets/5", problem(503, "no-worker"))
         self.assertEqual(self.mesh.ticket(5).state(), "failed")
         with self.assertRaises(NotSent):
@@ -68,16 +79,15 @@ class Waiting(ClientCase):
             self.mesh.submit("q", "x", keep=60)
 
     def test_the_result_of_a_function_outlasts_a_busy_node(self):
-        job = Respond(headers={"Rolecast-Job": "1"})
-        self.node.on("POST /v1/queues/q/take", job, problem(401, "unauthorized"))
+        self.node.on("POST /v1/queues/q/work", Feed(job(1)), problem(401, "unauthorized"))
         self.node.on("POST /v1/jobs/1/alive", Held())
         self.node.on("POST /v1/jobs/1/done", problem(503, "busy"), BreakOff(), Respond(204))
         with self.assertRaises(NotSent):
             self.mesh.work("q", lambda _: "done")
         self.assertEqual(len(self.node.of("POST /v1/jobs/1/done")), 3)
 
-    @mock.patch("rolecast.pool._descriptors_max", return_value=8)
-    def test_the_wait_for_a_connection_counts_towards_the_timeout(self, descriptors_max):
+    @mock.patch.dict("rolecast.lanes._LIMITS", request=2)
+    def test_the_wait_behind_other_calls_counts_towards_the_timeout(self):
         mesh, held = self.connect(self.node.url), Held()
         self.node.on(ASK, held)
         first = in_thread(mesh.request, "db", "first")
@@ -96,37 +106,42 @@ class AioWaiting(Waiting):
     is_aio = True
 
 
-class Quotas(unittest.TestCase):
-    def test_it_is_shared_and_forgets_its_calls(self):
-        quota = Quota(8)
+class Limits(unittest.TestCase):
+    def make(self, limit):
+        self.open = []
+        with mock.patch.dict("rolecast.lanes._LIMITS", short=limit):
+            self.lanes = Lanes(self.open.append)
+
+    def enter(self, names):
+        exchanges = [Exchange(Call("POST", name, kind="short"), None, print) for name in names]
+        self.open.extend(filter(self.lanes.enter, exchanges))
+        return exchanges
+
+    def end_oldest(self):
+        exchange = self.open.pop(0)
+        self.lanes.leave(exchange.lane, exchange)
+        return exchange.call.path
+
+    def test_a_limit_is_shared_and_forgets_its_calls(self):
+        self.make(8)
         for _ in range(2):
-            permits = [Permit(name) for name in "a" * 9 + "b" * 9 + "cdef"]
-            for permit in permits:
-                quota.request(permit)
-            granted = "".join(permit.destination for permit in permits if permit.is_granted)
-            self.assertEqual(granted, "aaaabbcd")
-            quota.release(permits.pop())
-            while held := [permit for permit in permits if permit.is_granted]:
-                self.assertLessEqual(len(held), 8)
-                permits.remove(held[0])
-                quota.release(held[0])
-            self.assertEqual((permits, quota._used, quota._waiting), ([], {}, {}))
-            self.assertEqual(quota._passed_over, {})
+            *others, last = self.enter("a" * 9 + "b" * 9 + "cdef")
+            self.assertEqual("".join(exchange.call.path for exchange in self.open), "aaaabbcd")
+            self.lanes.leave(last.lane, last)
+            for _ in others:
+                self.assertLessEqual(len(self.open), 8)
+                self.end_oldest()
+            self.assertEqual(
+                (self.open, self.lanes._lanes, self.lanes._crowded["short"]), ([], {}, [])
+            )
 
     def test_the_oldest_call_with_room_is_next(self):
-        quota, woken = Quota(1), []
-        permits = [Permit(name, lambda name=name: woken.append(name)) for name in "xaaabc"]
-        for permit in permits:
-            quota.request(permit)
-        while held := [permit for permit in permits if permit.is_granted]:
-            quota.release(held[0])
-        self.assertEqual("".join(woken), "aaabc")
+        self.make(1)
+        self.assertEqual("".join(self.end_oldest() for _ in self.enter("xaaabc")), "xaaabc")
 
     def test_calls_to_many_names_leave_a_busy_name_its_share(self):
-        quota = Quota(4, share=3)
-        permits = [Permit(name) for name in "wxyzaaaabc"]
-        for permit in permits:
-            quota.request(permit)
-        for permit in permits[:4]:
-            quota.release(permit)
-        self.assertEqual([p.destination for p in permits if p.is_granted], list("aaab"))
+        self.make(12)
+        self.enter("ABCDEFGHIJKL" + "aaaabc")
+        for _ in range(4):
+            self.end_oldest()
+        self.assertEqual("".join(exchange.call.path for exchange in self.open[8:]), "aaab")

@@ -88,6 +88,9 @@ def call(mesh: Any, name: str, arguments: Table) -> Any:
         return target.job.is_lost if isinstance(target, Running) else target.lost
     if name == "view":
         return getattr(mesh, arguments.pop("of").replace("-", "_"))(**arguments)
+    if name in ("kept-consumer", "kept-pause", "kept-resume", "kept-retry"):
+        kept = mesh.kept(arguments.pop("role"))
+        return getattr(kept, name.removeprefix("kept-"))(arguments.pop("consumer"), **arguments)
     if name.removeprefix("kept-") in _KEPT:
         if name == "kept-limit":
             arguments.setdefault("bytes_max", None)

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..calls import Seconds
+from ..jobs import ConsumerSettings
 from ..kept import BaseKept, DeadLetter, KeptMessage
 from .caller import Caller
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
 class Kept(BaseKept):
@@ -35,10 +39,17 @@ class Kept(BaseKept):
         return await self._caller.run(self._last(key))
 
     async def purge(
-        self, *, older: Seconds | None = None, where: Mapping[str, str] | None = None
+        self,
+        *,
+        older: Seconds | None = None,
+        where: Mapping[str, str] | None = None,
+        finished: bool = False,
     ) -> int:
-        """Remove all messages, or those of at least this age and with these headers; count them."""
-        return await self._caller.run(self._purge(older, where))
+        """Remove all messages, or those of at least this age and with these headers; count them.
+
+        With `finished=True`, only those that every consumer has finished are removed.
+        """
+        return await self._caller.run(self._purge(older, where, finished))
 
     async def dead(self) -> AsyncGenerator[DeadLetter, None]:
         """Give the dead letters of all consumers, for `async for`."""
@@ -51,6 +62,22 @@ class Kept(BaseKept):
     async def again(self, *, consumer: str | None = None, position: int | None = None) -> int:
         """Send all dead letters again, or those of a consumer or at a position; count them."""
         return await self._caller.run(self._again(consumer, position))
+
+    async def consumer(self, name: str, **settings: Unpack[ConsumerSettings]) -> dict[str, Any]:
+        """Create a consumer, or change the given settings, which are those of `work`; describe it."""
+        return await self._caller.run(self._consumer(name, settings))
+
+    async def pause(self, consumer: str) -> None:
+        """Let no further message of a consumer begin. Its running jobs go on."""
+        await self._caller.run(self._control(consumer, "pause"))
+
+    async def resume(self, consumer: str) -> None:
+        """Let a paused consumer go on."""
+        await self._caller.run(self._control(consumer, "resume"))
+
+    async def retry(self, consumer: str) -> int:
+        """End the back-off of a consumer's failed messages, and count them."""
+        return await self._caller.run(self._retry(consumer))
 
     async def rewind(
         self, consumer: str, *, start: int | None = None, since: Seconds | datetime | None = None

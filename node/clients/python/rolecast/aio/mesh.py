@@ -12,7 +12,6 @@ from ..batches import Batch, BatchOptions, Outcomes
 from ..calls import Seconds
 from ..claimant import Claimant
 from ..client import BaseMesh
-from ..event_source import Cursor, Slow, waits_if
 from ..events import RoleParser, mesh_event
 from ..headers import conditions_of
 from ..jobs import ConsumerOptions, WorkerConfig
@@ -33,6 +32,7 @@ from ..operations import (
     VisitorToken,
 )
 from ..payload import NO_JSON, Payload, body_of, with_headers
+from ..subscription import Slow, Subscription, waits_if
 from .caller import Caller
 from .kept import Kept
 from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
@@ -70,12 +70,12 @@ class Mesh(BaseMesh):
     """The mesh, as seen through a node; `rolecast.Mesh` describes the arguments and the errors.
 
     The tasks of one event loop may share it.
-    Cancelling a call closes its connection, upon which the node withdraws the request or the job.
+    Cancelling a call withdraws the request or the job.
     """
 
     @cached_property
     def _caller(self) -> Caller:
-        return Caller(self._endpoint)
+        return Caller(self._blocking)
 
     async def __aenter__(self) -> Mesh:
         return self
@@ -84,7 +84,7 @@ class Mesh(BaseMesh):
         await self.close()
 
     def close(self) -> Awaitable[None]:
-        """Close idle connections once the replies are sent. The mesh can be used again."""
+        """Send the replies, and close the connection once nothing uses it. It can be used again."""
         return asyncio.ensure_future(self._close())
 
     async def send(
@@ -103,9 +103,8 @@ class Mesh(BaseMesh):
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
         call = self._role_call(role, "messages", to, timeout)
         body = with_headers(body_of(payload, json), headers, options.get("group"))
-        return await self._caller.run(
-            operations.send(self._endpoint, call, body, order, ack, options)
-        )
+        answer = await self._caller.call(operations.send(call, order, ack, options), body)
+        return operations.sent_of(self._endpoint.parse(answer))
 
     async def publish(
         self,
@@ -121,7 +120,8 @@ class Mesh(BaseMesh):
         """Send a message to every holder and subscriber of a role, if there is any."""
         call = self._role_call(role, "messages", None, timeout)
         body = with_headers(body_of(payload, json), headers)
-        return await self._caller.run(operations.publish(self._endpoint, call, body, ack, place))
+        answer = await self._caller.call(operations.publish(call, ack, place), body)
+        return operations.published(role, self._endpoint.parse(answer))
 
     async def send_many(
         self,
@@ -225,7 +225,7 @@ class Mesh(BaseMesh):
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
-        source = EventSource(self._caller, Cursor.of_mesh(self._endpoint))
+        source = EventSource(self._caller, Subscription.of_mesh(self._blocking))
         return Events(self._caller, source, mesh_event)
 
     @overload
@@ -311,7 +311,7 @@ class Mesh(BaseMesh):
         if at_once < 1 or (function is None and at_once > 1):
             raise ValueError("at_once is at least 1, and more than 1 needs a function")
         config = WorkerConfig(queue, alive, time_limit, rate, consumer)
-        worker = Worker(self._caller, self._blocking, config, self._workers, at_once)
+        worker = Worker(self._caller, config, self._workers, at_once)
         return worker.jobs() if function is None else worker.run(function)
 
     async def node(self) -> dict[str, Any]:
@@ -355,10 +355,15 @@ class Mesh(BaseMesh):
         return await self._caller.run(operations.revoke(self._endpoint, credential_id))
 
     async def visitor_token(
-        self, subscribe: Iterable[str], *, valid_for: Seconds | None = None
+        self,
+        subscribe: Iterable[str] = (),
+        *,
+        valid_for: Seconds | None = None,
+        send: Iterable[str] = (),
+        send_rate: float | str | None = None,
     ) -> VisitorToken:
         """Issue a token with which a browser may subscribe to these roles and patterns."""
-        steps = operations.visitor_token(self._endpoint, subscribe, valid_for)
+        steps = operations.visitor_token(self._endpoint, subscribe, valid_for, send, send_rate)
         return await self._caller.run(steps)
 
     async def resize_electors(self, seats: int) -> dict[str, Any]:
@@ -394,8 +399,7 @@ class Mesh(BaseMesh):
 
     async def _close(self) -> None:
         await self._caller.flush()
-        self._caller.close()
-        self._blocking.connections.close()
+        self._blocking.driver.close()
 
     def _source(
         self,
@@ -408,14 +412,15 @@ class Mesh(BaseMesh):
     ) -> EventSource | ClaimSource:
         confirms = waits_if(slow, unique)
         if unique:
-            return ClaimSource(partial(Claimant, self._blocking, role, lease, where=where))
+            return ClaimSource(
+                self._caller, partial(Claimant, self._blocking, role, lease, where=where)
+            )
         return EventSource(
             self._caller,
-            Cursor.of_role(
-                self._endpoint, role, lease=lease, where=where, release=release, confirms=confirms
+            Subscription.of_role(
+                self._blocking, role, lease=lease, where=where, release=release, confirms=confirms
             ),
         )
 
     def _parser(self, source: EventSource | ClaimSource) -> RoleParser:
-        reply = self._caller.reply
-        return RoleParser(Message, lambda request, body: reply(request, body, source.has_more()))
+        return RoleParser(Message, partial(self._caller.reply, source.backlog))

@@ -7,14 +7,13 @@ import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import cached_property, partial
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
-from .. import caller as blocking_caller
 from .. import working as blocking_working
-from ..calls import Answer
-from ..draining import drained_on_sigterm, echo_wait_s
+from ..draining import echo_wait_s
+from ..feed import STOPPED_WITHIN_S, Feed, JobT
+from ..frames import Item
 from ..jobs import (
-    LEAVE_WITHIN_S,
     BaseJob,
     Part,
     Returned,
@@ -25,18 +24,14 @@ from ..jobs import (
 )
 from ..payload import NO_JSON, Payload, body_of
 from .caller import Caller
-from .polling import MakeJob, Poller
 from .threads import Background
-
-# A cancelled worker may have to end a job, withdraw a poll, and give back another job.
-_CANCELLED_WITHIN_S = 3 * LEAVE_WITHIN_S
 
 
 class Job(BaseJob):
     """A job, which is this program's until it says `done` or `failed`."""
 
-    def __init__(self, caller: Caller, queue: str, answer: Answer) -> None:
-        super().__init__(queue, answer)
+    def __init__(self, caller: Caller, queue: str, item: Item) -> None:
+        super().__init__(queue, item)
         self._caller = caller
 
     @cached_property
@@ -68,124 +63,104 @@ Handler: TypeAlias = (
 
 
 class Worker:
-    """Does up to `at_once` jobs at a time, which a `Poller` takes and ends."""
+    """Does up to `at_once` jobs of a feed at a time."""
+
+    _feed: Feed[Any]
 
     def __init__(
-        self,
-        caller: Caller,
-        blocking: blocking_caller.Caller,
-        config: WorkerConfig,
-        workers: Workers,
-        at_once: int,
+        self, caller: Caller, config: WorkerConfig, workers: Workers, at_once: int
     ) -> None:
         self._caller = caller
+        self._config = config
         self._workers = workers
-        self._poller = Poller(blocking, config, at_once)
+        self._at_once = at_once
         self._tasks: dict[BaseJob, asyncio.Task[None]] = {}
         self._is_leaving = False
         self._error: BaseException | None = None
 
     async def jobs(self) -> AsyncGenerator[Job, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
-        arrived: asyncio.Queue[BaseJob | None] = asyncio.Queue()
-        async with self._working(partial(Job, self._caller), arrived.put_nowait) as polling:
-            polling.add_done_callback(lambda _: arrived.put_nowait(None))
-            try:
-                while job := await arrived.get():
-                    if not self._poller.begin(job):
-                        self._poller.end(job, job._leave("back"))
-                        continue
-                    try:
-                        yield cast(Job, job)
-                    finally:
-                        self._poller.end(job, job._abandon())
-            finally:
-                self._poller.drain()
-                while not arrived.empty():
-                    if job := arrived.get_nowait():
-                        self._poller.end(job, job._leave("back"))
+        async with self._working(partial(Job, self._caller)) as feed:
+            while job := await self._caller.until(feed, feed.poll):
+                if not feed.begin(job):
+                    continue
+                try:
+                    yield job
+                except BaseException:
+                    feed.drain()
+                    raise
+                finally:
+                    feed.end(job, job._abandon())
 
     async def run(self, function: Callable[[Any], Any]) -> None:
         """Do jobs with a function. A plain one runs in a thread, and gets a job with plain methods."""
         is_async = any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
-        make: MakeJob = (
+        make: Callable[[str, Item], BaseJob] = (
             partial(Job, self._caller)
             if is_async
-            else partial(blocking_working.Job, self._poller.blocking)
+            else partial(blocking_working.Job, self._caller.blocking)
         )
-
-        def begin(job: BaseJob) -> None:
-            # With a task for the function, its cancellation is told apart from that of the worker.
-            task = self._tasks[job] = asyncio.create_task(self._attempt(job, function, is_async))
-            task.add_done_callback(partial(self._on_attempted, job))
-
-        async with self._working(make, begin) as polling:
-            await asyncio.wait([polling])
+        loop = asyncio.get_running_loop()
+        async with self._working(make) as feed:
+            while job := feed.poll() or await self._caller.until(feed, feed.poll):
+                # A task gives each job its own context and its own cancellation.
+                task = loop.create_task(self._attempt(job, function, is_async))
+                if not task.done():
+                    self._tasks[job] = task
 
     @asynccontextmanager
-    async def _working(
-        self, make: MakeJob, begin: Callable[[BaseJob], None]
-    ) -> AsyncIterator[asyncio.Future[None]]:
-        """Run the poller. Its future is done when it is drained, and all its jobs have ended."""
-
-        def on_jobs(jobs: list[BaseJob]) -> None:
-            for job in jobs:
-                if self._is_leaving:
-                    self._poller.end(job, job._leave("back"))
-                else:
-                    begin(job)
-
-        poller = self._poller
-        with poller.thread, drained_on_sigterm(poller):
-            self._workers.add(poller)
-            polling = poller.start(make, on_jobs)
+    async def _working(self, make: Callable[[str, Item], JobT]) -> AsyncIterator[Feed[JobT]]:
+        guest = self._caller.guest()
+        feed = self._feed = Feed(self._caller.blocking, self._config, make, self._at_once)
+        feed.post, feed.is_abandoned = guest.post, guest.loop.is_closed
+        with self._workers.running(feed):
             try:
-                yield polling
-                polling.result()
+                feed.start()
+                yield feed
                 if self._error is not None:
                     raise self._error
                 await asyncio.sleep(echo_wait_s())
             finally:
-                self._workers.running.discard(poller)
-                await self._leave(polling)
+                await self._leave()
 
-    async def _leave(self, polling: asyncio.Future[None]) -> None:
-        """Cancel the running jobs, and give the poller a moment to tell the node."""
+    async def _leave(self) -> None:
+        """Cancel the running jobs, and give the feed a moment to tell the node."""
         self._is_leaving = True
-        self._poller.drain()
+        self._feed.drain()
         for task in self._tasks.values():
             task.cancel()
-        try:
-            if self._tasks:
-                await asyncio.wait(self._tasks.values())
-            await asyncio.wait([polling], timeout=_CANCELLED_WITHIN_S)
-        finally:
-            if not polling.cancel() and not polling.cancelled():
-                polling.exception()
+        if self._tasks:
+            await asyncio.wait(self._tasks.values())
+        await self._caller.until(self._feed, self._feed.poll_ended, STOPPED_WITHIN_S)
 
     async def _attempt(self, job: BaseJob, function: Callable[[Any], Any], is_async: bool) -> None:
         """Run the function, and end its job before another one can block the loop."""
-        if not self._poller.begin(job):
-            return self._poller.end(job, job._leave("back"))
-        config = self._poller.config
+        limit = self._config.time_limit
         try:
+            if not self._feed.begin(job):
+                return
             result = function(job) if is_async else await Background(partial(function, job))
-            if inspect.isawaitable(result):
-                result = await await_result(job, result, config.time_limit)
-        except Exception as error:
-            return self._poller.end(job, job._fail(error))
-        return self._poller.end(job, job._finish(result, config))
-
-    def _on_attempted(self, job: BaseJob, task: asyncio.Task[None]) -> None:
-        """End the job of a task that was cancelled, or has raised what is no `Exception`."""
-        del self._tasks[job]
-        try:
-            task.result()
+            if is_async or inspect.isawaitable(result):
+                result = await (result if limit is None else await_result(job, result, limit))
+        except GeneratorExit:
+            raise
         except BaseException as error:
-            if not is_failure(error):
-                self._error = self._error or error
-                self._poller.drain()
-            # A plain function goes on in its thread, while the node may pass its job on.
-            job.is_lost |= task.cancelled() and not job.has_ended
-            is_own = is_failure(error) and not (self._is_leaving and task.cancelled())
-            self._poller.end(job, job._fail(error) if is_own else job._abandon())
+            self._on_raised(job, error)
+            if isinstance(error, (KeyboardInterrupt, SystemExit)) and job in self._tasks:
+                # These stop the loop, which reports them. The task need not do so again.
+                self._tasks[job].add_done_callback(asyncio.Task.exception)
+                raise
+        else:
+            self._feed.finish(job, result)
+        finally:
+            self._tasks.pop(job, None)
+
+    def _on_raised(self, job: BaseJob, error: BaseException) -> None:
+        if not is_failure(error):
+            self._error = self._error or error
+            self._feed.drain()
+        is_cancelled = isinstance(error, asyncio.CancelledError)
+        # A plain function goes on in its thread, while the node may pass its job on.
+        job.is_lost |= is_cancelled and not job.has_ended
+        is_own = is_failure(error) and not (self._is_leaving and is_cancelled)
+        self._feed.end(job, job._fail(error) if is_own else job._abandon())

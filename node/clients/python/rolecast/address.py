@@ -1,0 +1,50 @@
+"""Where a node is."""
+
+from __future__ import annotations
+
+import ssl
+from urllib.parse import quote, urlsplit
+
+from .errors import NotSent, Unreachable, reason_of
+
+
+class Address:
+    """The address of a node: `http://127.0.0.1:7480`, `https://[2001:db8::1]:7480/mesh`."""
+
+    def __init__(self, url: str) -> None:
+        parts = urlsplit(url if "://" in url else f"http://{url}")
+        if parts.scheme not in ("http", "https") or not parts.hostname:
+            raise ValueError(f"{url!r} is no address such as http://127.0.0.1:7480")
+        if parts.username is not None or parts.query or parts.fragment:
+            raise ValueError(f"{url!r} has more than a host, a port and a path; use token=...")
+        self.is_https = parts.scheme == "https"
+        self.host = parts.hostname
+        self.port = parts.port or (443 if self.is_https else 80)
+        self.path = quote(parts.path.rstrip("/"), safe="/%:@!$&'()*+,;=")
+
+    def __str__(self) -> str:
+        return f"{'https' if self.is_https else 'http'}://{self.authority}{self.path}"
+
+    @property
+    def authority(self) -> str:
+        """The host and the port."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def unreachable(self, error: BaseException) -> NotSent:
+        """Explain why no connection could be opened, and what to do about it."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return NotSent(
+                f"the certificate of {self} is not trusted ({error.verify_message}); if it is its "
+                "own, name it: Mesh(..., tls=ssl.create_default_context(cafile=...))",
+                type="certificate",
+            )
+        reason = reason_of(error)
+        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
+            detail = f"{self} does not speak HTTPS ({reason}); try http://"
+            is_plain = getattr(error, "reason", None) == "WRONG_VERSION_NUMBER"
+            return Unreachable(detail, type="foreign" if is_plain else "unreachable")
+        return Unreachable(
+            f"no node answers at {self} ({reason}), and nothing was sent; "
+            f"start one with `rolecast node --http {self.authority}`, or with `rolecast dev`",
+            type="unreachable",
+        )

@@ -1,0 +1,201 @@
+"""A TCP connection with optional TLS, which any thread can use.
+
+It is made of `_socket` and of TLS in memory, because gevent ties its own sockets to one thread.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import io
+import os
+import select
+import socket
+import ssl
+from collections.abc import Mapping
+from http.client import HTTPResponse
+from typing import Any, cast
+
+from .address import Address
+from .greenlets import original
+
+# The allocator maps larger buffers anew for every read.
+READ_BYTES = 96 << 10
+
+_poll = original(select, "poll") if hasattr(select, "poll") else None
+_select = original(select, "select")
+
+
+class Channel:
+    """It blocks for as long as the timeout of `sock` says. Only `shut_down` is thread-safe."""
+
+    def __init__(self, address: Address, tls: ssl.SSLContext | None, within: float) -> None:
+        self.address = address
+        self.unsent = bytearray()
+        """What the socket has not accepted yet."""
+        self._tls: ssl.SSLObject | None = None
+        try:
+            self.sock = _connect(address, within)
+            if tls is not None and address.is_https:
+                self._shake_hands(tls)
+        except (OSError, UnicodeError) as error:
+            raise address.unreachable(error) from error
+
+    def __del__(self) -> None:
+        # No thread can be using the descriptor at this point.
+        if hasattr(self, "sock"):
+            self.sock.close()
+
+    def send(self, data: bytes | memoryview = b"") -> None:
+        """Write what is unsent, and then these bytes, as far as the socket accepts them."""
+        if self._tls is not None:
+            if data:
+                self._tls.write(data)
+            data = self._outgoing.read()
+        unsent = self.unsent
+        unsent += data
+        try:
+            while unsent:
+                del unsent[: self.sock.send(unsent)]
+        except BlockingIOError:
+            pass
+
+    def receive(self) -> bytes:
+        """Give the next bytes, and none at the end."""
+        if self._tls is None:
+            return self.sock.recv(READ_BYTES)
+        pieces = []
+        while True:
+            with contextlib.suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+                while piece := self._tls.read(READ_BYTES):
+                    pieces.append(piece)
+            if pieces or not self._incoming.write(self.sock.recv(READ_BYTES)):
+                return b"".join(pieces)
+
+    def request(self, line: str, fields: Mapping[str, str], body: bytes = b"") -> None:
+        """Send an HTTP request such as `GET /v1/node`."""
+        method, target = line.split(" ")
+        host = self.address.authority
+        lines = [
+            f"{method} {self.address.path}{target} HTTP/1.1",
+            f"Host: {host if host.isascii() else host.encode('idna').decode()}",
+            *(f"{name}: {value}" for name, value in fields.items()),
+        ]
+        self.send("\r\n".join([*lines, "", ""]).encode() + body)
+
+    def response(self) -> HTTPResponse:
+        """Read the head of an HTTP response."""
+        response = HTTPResponse(cast(socket.socket, _Reader(self)))
+        response.begin()
+        return response
+
+    def shut_down(self) -> None:
+        """End the connection, and the wait of any thread for it."""
+        with contextlib.suppress(OSError):
+            self.sock.shutdown(socket.SHUT_RDWR)
+
+    def _shake_hands(self, context: ssl.SSLContext) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, False, self.address.host)
+        while True:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                return self._tls.do_handshake()
+            self.send()
+            if not self._incoming.write(self.sock.recv(READ_BYTES)):
+                self._incoming.write_eof()
+
+
+class _Reader(io.RawIOBase):
+    """A channel as `http.client` reads it."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._rest = b""
+
+    def makefile(self, _: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._rest or self._channel.receive()
+        size = min(len(data), len(buffer))
+        buffer[:size], self._rest = data[:size], data[size:]
+        return size
+
+
+class Bell:
+    """Ends a `wait_for_sockets` from another thread or from a signal handler."""
+
+    def __init__(self) -> None:
+        self._ends = getattr(_socket, "socketpair", socket.socketpair)()
+        for end in self._ends:
+            end.setblocking(False)
+        self.descriptor: int = self._ends[0].fileno()
+
+    def __del__(self) -> None:
+        for end in getattr(self, "_ends", ()):
+            end.close()
+
+    def ring(self) -> None:
+        """Make the descriptor readable."""
+        with contextlib.suppress(OSError):
+            self._ends[1].send(b"!")
+
+    def clear(self) -> None:
+        """Undo the rings so far, of which there has to be one."""
+        self._ends[0].recv(256)
+
+
+def wait_for_sockets(reads: list[int], writes: list[int], seconds: float) -> list[int]:
+    """Give the descriptors that are ready, as soon as there is one."""
+    if _poll is None:
+        readable, writable, _ = _select(reads, writes, [], seconds)
+        return [*readable, *writable]
+    poll = _poll()
+    for descriptor in reads:
+        poll.register(descriptor, select.POLLIN)
+    for descriptor in writes:
+        poll.register(descriptor, select.POLLIN | select.POLLOUT)
+    return [descriptor for descriptor, _ in poll.poll(seconds * 1000)]
+
+
+def _connect(address: Address, within: float) -> _socket.socket:
+    failure = OSError("the name has no address")
+    places = _socket.getaddrinfo(address.host, address.port, 0, socket.SOCK_STREAM)
+    for family, kind, protocol, _, place in places:
+        try:
+            with contextlib.ExitStack() as cleanup:
+                sock = _socket.socket(family, kind, protocol)
+                cleanup.callback(sock.close)
+                if hasattr(os, "register_at_fork"):
+                    _inodes[sock.fileno()] = os.fstat(sock.fileno())
+                sock.settimeout(within)
+                sock.connect(place)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                cleanup.pop_all()
+                return sock
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def _leave_to_parent() -> None:
+    """Let go of all connections in a forked child, so that they end with the parent.
+
+    The descriptors stay taken, because their socket objects will close them.
+    """
+    for descriptor, inode in _inodes.items():
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.fstat(descriptor), inode):
+                with socket.socket() as unconnected:
+                    os.dup2(unconnected.fileno(), descriptor, inheritable=False)
+    _inodes.clear()
+
+
+# What each descriptor was when it last belonged to a connection.
+_inodes: dict[int, os.stat_result] = {}
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leave_to_parent)

@@ -1,0 +1,84 @@
+"""The frames, heads and batches of the client protocol, which `docs/clients.md` specifies."""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import Any, TypeAlias
+
+Item: TypeAlias = dict[str, Any]
+"""An event or a job of a batch, whose `payload` has the bytes."""
+
+HELLO, CALL, RESPONSE, BATCH, CONTINUATION, CANCEL, CREDIT, PING, PONG, CLOSE = range(1, 11)
+MORE = 128
+HEADER = struct.Struct(">BII")
+GRANT = struct.Struct(">II")
+CONTENT_BYTES_MAX = 1 << 16
+MESSAGE_BYTES_MAX = 1 << 20
+
+decode_json = json.JSONDecoder().raw_decode
+
+
+def frame(kind: int, number: int, content: bytes | memoryview = b"") -> bytes:
+    """Encode a frame."""
+    return HEADER.pack(kind, number, len(content)) + content
+
+
+def split(data: bytes) -> tuple[list[tuple[int, int, bytes]], bytes]:
+    """Give the kind, the id and the content of each whole frame, and the remaining bytes."""
+    found, at, size = [], 0, len(data)
+    while (begin := at + HEADER.size) <= size:
+        kind, number, length = HEADER.unpack_from(data, at)
+        if length > CONTENT_BYTES_MAX:
+            raise ValueError("a frame is too long")
+        if begin + length > size:
+            break
+        at = begin + length
+        found.append((kind, number, data[begin:at]))
+    return found, data[at:]
+
+
+def messages_of(frames: list[bytes]) -> Iterator[bytes]:
+    """Join frames into as few messages as a node accepts."""
+    first = size = 0
+    for index, encoded in enumerate(frames):
+        size += len(encoded)
+        if size > MESSAGE_BYTES_MAX:
+            yield b"".join(frames[first:index])
+            first, size = index, len(encoded)
+    if size:
+        yield b"".join(frames[first:])
+
+
+def lines_of(fields: Mapping[str, str]) -> bytes:
+    """Encode the fields of a head."""
+    return "".join([f"{name}: {value}\n" for name, value in fields.items()]).encode()
+
+
+@lru_cache(maxsize=64)
+def parse_head(head: bytes) -> tuple[int, Mapping[str, str]]:
+    """Give the status and the fields of a response, with a character for each byte."""
+    status, *lines = head.decode("latin-1").split("\n")
+    fields = (line.partition(":") for line in lines)
+    # Python's other white space includes bytes with which a character of UTF-8 may end.
+    return int(status), {name.lower(): value.strip(" \t") for name, _, value in fields}
+
+
+def batch_of(listed: str, payloads: list[bytes]) -> bytes:
+    """Encode a batch, given its items as a JSON list."""
+    encoded = listed.encode()
+    return b"".join([len(encoded).to_bytes(4, "big"), encoded, *payloads])
+
+
+def parse_batch(batch: bytes) -> list[Item]:
+    """Give the items of a batch."""
+    at = 4 + int.from_bytes(batch[:4], "big")
+    items: list[Item] = decode_json(batch[4:at].decode())[0]
+    for item in items:
+        if (length := item.get("payload")) is not None:
+            item["payload"] = batch[at : (at := at + length)]
+    if at != len(batch):
+        raise ValueError("the payloads of a batch do not have their stated lengths")
+    return items

@@ -1,0 +1,253 @@
+"""The calls of one `Mesh` over all its connections: order, retries, timeouts and failover.
+
+It does no I/O and takes no lock. Its driver calls it from one thread at a time, and the callbacks of
+calls and timers run there too, so they must not block.
+"""
+
+from __future__ import annotations
+
+import copy
+import heapq
+import itertools
+import time
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import TypeVar
+
+from .calls import Answer, Call, Endpoint, Steps, may_repeat
+from .connection import Connection, Exchange, Outcome
+from .errors import NotSent, RolecastError
+from .lanes import Lanes
+
+T = TypeVar("T")
+
+SILENT_MAX_S = 20.0
+"""A connection is broken after so much silence: the node sends a heartbeat every 4 s."""
+
+# These are guesses.
+_SWEEP_EVERY_MIN_S = 0.05
+_DIAL_EVERY_MIN_S = 0.05
+_CONNECTION_AWAITED_MIN_S = 1.0
+
+_NO_AFFINITY = (
+    "a load balancer sends this program's requests to different nodes, so it can only send: to "
+    "listen, work or own a role, the balancer needs affinity, or has to pass on WebSocket, for "
+    "which this program needs the package `websockets`"
+)
+
+
+class Session:
+    """Gives each call exactly one outcome, unless it is cancelled."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.exchanges: set[Exchange] = set()
+        self.current: Connection | None = None
+        """Where calls go that belong to no other connection."""
+        self._endpoint = endpoint
+        self._lanes = Lanes(self._on_turn)
+        self._unconnected: dict[Exchange, None] = {}
+        self._wants_other_node = False
+        self._dial_after = 0.0
+        self._timers: list[tuple[float, int, Callable[[], object]]] = []
+        self._timer_numbers = itertools.count()
+        self._sweep_at = inf
+
+    def start(self, exchange: Exchange) -> None:
+        """Begin a call."""
+        self.exchanges.add(exchange)
+        if exchange.call.kind is None or self._lanes.enter(exchange):
+            self._send(exchange)
+        else:
+            self._limit(exchange, exchange.began + exchange.call.queued_max)
+
+    def call(self, call: Call, on_done: Callable[[Outcome], object]) -> Exchange:
+        """Begin a call that has its own body."""
+        self.start(exchange := Exchange(call, call.body, on_done))
+        return exchange
+
+    def run(
+        self,
+        steps: Steps[T],
+        on_done: Callable[[T | Exception], object],
+        outcome: Outcome | None = None,
+    ) -> None:
+        """Make the calls of an operation, after passing it the `outcome` of its last one."""
+        try:
+            if isinstance(outcome, Exception):
+                call = steps.throw(outcome)
+            else:
+                call = next(steps) if outcome is None else steps.send(outcome)
+        except StopIteration as end:
+            on_done(end.value)
+        except Exception as error:
+            on_done(error)
+        else:
+            resume = partial(self.run, steps, on_done)
+            if call.pause:
+                self.call_later(call.pause, partial(self.call, call, resume))
+            else:
+                self.call(call, resume)
+
+    def cancel(self, exchange: Exchange | None) -> None:
+        """Withdraw a call, unless it has ended."""
+        if exchange is not None and exchange in self.exchanges:
+            if exchange.connection is not None:
+                exchange.connection.cancel(exchange)
+            self._unconnected.pop(exchange, None)
+            self._remove(exchange)
+
+    def grant(self, exchange: Exchange, size: int, slots: int) -> None:
+        """Add to the credit of a stream, unless it has ended."""
+        if exchange.connection is not None and exchange in self.exchanges:
+            exchange.connection.grant(exchange, size, slots)
+
+    def call_later(self, seconds: float, function: Callable[[], object]) -> None:
+        """Set a timer."""
+        timer = (time.monotonic() + seconds, next(self._timer_numbers), function)
+        heapq.heappush(self._timers, timer)
+
+    def poll_deadline(self) -> float:
+        """Say when `handle_time` or `poll_dial` is due."""
+        return min(
+            self._timers[0][0] if self._timers else inf,
+            self._sweep_at if self.exchanges else inf,
+            self._dial_at(),
+        )
+
+    def poll_dial(self) -> bool:
+        """Say whether to connect. `handle_connected` or `handle_unreachable` then has to follow."""
+        is_due = self._dial_at() <= time.monotonic()
+        if is_due:
+            self._dial_after = inf
+        return is_due
+
+    def handle_time(self) -> None:
+        """Run the timers that are due, and end the calls whose time is over."""
+        now = time.monotonic()
+        while self._timers and self._timers[0][0] <= now:
+            heapq.heappop(self._timers)[2]()
+        if now >= self._sweep_at:
+            # The latest come first, so that none is sent in the place of an earlier one.
+            overdue = [exchange for exchange in self.exchanges if exchange.deadline <= now]
+            for exchange in sorted(overdue, key=lambda exchange: -exchange.place):
+                self._on_overdue(exchange)
+            earliest = min((exchange.deadline for exchange in self.exchanges), default=inf)
+            self._sweep_at = max(earliest, now + _SWEEP_EVERY_MIN_S)
+
+    def handle_connected(self, connection: Connection) -> bool:
+        """Take a connection, and say whether it is of use. An earlier one keeps its calls."""
+        waiting = self._end_dial()
+        former = self.current
+        is_better = not (
+            former and former.is_open and former.has_streams and connection.is_stopping
+        )
+        if is_better:
+            self.current = connection
+        for exchange in waiting:
+            if exchange.credit and not connection.has_streams:
+                self._fail(exchange, NotSent(_NO_AFFINITY, type="no-affinity"))
+            else:
+                self._send(exchange)
+        return is_better
+
+    def handle_unreachable(self, error: RolecastError) -> None:
+        """Take the reason why no address has given a connection."""
+        for exchange in self._end_dial():
+            self.handle_outcome(exchange, copy.copy(error))
+
+    def handle_outcome(self, exchange: Exchange, outcome: Outcome) -> None:
+        """Take the outcome of one attempt."""
+        if exchange not in self.exchanges:
+            return
+        if isinstance(outcome, Answer):
+            if (lane := exchange.lane) and exchange.place > lane.last_success:
+                lane.last_success = exchange.place
+        elif isinstance(outcome, RolecastError):
+            try:
+                self._repeat(exchange, outcome)
+                return
+            except RolecastError:
+                outcome = (exchange.error or outcome).with_traceback(None)
+        self._remove(exchange)
+        exchange.on_done(outcome)
+
+    def _repeat(self, exchange: Exchange, error: RolecastError) -> None:
+        """Plan the next attempt, or raise the error."""
+        call, lane, earlier = exchange.call, exchange.lane, exchange.error
+        if error.type == "closed" and self.current and exchange.connection is self.current:
+            self.current.is_stopping = self._wants_other_node = True
+        # A send that may have arrived once must never be reported as not sent.
+        if not (lane and earlier and earlier.may_have_arrived) or error.may_have_arrived:
+            exchange.error = error
+        if not may_repeat(call, exchange.body, error):
+            raise error
+        exchange.retry = exchange.retry or self._endpoint.retry(call, exchange.began, error)
+        pause = exchange.retry.pause_after(error)
+        exchange.connection, exchange.number = None, 0
+        self._limit(exchange, max(exchange.began + call.queued_max, time.monotonic() + pause))
+        if lane is None:
+            self.call_later(pause, partial(self._send, exchange))
+            return
+        if not lane.is_paused:
+            self.call_later(pause, partial(self._lanes.resume, lane))
+        self._lanes.pause(lane, exchange)
+
+    def _on_turn(self, exchange: Exchange) -> None:
+        lane, waited_s = exchange.lane, time.monotonic() - exchange.began
+        is_overtaken = exchange.is_ordered and lane and lane.last_success > exchange.place
+        if is_overtaken or waited_s >= exchange.call.queued_max:
+            # The lanes are in the middle of a change.
+            self.call_later(0, partial(self._on_overdue, exchange))
+            return
+        exchange.head = exchange.call.after_waiting(waited_s).encode()
+        self._send(exchange)
+
+    def _send(self, exchange: Exchange) -> None:
+        if exchange not in self.exchanges:
+            return
+        connection, within = exchange.via, exchange.call.silence_max
+        if connection is None or not connection.is_open:
+            connection = self.current
+        if connection and connection.is_open and (connection.has_streams or not exchange.credit):
+            exchange.connection = connection
+            connection.start(exchange)
+        else:
+            self._unconnected[exchange] = None
+            within = max(within, _CONNECTION_AWAITED_MIN_S)
+        self._limit(exchange, time.monotonic() + within)
+
+    def _limit(self, exchange: Exchange, deadline: float) -> None:
+        exchange.deadline = deadline
+        if deadline < self._sweep_at:
+            self._sweep_at = deadline
+
+    def _on_overdue(self, exchange: Exchange) -> None:
+        connection, error = exchange.connection, exchange.error
+        if connection is not None and connection.waits_for_file(exchange):
+            self._limit(exchange, time.monotonic() + exchange.call.silence_max)
+            return
+        if connection is not None and exchange.number:
+            error = connection.cut_off("timed out")
+        elif error is None and exchange in self._unconnected:
+            error = self._endpoint.addresses[0].unreachable(TimeoutError("timed out"))
+        self._fail(exchange, error or self._endpoint.crowded(exchange.call))
+
+    def _fail(self, exchange: Exchange, error: RolecastError) -> None:
+        if exchange in self.exchanges:
+            self.cancel(exchange)
+            exchange.on_done(error)
+
+    def _remove(self, exchange: Exchange) -> None:
+        self.exchanges.remove(exchange)
+        if exchange.lane is not None:
+            self._lanes.leave(exchange.lane, exchange)
+
+    def _dial_at(self) -> float:
+        return self._dial_after if self._unconnected or self._wants_other_node else inf
+
+    def _end_dial(self) -> dict[Exchange, None]:
+        self._wants_other_node = False
+        self._dial_after = time.monotonic() + _DIAL_EVERY_MIN_S
+        waiting, self._unconnected = self._unconnected, {}
+        return waiting

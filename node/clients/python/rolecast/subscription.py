@@ -1,0 +1,319 @@
+"""The events of a role or of the mesh, over as many connections as it takes, for both clients.
+
+It does no I/O. The program calls the public methods, and the private ones run in the session's turns.
+Each attribute is written by only one of the two sides, or is a `deque`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from functools import partial
+from typing import Literal, NamedTuple, TypeAlias
+
+from . import operations
+from .caller import Caller, Watched
+from .calls import Answer, Call, Query, segment
+from .connection import Connection, Exchange, Outcome
+from .errors import MayHaveArrived, RolecastError
+from .events import MESSAGE_EVENTS
+from .frames import Item
+from .retry import Retry
+from .session import SILENT_MAX_S
+from .wildcards import warn_of_foreign_wildcard
+
+Slow: TypeAlias = Literal["skip", "wait"]
+"""What happens when a listener is too slow: it misses messages, or their senders wait."""
+
+ENDED_WITHIN_S = 3.0
+"""How long a program waits at most until the node knows that it has stopped reading."""
+
+# A send to one holder waits until its message is in this window, so a program that sends itself
+# messages and reads them later needs room. These are the bytes that Linux buffers for a socket, and
+# more slots than fit into them.
+_WINDOW_BYTES = 4 << 20
+_SLOTS = 1 << 20
+_HAND_BACK_WITHIN_S = 1.0
+# How long a busy listener with `slow="wait"` collects confirmations. This is a guess.
+_CONFIRMED_EVERY_S = 0.02
+_CONFIRM_AGAIN_AFTER_S = 0.5
+
+
+class _Batch(NamedTuple):
+    """The credit that a batch returns when the program has taken its last event."""
+
+    last: Item
+    stream: Exchange
+    size: int
+    slots: int
+
+
+class Subscription(Watched):
+    """A stream of events, and how far the program has read it."""
+
+    def __init__(self, caller: Caller, call: Call, patience: float | None) -> None:
+        super().__init__()
+        call.encode()
+        self.ready: deque[Item] = deque()
+        self.confirms = call.query.get("slow") == "wait"
+        self.is_closed = False
+        self.via: Connection | None = None
+        """The connection of the latest event."""
+        self._caller = caller
+        self._driver = caller.driver
+        self._call = call
+        self._patience = patience
+        self._hands_back = False
+        self._batches: deque[_Batch] = deque()
+
+        # The program's side.
+        self._is_started = self._is_ending = False
+        self._taken: Item | None = None
+        self._taken_id = self._handled_id = ""
+        self._fetching: Item | None = None
+        self._owed_to: Exchange | None = None
+        self._owed_bytes = self._owed_slots = 0
+
+        # The session's side.
+        self._stream: Exchange | None = None
+        self._greeting_id = self._last_id = self._confirmed_id = ""
+        self._is_confirming = self._is_collecting = self._is_stopped = self._has_ended = False
+        self._error: Exception | None = None
+
+    @classmethod
+    def of_role(
+        cls,
+        caller: Caller,
+        role: str,
+        *,
+        unique: bool = False,
+        lease: float | None = None,
+        waits: bool = False,
+        where: list[str] | None = None,
+        release: bool = False,
+        confirms: bool = False,
+    ) -> Subscription:
+        """Read a role; with `waits`, also wait for ever for a node that was never reached."""
+        query: Query = {
+            "unique": unique or None,
+            "renew": unique or None,
+            "lease": lease,
+            "where": where,
+            "release": release or None,
+            "slow": "wait" if confirms else None,
+            "program": caller.endpoint.given_program,
+        }
+        call = Call("GET", f"/v1/roles/{segment(role)}/messages", query, patience=0)
+        warn_of_foreign_wildcard(role)
+        subscription = cls(caller, call, None if waits else caller.endpoint.stream_patience)
+        subscription._hands_back = not unique and (confirms or not release)
+        return subscription
+
+    @classmethod
+    def of_mesh(cls, caller: Caller) -> Subscription:
+        """Read what happens in the mesh."""
+        return cls(caller, Call("GET", "/v1/events", patience=0), caller.endpoint.stream_patience)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a node has its call, and may yet answer."""
+        stream = self._stream
+        return stream is not None and stream.connection is not None
+
+    @property
+    def has_unhandled(self) -> bool:
+        """Whether `end` would confirm a message that the program may still be handling."""
+        taken = self._taken
+        if not self.confirms or taken is None or self._taken_id == self._handled_id:
+            return False
+        # The node never repeats a request.
+        return taken["event"] in MESSAGE_EVENTS and taken.get("kind") != "request"
+
+    def poll_open(self) -> bool | None:
+        """Subscribe, and give True once that is in effect or closed; raise if the node refuses."""
+        if self.is_closed:
+            return True
+        if self._error is not None and not self.ready:
+            raise self._error
+        if not self._is_started or self._driver.is_forked:
+            self._driver = self._caller.driver
+            self._is_confirming = self._is_collecting = False
+            self._retry = Retry(f"the stream of {self._call.path}", self._patience)
+            self._driver.post(self._subscribe)
+            self._is_started = True
+        return self.via is not None or None
+
+    def poll(self) -> Item | Literal[False] | None:
+        """Give the next event, None if there is none yet, or False after `close`."""
+        if self.is_closed:
+            return False
+        if not self.ready:
+            self.poll_open()
+            return None
+        item, batch = self.ready[0], self._batches[0]
+        if "payload_at" in item:
+            if self._fetching is not item:
+                self._fetching = item
+                self._driver.post(partial(self._fetch, item, batch.stream.connection))
+            return None
+        if "request" in item:
+            item["via"] = batch.stream.connection
+        # No call comes between these two, and so no signal handler.
+        del self.ready[0]
+        if item is batch.last:
+            del self._batches[0]
+            self._return_credit(batch)
+        self._taken, self._fetching = item, None
+        self._taken_id = item.get("id") or self._taken_id
+        return item
+
+    def confirm(self) -> None:
+        """Record that the program has handled the events that it has taken."""
+        if self._handled_id != self._taken_id and not self._is_ending:
+            self._handled_id = self._taken_id
+            if not self._is_confirming and not (self._is_collecting and self.ready):
+                self._driver.post(self._confirm)
+
+    def close(self) -> None:
+        """Give no more events; `end` has to follow."""
+        self.is_closed = True
+        self._notify()
+
+    def end(self, is_interrupted: bool = False) -> None:
+        """Leave the events that the program has not taken to the role's next reader.
+
+        If it `is_interrupted`, an unconfirmed message comes again too.
+        """
+        self.close()
+        if self._is_started and not self._is_ending:
+            self._is_ending = True
+            after = self._handled_id if is_interrupted and self.has_unhandled else self._taken_id
+            self._driver.post(partial(self._unsubscribe, after))
+
+    def poll_ended(self) -> bool | None:
+        """Give True once `end` has nothing left to tell the node."""
+        return self._has_ended or not self._is_started or self._driver.is_forked or None
+
+    def finish(self, is_interrupted: bool = False) -> None:
+        """Do what `end` does, and block until the node knows."""
+        self.end(is_interrupted)
+        self.until(self.poll_ended, ENDED_WITHIN_S)
+
+    def _return_credit(self, batch: _Batch) -> None:
+        if batch.stream is not self._owed_to:
+            self._owed_to, self._owed_bytes, self._owed_slots = batch.stream, 0, 0
+        self._owed_bytes += batch.size
+        self._owed_slots += batch.slots
+        if self._owed_bytes >= _WINDOW_BYTES // 32:
+            grant = self._driver.session.grant
+            self._driver.post(partial(grant, batch.stream, self._owed_bytes, self._owed_slots))
+            self._owed_bytes = self._owed_slots = 0
+
+    def _subscribe(self) -> None:
+        if self.is_closed:
+            return
+        call = replace(self._call, fields={"last-event-id": self._last_id} if self._last_id else {})
+        stream = self._stream = Exchange(call, None, self._on_end)
+        stream.on_batch, stream.credit = self._on_batch, (_WINDOW_BYTES, _SLOTS)
+        self._driver.session.start(stream)
+
+    def _on_batch(self, stream: Exchange, items: list[Item], size: int) -> None:
+        if not items:
+            self._driver.session.grant(stream, size, 0)
+            return
+        if self.via is None and items[0]["event"] == "holding":
+            self._greeting_id = items[0].get("id") or ""
+        for item in reversed(items):
+            if event_id := item.get("id"):
+                self._last_id = event_id
+                break
+        self._retry.worked()
+        self._batches.append(_Batch(items[-1], stream, size, len(items)))
+        self.ready.extend(items)
+        self.via = stream.connection
+        self._notify()
+
+    def _on_end(self, outcome: Outcome) -> None:
+        self._stream = None
+        if self.is_closed:
+            return
+        if not isinstance(outcome, RolecastError):
+            outcome = MayHaveArrived("the node ended the stream", type="cut-off")
+        try:
+            self._driver.session.call_later(self._retry.pause_for_node(outcome), self._subscribe)
+        except RolecastError as error:
+            self._error = error
+            self._notify()
+
+    def _fetch(self, item: Item, via: Connection | None) -> None:
+        def complete(found: Item | Exception) -> None:
+            item.update({"problem": str(found)} if isinstance(found, Exception) else found)
+            del item["payload_at"]
+            self._notify()
+
+        self._driver.session.run(operations.fetch_payload(item, via), complete)
+
+    def _confirm(self) -> None:
+        upto = self._handled_id
+        if self._is_confirming or self._is_stopped or upto == self._confirmed_id:
+            return
+        self._is_confirming = True
+        path = f"{self._call.path.removesuffix('messages')}ack"
+        call = Call("POST", path, {"upto": upto}, timeout=SILENT_MAX_S, patience=0, via=self.via)
+        self._driver.session.call(call, partial(self._on_confirmed, upto))
+
+    def _on_confirmed(self, upto: str, outcome: Outcome) -> None:
+        session = self._driver.session
+        if isinstance(outcome, Answer) or getattr(outcome, "type", None) == "gone":
+            self._confirmed_id, self._is_confirming = upto, False
+            if not self.ready:
+                self._confirm()
+            elif not self._is_collecting:
+                self._is_collecting = True
+                session.call_later(_CONFIRMED_EVERY_S, self._confirm_collected)
+        elif isinstance(outcome, RolecastError) and outcome.status in (400, 401, 403):
+            self._error = outcome
+            self._notify()
+        else:
+            session.call_later(_CONFIRM_AGAIN_AFTER_S, self._confirm_again)
+
+    def _confirm_collected(self) -> None:
+        self._is_collecting = False
+        self._confirm()
+
+    def _confirm_again(self) -> None:
+        self._is_confirming = False
+        self._confirm()
+
+    def _unsubscribe(self, after: str) -> None:
+        self._is_stopped = True
+        # A program that has read nothing hands back everything after the greeting.
+        after = after or self._greeting_id
+        if self._hands_back and after:
+            path, within = self._call.path, _HAND_BACK_WITHIN_S
+            call = Call("DELETE", path, {"after": after}, timeout=within, patience=0, via=self.via)
+            self._driver.session.call(call, self._on_unsubscribed)
+        else:
+            self._on_unsubscribed()
+
+    def _on_unsubscribed(self, _: Outcome | None = None) -> None:
+        self._driver.session.cancel(self._stream)
+        # These would keep the events and the connection until the next garbage collection.
+        for stream in (
+            self._stream,
+            self._owed_to,
+            *(batch.stream for batch in self._batches.copy()),
+        ):
+            if stream is not None:
+                stream.on_batch, stream.on_done = None, lambda _: None
+        self._stream, self._has_ended = None, True
+        self._notify()
+
+
+def waits_if(slow: Slow, unique: bool) -> bool:
+    """Check the argument `slow`, and say whether it asks for back-pressure."""
+    if slow not in ("skip", "wait"):
+        raise ValueError(f"slow is 'skip' or 'wait', and not {slow!r}")
+    if slow == "wait" and unique:
+        raise ValueError("slow='wait' is for ordinary roles: leave out unique=True")
+    return slow == "wait"

@@ -1,0 +1,208 @@
+"""The one connection of a mesh: its frames, its order, its addresses and its end."""
+
+import asyncio
+import gc
+import json
+import logging
+import os
+import signal
+import threading
+import unittest
+from unittest import mock
+
+from rolecast import MayHaveArrived, Mesh, NotSent, aio, frames
+from rolecast.address import Address
+from rolecast.calls import Call
+from rolecast.connection import Connection, Exchange
+from rolecast.payload import Body
+
+from .case import NodeCase
+from .clients import ClientCase, on_loop
+from .harness import PATIENCE_S, eventually
+from .mock_node import (
+    CONNECT,
+    BreakOff,
+    Feed,
+    MockNode,
+    Respond,
+    Stream,
+    document,
+    event,
+    job,
+    problem,
+)
+
+SEND = "POST /v1/roles/chat/messages"
+READ = "GET /v1/roles/chat/messages"
+WORK = "POST /v1/queues/q/work"
+SENT = document({"id": "a", "holders": 1})
+
+
+class Frames(unittest.TestCase):
+    def setUp(self):
+        self.outcomes = []
+        self.connection = Connection(
+            Address("node"), lambda _, end: self.outcomes.append(end), False
+        )
+
+    def start(self, payload=b""):
+        self.connection.start(exchange := Exchange(Call("POST", "/"), Body(payload), print))
+        return exchange
+
+    def test_they_are_read_however_they_are_cut(self):
+        batch = frames.batch_of('[{"n":"grün","payload":2},{}]', [b"\xff\n"])
+        data = b"".join(
+            [
+                frames.frame(frames.BATCH | frames.MORE, 1, batch[:14]),
+                frames.frame(99, 1, b"of the future"),
+                frames.frame(frames.RESPONSE, 2, b"200\n\nfor no call"),
+                frames.frame(frames.CONTINUATION, 1, batch[14:]),
+                frames.frame(frames.RESPONSE, 1, b"200\na: b\n\n\n\nend"),
+            ]
+        )
+        for size in range(1, len(data) + 1):
+            self.setUp()
+            self.start().on_batch = lambda _, items, size: self.outcomes.append(items)
+            for at in range(0, len(data), size):
+                self.connection.handle_bytes(data[at : at + size])
+            items, answer = self.outcomes
+            self.assertEqual(items, [{"n": "grün", "payload": b"\xff\n"}, {}])
+            self.assertEqual((answer.headers, answer.body), ({"a": "b"}, b"\n\nend"))
+
+    def test_a_short_call_passes_large_payloads(self):
+        for _ in range(20):
+            self.start(bytes(1 << 20))
+        self.start(b"short")
+        self.assertTrue(self.connection.output[-1].endswith(b"short"))
+        self.assertLess(sum(map(len, self.connection.output)), 400_000)
+
+    def test_only_a_call_that_was_written_may_have_arrived(self):
+        self.start()
+        self.connection.output.clear()
+        self.start()
+        self.connection.close("it broke")
+        self.assertEqual(list(map(type, self.outcomes)), [MayHaveArrived, NotSent])
+
+
+class Connecting(ClientCase):
+    def setUp(self):
+        self.node, self.other = MockNode(), MockNode()
+        self.addCleanup(self.node.close)
+        self.addCleanup(self.other.close)
+
+    @mock.patch("rolecast.transports.HAS_WEBSOCKETS", False)
+    def test_without_the_library_it_uses_plain_http(self):
+        self.node.on(CONNECT, None)
+        self.node.on(SEND, SENT)
+        self.connect(self.node.url).send("chat", bytes(2 << 20))
+        self.assertNotIn("Upgrade", self.node.of(CONNECT)[0].headers)
+        self.assertEqual(len(self.node.of(SEND)[0].body), 2 << 20)
+
+    def test_a_program_is_named_by_itself_its_daemon_or_its_script(self):
+        self.node.on(SEND, SENT)
+        script = mock.Mock(__spec__=None, __file__="/srv/bill.py")
+        for given, in_environment in [("own", "daemon"), (None, "daemon"), (None, "")]:
+            with (
+                mock.patch.dict(os.environ, ROLECAST_PROGRAM=in_environment),
+                mock.patch.dict("sys.modules", __main__=script),
+            ):
+                mesh = self.connect(self.node.url, program=given)
+            mesh.send("chat", "x")
+        self.assertEqual(
+            [hello["program"] for hello in self.node.hellos], ["own", "daemon", "bill.py"]
+        )
+
+    def test_a_node_that_stops_is_the_last_resort(self):
+        self.node.is_stopping = True
+        for node in (self.node, self.other):
+            node.on("GET /v1/node", document({"node": node.url}))
+        self.assertEqual(
+            self.connect([self.node.url, self.other.url]).node()["node"], self.other.url
+        )
+        self.assertEqual(self.connect(self.node.url).node()["node"], self.node.url)
+
+    def test_a_job_ends_at_its_stopping_node_while_its_worker_moves_on(self):
+        self.node.on(WORK, Feed(Stream([job(1), problem(503, "closed")])), problem(503, "closed"))
+        self.node.on("POST /v1/jobs/1/alive", Stream([]))
+        self.node.on("POST /v1/jobs/1/done", Respond(204))
+        self.other.on(WORK, Feed(problem(401, "unauthorized")))
+        mesh = self.connect(f"{self.node.url}, {self.other.url}")
+        with self.assertLogs("rolecast"), self.assertRaises(NotSent):
+            mesh.work("q", lambda _: self.other.wait_for(WORK).method)
+        self.assertEqual(len(self.node.of("POST /v1/jobs/1/done")), 1)
+
+    def test_a_send_that_may_have_arrived_once_is_never_reported_as_not_sent(self):
+        self.node.on(SEND, BreakOff(), problem(507, "full"))
+        with self.assertRaises(MayHaveArrived):
+            self.connect(self.node.url, patience=PATIENCE_S).send("chat", "x", keep=60, id="a")
+        self.assertEqual(len(self.node.of(SEND)), 2)
+
+    def test_the_options_of_tokens_and_purges_reach_the_node(self):
+        self.node.on("POST /v1/tokens", document({"token": "t", "expires_unix_ms": 0}))
+        self.node.on("POST /v1/kept/q/purge", document({"purged": 1}))
+        mesh = self.connect(self.node.url)
+        mesh.visitor_token(["a"], send=["b"], send_rate="10/s")
+        mesh.kept("q").purge(finished=True)
+        token, purge = self.node.requests
+        self.assertEqual(
+            json.loads(token.body), {"subscribe": ["a"], "send": ["b"], "send_rate": "10/s"}
+        )
+        self.assertEqual(purge.query, {"finished": "true"})
+
+
+class AioConnecting(Connecting):
+    is_aio = True
+
+    def test_a_message_that_was_overtaken_is_not_repeated(self):
+        async def main():
+            async with aio.Mesh(self.node.url, patience=PATIENCE_S) as mesh:
+                sends = [mesh.send("chat", text) for text in "ab"]
+                return await asyncio.gather(*sends, return_exceptions=True)
+
+        self.node.on(SEND, problem(503, "no-holder"), SENT)
+        first, second = on_loop(main)
+        self.assertEqual((first.type, second.id, len(self.node.of(SEND))), ("no-holder", "a", 2))
+
+    def test_loops_that_follow_each_other_share_the_connection(self):
+        self.node.on(SEND, SENT)
+        mesh = aio.Mesh(self.node.url)
+        for _ in range(3):
+            asyncio.run(mesh.send("chat", "x"))
+        self.assertEqual(len(self.node.hellos), 1)
+
+
+class Sharing(NodeCase):
+    def setUp(self):
+        super().setUp()
+        self.node.on(SEND, SENT)
+
+    def test_a_mesh_that_is_dropped_leaves_no_thread_and_no_descriptor(self):
+        gc.disable()
+        self.addCleanup(gc.enable)
+        threads, descriptors = set(threading.enumerate()), len(os.listdir("/dev/fd"))
+        for _ in range(20):
+            Mesh(self.node.url).send("chat", "x")
+        eventually(lambda: set(threading.enumerate()) <= threads)
+        eventually(lambda: len(os.listdir("/dev/fd")) <= descriptors)
+
+    def test_a_signal_handler_can_send_in_the_middle_of_a_call(self):
+        sent = []
+
+        def on_alarm(*_):
+            sent.append(self.mesh.send("chat", "from the handler"))
+            signal.setitimer(signal.ITIMER_REAL, 0.0003 if len(sent) < 100 else 0)
+
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, on_alarm))
+        on_alarm()
+        while len(sent) < 100:
+            self.mesh.send("chat", "x")
+        self.assertEqual(len(self.node.hellos), 1)
+
+    def test_a_log_handler_can_send(self):
+        handler = logging.Handler()
+        handler.emit = lambda record: self.mesh.send("chat", record.getMessage())
+        logging.getLogger("rolecast").addHandler(handler)
+        self.addCleanup(logging.getLogger("rolecast").removeHandler, handler)
+        self.node.on(READ, problem(503, "busy"), Stream([event("holding", 1)]))
+        with self.mesh.listen("chat"):
+            self.assertIn(b"waits for its node", self.node.wait_for(SEND).body)
