@@ -216,7 +216,7 @@ impl Api {
         let callers = Arc::new(Semaphore::new(limits.callers));
         Api {
             lasting: Arc::new(Semaphore::new(limits.lasting)),
-            visitors: Visitors::new(limits.visitors),
+            visitors: Visitors::new(limits.visitors, limits.callers / 8),
             expects_others,
             programs,
             examiner,
@@ -285,7 +285,7 @@ impl Api {
             arrivals,
             callers,
             lasting: Arc::new(Semaphore::new(0)),
-            visitors: Visitors::new(0),
+            visitors: Visitors::new(0, 0),
             public_url,
             tenant,
             former: None,
@@ -393,11 +393,12 @@ impl Api {
     }
 
     pub(crate) async fn handle(&self, call: Call<'_>) -> Answer {
-        if let Client::Visitor(token) = call.client
-            && call.route.need == Need::Right(Right::Send)
-        {
-            self.visitors.count_send(token)?;
-        }
+        let _sending = match (call.client, call.route.need) {
+            (Client::Visitor(token), Need::Right(Right::Send)) => {
+                Some(self.visitors.admit_send(token)?)
+            }
+            _ => None,
+        };
         (call.route.handler)(self, call).await
     }
 }

@@ -66,6 +66,7 @@ impl Api {
         }
         let reading = Reading {
             exchange: call.exchange,
+            has_chosen_name: query.text("program").is_some(),
             // A node has one inbox for broadcasts.
             program: if *role == RoleName::everyone() {
                 ""

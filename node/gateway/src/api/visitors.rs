@@ -9,7 +9,7 @@ use rolecast::{Right, VisitorToken};
 use rolecast_usage::units::parse_rate;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use super::access::Client;
@@ -29,6 +29,8 @@ const SENDERS_MAX: usize = 65_536;
 /// The open streams of visitors.
 pub(super) struct Visitors {
     streams_max: usize,
+    /// Their sends that wait for the mesh must leave room for those of programs.
+    sends: Semaphore,
     counts: Mutex<Counts>,
 }
 
@@ -48,9 +50,10 @@ pub(crate) struct Admitted {
 }
 
 impl Visitors {
-    pub(super) fn new(streams_max: usize) -> Arc<Self> {
+    pub(super) fn new(streams_max: usize, sends_max: usize) -> Arc<Self> {
         Arc::new(Visitors {
             streams_max,
+            sends: Semaphore::new(sends_max),
             counts: Mutex::default(),
         })
     }
@@ -91,14 +94,16 @@ impl Visitors {
         })
     }
 
-    /// Refuses a send beyond a token's rate.
-    pub(super) fn count_send(&self, token: &VisitorToken) -> Result<(), Problem> {
+    /// Counts a send until the result is dropped, unless it exceeds its token's rate.
+    pub(super) fn admit_send(&self, token: &VisitorToken) -> Result<SemaphorePermit<'_>, Problem> {
+        let busy = || Problem::busy("too many visitors send through this node");
+        let permit = self.sends.try_acquire().map_err(|_| busy())?;
         let now = Instant::now();
         let interval = token.send_interval();
         let key = ring::digest::digest(&ring::digest::SHA256, token.claims().as_bytes());
         let senders = &mut self.counts().sent_until;
         if senders.len() >= SENDERS_MAX && !senders.contains_key(key.as_ref()) {
-            return Err(Problem::busy("too many visitors send through this node"));
+            return Err(busy());
         }
         let until = senders.entry(key.as_ref().to_vec()).or_insert(now);
         if *until > now + BURST.saturating_sub(interval) {
@@ -110,7 +115,7 @@ impl Visitors {
             ));
         }
         *until = now.max(*until) + interval;
-        Ok(())
+        Ok(permit)
     }
 
     pub(super) fn prune(&self) {

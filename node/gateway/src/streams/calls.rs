@@ -2,7 +2,7 @@
 //!
 //! The library decides which calls a subscription may take, and where those go that are put back.
 //! A message to one holder counts as delivered when it is written to the reader or, with `slow=wait`, confirmed.
-//! Programs without a name may be older, and expect a send to return before they read. Theirs are delivered when they are written, or stored for the next reader.
+//! Programs that have not chosen a name may be older, and expect a send to return before they read. Theirs are delivered when they are written, or stored for the next reader.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ pub(super) struct ReaderCalls {
     pub(super) subscription: Option<Inbox>,
     /// Its call, if it speaks the client protocol.
     pub(super) exchange: Option<Arc<Exchange>>,
+    pub(super) has_chosen_name: bool,
     availability: Availability,
     pub(super) load: Arc<Load>,
     /// Counts the signs that it is still there: resuming, and saying that it stops.
@@ -74,6 +75,7 @@ impl ReaderCalls {
             reader,
             subscription,
             exchange: None,
+            has_chosen_name: false,
             availability: Availability::Ready,
             load: Arc::default(),
             signs: Arc::default(),
@@ -110,7 +112,7 @@ impl ReaderCalls {
     /// Tells the library how the reader is. Returns its place in the order of asking, if it has room for a call.
     pub(super) fn review(&mut self, backlog: &Backlog, hub: &Waker) -> Option<Turn> {
         if !backlog.is_connected(self.reader) {
-            self.set_availability(if backlog.is_named() {
+            self.set_availability(if self.has_chosen_name {
                 Availability::Away
             } else {
                 Availability::Storing
@@ -192,7 +194,7 @@ impl ReaderCalls {
         }
         let progress = backlog.progress(self.reader);
         let written = std::mem::replace(&mut self.unsent, progress.unsent)..progress.unsent;
-        if progress.confirms && !backlog.is_named() {
+        if progress.confirms && !self.has_chosen_name {
             let first = self
                 .taken
                 .partition_point(|taken| taken.number < written.start);

@@ -42,6 +42,8 @@ pub(crate) type Events = BoxStream<'static, Bytes>;
 pub(crate) struct Reading<'a> {
     /// The name of its program; empty if it has stated none.
     pub(crate) program: &'a str,
+    /// Whether the program has stated that name itself, and not its client by default.
+    pub(crate) has_chosen_name: bool,
     pub(crate) selection: &'a Selection,
     /// The event after which it resumes.
     pub(crate) last_id: Option<&'a str>,
@@ -356,6 +358,7 @@ impl Hub {
         let program = state.program_of(cursor.reader).expect("it is known");
         if let Some(calls) = program.calls.get_mut(&cursor.reader) {
             calls.exchange = reading.exchange.cloned();
+            calls.has_chosen_name = reading.has_chosen_name && program.backlog.is_named();
         }
         state.deserted_at = None;
         state.wake();

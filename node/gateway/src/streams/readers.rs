@@ -259,6 +259,7 @@ mod tests {
             releases: false,
             confirms: false,
             exchange: None,
+            has_chosen_name: false,
         };
         let read = async |role: &str| {
             let key = (role.parse().unwrap(), Audience::Holders);
