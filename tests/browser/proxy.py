@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import shutil
 import sys
 import time
@@ -36,6 +37,16 @@ RECOMMENDED = Path(__file__).parents[2] / "contrib" / "nginx.conf"
 # Less than the 4 s after which a keep-alive comment could push an event out.
 AT_ONCE_S = 3.5
 TOKEN = "sixteen-letters-or-more"
+CLIENTS = Path(__file__).resolve().parents[2] / "node" / "clients"
+WORKER = """
+import rolecast, sys
+rolecast.Mesh(program=f"echo-{sys.argv[1]}").work(sys.argv[1], lambda job: job.payload)
+"""
+SUBMITTER = """
+const { Mesh } = await import(process.argv[1]);
+const result = await new Mesh().submit(process.argv[2], new Uint8Array(2_000_000));
+if (result.payload.length !== 2_000_000) throw new Error("the result has changed");
+"""
 
 
 def start_nginx(lab: Lab, servers: dict[int, str]) -> None:
@@ -162,13 +173,30 @@ def check_tokens(browser: Browser, origin: str) -> None:
     passed("the page keeps a token for each path, and is live again after Back")
 
 
+def check_clients(lab: Lab, browser: Browser, url: str, transport: str) -> None:
+    """Both clients work for each other, and the page shows them by name."""
+    env = {"ROLECAST_URL": url, "PYTHONPATH": str(CLIENTS / "python")}
+    worker = lab.start(sys.executable, "-c", WORKER, transport, env=env)
+    client = CLIENTS / "typescript" / "dist" / "index.js"
+    lab.run("node", "--input-type=module", "-e", SUBMITTER, client, transport, env=env)
+    clients = json.loads(body_of(request(lab, url, "GET v1/clients")))["clients"]
+    programs = [client["program"] for client in clients if "program" in client]
+    if [own["transport"] for own in programs if own["name"] == f"echo-{transport}"] != [transport]:
+        raise Failure(f"the worker should have one connection over {transport}: {programs}")
+    browser.open(url)
+    for text in (f"echo-{transport}", f"works on {transport} (0 jobs)"):
+        browser.shows("#client-table", text)
+    worker.kill()
+    passed(f"the clients work over {transport}")
+
+
 def check_proxy(lab: Lab, browser_name: str) -> None:
     if shutil.which("nginx") is None:
         raise Failure("nginx not found: install it with `apt-get install nginx-light`.")
     browser = Browser(lab, browser_name)
     mesh = Mesh(lab)
-    ports = [lab.port() for _ in range(3)]
-    root, below, recommended = (f"http://127.0.0.1:{port}" for port in ports)
+    ports = [lab.port() for _ in range(4)]
+    root, below, recommended, released = (f"http://127.0.0.1:{port}" for port in ports)
 
     nodes: dict[str, Process] = {}
 
@@ -183,6 +211,7 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
     tuned = node("tuned", "--http-public-url", f"{recommended}/mesh/")
     plain = node("plain")
     locked = node("locked", "--http-token-file", str(lab.folder / "token"))
+    location = RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};")
     servers = [
         f"location / {{ proxy_pass {at_root.rstrip('/')}; }}",
         f"""
@@ -194,8 +223,9 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
         location /buffered/ {{ proxy_pass {plain}; proxy_ignore_headers X-Accel-Buffering; }}
         """,
         # This stands for nginx's default of 60 s.
-        "send_timeout 200ms;\n"
-        + RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};"),
+        "send_timeout 200ms;\n" + location,
+        # Release 0.1.3 recommended the same without WebSocket.
+        re.sub(r".*proxy_set_header (Upgrade|Connection).*", "", location),
     ]
     start_nginx(lab, dict(zip(ports, servers, strict=True)))
 
@@ -216,6 +246,8 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
     check_long_headers(lab, f"{recommended}/mesh/")
     check_slash_in_name(lab, f"{recommended}/mesh/")
     check_paused_reader(lab, f"{recommended}/mesh/")
+    check_clients(lab, browser, f"{recommended}/mesh/", "websocket")
+    check_clients(lab, browser, f"{released}/mesh/", "http")
     check_tokens(browser, below)
 
     send_from_page(browser, f"{below}/plain/", "refused")

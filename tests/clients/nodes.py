@@ -15,6 +15,7 @@ _FLOOD_WITHIN_S = 180
 _FLAGS = {
     "main": ["--elector", "1/1", "--store", "store"],
     "edge": ["--site", "fra", "--host", "edge-1"],
+    "spare": [],
     "guarded": ["--http-tokens", "tokens.toml"],
 }
 

@@ -94,19 +94,25 @@ class Player:
     async def _start_program(
         self,
         name: str,
-        node: str = "main",
+        node: str | list[str] = "main",
         proxy: bool = False,
+        upgrades: bool = True,
+        program_name: str | None = None,
         files: int | None = None,
         token: str | None = None,
         patience: float = _CLIENT_PATIENCE_S,
     ) -> None:
-        port = (await self._node(node)).port
+        ports = [
+            (await self._node(own)).port for own in ([node] if isinstance(node, str) else node)
+        ]
         if proxy:
-            self._proxies[name] = Proxy(self._mesh.lab.port(), port)
+            self._proxies[name] = Proxy(self._mesh.lab.port(), ports, upgrades)
             self._cleanup.push_async_callback(self._proxies[name].close)
             self._proxies[name].open()
-            port = self._proxies[name].port
-        env = {"ROLECAST_URL": f"http://{HOST}:{port}"}
+            ports = [self._proxies[name].port]
+        env = {"ROLECAST_URL": ",".join(f"http://{HOST}:{port}" for port in ports)}
+        if program_name is not None:
+            env["ROLECAST_PROGRAM"] = program_name
         if token is not None:
             env["ROLECAST_TOKEN"] = token
         command = self.driver.command
@@ -290,7 +296,7 @@ class Player:
         self._proxy().open()
 
     async def _do_refuse(
-        self, text: str, status: int, type: str, may_have_arrived: bool = False
+        self, text: str, status: int, type: str | None = None, may_have_arrived: bool = False
     ) -> None:
         self._proxy().refusal = Refusal(text.encode(), status, type, may_have_arrived)
 
@@ -323,7 +329,7 @@ class Player:
         return _known(self._proxies, self._actor, "proxy for the program")
 
     def _proxies_of(self, node: Node) -> list[Proxy]:
-        return [proxy for proxy in self._proxies.values() if proxy.node_port == node.port]
+        return [proxy for proxy in self._proxies.values() if proxy.node_ports == [node.port]]
 
     def _last_trap(self) -> Trap:
         if self._trap is None:

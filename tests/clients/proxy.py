@@ -1,6 +1,6 @@
 """A TCP proxy between one program and its node, which can stop a call at a chosen point.
 
-It understands just enough HTTP to find the middle of a request or a response.
+It sees the frames in a WebSocket, and any other connection as chunks of bytes.
 It reads no faster than it can write, so a slow reader looks slow to the node.
 """
 
@@ -8,15 +8,19 @@ import asyncio
 import json
 import re
 import socket
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
+import frames
+from frames import Frame
 from harness import HOST, Failure
 
 POINTS = ("before-request", "in-request", "before-response", "in-response", "in-stream")
 
 _READ_BYTES = 64 * 1024
-_LENGTH = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
+_UPGRADE = re.compile(rb"(?i)\r\nupgrade: *websocket")
+_END_OF_HEAD = b"\r\n\r\n"
 _DRIP_PAUSE_S = 0.001
 
 
@@ -36,28 +40,35 @@ class Refusal:
 
     text: bytes
     status: int
-    type: str
+    type: str | None
+    """Without one, it is the error page of a proxy."""
     may_have_arrived: bool
 
-    def response(self) -> bytes:
-        """Write it as a node would."""
+    def response(self, to: Frame) -> bytes:
+        """Write it for a call, or else for a request over HTTP."""
         problem = {
             "type": f"urn:rolecast:{self.type}",
             "status": self.status,
             "detail": "the scenario refuses this request",
             "may_have_arrived": self.may_have_arrived,
         }
-        body = json.dumps(problem)
-        head = f"HTTP/1.1 {self.status} Refused\r\nContent-Type: application/problem+json\r\n"
+        kind, body = "application/problem+json", json.dumps(problem)
+        if self.type is None:
+            kind, body = "text/html", "<h1>No route</h1>"
+        if to.kind == frames.CALL:
+            return frames.response(to.id, f"{self.status}\ncontent-type: {kind}\n\n{body}".encode())
+        head = f"HTTP/1.1 {self.status} Refused\r\nContent-Type: {kind}\r\n"
         return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
 
 
 class Proxy:
-    """Forwards connections to one node."""
+    """Forwards connections to its nodes in turn."""
 
-    def __init__(self, port: int, node_port: int) -> None:
+    def __init__(self, port: int, node_ports: list[int], upgrades: bool) -> None:
         self.port = port
-        self.node_port = node_port
+        self.node_ports = node_ports
+        self.upgrades = upgrades
+        """Whether it passes the header `Upgrade` on."""
         self.trap: Trap | None = None
         self.refusal: Refusal | None = None
         self.is_dripping = False
@@ -104,16 +115,17 @@ class Proxy:
             return
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.connections += 1
-        task = asyncio.create_task(self._serve(client))
+        port = self.node_ports[(self.connections - 1) % len(self.node_ports)]
+        task = asyncio.create_task(self._serve(client, port))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: client.close())
 
-    async def _serve(self, client: socket.socket) -> None:
-        with ExitStack() as cleanup, suppress(OSError):
+    async def _serve(self, client: socket.socket, port: int) -> None:
+        with ExitStack() as cleanup, suppress(OSError, EOFError):
             reader, writer = await asyncio.open_connection(sock=client)
             cleanup.callback(writer.transport.abort)
-            node_reader, node_writer = await asyncio.open_connection(HOST, self.node_port)
+            node_reader, node_writer = await asyncio.open_connection(HOST, port)
             cleanup.callback(node_writer.transport.abort)
             connection = _Connection(self, reader, writer, node_reader, node_writer)
             cleanup.callback(asyncio.create_task(connection.forward_requests()).cancel)
@@ -129,41 +141,69 @@ class _Connection:
     client_writer: asyncio.StreamWriter
     node_reader: asyncio.StreamReader
     node_writer: asyncio.StreamWriter
-    trap: Trap | None = None
-    """The trap that waits for the next response."""
+    trap: tuple[Trap, int] | None = None
+    """The trap that waits for the response to the call with this id."""
+    is_upgraded: bool = False
+    is_answered: asyncio.Event = field(default_factory=asyncio.Event)
+    writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def forward_requests(self) -> None:
         try:
-            while data := await self.client_reader.read(_READ_BYTES):
+            async for frame in self._requests():
+                data = frame.message
                 self.proxy.requests += data
                 if (refusal := self.proxy.refusal) and refusal.text in data:
-                    await self._refuse(refusal)
-                    break
+                    await self._refuse(refusal, frame)
+                    continue
                 trap = self._armed_trap(data, in_stream=False)
                 if trap and trap.point.endswith("request"):
-                    data = await _stop(trap, data, self.client_reader, self.node_writer)
+                    data = await _stop(trap, data, self.node_writer)
                 elif trap:
-                    self.trap = trap
+                    self.trap = trap, frame.id
                 self.node_writer.write(data)
                 await self.node_writer.drain()
             self.node_writer.write_eof()
-        except OSError:
+        except (OSError, EOFError):
             self.node_writer.transport.abort()
 
     async def forward_responses(self) -> None:
-        while data := await self.node_reader.read(_READ_BYTES):
-            self.proxy.responses += data
-            trap = self.trap or self._armed_trap(data, in_stream=True)
-            self.trap = None
-            if trap:
-                data = await _stop(trap, data, self.node_reader, self.client_writer)
-            while self.proxy.is_dripping and len(data) > 1:
-                self.client_writer.write(data[:1])
-                await self.client_writer.drain()
-                data = data[1:]
-                await asyncio.sleep(_DRIP_PAUSE_S)
-            self.client_writer.write(data)
+        head = await self.node_reader.readuntil(_END_OF_HEAD)
+        self.is_upgraded = head.startswith(b"HTTP/1.1 101")
+        self.is_answered.set()
+        await self._forward_response(Frame(0, 0, head))
+        async for frame in self._read(self.node_reader):
+            async with self.writing:
+                await self._forward_response(frame)
+
+    async def _requests(self) -> AsyncIterator[Frame]:
+        head = await self.client_reader.readuntil(_END_OF_HEAD)
+        if not self.proxy.upgrades:
+            head = _UPGRADE.sub(b"", head)
+        yield Frame(0, 0, head)
+        if _UPGRADE.search(head):
+            await self.is_answered.wait()
+        async for frame in self._read(self.client_reader):
+            yield frame
+
+    def _read(self, source: asyncio.StreamReader) -> AsyncIterator[Frame]:
+        return frames.read(source) if self.is_upgraded else _chunks(source)
+
+    async def _forward_response(self, frame: Frame) -> None:
+        data = frame.message
+        self.proxy.responses += data
+        trap = self._armed_trap(data, in_stream=True)
+        is_response = frame.kind in (frames.RESPONSE, frames.BATCH) or not self.is_upgraded
+        if self.trap and self.trap[1] == frame.id and is_response:
+            trap, self.trap = self.trap[0], None
+        if trap:
+            data = await _stop(trap, data, self.client_writer)
+        while self.proxy.is_dripping and len(data) > 1:
+            self.client_writer.write(data[:1])
             await self.client_writer.drain()
+            data = data[1:]
+            await asyncio.sleep(_DRIP_PAUSE_S)
+        self.client_writer.write(data)
+        await self.client_writer.drain()
 
     def _armed_trap(self, data: bytes, in_stream: bool) -> Trap | None:
         trap = self.proxy.trap
@@ -172,37 +212,31 @@ class _Connection:
         self.proxy.trap = None
         return trap
 
-    async def _refuse(self, refusal: Refusal) -> None:
-        response = refusal.response()
-        self.proxy.responses += response
-        self.client_writer.write(response)
-        # Closing with an unread body would reset the connection, and could destroy the response.
-        while await self.client_reader.read(_READ_BYTES):
-            pass
+    async def _refuse(self, refusal: Refusal, frame: Frame) -> None:
+        response = refusal.response(frame)
+        async with self.writing:
+            self.proxy.responses += response
+            self.client_writer.write(response)
+        if not self.is_upgraded:
+            # Closing with an unread body would reset the connection, and could destroy the response.
+            await self.client_reader.read()
+            raise EOFError
 
 
-async def _stop(
-    trap: Trap, data: bytes, source: asyncio.StreamReader, sink: asyncio.StreamWriter
-) -> bytes:
+async def _chunks(source: asyncio.StreamReader) -> AsyncIterator[Frame]:
+    while data := await source.read(_READ_BYTES):
+        yield Frame(0, 0, data)
+
+
+async def _stop(trap: Trap, data: bytes, sink: asyncio.StreamWriter) -> bytes:
     """Forward what precedes the trap's point, wait for its release, and return the rest."""
     at = 0
     if trap.point == "in-stream":
         at = data.index(trap.text) + len(trap.text) // 2
     elif trap.point.startswith("in-"):
-        at = _middle(data)
-        while len(data) <= at and (more := await source.read(_READ_BYTES)):
-            data += more
+        at = len(data) // 2
     sink.write(data[:at])
     await sink.drain()
     trap.is_sprung.set()
     await trap.is_released.wait()
     return data[at:]
-
-
-def _middle(start: bytes) -> int:
-    """Find the middle of the body, or of the head if the body is empty or of unknown length."""
-    head, end, _ = start.partition(b"\r\n\r\n")
-    length = _LENGTH.search(head)
-    if length is None or int(length[1]) == 0:
-        return len(head) // 2
-    return len(head) + len(end) + int(length[1]) // 2
