@@ -198,10 +198,10 @@ mod tests {
         ] {
             assert!(!may(wrong), "{wrong}");
         }
-        assert!(guard.check_token(&HeaderMap::new()).is_err());
+        assert!(guard.check_token(None).is_err());
         assert!(
             Guard::new(Tokens::default(), None)
-                .check_token(&HeaderMap::new())
+                .check_token(None)
                 .is_ok()
         );
     }

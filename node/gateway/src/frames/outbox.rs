@@ -20,8 +20,6 @@ const FULL_BYTES: usize = 1 << 20;
 pub(crate) struct Outbox {
     state: Mutex<State>,
     window: Semaphore,
-    /// Whether the client can answer pings.
-    is_paced: bool,
     filled: Notify,
     emptied: Notify,
 }
@@ -36,11 +34,11 @@ struct State {
 }
 
 impl Outbox {
-    pub(crate) fn new(is_paced: bool) -> Self {
+    pub(crate) fn new() -> Self {
         Outbox {
             state: Mutex::default(),
             window: Semaphore::new(WINDOW_BYTES),
-            is_paced,
+
             filled: Notify::new(),
             emptied: Notify::new(),
         }
@@ -111,12 +109,8 @@ impl Outbox {
     fn take(&self, state: &mut State) -> Bytes {
         if state.unpinged_bytes >= CONTENT_BYTES_MAX && !state.is_closed {
             let bytes = std::mem::take(&mut state.unpinged_bytes);
-            if self.is_paced {
-                state.pings.push_back(bytes);
-                Frame::new(Kind::Ping, 1, "").write(&mut state.frames);
-            } else {
-                self.window.add_permits(bytes);
-            }
+            state.pings.push_back(bytes);
+            Frame::new(Kind::Ping, 1, "").write(&mut state.frames);
         }
         self.emptied.notify_one();
         std::mem::take(&mut state.frames).freeze()

@@ -50,7 +50,7 @@ const CALL_BYTES: usize = 4 << 10;
 /// How many frames are read before their calls run.
 const FRAMES_PER_PASS: usize = 256;
 
-/// What a transport has received. After the last input, the open calls are finished.
+/// What a transport has received.
 pub(super) enum Input {
     Message(Bytes),
     Refused(Problem),
@@ -206,14 +206,13 @@ impl Calls<'_> {
             };
             let mut next = pin!(next);
             let input = poll_fn(|cx| {
-                let _ = self.poll_finished(cx);
+                self.run_calls(cx);
                 next.as_mut().poll(cx)
             });
             message = match input.await {
                 Some(Input::Message(message)) => message,
                 Some(Input::Refused(problem)) => return Err(problem),
-                Some(Input::Closed) => return Ok(()),
-                None => break,
+                Some(Input::Closed) | None => return Ok(()),
             };
             for _ in 0..FRAMES_PER_PASS {
                 if message.is_empty() {
@@ -222,19 +221,14 @@ impl Calls<'_> {
                 self.on_frame(Frame::parse(&mut message)?)?;
             }
         }
-        self.open.values_mut().for_each(|call| call.upload = None);
-        poll_fn(|cx| self.poll_finished(cx)).await;
-        Ok(())
     }
 
-    /// Runs the calls, and is ready when there are none.
-    fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while let Some(ended) = std::task::ready!(self.running.poll_next_unpin(cx)) {
+    fn run_calls(&mut self, cx: &mut Context<'_>) {
+        while let Poll::Ready(Some(ended)) = self.running.poll_next_unpin(cx) {
             if let Some(id) = ended {
                 self.remove(id);
             }
         }
-        Poll::Ready(())
     }
 
     /// A frame for an unknown call is ignored, because that call may just have ended.

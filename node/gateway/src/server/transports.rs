@@ -1,4 +1,4 @@
-//! What carries the frames of the client protocol: a WebSocket, a streaming GET with POSTs, or a single POST.
+//! What carries the frames of the client protocol: a WebSocket, or a streaming GET with POSTs.
 
 use std::collections::HashMap;
 use std::future::ready;
@@ -77,7 +77,7 @@ enum Transport {
 struct Responding {
     outbox: Arc<Outbox>,
     sessions: Arc<Sessions>,
-    key: Option<HeaderValue>,
+    key: HeaderValue,
     _ended: oneshot::Sender<()>,
 }
 
@@ -91,17 +91,20 @@ impl Connection {
     ) -> Answer {
         self.guard.check_origin(&parts.headers)?;
         self.expires_at.send_replace(None);
-        let outbox = Arc::new(Outbox::new(parts.method == Method::GET));
+        let outbox = Arc::new(Outbox::new());
         let (transport, response) = match parts.method {
             Method::GET if parts.headers.contains_key(SEC_WEBSOCKET_KEY) => upgrade(parts)?,
-            Method::GET => self.sessions.stream(&outbox, None),
+            Method::GET => self.sessions.stream(&outbox),
             Method::POST => {
                 let (message, _permit) =
                     body::read(body, MESSAGE_BYTES_MAX, &self.sessions.post_budget).await?;
-                if let Some(key) = parts.headers.get(KEY) {
-                    return self.sessions.post(key, message).await;
-                }
-                self.sessions.stream(&outbox, Some(message))
+                let missing = || {
+                    Problem::malformed(
+                        "GET this path first, and pass its header Rolecast-Connection",
+                    )
+                };
+                let key = parts.headers.get(KEY).ok_or_else(missing)?;
+                return self.sessions.post(key, message).await;
             }
             _ => return Err(Problem::method("GET, POST")),
         };
@@ -167,28 +170,19 @@ impl Default for Sessions {
 }
 
 impl Sessions {
-    /// Begins a session over HTTP, which gets only this message or else those of later POSTs.
-    fn stream(
-        self: &Arc<Self>,
-        outbox: &Arc<Outbox>,
-        only: Option<Bytes>,
-    ) -> (Transport, Response<Body>) {
+    /// Begins a session over HTTP, which gets its messages from later POSTs.
+    fn stream(self: &Arc<Self>, outbox: &Arc<Outbox>) -> (Transport, Response<Body>) {
         let (posts, messages) = mpsc::channel(1);
-        let mut response = Response::builder()
+        let key = format!("{:x}{:x}{:x}", next_id(), next_id(), next_id());
+        let key = HeaderValue::try_from(key).expect("it has hexadecimal digits");
+        let response = Response::builder()
+            .header(KEY, key.clone())
             .header(CONTENT_TYPE, "application/vnd.rolecast.frames")
             .header(CACHE_CONTROL, "no-store, no-transform")
             .header("x-accel-buffering", "no");
-        let mut key = None;
-        if let Some(message) = only {
-            posts.try_send(message).expect("the channel is empty");
-        } else {
-            let text = format!("{:x}{:x}{:x}", next_id(), next_id(), next_id());
-            let own = key.insert(HeaderValue::try_from(text).expect("it has hexadecimal digits"));
-            response = response.header(KEY, own.clone());
-            self.streams().insert(own.clone(), posts);
-            // Proxies hold the headers back until the body begins.
-            outbox.push_heartbeat();
-        }
+        self.streams().insert(key.clone(), posts);
+        // Proxies hold the headers back until the body begins.
+        outbox.push_heartbeat();
         let (ending, ended) = oneshot::channel();
         let responding = Responding {
             outbox: Arc::clone(outbox),
@@ -224,9 +218,7 @@ impl Sessions {
 
 impl Drop for Responding {
     fn drop(&mut self) {
-        if let Some(key) = &self.key {
-            self.sessions.streams().remove(key);
-        }
+        self.sessions.streams().remove(&self.key);
     }
 }
 
@@ -281,7 +273,7 @@ async fn serve_websocket(session: Session<'_>, upgraded: Upgraded) {
     });
     tokio::select! {
         biased;
-        () = session.run(inputs.chain(stream::iter([Input::Closed]))) => {}
+        () = session.run(inputs) => {}
         _ = &mut writing => return,
     }
     // Closing a socket with unread bytes resets it, which can destroy the last frames.

@@ -58,6 +58,7 @@ impl Backlog {
         headers.insert("region", region).unwrap();
         for number in numbers {
             self.push(Event {
+                inlined: None,
                 text: event(&"x".repeat(bytes), &json!({ "number": number })),
                 role: Some(role.parse().unwrap()),
                 kind: EventKind::ToAll {
