@@ -67,13 +67,19 @@ def test_a_python_worker_is_replaced_under_load_without_loss(machine: Machine) -
     replace_under_load(machine, "no_such_module")
 
 
-def test_a_nodejs_worker_is_replaced_under_load_without_loss(machine: Machine) -> None:
+def install_nodejs_client(machine: Machine) -> str:
+    """Returns the path of Node.js."""
     node = shutil.which("node")
     if node is None or not (NODE_CLIENT / "dist").is_dir():
         raise Skip("it needs Node.js and the client: .ci/tools typescript")
     (machine.folder / "node_modules").mkdir()
     (machine.folder / "node_modules/rolecast").symlink_to(NODE_CLIENT)
     machine.install("package.json", '{"type": "module"}')
+    return node
+
+
+def test_a_nodejs_worker_is_replaced_under_load_without_loss(machine: Machine) -> None:
+    node = install_nodejs_client(machine)
     for name in ("one", "two"):
         machine.install(name, NODE_WORKER.format(node=node, name=name))
     machine.install("broken", f'#!{node}\nimport "no_such_module";\n')
@@ -157,6 +163,22 @@ for message in Mesh().listen("news"):
     print("handled", message.text)
 """,
     )
+    stop_after_two_messages(machine)
+
+
+def test_a_nodejs_listener_works_through_its_messages_too(machine: Machine) -> None:
+    machine.install(
+        "one",
+        f"""#!{install_nodejs_client(machine)}
+import {{ setTimeout as sleep }} from "node:timers/promises";
+import {{ Mesh }} from "rolecast";
+for await (const _ of await new Mesh().listen("news")) console.log(await sleep(2000, "handled"));
+""",
+    )
+    stop_after_two_messages(machine)
+
+
+def stop_after_two_messages(machine: Machine) -> None:
     machine.configure('[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "10m"\n')
     machine.start_daemon()
     machine.ready("w")

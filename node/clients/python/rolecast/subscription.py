@@ -78,6 +78,7 @@ class Subscription(Watched):
         self._stream: Exchange | None = None
         self._greeting_id = self._last_id = self._confirmed_id = ""
         self._is_confirming = self._is_collecting = self._is_stopped = self._has_ended = False
+        self._is_closed_unread = self._awaits_program = False
         self._error: Exception | None = None
 
     @classmethod
@@ -163,6 +164,8 @@ class Subscription(Watched):
         if item is batch.last:
             del self._batches[0]
             self._return_credit(batch)
+            if item["event"] == "closed":
+                self._driver.post(self._on_closed_read)
         self._taken, self._fetching = item, None
         self._taken_id = item.get("id") or self._taken_id
         return item
@@ -210,12 +213,19 @@ class Subscription(Watched):
             self._owed_bytes = self._owed_slots = 0
 
     def _subscribe(self) -> None:
-        if self.is_closed:
+        # A daemon takes a new subscription as the sign that the program has handled all events.
+        self._awaits_program = self._is_closed_unread
+        if self.is_closed or self._awaits_program:
             return
         call = replace(self._call, fields={"last-event-id": self._last_id} if self._last_id else {})
         stream = self._stream = Exchange(call, None, self._on_end)
         stream.on_batch, stream.credit = self._on_batch, (_WINDOW_BYTES, _SLOTS)
         self._driver.session.start(stream)
+
+    def _on_closed_read(self) -> None:
+        self._is_closed_unread = False
+        if self._awaits_program:
+            self._subscribe()
 
     def _on_batch(self, stream: Exchange, items: list[Item], size: int) -> None:
         if not items:
@@ -227,6 +237,7 @@ class Subscription(Watched):
             if event_id := item.get("id"):
                 self._last_id = event_id
                 break
+        self._is_closed_unread = items[-1]["event"] == "closed"
         self._retry.worked()
         self._batches.append(_Batch(items[-1], stream, size, len(items)))
         self.ready.extend(items)

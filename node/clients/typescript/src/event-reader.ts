@@ -63,6 +63,8 @@ export class EventReader implements Source {
   /** What the program has taken since the last grant. */
   #owed: Credit = { bytes: 0, slots: 0 };
   #lastId = "";
+  /** Whether the node has ended the stream with an event that the program has not reached. */
+  #isEndUnread = false;
   /** A fetch continues when its reader is cancelled. */
   #isFetching = false;
   #failure: { error: unknown } | undefined;
@@ -160,6 +162,8 @@ export class EventReader implements Source {
       await sleep(retry.pauseForNode(error), signal);
       // Each call has a window of its own, and those must not pile up.
       await this.#changed.until(() => this.#unreadBytes < 2 * WINDOW.bytes, signal);
+      // A daemon takes a new subscription as the sign that the program has handled all events.
+      await this.#changed.until(() => !this.#isEndUnread, signal);
     }
   }
 
@@ -168,6 +172,7 @@ export class EventReader implements Source {
     if (this.isStopped || last === undefined) return;
     this.link = batch.link;
     this.#lastId = idOf(last) || this.#lastId;
+    this.#isEndUnread = last.event === "closed";
     this.#unreadBytes += batch.bytes;
     this.#batches.push(batch);
     this.#changed.notify();
@@ -177,6 +182,10 @@ export class EventReader implements Source {
     const batch = this.#batches.shift() as Batch;
     this.#taken = 0;
     this.#unreadBytes -= batch.bytes;
+    if (this.#isEndUnread && this.#batches.length === 0) {
+      this.#isEndUnread = false;
+      this.#changed.notify();
+    }
     this.#owed.bytes += batch.bytes;
     if (this.#owed.bytes < GRANT_BYTES_MIN) return;
     batch.grant(this.#owed);
