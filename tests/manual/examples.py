@@ -267,7 +267,7 @@ def leader_election(reader: Reader) -> None:
 
     def candidates() -> set[str]:
         clients = json.loads(call("GET", "/v1/clients")[1])["clients"]
-        return {it["agent"] for it in clients if "unique" in str(it["last_request"])}
+        return {it["agent"] for it in clients if it.get("program", {}).get("locks")}
 
     file = reader.save("python")
     terminal.run(f"python3 {file} & python3 {file} &")

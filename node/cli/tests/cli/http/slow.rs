@@ -51,12 +51,11 @@ fn a_receipt_names_the_node_for_a_large_message_that_a_reader_has_missed() {
 
 /// Sends 36 MB of events with this name to a reader that does not read.
 fn check_receipts(payload_bytes: usize, name: &str) {
-    let count = 6_000_000 / payload_bytes;
+    let count = 36_000_000 / payload_bytes;
     let place = Place::new();
     let (holder, other) = two_nodes(&place);
     let node = holder.json("v1/node")["node"].clone();
-    // JSON writes each of these bytes as six.
-    place.write("payload", &"\u{1}".repeat(payload_bytes));
+    place.write("payload", &"x".repeat(payload_bytes));
     let payload = format!("@{}", place.path("payload").display());
     let mut skipped_in_all = 0;
     for (role, sender) in [("far", &other), ("near", &holder)] {
@@ -94,13 +93,13 @@ fn check_receipts(payload_bytes: usize, name: &str) {
 fn a_slow_observer_misses_messages_and_fails_no_sender() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
-    place.write("payload", &"\u{1}".repeat(60_000));
+    place.write("payload", &"x".repeat(60_000));
     let payload = format!("@{}", place.path("payload").display());
     let mut slow = lazy_reader(&served, "news/messages?observe=true");
-    let path = "v1/roles/news/messages?ack=true&if_nobody=drop&timeout=[31-130]";
+    let path = "v1/roles/news/messages?ack=true&if_nobody=drop&timeout=[31-630]";
     let sending = served.begin(path, &["--data-binary", &payload]);
     let receipts = Vec::from_iter(output(sending).lines().map(parse));
-    assert_eq!(receipts.len(), 100);
+    assert_eq!(receipts.len(), 600);
     assert!(receipts.iter().all(|receipt| receipt["holders"] == 0));
     assert!(slow.any(|event| event["event"] == "skipped"));
 }
