@@ -128,7 +128,7 @@ export class Connection implements Link {
       const message = this.#writer.add(Kind.hello, 0, bytesOf(JSON.stringify(hello))).take();
       transport.send(message)?.catch(reject);
     });
-    if (transport.isHttp) {
+    if (transport.http) {
       // A load balancer may have chosen the right node by chance.
       const probe = this.#writer.add(Kind.pong, 0).take();
       await Promise.all([transport.send(probe), transport.send(probe)]);

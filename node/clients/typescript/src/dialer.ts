@@ -1,12 +1,14 @@
 /** Which node a client uses: it connects on demand, tries each address, and leaves a stopping node. */
 
+import type { Call } from "./call.js";
 import { Connection } from "./connection.js";
 import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./errors.js";
+import { fetchKind, type Http, withFetch } from "./http.js";
 import { type Link, SingleRequests } from "./link.js";
 import { nodeProcess } from "./runtime.js";
 import { afterSilence, now, unlessAborted } from "./time.js";
 import { isVisitorToken, type TokenCache } from "./token.js";
-import { openTransport } from "./transports.js";
+import { openTransport, type Transport } from "./transports.js";
 
 /** How long a node has for its hello, and less if there are others to try. These are guesses. */
 const CONNECT_WITHIN_MS = { only: 20_000, oneOfSeveral: 4000 };
@@ -23,6 +25,7 @@ export class Dialer {
   readonly #program: string | undefined;
   readonly #connections = new Set<Connection>();
   #latest: Link | undefined;
+  #mocked: Link | undefined;
   /** The address that has worked last. Its node has this client's jobs, locks and readers. */
   #index = 0;
   #dialing: { done: Promise<void>; abandon: AbortController } | undefined;
@@ -40,6 +43,15 @@ export class Dialer {
   /** The link for new calls, if there is one. */
   get current(): Link | undefined {
     return this.#latest?.isOpen ? this.#latest : undefined;
+  }
+
+  /** Returns the link for a call, if there is one. A mock of `fetch` gets all calls but streams. */
+  linkFor({ via, stream }: Call): Link | undefined {
+    if (via?.isOpen) return via;
+    if (stream || fetchKind() !== "mock") return this.current;
+    if (!this.#mocked?.isOpen)
+      this.#mocked = this.#singleRequests(this.#urls[0] as string, withFetch);
+    return this.#mocked;
   }
 
   /** Tries each address once. All callers share one attempt, which may end without a link. */
@@ -79,8 +91,8 @@ export class Dialer {
   /** Gives later calls another token than this link's, and returns whether there can be one. */
   renewToken(link: Link): boolean {
     if (!this.#tokens.isRenewable) return false;
+    if (link === this.#latest || link === this.#mocked) this.#tokens.discard();
     if (link === this.#latest) {
-      this.#tokens.discard();
       this.#latest = undefined;
       link.retire();
     }
@@ -146,16 +158,12 @@ export class Dialer {
     const giveUp = () => givingUp.abort();
     const cancelTimer = afterSilence(withinMs, giveUp);
     abandoned.addEventListener("abort", giveUp);
-    const bearer = token === undefined ? {} : { authorization: `Bearer ${token}` };
     // A proxy may check the token too. A page would need permission for each header.
-    const headers = nodeProcess ? { ...bearer, "user-agent": AGENT } : {};
+    const headers = nodeProcess ? headersOf(token) : {};
+    let transport: Transport | undefined;
     try {
-      const transport = await openTransport({
-        url,
-        headers,
-        upgradeWithinMs: Math.min(UPGRADE_WITHIN_MS, withinMs / 3),
-        signal,
-      });
+      const upgradeWithinMs = Math.min(UPGRADE_WITHIN_MS, withinMs / 3);
+      transport = await openTransport({ url, headers, upgradeWithinMs, signal });
       const connection = new Connection(url, transport, isVisitorToken(token));
       const hello = { protocol: 1, token, program: this.#program, agent: AGENT };
       await unlessAborted(connection.greet(hello), signal);
@@ -164,7 +172,7 @@ export class Dialer {
     } catch (error) {
       const why = signal.aborted ? `it was silent for ${withinMs} ms` : error;
       giveUp();
-      if (hasType(why, "gone")) return new SingleRequests(url, { ...headers, ...bearer });
+      if (transport?.http && hasType(why, "gone")) return this.#singleRequests(url, transport.http);
       // Where a node has been, a proxy's own response says only that the node is away.
       const isProxy = this.#hasConnected && hasType(why, "foreign");
       if (isProxy || !(why instanceof RolecastError)) throw unreachable(url, why);
@@ -173,6 +181,10 @@ export class Dialer {
       cancelTimer();
       abandoned.removeEventListener("abort", giveUp);
     }
+  }
+
+  #singleRequests(url: string, http: Http): Link {
+    return new SingleRequests(url, http, (signal) => this.#tokens.obtain(signal).then(headersOf));
   }
 
   #track(connection: Connection): void {
@@ -188,4 +200,11 @@ export class Dialer {
       this.#connections.delete(connection);
     };
   }
+}
+
+function headersOf(token: string | undefined): Record<string, string> {
+  return {
+    ...(token !== undefined && { authorization: `Bearer ${token}` }),
+    ...(nodeProcess && { "user-agent": AGENT }),
+  };
 }

@@ -1,8 +1,8 @@
 /**
  * One HTTP request, for a client without WebSocket.
  *
- * In Node.js it avoids `fetch`, whose sockets keep the process alive and are shared with the
- * program, so that a renewal could wait behind the program's own requests.
+ * In Node.js the client prefers its own sockets. Those of `fetch` keep the process alive and are
+ * shared with the program, so that a renewal could wait behind the program's own requests.
  */
 
 import { piecesOf } from "./bytes.js";
@@ -24,6 +24,9 @@ export interface HttpResponse {
   body: AsyncIterable<Uint8Array>;
   socket?: Socket;
 }
+
+/** Sends a request, and waits for the head of its response. */
+export type Http = (url: string, request: HttpRequest) => Promise<HttpResponse>;
 
 /** A socket of Node.js, which keeps the process alive between `ref` and `unref`. */
 export interface Socket {
@@ -54,10 +57,29 @@ const KEEP_ALIVE_MS = 4000;
 const HEAD_BYTES_MAX = 64 << 10;
 const CONNECT_CODES = /CONNECT_TIMEOUT|CERT|UNABLE_TO_|ERR_SSL_WRONG_VERSION_NUMBER/;
 
-const agents: { http?: object; https?: object } = {};
+/** Where undici, which implements `fetch` in Node.js, has its global dispatcher. */
+const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+const DISPATCHER_SINCE_8 = Symbol.for("undici.globalDispatcher.2");
 
-/** Sends a request, and waits for the head of its response. */
-export function httpRequest(url: string, request: HttpRequest): Promise<HttpResponse> {
+const agents: { http?: object; https?: object } = {};
+let inspected: { fetch: unknown; dispatcher: unknown; kind: FetchKind } | undefined;
+
+/** Where the program has `fetch` send its requests. */
+type FetchKind = "direct" | "proxy" | "mock";
+
+/** Says whether the program has given `fetch` a proxy, or a test has replaced it. */
+export function fetchKind(): FetchKind {
+  const globals = globalThis as { fetch?: object; [key: symbol]: object | undefined };
+  const { fetch } = globals;
+  const dispatcher = globals[DISPATCHER_SINCE_8] ?? globals[DISPATCHER];
+  if (inspected === undefined || inspected.fetch !== fetch || inspected.dispatcher !== dispatcher) {
+    inspected = { fetch, dispatcher, kind: kindOf(Object(fetch), dispatcher?.constructor?.name) };
+  }
+  return inspected.kind;
+}
+
+/** Is an {@link Http} with sockets of its own, from Node.js 20.16 on. */
+export function withOwnSockets(url: string, request: HttpRequest): Promise<HttpResponse> {
   const scheme = url.startsWith("https") ? "https" : "http";
   const http = builtin<NodeHttp>(scheme);
   if (http === undefined) return withFetch(url, request);
@@ -82,9 +104,16 @@ export function isConnectFailure(error: unknown): boolean {
   return cause !== undefined && isConnectFailure(cause);
 }
 
-async function withFetch(url: string, request: HttpRequest): Promise<HttpResponse> {
+/** Is an {@link Http} with the program's `fetch`. */
+export async function withFetch(url: string, request: HttpRequest): Promise<HttpResponse> {
   // Browsers have a cache, and frameworks such as Next.js add one.
   const init = { ...request, cache: "no-store", redirect: "manual" } as RequestInit;
   const { status, headers, body } = await fetch(url, init);
   return { status, headers: new Map(headers), body: piecesOf(body) };
+}
+
+/** The mocks of Jest, Vitest and `node:test` have a `mock`. */
+function kindOf(fetch: { mock?: unknown; isSinonProxy?: boolean }, dispatcher = ""): FetchKind {
+  if (fetch.mock || fetch.isSinonProxy || dispatcher.includes("Mock")) return "mock";
+  return dispatcher.includes("Proxy") ? "proxy" : "direct";
 }

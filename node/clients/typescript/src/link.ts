@@ -3,7 +3,7 @@
 import { readAll, textOf } from "./bytes.js";
 import { cutOff, NotSent, RolecastError, unreachable } from "./errors.js";
 import type { Credit, Item } from "./frames.js";
-import { httpRequest, isConnectFailure } from "./http.js";
+import { type Http, isConnectFailure } from "./http.js";
 import { type Body, chunksOf } from "./payload.js";
 import { now } from "./time.js";
 
@@ -65,7 +65,8 @@ export interface Link {
 const SINGLE_REQUESTS_FOR_MS = 10_000;
 
 /**
- * Makes each call an HTTP request, behind a load balancer with neither WebSocket nor affinity.
+ * Makes each call an HTTP request: behind a load balancer with neither WebSocket nor affinity, and
+ * for a mock of `fetch`.
  *
  * It uses the resources themselves, since frames in a single POST get no credit for a long body.
  */
@@ -73,11 +74,17 @@ export class SingleRequests implements Link {
   readonly url: string;
   readonly isOrdered = false;
   readonly isStopping = false;
-  readonly #headers: Record<string, string>;
+  readonly #http: Http;
+  readonly #headers: (signal: AbortSignal) => Promise<Record<string, string>>;
   readonly #until = now() + SINGLE_REQUESTS_FOR_MS;
 
-  constructor(url: string, headers: Record<string, string>) {
+  constructor(
+    url: string,
+    http: Http,
+    headers: (signal: AbortSignal) => Promise<Record<string, string>>,
+  ) {
     this.url = url;
+    this.#http = http;
     this.#headers = headers;
   }
 
@@ -104,9 +111,9 @@ export class SingleRequests implements Link {
         "listeners, workers and locks need one that passes WebSocket on, or has session affinity";
       throw new NotSent(message, { type: "no-affinity" });
     }
-    const { status, headers, body } = await httpRequest(this.url + request.target, {
+    const { status, headers, body } = await this.#http(this.url + request.target, {
       method: request.method,
-      headers: { ...this.#headers, ...request.headers },
+      headers: { ...(await this.#headers(signal)), ...request.headers },
       body: request.body && (await readAll(chunksOf(request.body.data))),
       signal,
     });

@@ -442,7 +442,7 @@ class Line {
         pending.fail(error);
         continue;
       }
-      const link = call.via?.isOpen ? call.via : this.#dialer.current;
+      const link = this.#dialer.linkFor(call);
       if (link === undefined) void this.#connect();
       if (link === undefined || this.#couldReorder(pending, link)) return;
       const queue = this.#queueOf(pending);

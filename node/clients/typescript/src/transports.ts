@@ -1,16 +1,24 @@
 /** What carries the frames of a connection: a WebSocket, or a streaming GET with POSTs. */
 
 import { readAll, textOf } from "./bytes.js";
-import { errorOfResponse, NotSent } from "./errors.js";
-import { httpRequest, isConnectFailure, type NodeResponse, type Socket } from "./http.js";
+import { errorOfResponse, NotSent, RolecastError } from "./errors.js";
+import {
+  fetchKind,
+  type Http,
+  isConnectFailure,
+  type NodeResponse,
+  type Socket,
+  withFetch,
+  withOwnSockets,
+} from "./http.js";
 import { isPage, nodeProcess } from "./runtime.js";
 import { afterSilence, onAbort } from "./time.js";
 
 /** An open way to a node. */
 export interface Transport {
   readonly socket: Socket | undefined;
-  /** Whether `send` makes a request, whose end the next message has to await to stay in order. */
-  readonly isHttp: boolean;
+  /** If `send` makes a request: with what. The next message awaits its end to stay in order. */
+  readonly http: Http | undefined;
   isOpen(): boolean;
   listen(onBytes: (bytes: Uint8Array) => void, onEnd: (why: unknown) => void): void;
   /** It rejects with `NotSent` if the node has not read the message. */
@@ -43,37 +51,68 @@ const OPEN = 1;
 
 let library: Promise<Connect | undefined> | undefined;
 
-/** Opens a WebSocket, or else plain HTTP, whose response also says why a node cannot be used. */
+/**
+ * Opens the best transport that works.
+ *
+ * In Node.js, the platform's WebSocket and `fetch` obey the program's dispatcher. They come first if
+ * that is a proxy, and otherwise last, since it may have a certificate that the node requires.
+ */
 export async function openTransport(endpoint: Endpoint): Promise<Transport> {
-  library ??= loadWebSocket();
-  const connect = await library;
-  if (connect === undefined) return openHttp(endpoint);
+  // The WebSocket of jsdom sends an origin that the node does not allow.
+  const hasWebSocket = typeof WebSocket !== "undefined" && !(nodeProcess && isPage);
+  const platform = hasWebSocket ? (url: string) => new WebSocket(url) : undefined;
+  const openPlatform = () => openWith(platform, withFetch, endpoint);
+  if (!nodeProcess || fetchKind() === "proxy") return openPlatform();
+  library ??= loadLibrary();
+  const connect = (await library) ?? platform;
+  const openOwn = () => openWith(connect, withOwnSockets, endpoint);
+  return openEither(openOwn, openPlatform, () => !endpoint.signal.aborted);
+}
+
+/** Opens a WebSocket, or else plain HTTP, whose response also says why a node cannot be used. */
+function openWith(
+  connect: Connect | undefined,
+  http: Http,
+  endpoint: Endpoint,
+): Promise<Transport> {
+  if (connect === undefined) return openHttp(http, endpoint);
+  return openEither(
+    () => openWebSocket(connect, endpoint),
+    () => openHttp(http, endpoint),
+    (error) => !isConnectFailure(error) && !endpoint.signal.aborted,
+  );
+}
+
+async function openEither(
+  openBest: () => Promise<Transport>,
+  openOther: () => Promise<Transport>,
+  mayHelp: (error: unknown) => boolean,
+): Promise<Transport> {
   try {
-    return await openWebSocket(connect, endpoint);
+    return await openBest();
   } catch (error) {
-    if (isConnectFailure(error) || endpoint.signal.aborted) throw error;
+    if (!mayHelp(error)) throw error;
+    const other = await openOther().catch((otherError) => {
+      // A response says more than the lack of one.
+      throw otherError instanceof RolecastError ? otherError : (error ?? otherError);
+    });
+    // The first may have failed only because the node was not back yet.
+    const best = await openBest().catch(() => undefined);
+    if (best) other.close();
+    return best ?? other;
   }
-  const http = await openHttp(endpoint);
-  // The handshake may have failed only because the node was not back yet.
-  const upgraded = await openWebSocket(connect, endpoint).catch(() => undefined);
-  if (upgraded) http.close();
-  return upgraded ?? http;
 }
 
 /** Node.js gets `ws` even if it has a WebSocket of its own, which would keep the process alive. */
-async function loadWebSocket(): Promise<Connect | undefined> {
-  if (nodeProcess) {
-    try {
-      // @ts-expect-error Its types would bring all of Node's into a package that browsers use too.
-      const { WebSocket: Ws } = await import(/* webpackIgnore: true */ "ws");
-      if (Ws) return (url, headers) => new Ws(url, { headers, perMessageDeflate: false });
-    } catch {
-      // The package is optional.
-    }
-    // The WebSocket of jsdom sends an origin that the node does not allow.
-    if (isPage) return undefined;
+async function loadLibrary(): Promise<Connect | undefined> {
+  try {
+    // @ts-expect-error Its types would bring all of Node's into a package that browsers use too.
+    const { WebSocket: Ws } = await import(/* webpackIgnore: true */ "ws");
+    return Ws && ((url, headers) => new Ws(url, { headers, perMessageDeflate: false }));
+  } catch {
+    // The package is optional.
+    return undefined;
   }
-  return typeof WebSocket === "undefined" ? undefined : (url) => new WebSocket(url);
 }
 
 async function openWebSocket(connect: Connect, endpoint: Endpoint): Promise<Transport> {
@@ -87,12 +126,12 @@ async function openWebSocket(connect: Connect, endpoint: Endpoint): Promise<Tran
   await new Promise((resolve, reject) => {
     webSocket.onopen = resolve;
     webSocket.onerror = (event) => reject((event as ErrorEvent).error);
-    webSocket.onclose = reject;
+    webSocket.onclose = () => reject();
     onAbort(endpoint.signal, close);
   }).finally(cancelTimer);
   return {
     socket,
-    isHttp: false,
+    http: undefined,
     isOpen: () => webSocket.readyState === OPEN,
     listen(onBytes, onEnd) {
       webSocket.onclose = () => onEnd("it was closed");
@@ -105,12 +144,12 @@ async function openWebSocket(connect: Connect, endpoint: Endpoint): Promise<Tran
   };
 }
 
-async function openHttp(endpoint: Endpoint): Promise<Transport> {
+async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
   const url = endpoint.url + PATH;
   const closing = new AbortController();
   const { signal } = closing;
   onAbort(endpoint.signal, () => closing.abort());
-  const response = await httpRequest(url, { method: "GET", headers: endpoint.headers, signal });
+  const response = await http(url, { method: "GET", headers: endpoint.headers, signal });
   const key = response.headers.get(KEY);
   if (key === undefined) {
     throw refusalOf(endpoint.url, response.status, textOf(await readAll(response.body)));
@@ -118,7 +157,7 @@ async function openHttp(endpoint: Endpoint): Promise<Transport> {
   const headers = { ...endpoint.headers, [KEY]: key };
   return {
     socket: response.socket,
-    isHttp: true,
+    http,
     isOpen: () => !signal.aborted,
     async listen(onBytes, onEnd) {
       try {
@@ -129,7 +168,7 @@ async function openHttp(endpoint: Endpoint): Promise<Transport> {
       }
     },
     async send(body) {
-      const posted = await httpRequest(url, { method: "POST", headers, body, signal });
+      const posted = await http(url, { method: "POST", headers, body, signal });
       const text = textOf(await readAll(posted.body));
       if (posted.status !== 204) throw errorOfResponse(posted.status, text);
     },

@@ -5,7 +5,7 @@ import { createRequire } from "node:module";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { Mesh } from "../dist/index.js";
-import { block, mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js";
+import { block, mockNode, sendEvent, sendJson, simpleNode, wrapFetch } from "./mock-node.js";
 
 test("calls share one listener on a long-lived signal, and leave none", async (t) => {
   const mesh = new Mesh({ url: await mockNode(t, simpleNode()), connections: 12 });
@@ -124,10 +124,11 @@ test("a call bypasses the cache that a framework adds to fetch", async (t) => {
     { lacksUpgrade: true },
   );
   if (process.getBuiltinModule) t.mock.method(process, "getBuiltinModule", () => undefined);
-  const { mock } = t.mock.method(globalThis, "fetch");
+  const modes = new Set();
+  wrapFetch(t, (_, { cache }) => modes.add(cache));
   assert.deepEqual(await new Mesh(url).findings(), [{ kind: "no-worker" }]);
   assert.deepEqual(calls, ["/v1/findings"]);
-  assert.equal(mock.calls[0].arguments[1].cache, "no-store");
+  assert.deepEqual([...modes], ["no-store"]);
 });
 
 test("submit refuses an unknown option, and names the right one", async (t) => {

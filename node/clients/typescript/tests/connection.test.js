@@ -10,6 +10,7 @@ import {
   sendProblem,
   simpleNode,
   until,
+  wrapFetch,
 } from "./mock-node.js";
 
 const PATIENT = { patience: "30s", onWarning() {} };
@@ -168,7 +169,7 @@ test("a reader resumes while its program is busy with a message", async (t) => {
 for (const name of ["WebSocket", "plain HTTP"]) {
   test(`over ${name}, a renewal waits neither for an upload nor for fetch`, async (t) => {
     if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
-    t.mock.method(globalThis, "fetch", assert.fail);
+    wrapFetch(t, assert.fail);
     const calls = [];
     const node = { ...TRANSPORTS[name], ignoresPings: true };
     const mesh = new Mesh(await mockNode(t, simpleNode({ calls, leaseMs: 6000 }), node));

@@ -174,6 +174,18 @@ export function simpleNode({
   };
 }
 
+/** Wraps `fetch` as a framework does, which the client does not take for a mock. */
+export function wrapFetch(test, onCall) {
+  const original = fetch;
+  globalThis.fetch = (...args) => {
+    onCall(...args);
+    return original(...args);
+  };
+  test.after(() => {
+    globalThis.fetch = original;
+  });
+}
+
 /** Waits until a condition holds. */
 export async function until(isMet) {
   const signal = AbortSignal.timeout(30_000);

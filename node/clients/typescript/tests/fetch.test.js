@@ -1,0 +1,60 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Mesh } from "../dist/index.js";
+import { mockNode, simpleNode } from "./mock-node.js";
+
+const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+const REFUSAL = { refusal: [403, "this way is closed"] };
+
+/** Gives `fetch` a dispatcher of a class with this name, which sends everything to `origin`. */
+async function redirectFetch(t, name, origin) {
+  await fetch("data:,");
+  const keys = [Symbol.for("undici.globalDispatcher.2"), DISPATCHER];
+  const key = keys.find((key) => globalThis[key]);
+  const original = globalThis[key];
+  globalThis[key] = {
+    constructor: { name },
+    dispatch: (options, handler) => original.dispatch({ ...options, origin }, handler),
+  };
+  t.after(() => {
+    globalThis[key] = original;
+  });
+}
+
+async function checkDelivery(url, calls) {
+  const mesh = new Mesh(url);
+  await mesh.publish("chat");
+  await mesh.work("jobs", () => mesh.drain());
+  await mesh.close();
+  assert.ok(calls.includes("POST /v1/jobs/1/done"));
+}
+
+test("a proxy of fetch is used even if the node can be reached without it", async (t) => {
+  const calls = [];
+  await redirectFetch(t, "ProxyAgent", await mockNode(t, simpleNode({ calls })));
+  await checkDelivery(await mockNode(t, simpleNode()), calls);
+});
+
+test("any other dispatcher is used if the node cannot be reached without it", async (t) => {
+  const calls = [];
+  await redirectFetch(t, "Agent", await mockNode(t, simpleNode({ calls })));
+  await checkDelivery(await mockNode(t, assert.fail, REFUSAL), calls);
+});
+
+test("a dispatcher that is no proxy is not used while the node can be reached", async (t) => {
+  const calls = [];
+  await redirectFetch(t, "Agent", await mockNode(t, simpleNode()));
+  await checkDelivery(await mockNode(t, simpleNode({ calls })), calls);
+});
+
+test("a mock of fetch gets a request for each call, until it is restored", async (t) => {
+  const url = await mockNode(t, simpleNode());
+  const mesh = new Mesh({ url, token: "secret" });
+  const { mock } = t.mock.method(globalThis, "fetch", async () => Response.json({ holders: 7 }));
+  assert.equal((await mesh.publish("chat", "hello")).holders, 7);
+  const [target, { headers, body }] = mock.calls[0].arguments;
+  assert.ok(target.startsWith(`${url}/v1/roles/chat/messages?`));
+  assert.deepEqual([headers.authorization, `${Buffer.from(body)}`], ["Bearer secret", "hello"]);
+  mock.restore();
+  assert.equal((await mesh.publish("chat")).holders, 1);
+});
