@@ -101,6 +101,8 @@ class Session:
         """Add to the credit of a stream, unless it has ended."""
         if exchange.connection is not None and exchange in self.exchanges:
             exchange.connection.grant(exchange, size, slots)
+        elif exchange.credit:
+            exchange.credit = (exchange.credit[0] + size, exchange.credit[1] + slots)
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> None:
         """Set a timer."""

@@ -40,10 +40,10 @@ _CONFIRM_AGAIN_AFTER_S = 0.5
 
 
 class _Batch(NamedTuple):
-    """The credit that a batch returns when the program has taken its last event."""
+    """Where a batch came from, and the credit that it returns when its last event is taken."""
 
     last: Item
-    stream: Exchange
+    via: Connection | None
     size: int
     slots: int
 
@@ -71,11 +71,12 @@ class Subscription(Watched):
         self._taken: Item | None = None
         self._taken_id = self._handled_id = ""
         self._fetching: Item | None = None
-        self._owed_to: Exchange | None = None
         self._owed_bytes = self._owed_slots = 0
 
         # The session's side.
         self._stream: Exchange | None = None
+        self._window_bytes = _WINDOW_BYTES
+        """What is left of the window, which lasts over all streams."""
         self._greeting_id = self._last_id = self._confirmed_id = ""
         self._is_confirming = self._is_collecting = self._is_stopped = self._has_ended = False
         self._is_closed_unread = self._awaits_program = False
@@ -155,10 +156,10 @@ class Subscription(Watched):
         if "payload_at" in item:
             if self._fetching is not item:
                 self._fetching = item
-                self._driver.post(partial(self._fetch, item, batch.stream.connection))
+                self._driver.post(partial(self._fetch, item, batch.via))
             return None
         if "request" in item:
-            item["via"] = batch.stream.connection
+            item["via"] = batch.via
         # No call comes between these two, and so no signal handler.
         del self.ready[0]
         if item is batch.last:
@@ -203,14 +204,16 @@ class Subscription(Watched):
         self.until(self.poll_ended, ENDED_WITHIN_S)
 
     def _return_credit(self, batch: _Batch) -> None:
-        if batch.stream is not self._owed_to:
-            self._owed_to, self._owed_bytes, self._owed_slots = batch.stream, 0, 0
         self._owed_bytes += batch.size
         self._owed_slots += batch.slots
         if self._owed_bytes >= _WINDOW_BYTES // 32:
-            grant = self._driver.session.grant
-            self._driver.post(partial(grant, batch.stream, self._owed_bytes, self._owed_slots))
+            self._driver.post(partial(self._grant, self._owed_bytes, self._owed_slots))
             self._owed_bytes = self._owed_slots = 0
+
+    def _grant(self, size: int, slots: int) -> None:
+        self._window_bytes += size
+        if self._stream is not None:
+            self._driver.session.grant(self._stream, size, slots)
 
     def _subscribe(self) -> None:
         # A daemon takes a new subscription as the sign that the program has handled all events.
@@ -219,7 +222,7 @@ class Subscription(Watched):
             return
         call = replace(self._call, fields={"last-event-id": self._last_id} if self._last_id else {})
         stream = self._stream = Exchange(call, None, self._on_end)
-        stream.on_batch, stream.credit = self._on_batch, (_WINDOW_BYTES, _SLOTS)
+        stream.on_batch, stream.credit = self._on_batch, (max(0, self._window_bytes), _SLOTS)
         self._driver.session.start(stream)
 
     def _on_closed_read(self) -> None:
@@ -239,7 +242,8 @@ class Subscription(Watched):
                 break
         self._is_closed_unread = items[-1]["event"] == "closed"
         self._retry.worked()
-        self._batches.append(_Batch(items[-1], stream, size, len(items)))
+        self._window_bytes -= size
+        self._batches.append(_Batch(items[-1], stream.connection, size, len(items)))
         self.ready.extend(items)
         self.via = stream.connection
         self._notify()
@@ -309,14 +313,6 @@ class Subscription(Watched):
 
     def _on_unsubscribed(self, _: Outcome | None = None) -> None:
         self._driver.session.cancel(self._stream)
-        # These would keep the events and the connection until the next garbage collection.
-        for stream in (
-            self._stream,
-            self._owed_to,
-            *(batch.stream for batch in self._batches.copy()),
-        ):
-            if stream is not None:
-                stream.on_batch, stream.on_done = None, lambda _: None
         self._stream, self._has_ended = None, True
         self._notify()
 

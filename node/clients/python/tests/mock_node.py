@@ -28,6 +28,7 @@ class Request:
     query: dict
     headers: dict
     body: bytes = b""
+    credit: int = 0
 
 
 @dataclass
@@ -298,8 +299,8 @@ class _Peer:
                 self._calls[number] = _Call(self, number, content, kind & MORE)
             elif kind & ~MORE == CONTINUATION:
                 self._calls[number].add(content, kind & MORE)
-            elif kind == CREDIT and (slots := struct.unpack(">II", content)[1]):
-                self._calls[number].slots.release(min(slots, 1000))
+            elif kind == CREDIT:
+                self._calls[number].grant(*struct.unpack(">II", content))
 
 
 class _Call:
@@ -317,6 +318,11 @@ class _Call:
         self._answer = peer.node.answer(self._request)
         if not has_more or isinstance(self._answer, Early):
             self._respond()
+
+    def grant(self, size, slots):
+        self._request.credit += size
+        if slots:
+            self.slots.release(min(slots, 1000))
 
     def add(self, piece, has_more):
         self._pieces.append(piece)

@@ -20,6 +20,7 @@ from rolecast.session import SILENT_MAX_S
 
 from .case import NodeCase
 from .clients import ClientCase
+from .harness import eventually
 from .mock_node import (
     BATCH,
     BreakOff,
@@ -105,6 +106,16 @@ class Listening(NodeCase):
         self.assertEqual(texts, ["1", "2", "3"])
         ids = [request.headers.get("last-event-id") for request in self.node.of(READ)]
         self.assertEqual(ids, [None] + ["1-1-2"] * 4)
+
+    def test_unread_events_count_against_the_credit_of_the_next_stream(self):
+        unread = event("message", "1", payload=bytes(3 << 20))
+        self.node.on(READ, Stream([unread], stays=False), Stream([]))
+        with self.assertLogs("rolecast"), self.mesh.listen("chat") as messages:
+            request = self.node.wait_for(READ, 2)
+            eventually(lambda: request.credit)
+            self.assertLess(request.credit, 1 << 20)
+            next(messages)
+            eventually(lambda: request.credit == 4 << 20)
 
     def test_another_thread_ends_it(self):
         self.node.on(READ, Stream([event("holding", 1)]))
