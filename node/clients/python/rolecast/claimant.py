@@ -16,7 +16,7 @@ import os
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -41,6 +41,7 @@ _RENEW_EVERY_MIN_S = 0.02
 _LOOK_EVERY_S = 0.25
 _RELEASE_WITHIN_S = 0.5
 _VERDICT_WITHIN_S = 5.0
+_LOCK_WITHIN_S = 0.01
 # A node that ends every claim at once is not asked more often.
 _CLAIM_AGAIN_AFTER_S = 0.2
 # What is kept for an owner that does not read, and how long it may take to begin. These are guesses.
@@ -260,11 +261,10 @@ class Claimant(Watched):
         self._notify()
 
     def _fail(self, error: Exception) -> None:
-        with self._lock:
-            if not self._readers:
-                logger.warning("role %s is lost: %s", self.role, error)
-            self._error = error
-            self._end_claim("closed")
+        if not self._readers:
+            logger.warning("role %s is lost: %s", self.role, error)
+        self._error = error
+        self._end_claim("closed")
 
     def _has_ended(self) -> bool:
         return self.is_closed or self._error is not None
@@ -303,21 +303,37 @@ class Claimant(Watched):
             self._driver.post(self._advance)
 
     def _advance(self) -> None:
-        """Do whatever is due. It runs in the session's turns."""
-        with self._lock:
-            self._check_clock()
-            if self._source.is_closed and not self._has_ended():
-                self._claim_again()
-            try:
-                self._read()
-            except RolecastError as error:
-                self._fail(error)
-            if self._closed_at < inf:
-                self._wind_up()
-            elif not self._has_ended():
-                self._warn_of_unread()
-                if (claim := self._claim) is not None and not claim.is_over:
-                    self._keep(claim)
+        self._in_turn(self._do_due)
+
+    def _in_turn(self, function: Callable[..., None], *arguments: object) -> None:
+        """Call a function with the lock, now or later.
+
+        A turn must not wait for the program, which a signal handler that makes a call may have
+        interrupted while it holds the lock.
+        """
+        if not self._lock.acquire(timeout=_LOCK_WITHIN_S):
+            again = partial(self._in_turn, function, *arguments)
+            self._driver.session.call_later(_LOCK_WITHIN_S, again)
+            return
+        try:
+            function(*arguments)
+        finally:
+            self._lock.release()
+
+    def _do_due(self) -> None:
+        self._check_clock()
+        if self._source.is_closed and not self._has_ended():
+            self._claim_again()
+        try:
+            self._read()
+        except RolecastError as error:
+            self._fail(error)
+        if self._closed_at < inf:
+            self._wind_up()
+        elif not self._has_ended():
+            self._warn_of_unread()
+            if (claim := self._claim) is not None and not claim.is_over:
+                self._keep(claim)
 
     def _look_again(self, at: float) -> None:
         at = min(at, now() + _LOOK_EVERY_S)
@@ -420,25 +436,24 @@ class Claimant(Watched):
             claim.is_renewing, claim.renew_at = True, sent + pause
             path = f"/v1/claims/{claim.number}/renew"
             call = Call("POST", path, timeout=pause, patience=0, is_urgent=True, via=claim.via)
-            self._driver.session.call(call, partial(self._on_renewal, claim, sent))
+            self._driver.session.call(call, partial(self._in_turn, self._on_renewal, claim, sent))
         expires_at = inf if claim.lease is None else claim.lease.valid_until
         self._look_again(min(expires_at, inf if claim.is_renewing else claim.renew_at))
 
     def _on_renewal(self, claim: _Claim, sent: float, outcome: Outcome) -> None:
-        with self._lock:
-            claim.is_renewing = False
-            if claim.is_over:
-                return
-            if isinstance(outcome, Answer):
-                said = self._caller.endpoint.parse(outcome)
-                self._on_renewed(claim, said["fence"], sent, said["valid_ms"] / 1000)
-            elif isinstance(outcome, RolecastError) and outcome.type == "gone":
-                self._end_claim("gone")
-            elif isinstance(outcome, RolecastError) and outcome.is_temporary:
-                claim.renew_at = min(claim.renew_at, now() + claim.lease_s / 20)
-            else:
-                self._fail(outcome)
-            self._advance()
+        claim.is_renewing = False
+        if claim.is_over:
+            return
+        if isinstance(outcome, Answer):
+            said = self._caller.endpoint.parse(outcome)
+            self._on_renewed(claim, said["fence"], sent, said["valid_ms"] / 1000)
+        elif isinstance(outcome, RolecastError) and outcome.type == "gone":
+            self._end_claim("gone")
+        elif isinstance(outcome, RolecastError) and outcome.is_temporary:
+            claim.renew_at = min(claim.renew_at, now() + claim.lease_s / 20)
+        else:
+            self._fail(outcome)
+        self._do_due()
 
     def _on_renewed(self, claim: _Claim, fence: int | None, sent: float, valid_s: float) -> None:
         if claim.lease is not None and fence != claim.lease.fence:

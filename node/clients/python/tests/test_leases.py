@@ -94,6 +94,14 @@ class Leases(ClientCase):
         with self.mesh.own("cron") as owner, owner._claimant._lock:
             eventually(lambda: owner.lost)
 
+    def test_a_handler_that_interrupts_an_owner_can_make_calls(self):
+        self.node.on(READ, Stream([holding()]))
+        self.node.on(RENEW, valid(60_000))
+        self.node.on("GET /v1/node", document({"node": "f"}))
+        with self.mesh.own("cron") as owner, owner._claimant._lock:
+            owner._claimant._advance_soon()
+            self.assertEqual(in_thread(self.mesh.node)(), {"node": "f"})
+
     def test_lost_comes_before_buffered_messages_and_another_claim_follows(self):
         first = holding() + event("owner", "1-1-1", fence=7) + message(2) + message(3)
         self.node.on(READ, Stream([first]), Stream([holding(2), message(4)]))
