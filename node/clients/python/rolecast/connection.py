@@ -32,6 +32,8 @@ SHORT_BYTES_MAX = 1 << 10
 _WINDOW_BYTES = 256 << 10
 _UPLOAD_CREDIT_BYTES = 256 << 10
 _ID_MAX = (1 << 32) - 1
+# The node sends a heartbeat every 4 s, so a longer silence means that something has stalled.
+_STALL_S = 6.0
 
 
 class Exchange:
@@ -106,6 +108,8 @@ class Connection:
         self._window = _WINDOW_BYTES
         self._unpinged_bytes = 0
         self._pings: deque[int] = deque()
+        """For each unanswered ping, the bytes that its pong returns to the window."""
+        self._stalled_at = inf
         self._unparsed = b""
         self._partial: dict[int, tuple[int, list[bytes]]] = {}
 
@@ -133,13 +137,21 @@ class Connection:
 
     def handle_bytes(self, data: bytes) -> None:
         """Take what the node has sent; `ValueError` says that the connection cannot go on."""
-        self.heard_at = time.monotonic()
+        now = time.monotonic()
+        if now > self.heard_at + _STALL_S:
+            self._stalled_at = min(self._stalled_at, self.heard_at)
+            self._ping(0)
+        self.heard_at = now
         found, self._unparsed = frames.split(self._unparsed + data)
         for kind, number, content in found:
             if kind == RESPONSE:
                 self._on_response(number, content)
             else:
                 self._on_frame(kind, number, content)
+
+    def delay_max(self) -> float:
+        """Say for how many seconds a stall may have held up what arrives, until a pong ends that doubt."""
+        return max(0.0, self.heard_at - self._stalled_at)
 
     def handle_block(self, upload: Upload, block: bytes | memoryview | Exception) -> None:
         """Take the next block of a file, which is empty at its end."""
@@ -213,9 +225,12 @@ class Connection:
             self._window -= size
             self._unpinged_bytes += size
             if self._unpinged_bytes >= CONTENT_BYTES_MAX:
-                self._pings.append(self._unpinged_bytes)
+                self._ping(self._unpinged_bytes)
                 self._unpinged_bytes = 0
-                self.output.append(frame(frames.PING, 1))
+
+    def _ping(self, size: int) -> None:
+        self._pings.append(size)
+        self.output.append(frame(frames.PING, 1))
 
     def _continue_upload(self) -> int:
         """Make a frame for the first upload that can go on, and give its length."""
@@ -244,6 +259,8 @@ class Connection:
         elif kind == frames.PONG:
             if number and self._pings:
                 self._window += self._pings.popleft()
+                if 0 not in self._pings:
+                    self._stalled_at = inf
                 self._fill_window()
         elif kind == frames.CLOSE:
             raise ValueError(error_of(500, "json", content).detail)

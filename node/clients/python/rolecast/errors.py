@@ -86,10 +86,11 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
     if "json" in content_type:
         with contextlib.suppress(ValueError):
             problem = json.loads(body)
-    if not isinstance(problem, dict) and status == 413:
-        detail = "a proxy refuses a body of this length; in nginx, raise `client_max_body_size`"
-        return NotSent(detail, type="too-large", status=status)
-    if not isinstance(problem, dict):
+    # A proxy may send JSON too.
+    if not (isinstance(problem, dict) and str(problem.get("type")).startswith(_TYPE_PREFIX)):
+        if status == 413:
+            detail = "a proxy refuses a body of this length; in nginx, raise `client_max_body_size`"
+            return NotSent(detail, type="too-large", status=status)
         text = body[:200].decode("utf-8", "replace").strip()
         detail = f"the answer has status {status}, and is not a node's: {text}"
         kind = MayHaveArrived if status >= 500 else NotSent
@@ -98,7 +99,7 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
     if status == 401:
         detail += "; here: Mesh(..., token=...)"
     kind = MayHaveArrived if problem.get("may_have_arrived", status >= 500) else NotSent
-    name = str(problem.get("type", "unknown")).removeprefix(_TYPE_PREFIX)
+    name = problem["type"].removeprefix(_TYPE_PREFIX)
     error = (JobFailed if name == "failed" else kind)(detail, type=name, status=status)
     error.phase = problem.get("phase")
     error.is_duplicate = problem.get("duplicate", False)

@@ -223,12 +223,13 @@ class Feed(Watched, Generic[JobT]):
         self.is_draining = True
 
     def _on_batch(self, stream: Exchange, items: list[Item], size: int) -> None:
-        self._via = stream.connection
+        via = self._via = stream.connection
+        sent = now() - (via.delay_max() if via else 0.0)
         self._owed_bytes += size
         for item in items:
             if item["event"] == "job":
                 job = self._make(self._config.queue, item)
-                job._attach(self, self._config.alive, self._via)
+                job._attach(self, self._config.alive, via, sent)
                 self._received += 1
                 self._slots -= 1
                 self._held[job], self._unbegun[job] = None, True
@@ -299,7 +300,7 @@ class Feed(Watched, Generic[JobT]):
         if job not in self._held or not job._needs_heartbeats or self.is_abandoned():
             return
         # The lease counts from the start of the last answered wait, so two waits make one period.
-        wait = min(self._config.heartbeat_s / 2, POLL_S)
+        wait = min(self._config.heartbeat_s / 2, POLL_S, max(0.0, job._valid_until - now()) / 3)
         if job.position is not None and not (job._via and job._via.is_open):
             wait = min(wait, _MOVED_HEARTBEAT_S)
         call = Call("POST", f"{job._path}/alive", {"wait": wait if waits else None}, via=job._via)

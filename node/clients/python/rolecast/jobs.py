@@ -175,13 +175,13 @@ class BaseJob(Readable):
     def _path(self) -> str:
         return f"/v1/jobs/{self._number}"
 
-    def _attach(self, worker: Drainable, alive: float, via: Connection | None) -> None:
-        """Record that it has just arrived."""
+    def _attach(self, worker: Drainable, alive: float, via: Connection | None, sent: float) -> None:
+        """Record that it has just arrived. Its lease counts from when the node has `sent` it."""
         self._worker = worker
         self._alive = alive
         self._via = via
         self._taken_at = time.monotonic()
-        self._valid_until = now() + alive
+        self._valid_until = sent + alive
 
     def _extend(self, sent: float) -> None:
         """Take the answer to a heartbeat that was sent at this time."""

@@ -242,7 +242,7 @@ class Greeted:
 def dial(endpoint: Endpoint, first: int, has_reached: bool) -> Greeted | RolecastError:
     """Try each address once, from this index on. A node that is about to stop is the last resort.
 
-    Once a node `has_reached` the program, any answer but a refusal of its token is a passing error.
+    If the program `has_reached` a node before, whatever else answers is a passing error.
     """
     addresses = endpoint.addresses[first:] + endpoint.addresses[:first]
     within = CONNECT_WITHIN_S if len(addresses) == 1 else _NEXT_ADDRESS_AFTER_S
@@ -316,7 +316,7 @@ def _not_sent(address: Address, error: Exception, has_reached: bool) -> Rolecast
         error = NotSent(detail, type="foreign")
     if not isinstance(error, RolecastError):
         return address.unreachable(error)
-    if has_reached and error.type in ("foreign", "unknown", "needs-upgrade"):
+    if has_reached and error.type in ("foreign", "certificate", "needs-upgrade"):
         return Unreachable(f"no node answers at {address}: {reason_of(error)}", type="unreachable")
     kind = Unreachable if isinstance(error, Unreachable) else NotSent
     return kind(error.detail, type=error.type, status=error.status)

@@ -16,8 +16,10 @@ from .mock_node import (
     BreakOff,
     Feed,
     Respond,
+    Stream,
     event,
     job,
+    page,
     problem,
     problem_page,
 )
@@ -83,6 +85,25 @@ class Jobs(NodeCase):
         self.assertNotEqual(failed["worker"], other["worker"])
         self.assertEqual(self.node.wait_for("DELETE /v1/feeds/8").query, {"after": "0"})
         self.assertEqual(self.node.wait_for("DELETE /v1/feeds/9").query, {"after": "1"})
+
+    def test_a_worker_outlasts_the_json_errors_of_a_proxy(self):
+        refusal = page(500, b'{"type": "about:blank"}', "application/problem+json")
+        self.node.on(CONNECT, None, refusal, refusal, None)
+        self.node.on(WORK, Feed(BreakOff()), Feed(job(1)))
+        with self.assertLogs("rolecast"):
+            self.take_one()
+        self.assertEqual(len(self.node.of(CONNECT)), 4)
+
+    def test_a_job_that_waited_for_a_stalled_worker_beyond_its_lease_is_not_begun(self):
+        def stalled():
+            self.mesh._blocking.driver.session.current.heard_at -= 15
+            yield job(1, b"stale")
+
+        self.node.on(WORK, Feed(Stream(stalled())), Feed(job(2, b"fresh")))
+        self.node.on("POST /v1/jobs/1/back", problem(404, "gone"))
+        self.accept(2)
+        with self.assertLogs("rolecast"), closing(self.mesh.work("resize", alive=12)) as jobs:
+            self.assertEqual(next(jobs).text, "fresh")
 
     def test_an_older_node_is_an_error(self):
         self.node.on(CONNECT, problem_page(401, "unauthorized"))
