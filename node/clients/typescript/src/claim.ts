@@ -149,7 +149,10 @@ export class Claim {
   }
 
   async #follow(): Promise<void> {
-    for (let arrival = await this.#reader.next(); arrival; arrival = await this.#reader.next()) {
+    while (!this.#reader.isStopped) {
+      await this.#reader.ready();
+      const arrival = this.#reader.take();
+      if (arrival === undefined) continue;
       if (arrival.name === "holding") await this.#onHolding(arrival);
       this.#onEvent(arrival);
       this.changed.notify();
@@ -249,6 +252,7 @@ export class Claim {
     } else if (elapsedMs(sent) < validMs) {
       const lease = new Lease(`the role ${this.role}`, sent, validMs, (why) => this.#end(why));
       this.grant = { fence, lease };
+      lease.watch();
       this.changed.notify();
     }
   }

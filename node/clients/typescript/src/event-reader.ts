@@ -24,12 +24,14 @@ export interface Source {
   readonly confirms: boolean;
   /** Whether `close` would confirm the last event, or release the role under which it came. */
   readonly isHeldForEvent: boolean;
+  /** Whether reads have ended. */
+  readonly isStopped: boolean;
   /** Waits until the node has opened the stream. */
   open(signal?: AbortSignal): Promise<void>;
-  /** Returns the next event, or undefined after `close`. An aborted read loses nothing. */
-  next(signal?: AbortSignal): Promise<Arrival | undefined>;
-  /** Does what `next` does if that need not wait, and otherwise returns undefined. */
-  take?(): Arrival | undefined;
+  /** Waits until `take` may have an event or the reads have ended. It rejects after a failure. */
+  ready(signal?: AbortSignal): Promise<void>;
+  /** Returns the next event, if it has arrived. */
+  take(): Arrival | undefined;
   /** Ends the stream. `isHandled` says whether the program has finished its last event. */
   close(isHandled: boolean): Promise<void>;
 }
@@ -51,7 +53,6 @@ export class EventReader implements Source {
   link: Link | undefined;
   /** Whether a call is open, so that the node may yet send something. */
   isConnected = false;
-  /** Whether reads have ended. */
   isStopped = false;
   readonly #caller: Caller;
   readonly #closing = new AbortController();
@@ -83,15 +84,12 @@ export class EventReader implements Source {
   }
 
   open(signal?: AbortSignal): Promise<void> {
-    return this.ready(signal);
+    return this.#changed.until(() => this.#isReady(), signal);
   }
 
-  /** Waits until there is an event or the reads have ended. It rejects if the stream has failed. */
   ready(signal?: AbortSignal): Promise<void> {
-    return this.#changed.until(() => {
-      if (this.#failure && this.#batches.length === 0) throw this.#failure.error;
-      return this.isStopped || this.peek() !== undefined;
-    }, signal);
+    if (signal === undefined && !this.#failure && !this.#isReady()) return this.#changed.changed();
+    return this.#changed.until(() => this.#isReady(), signal);
   }
 
   /** Returns the next event if it is complete, and otherwise begins to fetch its payload. */
@@ -105,7 +103,6 @@ export class EventReader implements Source {
     return undefined;
   }
 
-  /** Takes the next event, if it has arrived. */
   take(): Arrival | undefined {
     const arrival = this.peek();
     if (arrival === undefined) return undefined;
@@ -113,14 +110,6 @@ export class EventReader implements Source {
     if (kind === "request" || kind === "single") this.#owed.slots++;
     if (++this.#taken === this.#batches.peek()?.items.length) this.#finishBatch();
     return arrival;
-  }
-
-  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
-    for (;;) {
-      await this.ready(signal);
-      const arrival = this.take();
-      if (arrival || this.isStopped) return arrival;
-    }
   }
 
   /** Ends the stream with an error, which reads throw after the events that have arrived. */
@@ -145,6 +134,11 @@ export class EventReader implements Source {
 
   async close(): Promise<void> {
     this.disconnect();
+  }
+
+  #isReady(): boolean {
+    if (this.#failure && this.#batches.length === 0) throw this.#failure.error;
+    return this.isStopped || this.peek() !== undefined;
   }
 
   async #follow(call: Call, retry: Retry): Promise<void> {

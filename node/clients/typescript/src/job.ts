@@ -14,7 +14,7 @@ import {
   Received,
   type WirePayload,
 } from "./payload.js";
-import { after, now, sleep } from "./time.js";
+import { now, sleep } from "./time.js";
 
 /** A job in the node's JSON. */
 export interface WireJob extends WirePayload {
@@ -45,8 +45,6 @@ type JobEnd = "done" | "failed" | "reject" | "back" | "back?begun=true";
 const BACK_WITHIN_MS = 1000;
 /** One of these many heartbeats has to arrive in time. */
 const HEARTBEATS = 3;
-/** A job that ends sooner costs no heartbeat. */
-const FIRST_HEARTBEAT_AFTER_MS = 50;
 const HEARTBEAT_AGAIN_AFTER_MS = 100;
 /** How long a heartbeat waits for a cancellation. The node allows 60 s. */
 const WATCH_MS_MAX = 20_000;
@@ -151,9 +149,10 @@ export class Attempt {
   readonly #worker: WorkerState;
   readonly #link: Link;
   readonly #number: number;
-  #cancelFirstHeartbeat: () => void;
+  readonly #since: Instant;
   #heartbeats: AbortController | undefined;
   #ending: Promise<boolean> | undefined;
+  #isStopped = false;
   #partsRead = 0;
 
   /** The job has arrived on `link`, no earlier than `since`. */
@@ -162,16 +161,19 @@ export class Attempt {
     this.#worker = worker;
     this.#link = link;
     this.#number = wire.job;
+    this.#since = since;
     this.job = new Job(wire, worker.queue, this);
     this.lease = new Lease(what, since, this.#validMs(since), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
     });
-    this.#cancelFirstHeartbeat = after(FIRST_HEARTBEAT_AFTER_MS, () => {
-      // An end that is on its way needs heartbeats only if it is held up.
-      const pauseMs = this.hasEnded ? worker.aliveMs / HEARTBEATS - elapsedMs(since) : 0;
-      if (pauseMs > 0) this.#cancelFirstHeartbeat = after(pauseMs, () => void this.#keepAlive());
-      else void this.#keepAlive();
-    });
+  }
+
+  /** Begins the heartbeats and the timer of the lease, unless they run already. */
+  watch(): void {
+    if (this.#heartbeats || this.#isStopped) return;
+    this.#heartbeats = new AbortController();
+    this.lease.watch();
+    void this.#keepAlive(this.#heartbeats.signal);
   }
 
   /** Whether its end has been sent or is on its way. */
@@ -208,7 +210,7 @@ export class Attempt {
 
   /** Stops the heartbeats and the timers. */
   stop(): void {
-    this.#cancelFirstHeartbeat();
+    this.#isStopped = true;
     this.#heartbeats?.abort();
     this.lease.settle();
   }
@@ -258,11 +260,11 @@ export class Attempt {
   }
 
   /** Sends heartbeats until the node has the job's end, which may be held up, or the job is lost. */
-  async #keepAlive(): Promise<void> {
+  async #keepAlive(signal: AbortSignal): Promise<void> {
     const worker = this.#worker;
     const everyMs = Math.min(worker.aliveMs, worker.timeLimitMs) / HEARTBEATS;
-    this.#heartbeats = new AbortController();
-    const { signal } = this.#heartbeats;
+    // An end that is on its way needs heartbeats only if it is held up.
+    if (this.hasEnded) await sleep(everyMs - elapsedMs(this.#since), signal);
     while (!signal.aborted && !this.lease.checkLost()) {
       try {
         // The first extends the lease at once, and the second waits for a cancellation.

@@ -39,7 +39,7 @@ export class Lease {
   #validMs: number;
   #reason: string | undefined;
   #controller: AbortController | undefined;
-  #stopTimer = () => {};
+  #stopTimer: (() => void) | undefined;
 
   /** `what` names the right in the signal's reason. */
   constructor(what: string, since: Instant, validMs: number, onLost: (reason: string) => void) {
@@ -47,7 +47,12 @@ export class Lease {
     this.#since = since;
     this.#validMs = validMs;
     this.#onLost = onLost;
-    this.#startTimer();
+  }
+
+  /** Keeps comparing the lease with the clocks, so that it ends even if the program never asks. */
+  watch(): void {
+    if (this.checkLost()) return;
+    this.#stopTimer = after(Math.min(this.#leftMs(), CHECK_EVERY_MS), () => this.watch());
   }
 
   /** Compares the lease with the clocks, and ends it if it has expired. */
@@ -77,7 +82,7 @@ export class Lease {
   end(reason: string): void {
     if (this.#reason !== undefined) return;
     this.#reason = reason;
-    this.#stopTimer();
+    this.#stopTimer?.();
     this.#onLost(reason);
     this.#abort();
   }
@@ -90,17 +95,11 @@ export class Lease {
   /** Stops the clock of a right that was used up in time, and so is never lost. */
   settle(): void {
     this.#validMs = Infinity;
-    this.#stopTimer();
+    this.#stopTimer?.();
   }
 
   #leftMs(): number {
     return this.#validMs - elapsedMs(this.#since);
-  }
-
-  #startTimer(): void {
-    this.#stopTimer = after(Math.min(this.#leftMs(), CHECK_EVERY_MS), () => {
-      if (!this.checkLost()) this.#startTimer();
-    });
   }
 
   #abort(): void {

@@ -85,8 +85,12 @@ export class RoleReader implements Source {
     return this.confirms && isRepeatable;
   }
 
+  get isStopped(): boolean {
+    return this.#reader.isStopped;
+  }
+
   async open(signal?: AbortSignal): Promise<void> {
-    await this.#reader.ready(signal);
+    await this.#reader.open(signal);
     const first = this.#reader.peek();
     // A program that closes without reading hands back everything after the greeting.
     if (first?.name === "holding") this.#taken = first;
@@ -99,13 +103,9 @@ export class RoleReader implements Source {
     return arrival;
   }
 
-  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
+  ready(signal?: AbortSignal): Promise<void> {
     this.#noteHandled();
-    for (;;) {
-      await this.#reader.ready(signal);
-      const arrival = this.take();
-      if (arrival || this.#reader.isStopped) return arrival;
-    }
+    return this.#reader.ready(signal);
   }
 
   async close(isHandled: boolean): Promise<void> {

@@ -75,15 +75,32 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
    */
   async next({ signal }: Abortable = {}): Promise<IteratorResult<T, undefined>> {
     if (this.#reading && !this.#reading.signal?.aborted) this.#refuseSecondReader();
-    const value = this.#reading || signal ? undefined : this.#takeBuffered();
-    if (value !== undefined) return { done: false, value };
+    let mayTake = this.#reading === undefined && signal === undefined;
     const reading = { signal };
     this.#reading = reading;
     try {
-      return await this.#take(signal);
+      if (this.#endsAfterItem) void this.#end(true);
+      this.#enter("pausing");
+      for (let pause = duePause(); pause; pause = duePause()) await pause;
+      this.#enter("idle");
+      for (;;) {
+        if (!mayTake) await this.#source.ready(signal);
+        const value = this.#take();
+        if (value !== undefined) return { done: false, value };
+        if (this.#source.isStopped) break;
+        mayTake = false;
+      }
+    } catch (error) {
+      // `for await` does not call `return` after a read has failed.
+      if (!signal?.aborted) await this.return();
+      throw error;
     } finally {
       if (this.#reading === reading) this.#reading = undefined;
     }
+    // A program that exits after its loop must not cut the hand-back short.
+    await this.return();
+    this.#signal?.throwIfAborted();
+    return { done: true, value: undefined };
   }
 
   /**
@@ -130,47 +147,13 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     );
   }
 
-  /** Takes an item of a backlog, without the promises that a wait needs. */
-  #takeBuffered(): T | undefined {
-    if (this.#endsAfterItem || duePause()) return undefined;
-    const arrival = this.#source.take?.();
-    return arrival && this.#begin(arrival);
-  }
-
-  #begin(arrival: Arrival): T | undefined {
-    const value = this.#convert(arrival);
+  #take(): T | undefined {
+    const arrival = this.#source.take();
+    const value = arrival && this.#convert(arrival);
     if (value === undefined) return undefined;
     if (this.#hasLoop) this.#enter("handling");
     noteBusy();
     return value;
-  }
-
-  async #take(signal: AbortSignal | undefined): Promise<IteratorResult<T, undefined>> {
-    if (this.#endsAfterItem) void this.#end(true);
-    this.#enter("pausing");
-    for (let pause = duePause(); pause; pause = duePause()) await pause;
-    this.#enter("idle");
-    for (;;) {
-      const arrival = await this.#read(signal);
-      if (arrival === undefined) {
-        // A program that exits after its loop must not cut the hand-back short.
-        await this.return();
-        this.#signal?.throwIfAborted();
-        return { done: true, value: undefined };
-      }
-      const value = this.#begin(arrival);
-      if (value !== undefined) return { done: false, value };
-    }
-  }
-
-  async #read(signal: AbortSignal | undefined): Promise<Arrival | undefined> {
-    try {
-      return await this.#source.next(signal);
-    } catch (error) {
-      // `for await` does not call `return` after a read has failed.
-      if (!signal?.aborted) await this.return();
-      throw error;
-    }
   }
 
   /** Closes the stream for `Mesh.close`, which confirms only what the program has finished. */

@@ -23,9 +23,10 @@ export function toMs(duration: Duration): number;
 export function toMs(duration: Duration | undefined): number | undefined;
 export function toMs(duration: Duration | undefined): number | undefined {
   if (duration === undefined) return undefined;
+  if (typeof duration === "number" && duration >= 0 && duration < Infinity) return duration;
   const [, count, unit = ""] = /^([\d.]+)([a-z]+)$/.exec(String(duration)) ?? [];
-  const ms = typeof duration === "number" ? duration : Number(count) * (UNIT_MS[unit] ?? NaN);
-  if (!Number.isFinite(ms) || ms < 0) {
+  const ms = Number(count) * (UNIT_MS[unit] ?? NaN);
+  if (!Number.isFinite(ms)) {
     throw new RangeError(`a duration is milliseconds or a text such as "30s", not ${duration}`);
   }
   return ms;
@@ -139,34 +140,36 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
 
 /** A condition variable: tasks wait here for a state that other tasks change. */
 export class Condition {
-  readonly #waiters = new Set<() => void>();
+  #changed: Promise<void> | undefined;
+  #wake: (() => void) | undefined;
 
   /** Has every waiting task check its state again. */
   notify(): void {
-    if (this.#waiters.size === 0) return;
-    for (const wake of this.#waiters) wake();
+    this.#wake?.();
+    this.#wake = undefined;
+    this.#changed = undefined;
+  }
+
+  /** Waits for the next `notify`. */
+  changed(): Promise<void> {
+    this.#changed ??= new Promise((wake) => {
+      this.#wake = wake;
+    });
+    return this.#changed;
   }
 
   /** Waits until `isMet` is true or `withinMs` have passed. It rejects when the signal aborts. */
   async until(isMet: () => boolean, signal?: AbortSignal, withinMs = Infinity): Promise<void> {
     let isOver = false;
-    let resolve = () => {};
-    const wake = () => resolve();
-    const unsubscribe = onAbort(signal, wake);
+    const unsubscribe = onAbort(signal, () => this.notify());
     const cancel = after(withinMs, () => {
       isOver = true;
-      wake();
+      this.notify();
     });
-    this.#waiters.add(wake);
     try {
-      while (!signal?.aborted && !isOver && !isMet()) {
-        await new Promise<void>((woken) => {
-          resolve = woken;
-        });
-      }
+      while (!signal?.aborted && !isOver && !isMet()) await this.changed();
       signal?.throwIfAborted();
     } finally {
-      this.#waiters.delete(wake);
       cancel();
       unsubscribe();
     }

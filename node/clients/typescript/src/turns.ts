@@ -6,7 +6,7 @@
  */
 
 import { nextTurn, nodeProcess, pollSockets } from "./runtime.js";
-import { now, sleep } from "./time.js";
+import { afterIfAlive, now, sleep } from "./time.js";
 
 const BUSY_MS_MAX = 10;
 /**
@@ -16,7 +16,7 @@ const BUSY_MS_MAX = 10;
 const PAUSE_PER_BUSY_MS = 1 / 20;
 const PAUSE_MS_MAX = 25;
 
-/** When the first handler since the last turn began. */
+/** When the first handler began since timers were last known to run. */
 let busySince: number | undefined;
 let pause: Promise<void> | undefined;
 
@@ -24,7 +24,8 @@ let pause: Promise<void> | undefined;
 export function noteBusy(): void {
   if (busySince !== undefined) return;
   busySince = now();
-  nextTurn(() => {
+  // One timer serves all messages of these milliseconds. A task after each would cost more.
+  afterIfAlive(BUSY_MS_MAX / 2, () => {
     busySince = undefined;
   });
 }
@@ -44,5 +45,6 @@ async function pauseAfter(busyMs: number): Promise<void> {
     const pauseMs = Math.min(busyMs * PAUSE_PER_BUSY_MS, PAUSE_MS_MAX);
     if (pauseMs >= 1) await sleep(pauseMs);
   }
+  busySince = undefined;
   pause = undefined;
 }

@@ -14,12 +14,12 @@ import { sleep, unlessAborted } from "./time.js";
  */
 export class UniqueReader implements Source {
   readonly confirms = false;
+  isStopped = false;
   readonly #caller: Caller;
   readonly #options: ListenOptions;
   #claim: Claim;
   /** What the program was last told about this claim. */
   #announced: "nothing" | "owner" | "lost" = "nothing";
-  #isClosed = false;
 
   constructor(caller: Caller, role: string, options: ListenOptions) {
     if (options.slow === "wait" || options.observe) {
@@ -40,28 +40,21 @@ export class UniqueReader implements Source {
     if (claim.failure) throw claim.failure.error;
   }
 
-  async next(signal?: AbortSignal): Promise<Arrival | undefined> {
-    while (!this.#isClosed) {
-      signal?.throwIfAborted();
-      const claim = this.#claim;
-      const isOver = claim.checkOver();
-      const arrival = isOver ? this.#takeAfterEnd() : this.#take();
-      if (arrival) return arrival;
-      if (isOver) {
-        await this.#claimAgain(signal);
-      } else {
-        const isNewOwner = () => claim.grant !== undefined && this.#announced === "nothing";
-        await claim.changed.until(
-          () => claim.hasEvent || isNewOwner() || claim.checkOver(),
-          signal,
-        );
-      }
-    }
-    return undefined;
+  async ready(signal?: AbortSignal): Promise<void> {
+    const claim = this.#claim;
+    const isNewOwner = () => claim.grant !== undefined && this.#announced === "nothing";
+    await claim.changed.until(() => claim.hasEvent || isNewOwner() || claim.checkOver(), signal);
+    const hasNews = claim.hasEvent || claim.failure || this.#announced === "owner";
+    if (claim.checkOver() && !hasNews && !this.isStopped) await this.#claimAgain(signal);
+  }
+
+  take(): Arrival | undefined {
+    if (this.isStopped) return undefined;
+    return this.#claim.checkOver() ? this.#takeAfterEnd() : this.#take();
   }
 
   close(): Promise<void> {
-    this.#isClosed = true;
+    this.isStopped = true;
     return this.#claim.release();
   }
 
@@ -93,7 +86,7 @@ export class UniqueReader implements Source {
     const old = this.#claim;
     await unlessAborted(old.release(), signal);
     if (!old.grant) await sleep(CLAIM_AGAIN_AFTER_MS, signal);
-    if (this.#isClosed || this.#claim !== old) return;
+    if (this.isStopped || this.#claim !== old) return;
     this.#claim = new Claim(this.#caller, old.role, this.#options, Infinity);
     this.#announced = "nothing";
   }

@@ -79,6 +79,8 @@ const SLOTS_MAX = 65_536;
 const DELETE_FEED_WITHIN_MS = 2000;
 /** A job's first lease begins early by at most one such part of its length. */
 const CHECKS_PER_LEASE = 20;
+/** A job that ends sooner costs no heartbeat and no timer. */
+const WATCH_AFTER_MS = 50;
 /** A job that waits no longer than this is begun, however short its time limit is. */
 const LATE_MS_MIN = 50;
 
@@ -97,6 +99,7 @@ export class Worker implements Drainable {
   #failure: { error: unknown } | undefined;
   #feed: Feed | undefined;
   #isGrantDue = false;
+  #cancelWatch: (() => void) | undefined;
   /** When the sockets were last known to be read. A job may have lain in one since then. */
   #polledAt = instant();
   #hasAnswer = false;
@@ -148,6 +151,7 @@ export class Worker implements Drainable {
     void this.#watchEventLoop();
     await this.#takeJobs(handler).catch((error) => this.#fail(error));
     await this.idle();
+    this.#cancelWatch?.();
     // A program that calls `work` in a loop must not starve its timers once it is drained.
     await sleep(0);
     for (const cleanup of cleanups) cleanup();
@@ -216,6 +220,19 @@ export class Worker implements Drainable {
     }
     if (this.#feed) this.#feed.owedBytes += bytes;
     this.#grantSoon();
+    this.#watchSoon(WATCH_AFTER_MS);
+  }
+
+  /** Has the jobs that last send heartbeats. One timer serves all jobs. */
+  #watchSoon(ms: number): void {
+    this.#cancelWatch ??= after(ms, () => {
+      const dueBy = now() - WATCH_AFTER_MS;
+      this.#cancelWatch = undefined;
+      for (const attempt of this.#attempts) {
+        if (attempt.takenAt > dueBy) return this.#watchSoon(WATCH_AFTER_MS / 2);
+        attempt.watch();
+      }
+    });
   }
 
   /** Grants the slots that become free in this turn with one frame. */
