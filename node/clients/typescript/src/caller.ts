@@ -74,12 +74,7 @@ export class Caller {
 
   constructor(options: MeshOptions) {
     this.warn = options.onWarning ?? warnOnConsole;
-    try {
-      checkOptions("new Mesh", options, OPTIONS);
-    } catch (error) {
-      // Programs pass their whole configuration, and have to keep working.
-      this.warn((error as TypeError).message);
-    }
+    this.warnOfOptions("new Mesh", options, OPTIONS);
     const ownUrls = urlsOf(env.ROLECAST_URL || "http://127.0.0.1:7480");
     const urls = options.url === undefined ? ownUrls : urlsOf(options.url);
     const ownEnv = urls.every((url) => ownUrls.includes(url)) ? env : {};
@@ -190,6 +185,15 @@ export class Caller {
   /** Closes the connection once its calls have ended. */
   disconnect(): void {
     this.#scheduler.dialer.retire();
+  }
+
+  /** Warns of an unknown option, where programs that pass one have to keep working. */
+  warnOfOptions(method: string, options: object, known: Record<string, true>): void {
+    try {
+      checkOptions(method, options, known);
+    } catch (error) {
+      this.warnOnce(method, (error as TypeError).message);
+    }
   }
 
   /** Warns of a mistake that a program would repeat with every call. */

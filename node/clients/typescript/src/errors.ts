@@ -56,6 +56,7 @@ export abstract class RolecastError extends Error {
   /** Whether the same call may work soon, because the node or a holder was only away or busy. */
   get isTemporary(): boolean {
     if (this.status === undefined) return TEMPORARY_TYPES.has(this.type);
+    if (this.type === "foreign" && this.status >= 500) return true;
     return TEMPORARY_STATUSES.has(this.status) && !LASTING_TYPES.has(this.type);
   }
 }

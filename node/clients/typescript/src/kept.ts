@@ -124,6 +124,7 @@ export class Kept {
 
   /** Yields the stored messages, from the oldest or from a position. */
   async *read(options: Abortable & { from?: number } = {}): AsyncGenerator<KeptMessage, void> {
+    this.#caller.warnOfOptions("read", options, { from: true, signal: true });
     for await (const wire of this.#pages<WireKept>("messages", options)) {
       yield new KeptMessage(wire);
     }

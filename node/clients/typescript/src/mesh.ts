@@ -7,7 +7,7 @@ import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
 import type { Job } from "./job.js";
 import { type ApiObject, Kept } from "./kept.js";
-import { checkOptions } from "./options.js";
+import { checkOptions, type OptionNames } from "./options.js";
 import { Owners, type Ownership, type OwnOptions } from "./ownership.js";
 import { documentOf, type Payload } from "./payload.js";
 import { LISTEN_OPTIONS, type ListenOptions, RoleReader } from "./role-reader.js";
@@ -59,6 +59,12 @@ export interface VisitorOptions extends Abortable {
   sendRate?: number | string | undefined;
 }
 
+const VISITOR_OPTIONS: OptionNames<VisitorOptions> = {
+  validFor: true,
+  send: true,
+  sendRate: true,
+  signal: true,
+};
 /** The node waits 30 s for dead electors to be declared failed, and 30 s for the new group. */
 const ELECTORS_RECOVERED_WITHIN_MS = 65_000;
 /** The keepers may first have to read their stores. */
@@ -271,6 +277,7 @@ export class Mesh implements AsyncDisposable {
     subscribe: readonly string[],
     options: VisitorOptions = {},
   ): Promise<VisitorToken> {
+    this.#caller.warnOfOptions("visitorToken", options, VISITOR_OPTIONS);
     const issued = await this.#caller.json<{ token: string; expires_unix_ms: number }>({
       method: "POST",
       path: "/v1/tokens",
@@ -376,7 +383,10 @@ export class Mesh implements AsyncDisposable {
   }
 
   /** Recovers the store, as `rolecast kept recover` does. It needs a token. */
-  recoverKept(options: Abortable & { dryRun?: boolean | undefined } = {}): Promise<ApiObject> {
+  async recoverKept(
+    options: Abortable & { dryRun?: boolean | undefined } = {},
+  ): Promise<ApiObject> {
+    checkOptions("recoverKept", options, { dryRun: true, signal: true });
     return this.#caller.json({
       method: "POST",
       path: "/v1/kept/recover",

@@ -13,8 +13,8 @@ export function checkOptions(
   if (typeof options !== "object") {
     throw new TypeError(`the options of ${method} are an object, and not a ${typeof options}`);
   }
-  for (const [name, value] of Object.entries(options)) {
-    if (value === undefined || Object.hasOwn(known, name)) continue;
+  for (const name of Object.keys(options)) {
+    if (Object.hasOwn(known, name) || Reflect.get(options, name) === undefined) continue;
     const hint = instead?.get(name) ?? `it takes ${Object.keys(known).join(", ")}`;
     throw new TypeError(`${method} has no option "${name}": ${hint}`);
   }

@@ -98,6 +98,7 @@ export class Ticket {
    * Neither the timeout nor the signal ends the job.
    */
   async result(options: Abortable & { timeout?: Duration | undefined } = {}): Promise<Result> {
+    this.#caller.warnOfOptions("result", options, { timeout: true, signal: true });
     const { signal } = options;
     const timeoutMs = toMs(options.timeout) ?? Infinity;
     const until = now() + timeoutMs;

@@ -332,3 +332,18 @@ test("a loop that is left confirms a request, but not a message to one holder", 
   }
   assert.deepEqual(handedBack, ["1", "2"]);
 });
+
+test("a call that has always ignored unknown options warns of them", async (t) => {
+  const warnings = [];
+  const url = await mockNode(t, (_, response) => sendJson(response, { messages: [], next: null }));
+  const mesh = new Mesh({ url, onWarning: (message) => warnings.push(message.split(":")[0]) });
+  await mesh.visitorToken(["chat"], { expiresIn: "1m" });
+  await mesh.ticket(1).result({ timeoutMs: 5 });
+  await mesh.kept("orders").read({ since: "1h" }).next();
+  assert.deepEqual(warnings, [
+    'visitorToken has no option "expiresIn"',
+    'result has no option "timeoutMs"',
+    'read has no option "since"',
+  ]);
+  await assert.rejects(mesh.recoverKept({ dry_run: true }), TypeError);
+});

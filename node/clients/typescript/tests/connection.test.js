@@ -128,6 +128,13 @@ test("a worker outlasts a proxy's own errors", async (t) => {
   await mesh.work("jobs", () => mesh.drain());
 });
 
+test("a worker that starts during a proxy's error 500 waits for its node", async (t) => {
+  const node = { refusal: [500, "no route"] };
+  const url = await mockNode(t, simpleNode(), node);
+  const mesh = new Mesh({ url, onWarning: () => delete node.refusal });
+  await mesh.work("jobs", () => mesh.drain());
+});
+
 test("a worker leaves a stopping node, and ends its job there", async (t) => {
   const calls = { old: [], next: [] };
   let feed;
