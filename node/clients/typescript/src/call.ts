@@ -5,6 +5,7 @@ import { foreign, malformed, parseObject } from "./errors.js";
 import type { Credit, Item } from "./frames.js";
 import type { Answer, Link, Request } from "./link.js";
 import type { Body } from "./payload.js";
+import type { Instant } from "./time.js";
 
 /** The parameters of a call. An undefined one is left out, and a list repeats its parameter. */
 export type Query = Record<string, string | number | boolean | string[] | undefined>;
@@ -53,6 +54,8 @@ export interface Batch {
   items: Item[];
   bytes: number;
   link: Link;
+  /** If it has come after a silence: when that began. The batch may be so old. */
+  delayedSince: Instant | undefined;
   /** Adds to the stream's credit, unless the stream has ended. */
   grant(credit: Credit): void;
 }

@@ -12,10 +12,10 @@ import { foreign, hasType, isTemporary } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { isMessage } from "./events.js";
 import { conditionsOf } from "./headers.js";
-import { elapsedMs, type Instant, instant, Lease } from "./lease.js";
+import { Lease } from "./lease.js";
 import type { ListenOptions } from "./role-reader.js";
 import { rolePath } from "./sending.js";
-import { Condition, now, toSeconds } from "./time.js";
+import { Condition, elapsedMs, type Instant, instant, now, toSeconds } from "./time.js";
 
 /** What a claim gives the program that wins it. */
 export interface Grant {

@@ -3,6 +3,10 @@
  *
  * What is ready at the end of a turn leaves in one message. Sockets and proxies buffer megabytes,
  * behind which a renewal would come too late, so other calls wait for a window that pongs open.
+ *
+ * A connection that has missed a heartbeat is in doubt: its node may hang, or a NAT may have
+ * forgotten it while this process was suspended. Calls then wait for the answer to a ping, so that
+ * they can still go elsewhere.
  */
 
 import { bytesOf, concat, NO_BYTES, textOf } from "./bytes.js";
@@ -31,7 +35,7 @@ import { isConnectFailure } from "./http.js";
 import type { Exchange, Link, Receiver, Request } from "./link.js";
 import { chunksOf } from "./payload.js";
 import { endOfTurn, isPage, pollSockets } from "./runtime.js";
-import { afterIfAlive, now } from "./time.js";
+import { afterIfAlive, afterSilence, elapsedMs, type Instant, instant } from "./time.js";
 import type { Transport } from "./transports.js";
 
 interface OpenCall extends Exchange {
@@ -55,10 +59,14 @@ interface Upload {
 
 /** Both the bytes that may await a pong, and the first credit of an upload. */
 const WINDOW_BYTES = 256 << 10;
-const CHECK_EVERY_MS = 2000;
-/** The node sends a heartbeat every 4 s. Checks are counted, so a blocked loop is no silence. */
-const SILENT_CHECKS_MAX = 10;
-/** A client that was dropped without `close` must not keep its socket. This is a guess. */
+const CHECK_EVERY_MS = 1000;
+/** The node sends a heartbeat every 4 s. */
+const DOUBT_AFTER_MS = 5000;
+/** Checks are counted, so a blocked loop is no silence. */
+const SILENT_CHECKS_MAX = 20;
+/** The ids of pings. */
+const Ping = { window: 1, doubt: 2 } as const;
+/** After this time without a call, a connection is spare. This is a guess. */
 const IDLE_MS_MAX = 10_000;
 /** A reader that has closed may still owe replies, which the node awaits only while it is connected. */
 const IDLE_READER_MS_MAX = 120_000;
@@ -67,6 +75,11 @@ const LINGER_MS = 100;
 /** After this time without a read, a socket may have been closed unnoticed. */
 const FRESH_MS = 2;
 const ID_MAX = 2 ** 30;
+/** Clients that were dropped without `close` must not use up the sockets. This is a guess. */
+const SPARES_MAX = 8;
+
+/** They stay open, since behind a load balancer only they lead to the node that has a ticket. */
+const spares = new Set<Connection>();
 
 /** The calls on one transport. */
 export class Connection implements Link {
@@ -75,6 +88,9 @@ export class Connection implements Link {
   readonly isVisitor: boolean;
   isOpen = true;
   isStopping = false;
+  doubtedSince: Instant | undefined;
+  /** Called at each check while it `isSilent`. */
+  onSilent = () => {};
   /** Called once, when it has ended. */
   onEnd = () => {};
   readonly #transport: Transport;
@@ -95,9 +111,10 @@ export class Connection implements Link {
   #isFlushDue = false;
   #isPosting = false;
   #hasEnded = false;
-  #heardAt = now();
+  #heardAt = instant();
   #silentChecks = 0;
-  #idleChecks = 0;
+  #unansweredChecks = 0;
+  #idleSince = this.#heardAt;
   #idleMsMax = IDLE_MS_MAX;
   #isRetired = false;
   #cancelCheck = () => {};
@@ -109,13 +126,21 @@ export class Connection implements Link {
     this.#transport = transport;
   }
 
+  /** Whether it is in doubt, and nothing has arrived from one check to the next. */
+  get isSilent(): boolean {
+    return this.#unansweredChecks > 1;
+  }
+
   /** Exchanges hellos. It rejects with the type `gone` if POSTs do not reach the node of the GET. */
   async greet(hello: object): Promise<void> {
     const transport = this.#transport;
     const read = frameReader((kind, id, content) => this.#onFrame(kind, id, content));
     const onBytes = (bytes: Uint8Array) => {
-      this.#heardAt = now();
+      const heardAt = instant();
+      this.#doubtAfter(elapsedMs(this.#heardAt, heardAt));
+      this.#heardAt = heardAt;
       this.#silentChecks = 0;
+      this.#unansweredChecks = 0;
       try {
         read(bytes);
       } catch (error) {
@@ -154,7 +179,7 @@ export class Connection implements Link {
     if (this.#calls.size === 0) {
       this.#transport.socket?.ref();
       this.#cancelLinger();
-      this.#idleChecks = 0;
+      spares.delete(this);
     }
     this.#calls.set(call.id, call);
     if (request.isUrgent) {
@@ -176,6 +201,7 @@ export class Connection implements Link {
     if (this.#hasEnded) return;
     this.#hasEnded = true;
     this.isOpen = false;
+    spares.delete(this);
     this.#cancelCheck();
     this.#cancelLinger();
     this.#greeting?.reject(why);
@@ -209,7 +235,8 @@ export class Connection implements Link {
         break;
       case Kind.pong:
         if (id === 0) break;
-        this.#windowBytes += this.#pings.shift() ?? 0;
+        if (id === Ping.doubt) this.doubtedSince = undefined;
+        else this.#windowBytes += this.#pings.shift() ?? 0;
         this.#flushSoon();
         break;
       case Kind.hello:
@@ -282,6 +309,7 @@ export class Connection implements Link {
 
   #onIdle(): void {
     const { socket } = this.#transport;
+    this.#idleSince = this.#heardAt;
     this.#cancelLinger();
     if (this.#isRetired) this.end("it is not needed");
     else if (socket) socket.unref();
@@ -289,19 +317,34 @@ export class Connection implements Link {
   }
 
   #check(): void {
-    this.#cancelCheck = afterIfAlive(CHECK_EVERY_MS, () => this.#check());
+    this.#cancelCheck = afterSilence(CHECK_EVERY_MS, () => this.#check(), afterIfAlive);
+    this.#doubtAfter(elapsedMs(this.#heardAt));
+    if (this.doubtedSince) this.#unansweredChecks++;
     if (this.#silentChecks++ >= SILENT_CHECKS_MAX) {
       this.end(`it was silent for ${SILENT_CHECKS_MAX * CHECK_EVERY_MS} ms`);
-    } else if (this.#calls.size === 0 && this.#idleChecks++ * CHECK_EVERY_MS >= this.#idleMsMax) {
-      this.retire();
+    } else if (this.isSilent) {
+      if (this.#calls.size > 0) this.onSilent();
+      else this.retire();
+    } else if (this.#calls.size === 0) {
+      if (elapsedMs(this.#idleSince) >= this.#idleMsMax) spares.add(this);
+      if (spares.size > SPARES_MAX) spares.values().next().value?.retire();
     }
+  }
+
+  #doubtAfter(silentMs: number): void {
+    if (silentMs < DOUBT_AFTER_MS || this.doubtedSince) return;
+    this.doubtedSince = this.#heardAt;
+    this.#writer.add(Kind.ping, Ping.doubt);
+    this.#flushSoon();
   }
 
   #flushSoon(): void {
     if (this.#isFlushDue) return;
     this.#isFlushDue = true;
+    const silentMs = elapsedMs(this.#heardAt);
+    this.#doubtAfter(silentMs);
     // A call that is written to a closed socket would have to be reported as "may have arrived".
-    if (now() - this.#heardAt > FRESH_MS) void pollSockets().then(this.#flush);
+    if (silentMs > FRESH_MS) void pollSockets().then(this.#flush);
     else endOfTurn(this.#flush);
   }
 
@@ -310,7 +353,11 @@ export class Connection implements Link {
     if (this.#isPosting || !this.#checkOpen()) return;
     const writer = this.#writer;
     const written: OpenCall[] = [];
-    while (this.#windowBytes > 0 && this.#unwritten.length + this.#uploads.size > 0) {
+    while (
+      !this.doubtedSince &&
+      this.#windowBytes > 0 &&
+      this.#unwritten.length + this.#uploads.size > 0
+    ) {
       const before = writer.length;
       const call = this.#unwritten.shift();
       if (call && this.#writeCall(call, writer)) written.push(call);
@@ -361,7 +408,7 @@ export class Connection implements Link {
     if (this.#unpingedBytes < CONTENT_BYTES_MAX) return;
     this.#pings.push(this.#unpingedBytes);
     this.#unpingedBytes = 0;
-    this.#writer.add(Kind.ping, 1);
+    this.#writer.add(Kind.ping, Ping.window);
   }
 
   /** Writes the first frame of a call, unless the call has ended. */

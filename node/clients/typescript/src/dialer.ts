@@ -1,9 +1,9 @@
-/** Which node a client uses: it connects on demand, tries each address, and leaves a stopping node. */
+/** Which node a client uses: it connects on demand, tries each address, and leaves a failing node. */
 
 import type { Call } from "./call.js";
 import { Connection } from "./connection.js";
 import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./errors.js";
-import { fetchKind, type Http, withFetch } from "./http.js";
+import { fetchKind, type Http, lookupFrom, withFetch } from "./http.js";
 import { type Link, SingleRequests } from "./link.js";
 import { nodeProcess } from "./runtime.js";
 import { afterSilence, now, unlessAborted } from "./time.js";
@@ -24,6 +24,8 @@ export class Dialer {
   readonly #tokens: TokenCache;
   readonly #program: string | undefined;
   readonly #connections = new Set<Connection>();
+  /** For each URL, how often it was silent. Its name may stand for several nodes. */
+  readonly #silences = new Map<string, number>();
   #latest: Link | undefined;
   #mocked: Link | undefined;
   /** The address that has worked last. Its node has this client's jobs, locks and readers. */
@@ -43,6 +45,11 @@ export class Dialer {
   /** The link for new calls, if there is one. */
   get current(): Link | undefined {
     return this.#latest?.isOpen ? this.#latest : undefined;
+  }
+
+  /** Whether there is such a link, and its node responds. */
+  get isConnected(): boolean {
+    return this.current !== undefined && this.current.doubtedSince === undefined;
   }
 
   /** Returns the link for a call, if there is one. A mock of `fetch` gets all calls but streams. */
@@ -72,7 +79,7 @@ export class Dialer {
 
   /** Ends an attempt that no call waits for, since it would keep the process alive. */
   abandon(): void {
-    if (this.#dialing && this.current === undefined) this.#dialing.abandon.abort();
+    if (this.#dialing && !this.isConnected) this.#dialing.abandon.abort();
   }
 
   /** Returns the error for a call whose time has run out during `connect`. */
@@ -120,18 +127,23 @@ export class Dialer {
 
   async #dialEach(first: number, token: string | undefined, signal: AbortSignal): Promise<void> {
     const errors: unknown[] = [];
+    const silent = [...this.#connections].find((known) => known === this.#latest && known.isSilent);
     let stopping: Link | undefined;
     for (let turn = 0; turn < this.#urls.length && !signal.aborted; turn++) {
       const index = (first + turn) % this.#urls.length;
       try {
         const link = await this.#dial(this.#urls[index] as string, token, signal);
+        if (silent?.isOpen && !silent.isSilent) {
+          stopping?.retire();
+          return link.retire();
+        }
         // The node that was in use has running jobs, whose ends only it can take.
         const isFormer = this.#hasConnected && !this.current && link.url === this.#latest?.url;
         if (!link.isStopping || isFormer) {
           stopping?.retire();
           return this.#use(link);
         }
-        if (stopping ?? this.current) link.retire();
+        if (stopping || (this.current && !silent)) link.retire();
         else stopping = link;
       } catch (error) {
         errors.push(error);
@@ -149,6 +161,21 @@ export class Dialer {
     this.#latest = link;
     this.#index = this.#urls.indexOf(link.url);
     this.#hasConnected = true;
+    for (const connection of this.#connections) if (connection.isSilent) this.#onSilent(connection);
+  }
+
+  /** Ends a silent connection once another one works. Until then, its node may only be slow. */
+  #onSilent(connection: Connection): void {
+    if (this.isConnected) {
+      connection.end("it was silent");
+    } else if (this.#dialing === undefined) {
+      this.#countSilence(connection.url);
+      this.connect(this.#index + 1).catch(() => {});
+    }
+  }
+
+  #countSilence(url: string): void {
+    this.#silences.set(url, (this.#silences.get(url) ?? 0) + 1);
   }
 
   async #dial(url: string, token: string | undefined, abandoned: AbortSignal): Promise<Link> {
@@ -163,7 +190,8 @@ export class Dialer {
     let transport: Transport | undefined;
     try {
       const upgradeWithinMs = Math.min(UPGRADE_WITHIN_MS, withinMs / 3);
-      transport = await openTransport({ url, headers, upgradeWithinMs, signal });
+      const lookup = lookupFrom(this.#silences.get(url) ?? 0);
+      transport = await openTransport({ url, headers, lookup, upgradeWithinMs, signal });
       const connection = new Connection(url, transport, isVisitorToken(token));
       const hello = { protocol: 1, token, program: this.#program, agent: AGENT };
       await unlessAborted(connection.greet(hello), signal);
@@ -171,6 +199,7 @@ export class Dialer {
       return connection;
     } catch (error) {
       const why = signal.aborted ? `it was silent for ${withinMs} ms` : error;
+      if (signal.aborted) this.#countSilence(url);
       giveUp();
       if (transport?.http && hasType(why, "gone")) return this.#singleRequests(url, transport.http);
       // Where a node has been, a proxy's own response says only that the node is away.
@@ -195,6 +224,7 @@ export class Dialer {
     };
     globalThis.addEventListener?.("pagehide", onHide);
     this.#connections.add(connection);
+    connection.onSilent = () => this.#onSilent(connection);
     connection.onEnd = () => {
       globalThis.removeEventListener?.("pagehide", onHide);
       this.#connections.delete(connection);

@@ -25,6 +25,7 @@ interface Details {
   cause?: unknown;
 }
 
+const TYPE_PREFIX = "urn:rolecast:";
 const TEMPORARY_TYPES = new Set(["unreachable", "cut-off", "busy", "no-token"]);
 const TEMPORARY_STATUSES = new Set([429, 502, 503, 504]);
 /** These have one of the statuses above, but a retry does not help. */
@@ -108,7 +109,7 @@ export class JobFailed extends MayHaveArrived {
 /** Converts an error of the node. */
 export function errorOfProblem(problem: Problem): RolecastError {
   const { status, phase } = problem;
-  const type = String(problem.type ?? "unknown").replace(/^urn:rolecast:/, "");
+  const type = String(problem.type ?? "unknown").replace(TYPE_PREFIX, "");
   const hint = status === 401 ? "; here: new Mesh({ token })" : "";
   const message = `${problem.detail ?? problem.title ?? `status ${status}`}${hint}`;
   const details = { type, status, phase, isDuplicate: problem.duplicate };
@@ -120,7 +121,8 @@ export function errorOfProblem(problem: Problem): RolecastError {
 /** Converts a response that is not a success, which may come from a proxy. */
 export function errorOfResponse(status: number, body: string): RolecastError {
   const problem = parseObject(body);
-  if (typeof problem?.type === "string") return errorOfProblem({ ...problem, status });
+  // A proxy may send JSON too.
+  if (String(problem?.type).startsWith(TYPE_PREFIX)) return errorOfProblem({ ...problem, status });
   if (status === 413) {
     const message = "a proxy refuses a body of this length; in nginx, raise client_max_body_size";
     return new NotSent(message, { type: "too-large", status });

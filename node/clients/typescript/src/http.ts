@@ -14,6 +14,7 @@ export interface HttpRequest {
   method: string;
   headers: Record<string, string>;
   body?: Uint8Array | undefined;
+  lookup?: Lookup | undefined;
   signal: AbortSignal;
 }
 
@@ -39,6 +40,18 @@ export interface NodeResponse extends AsyncIterable<Uint8Array> {
   statusCode: number;
   headers: Record<string, string>;
   socket: Socket;
+}
+
+/** Resolves a name, as `dns.lookup` does. */
+export type Lookup = (
+  name: string,
+  options: { all?: boolean },
+  done: (error: unknown, found?: Address[] | string, family?: number) => void,
+) => void;
+
+interface Address {
+  address: string;
+  family: number;
 }
 
 interface NodeHttp {
@@ -84,8 +97,8 @@ export function withOwnSockets(url: string, request: HttpRequest): Promise<HttpR
   const http = builtin<NodeHttp>(scheme);
   if (http === undefined) return withFetch(url, request);
   agents[scheme] ??= new http.Agent({ keepAlive: true, timeout: KEEP_ALIVE_MS });
-  const { method, headers, signal } = request;
-  const options = { method, headers, agent: agents[scheme], maxHeaderSize: HEAD_BYTES_MAX };
+  const { method, headers, lookup, signal } = request;
+  const options = { method, headers, lookup, agent: agents[scheme], maxHeaderSize: HEAD_BYTES_MAX };
   return new Promise((resolve, reject) => {
     const sent = http.request(url, options, (body) => {
       const { statusCode: status, socket } = body;
@@ -94,6 +107,19 @@ export function withOwnSockets(url: string, request: HttpRequest): Promise<HttpR
     const unsubscribe = onAbort(signal, () => sent.destroy());
     sent.on("error", reject).on("close", unsubscribe).end(request.body);
   });
+}
+
+/** Skips so many of a name's addresses. Node.js would never get past one that accepts and hangs. */
+export function lookupFrom(skipped: number): Lookup | undefined {
+  const dns = builtin<{ lookup: Lookup }>("dns");
+  if (dns === undefined || skipped === 0) return undefined;
+  return (name, options, done) =>
+    dns.lookup(name, { ...options, all: true }, (error, found) => {
+      if (!Array.isArray(found)) return done(error);
+      const first = skipped % found.length;
+      if (options.all) done(error, [...found.slice(first), ...found.slice(0, first)]);
+      else done(error, found[first]?.address, found[first]?.family);
+    });
 }
 
 /** Says whether a request is known to have failed before it was written. A browser does not tell. */

@@ -4,7 +4,7 @@ import type { Caller } from "./caller.js";
 import { describe, hasType, isTemporary, MayHaveArrived } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
 import type { JobEnds } from "./job-ends.js";
-import { elapsedMs, type Instant, instant, Lease } from "./lease.js";
+import { Lease } from "./lease.js";
 import type { Answer, Link } from "./link.js";
 import {
   type Body,
@@ -14,7 +14,7 @@ import {
   Received,
   type WirePayload,
 } from "./payload.js";
-import { now, sleep } from "./time.js";
+import { elapsedMs, type Instant, instant, now, sleep } from "./time.js";
 
 /** A job in the node's JSON. */
 export interface WireJob extends WirePayload {

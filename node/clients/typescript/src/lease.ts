@@ -6,30 +6,10 @@
  * "Leases", SOSP 1989).
  */
 
-import { wallClock } from "./runtime.js";
-import { after, now } from "./time.js";
-
-/**
- * A moment on both clocks. The monotonic clock may stand still while the machine is suspended, and
- * the wall clock may be set back, so a lease ends when either says so.
- */
-export interface Instant {
-  monotonicMs: number;
-  wallMs: number;
-}
+import { after, elapsedMs, type Instant } from "./time.js";
 
 /** Timers stand still while the machine is suspended, so the clocks are read this often. */
 const CHECK_EVERY_MS = 250;
-
-/** Reads both clocks. */
-export function instant(): Instant {
-  return { monotonicMs: now(), wallMs: wallClock.now() };
-}
-
-/** Returns the time since a moment, by the clock that has advanced more. */
-export function elapsedMs(since: Instant): number {
-  return Math.max(now() - since.monotonicMs, wallClock.now() - since.wallMs);
-}
 
 /** A right that expires unless it is extended. Once it is lost, it stays lost. */
 export class Lease {

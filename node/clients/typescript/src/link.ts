@@ -5,7 +5,7 @@ import { cutOff, NotSent, RolecastError, unreachable } from "./errors.js";
 import type { Credit, Item } from "./frames.js";
 import { type Http, isConnectFailure } from "./http.js";
 import { type Body, chunksOf } from "./payload.js";
-import { now } from "./time.js";
+import { type Instant, now } from "./time.js";
 
 /** A response. */
 export interface Answer {
@@ -54,6 +54,8 @@ export interface Link {
   readonly isOrdered: boolean;
   /** Whether its node has said that it is about to stop. */
   readonly isStopping: boolean;
+  /** Unless its node is known to respond: when it was last heard before its silence. */
+  readonly doubtedSince?: Instant | undefined;
   /** Whether its streams are those of a visitor. */
   readonly isVisitor?: boolean;
   start(request: Request, receiver: Receiver): Exchange;

@@ -112,7 +112,7 @@ export class Scheduler {
 
   /** The calls in flight may depend on the one that waits, and then never end. */
   #warnOfWait(call: Call): void {
-    if (this.dialer.current === undefined) return;
+    if (!this.dialer.isConnected) return;
     this.#hasWarnedOfWait = true;
     this.settings.warn(
       `a call to ${call.path} has waited ${this.settings.timeoutMs} ms for its turn; if jobs wait ` +
@@ -180,7 +180,13 @@ class PendingCall implements Receiver {
   onBatch(items: Item[], bytes: number): void {
     if (this.#attempt === undefined) return;
     const { link, exchange } = this.#attempt;
-    this.call.stream?.onBatch({ items, bytes, link, grant: exchange.grant });
+    this.call.stream?.onBatch({
+      items,
+      bytes,
+      link,
+      delayedSince: link.doubtedSince,
+      grant: exchange.grant,
+    });
   }
 
   onAnswer(answer: Answer): void {
@@ -237,7 +243,7 @@ class PendingCall implements Receiver {
     if (this.#attempt?.exchange.isWritten) {
       const why = `it was silent for ${Math.round(this.#silenceMs())} ms`;
       this.onError(cutOff(this.#attempt.link.url, why));
-    } else if (this.error || dialer.current) {
+    } else if (this.error || dialer.isConnected) {
       const message =
         "not sent: it has waited too long behind other calls; make fewer at once, or raise connections";
       this.fail(this.error ?? this.#line.error ?? new NotSent(message, { type: "busy" }));

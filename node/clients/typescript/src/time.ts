@@ -1,9 +1,18 @@
 /** Durations, timers, and waits that a signal can end. */
 
-import { monotonicClock, pollSockets, startTimer, stopTimer } from "./runtime.js";
+import { monotonicClock, pollSockets, startTimer, stopTimer, wallClock } from "./runtime.js";
 
 /** Milliseconds, or a text with a unit, such as `"30s"` or `"7d"`. */
 export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
+
+/**
+ * A moment on both clocks. The monotonic clock may stand still while the machine is suspended, and
+ * the wall clock may be set back, so time has passed when either says so.
+ */
+export interface Instant {
+  monotonicMs: number;
+  wallMs: number;
+}
 
 /** The option that every call has. */
 export interface Abortable {
@@ -50,6 +59,16 @@ export function toSince(since: Duration | Date | undefined): string | undefined 
 /** Reads the monotonic clock, in milliseconds. */
 export function now(): number {
   return monotonicClock.now();
+}
+
+/** Reads both clocks. */
+export function instant(): Instant {
+  return { monotonicMs: now(), wallMs: wallClock.now() };
+}
+
+/** Returns the time since a moment, by the clock that has advanced more. */
+export function elapsedMs(since: Instant, until = instant()): number {
+  return Math.max(until.monotonicMs - since.monotonicMs, until.wallMs - since.wallMs);
 }
 
 /** Calls a function after any delay, or never if that is infinite. The result cancels the timer. */

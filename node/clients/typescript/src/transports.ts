@@ -6,6 +6,7 @@ import {
   fetchKind,
   type Http,
   isConnectFailure,
+  type Lookup,
   type NodeResponse,
   type Socket,
   withFetch,
@@ -30,6 +31,7 @@ export interface Transport {
 export interface Endpoint {
   url: string;
   headers: Record<string, string>;
+  lookup: Lookup | undefined;
   /** After this time, a proxy is taken to ignore the handshake of WebSocket. */
   upgradeWithinMs: number;
   /** Ends the attempt, and closes its transport. */
@@ -43,7 +45,7 @@ interface AnyWebSocket extends WebSocket {
   terminate?(): void;
 }
 
-type Connect = (url: string, headers: Record<string, string>) => AnyWebSocket;
+type Connect = (url: string, endpoint: Endpoint) => AnyWebSocket;
 
 const PATH = "/v1/connection";
 const KEY = "rolecast-connection";
@@ -108,7 +110,10 @@ async function loadLibrary(): Promise<Connect | undefined> {
   try {
     // @ts-expect-error Its types would bring all of Node's into a package that browsers use too.
     const { WebSocket: Ws } = await import(/* webpackIgnore: true */ "ws");
-    return Ws && ((url, headers) => new Ws(url, { headers, perMessageDeflate: false }));
+    return (
+      Ws &&
+      ((url, { headers, lookup }) => new Ws(url, { headers, lookup, perMessageDeflate: false }))
+    );
   } catch {
     // The package is optional.
     return undefined;
@@ -116,7 +121,7 @@ async function loadLibrary(): Promise<Connect | undefined> {
 }
 
 async function openWebSocket(connect: Connect, endpoint: Endpoint): Promise<Transport> {
-  const webSocket = connect(endpoint.url.replace(/^http/, "ws") + PATH, endpoint.headers);
+  const webSocket = connect(endpoint.url.replace(/^http/, "ws") + PATH, endpoint);
   const close = () => (webSocket.terminate ? webSocket.terminate() : webSocket.close());
   const cancelTimer = afterSilence(endpoint.upgradeWithinMs, close);
   let socket: Socket | undefined;
@@ -148,8 +153,9 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
   const url = endpoint.url + PATH;
   const closing = new AbortController();
   const { signal } = closing;
+  const { lookup } = endpoint;
   onAbort(endpoint.signal, () => closing.abort());
-  const response = await http(url, { method: "GET", headers: endpoint.headers, signal });
+  const response = await http(url, { method: "GET", headers: endpoint.headers, lookup, signal });
   const key = response.headers.get(KEY);
   if (key === undefined) {
     throw refusalOf(endpoint.url, response.status, textOf(await readAll(response.body)));
@@ -168,7 +174,7 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
       }
     },
     async send(body) {
-      const posted = await http(url, { method: "POST", headers, body, signal });
+      const posted = await http(url, { method: "POST", headers, body, lookup, signal });
       const text = textOf(await readAll(posted.body));
       if (posted.status !== 204) throw errorOfResponse(posted.status, text);
     },

@@ -6,14 +6,24 @@ import { describe, hasType } from "./errors.js";
 import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
 import { JobEnds } from "./job-ends.js";
 import { CONSUMER_OPTIONS, type ConsumerSettings, consumerQuery } from "./kept.js";
-import { elapsedMs, instant } from "./lease.js";
 import type { Link } from "./link.js";
 import type { OptionNames } from "./options.js";
 import type { Payload } from "./payload.js";
 import { Retry } from "./retry.js";
 import { endOfTurn, pollSockets } from "./runtime.js";
 import { type Drainable, drainOnSigterm } from "./sigterm.js";
-import { after, Condition, type Duration, now, onAbort, sleep, toMs, toSeconds } from "./time.js";
+import {
+  after,
+  Condition,
+  type Duration,
+  elapsedMs,
+  instant,
+  now,
+  onAbort,
+  sleep,
+  toMs,
+  toSeconds,
+} from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
 
 /** Does a job. What it returns is the result, and what it throws fails the attempt. */
@@ -201,9 +211,11 @@ export class Worker implements Drainable {
     }
   }
 
-  #onBatch({ items, bytes, link, grant }: Batch, handler: Handler): void {
-    // After a long block of the event loop, another worker may have these jobs, or soon will.
-    const isStale = elapsedMs(this.#polledAt) > Math.max(LATE_MS_MIN, (this.#leaseMs() * 2) / 3);
+  #onBatch({ items, bytes, link, delayedSince, grant }: Batch, handler: Handler): void {
+    // After a long block or silence, another worker may have these jobs, or soon will.
+    const isDelayed = delayedSince && elapsedMs(delayedSince) > elapsedMs(this.#polledAt);
+    const since = isDelayed ? delayedSince : this.#polledAt;
+    const isStale = elapsedMs(since) > Math.max(LATE_MS_MIN, (this.#leaseMs() * 2) / 3);
     if (isStale) void this.#notePoll();
     for (const item of items) {
       if (item.event === "working") {
@@ -214,7 +226,7 @@ export class Worker implements Drainable {
       } else if (item.event === "job" && this.#feed) {
         this.#feed.accepted++;
         this.#feed.slots--;
-        const attempt = new Attempt(this.#state, item as unknown as WireJob, link, this.#polledAt);
+        const attempt = new Attempt(this.#state, item as unknown as WireJob, link, since);
         void this.#occupySlot(attempt, handler, isStale);
       }
     }

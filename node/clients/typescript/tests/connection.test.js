@@ -129,7 +129,7 @@ test("a worker outlasts a proxy's own errors", async (t) => {
 });
 
 test("a worker that starts during a proxy's error 500 waits for its node", async (t) => {
-  const node = { refusal: [500, "no route"] };
+  const node = { refusal: [500, '{"type": "about:blank"}'] };
   const url = await mockNode(t, simpleNode(), node);
   const mesh = new Mesh({ url, onWarning: () => delete node.refusal });
   await mesh.work("jobs", () => mesh.drain());

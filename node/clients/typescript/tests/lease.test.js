@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Mesh } from "../dist/index.js";
-import { block, mockNode, simpleNode, until } from "./mock-node.js";
+import { block, mockNode, simpleNode, skippingClock, until } from "./mock-node.js";
 
 const CHECKS = {
   lost: (owner) => assert.equal(owner.lost, true),
@@ -48,16 +48,6 @@ for (const limit of ["alive", "timeLimit"]) {
     await mesh.work("jobs", handler, { alive: "10m", [limit]: "1m" });
     assert.deepEqual(seen, [false, true]);
   });
-}
-
-/** Returns a function that moves the wall clock forward. */
-function skippingClock(t) {
-  const original = Date.now;
-  let skippedMs = 0;
-  t.mock.method(Date, "now", () => original() + skippedMs);
-  return (ms) => {
-    skippedMs += ms;
-  };
 }
 
 test("a job's lease counts from when its heartbeat was sent", async (t) => {

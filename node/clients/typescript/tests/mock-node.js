@@ -196,3 +196,13 @@ export async function until(isMet) {
 export function block(ms) {
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
 }
+
+/** Returns a function that moves the wall clock forward, as a suspension of the machine does. */
+export function skippingClock(test) {
+  const original = Date.now;
+  let skippedMs = 0;
+  test.mock.method(Date, "now", () => original() + skippedMs);
+  return (ms) => {
+    skippedMs += ms;
+  };
+}
