@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import _socket
+import copy
 import ssl
+from typing import Any
 from urllib.parse import quote, urlsplit
 
 from .errors import NotSent, Unreachable, reason_of
@@ -10,6 +13,9 @@ from .errors import NotSent, Unreachable, reason_of
 
 class Address:
     """The address of a node: `http://127.0.0.1:7480`, `https://[2001:db8::1]:7480/mesh`."""
+
+    place: tuple[Any, ...] = ()
+    """After `resolve`: one of the results of `getaddrinfo`."""
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url if "://" in url else f"http://{url}")
@@ -29,6 +35,14 @@ class Address:
     def authority(self) -> str:
         """The host and the port."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def resolve(self) -> list[Address]:
+        """Give a copy for each IP address of its host, since each may be another node. It blocks."""
+        resolved = []
+        for place in _socket.getaddrinfo(self.host, self.port, 0, _socket.SOCK_STREAM):
+            resolved.append(address := copy.copy(self))
+            address.place = place
+        return resolved
 
     def unreachable(self, error: BaseException) -> NotSent:
         """Explain why no connection could be opened, and what to do about it."""

@@ -162,24 +162,18 @@ def wait_for_sockets(reads: list[int], writes: list[int], seconds: float) -> lis
 
 
 def _connect(address: Address, within: float) -> _socket.socket:
-    failure = OSError("the name has no address")
-    places = _socket.getaddrinfo(address.host, address.port, 0, socket.SOCK_STREAM)
-    for family, kind, protocol, _, place in places:
-        try:
-            with contextlib.ExitStack() as cleanup:
-                sock = _socket.socket(family, kind, protocol)
-                cleanup.callback(sock.close)
-                if hasattr(os, "register_at_fork"):
-                    _inodes[sock.fileno()] = os.fstat(sock.fileno())
-                sock.settimeout(within)
-                sock.connect(place)
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                cleanup.pop_all()
-                return sock
-        except OSError as error:
-            failure = error
-    raise failure
+    family, kind, protocol, _, place = address.place
+    with contextlib.ExitStack() as cleanup:
+        sock = _socket.socket(family, kind, protocol)
+        cleanup.callback(sock.close)
+        if hasattr(os, "register_at_fork"):
+            _inodes[sock.fileno()] = os.fstat(sock.fileno())
+        sock.settimeout(within)
+        sock.connect(place)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        cleanup.pop_all()
+    return sock
 
 
 def _leave_to_parent() -> None:

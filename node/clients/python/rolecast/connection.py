@@ -2,10 +2,14 @@
 
 Sockets and proxies buffer megabytes, behind which a renewal would come too late. Long frames
 therefore wait for a window, which the node's pongs open, and short ones pass them.
+
+When a heartbeat is missing, the node, the network or this process has stalled. The connection is then
+*in doubt* until the node answers a ping: it may be dead, and what it brings may be as old as the stall.
 """
 
 from __future__ import annotations
 
+import json
 import time
 from collections import deque
 from collections.abc import Callable
@@ -28,12 +32,17 @@ Outcome: TypeAlias = Answer | Exception
 SHORT_BYTES_MAX = 1 << 10
 """A call with a longer body waits for the window."""
 
+DOUBTED_AFTER_S = 5.0
+"""So much silence puts a connection in doubt: the node sends a heartbeat every 4 s."""
+
 # The protocol sets these two.
 _WINDOW_BYTES = 256 << 10
 _UPLOAD_CREDIT_BYTES = 256 << 10
 _ID_MAX = (1 << 32) - 1
-# The node sends a heartbeat every 4 s, so a longer silence means that something has stalled.
-_STALL_S = 6.0
+# A silent node is left in time to renew the leases of kept jobs, which have 15 s, at another one.
+_LEFT_AFTER_S = 8.0
+_PONG_WITHIN_S = 1.0
+_WINDOW_PING, _DOUBT_PING = 1, 2
 
 
 class Exchange:
@@ -88,11 +97,16 @@ class Connection:
 
     has_streams = True
 
-    def __init__(
-        self, address: Address, on_outcome: Callable[[Exchange, Outcome], None], is_stopping: bool
-    ) -> None:
+    def __init__(self, address: Address, on_outcome: Callable[[Exchange, Outcome], None]) -> None:
         self.address = address
-        self.is_stopping = is_stopping
+        self.is_stopping = False
+        self.is_ready = True
+        """Whether the node is part of its mesh."""
+        self.is_in_doubt = False
+        self.replace_at = inf
+        """While it is in doubt: from when on a connection that works takes its place."""
+        self.on_confirmed: Callable[[], object] = lambda: None
+        """What is called when a doubt ends."""
         self.is_open = True
         self.heard_at = time.monotonic()
         self.output: list[bytes] = []
@@ -109,9 +123,24 @@ class Connection:
         self._unpinged_bytes = 0
         self._pings: deque[int] = deque()
         """For each unanswered ping, the bytes that its pong returns to the window."""
-        self._stalled_at = inf
+        self._stalled_at = 0.0
         self._unparsed = b""
         self._partial: dict[int, tuple[int, list[bytes]]] = {}
+
+    @property
+    def is_last_resort(self) -> bool:
+        """Whether any other node would be better."""
+        return self.is_stopping or not self.is_ready
+
+    def doubt(self) -> None:
+        """Ask the node for a sign of life, after `DOUBTED_AFTER_S` without one."""
+        self.is_in_doubt, self._stalled_at = True, self.heard_at
+        self.replace_at = max(self.heard_at + _LEFT_AFTER_S, time.monotonic() + _PONG_WITHIN_S)
+        self.urgent.append(frame(frames.PING, _DOUBT_PING))
+
+    def delay_max(self) -> float:
+        """Say for how many seconds a stall may have held up the latest frame."""
+        return self.heard_at - self._stalled_at if self.is_in_doubt else 0.0
 
     def start(self, exchange: Exchange) -> None:
         """Make an attempt at a call."""
@@ -137,11 +166,7 @@ class Connection:
 
     def handle_bytes(self, data: bytes) -> None:
         """Take what the node has sent; `ValueError` says that the connection cannot go on."""
-        now = time.monotonic()
-        if now > self.heard_at + _STALL_S:
-            self._stalled_at = min(self._stalled_at, self.heard_at)
-            self._ping(0)
-        self.heard_at = now
+        self.heard_at = time.monotonic()
         found, self._unparsed = frames.split(self._unparsed + data)
         for kind, number, content in found:
             if kind == RESPONSE:
@@ -149,9 +174,11 @@ class Connection:
             else:
                 self._on_frame(kind, number, content)
 
-    def delay_max(self) -> float:
-        """Say for how many seconds a stall may have held up what arrives, until a pong ends that doubt."""
-        return max(0.0, self.heard_at - self._stalled_at)
+    def handle_hello(self, content: bytes) -> None:
+        """Take the node's hello, which it repeats when its state changes."""
+        hello = json.loads(content)
+        self.is_stopping = bool(hello.get("stopping"))
+        self.is_ready = hello.get("ready") is not False
 
     def handle_block(self, upload: Upload, block: bytes | memoryview | Exception) -> None:
         """Take the next block of a file, which is empty at its end."""
@@ -225,12 +252,9 @@ class Connection:
             self._window -= size
             self._unpinged_bytes += size
             if self._unpinged_bytes >= CONTENT_BYTES_MAX:
-                self._ping(self._unpinged_bytes)
+                self._pings.append(self._unpinged_bytes)
                 self._unpinged_bytes = 0
-
-    def _ping(self, size: int) -> None:
-        self._pings.append(size)
-        self.output.append(frame(frames.PING, 1))
+                self.output.append(frame(frames.PING, _WINDOW_PING))
 
     def _continue_upload(self) -> int:
         """Make a frame for the first upload that can go on, and give its length."""
@@ -257,11 +281,14 @@ class Connection:
         if kind == frames.PING:
             self.output.append(frame(frames.PONG, number))
         elif kind == frames.PONG:
-            if number and self._pings:
+            if number == _WINDOW_PING and self._pings:
                 self._window += self._pings.popleft()
-                if 0 not in self._pings:
-                    self._stalled_at = inf
                 self._fill_window()
+            elif number == _DOUBT_PING:
+                self.is_in_doubt, self.replace_at = False, inf
+                self.on_confirmed()
+        elif kind == frames.HELLO:
+            self.handle_hello(content)
         elif kind == frames.CLOSE:
             raise ValueError(error_of(500, "json", content).detail)
         elif exchange := self._open.get(number):

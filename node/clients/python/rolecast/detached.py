@@ -35,7 +35,7 @@ class Detached(Connection):
         on_outcome: Callable[[Exchange, Outcome], None],
         post: Callable[[Callable[[], object]], None],
     ) -> None:
-        super().__init__(address, on_outcome, is_stopping=False)
+        super().__init__(address, on_outcome)
         self._endpoint = endpoint
         self._post = post
         self._running: dict[Exchange, list[Channel]] = {}

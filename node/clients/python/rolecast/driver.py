@@ -21,9 +21,10 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
+from .address import Address
 from .calls import Endpoint
 from .channel import Bell, wait_for_sockets
-from .connection import Connection, Exchange, Upload
+from .connection import DOUBTED_AFTER_S, Connection, Exchange, Upload
 from .detached import Detached
 from .errors import RolecastError, reason_of
 from .greenlets import native_ident, native_lock, start_thread
@@ -62,8 +63,6 @@ class Driver:
         self._running = native_lock()
         self._bell: Bell | None = None
         self._read_at = 0.0
-        self._first_address = 0
-        self._has_reached = False
         self._is_closing = False
         self._reading_files: set[Exchange] = set()
         _drivers.add(self)
@@ -172,7 +171,7 @@ class Driver:
                 return None
             due_at = self.session.poll_deadline()
             for connection, transport in self._transports.items():
-                due_at = min(due_at, connection.heard_at + SILENT_MAX_S)
+                due_at = min(due_at, self._silence_ends_at(connection))
                 if not isinstance(transport, WebSocket):
                     continue
                 if transport.channel.unsent:
@@ -185,11 +184,21 @@ class Driver:
             bell.clear()
         return ready
 
+    def _silence_ends_at(self, connection: Connection) -> float:
+        """Say when a silent connection is put in doubt or, after that, ended."""
+        if not connection.is_in_doubt:
+            return connection.heard_at + DOUBTED_AFTER_S
+        if connection is self.session.current:
+            return connection.heard_at + SILENT_MAX_S
+        return connection.replace_at
+
     def _read(self) -> None:
         for connection, transport in list(self._transports.items()):
+            silent_s = self._read_at - connection.heard_at
+            if silent_s >= DOUBTED_AFTER_S and not connection.is_in_doubt:
+                connection.doubt()
             if isinstance(transport, WebSocket):
                 try:
-                    silent_s = self._read_at - connection.heard_at
                     connection.handle_bytes(transport.receive())
                     # After a stall of this process, the end may wait behind old heartbeats.
                     if silent_s > 1.0:
@@ -237,42 +246,37 @@ class Driver:
         for connection in list(self._transports):
             if closes:
                 self._disconnect(connection, ConnectionError("the program has closed it"))
-            elif now >= connection.heard_at + SILENT_MAX_S:
-                self._prefer_address_after(connection)
+            elif connection.is_in_doubt and now >= self._silence_ends_at(connection):
                 self._disconnect(connection, TimeoutError("timed out"))
         if session.poll_dial():
-            if session.current is not None and session.current.is_stopping:
-                self._prefer_address_after(session.current)
             try:
-                start_thread(self._dial, "rolecast-dial")
+                start_thread(partial(self._dial, session.current), "rolecast-dial")
             except RuntimeError as error:
                 session.handle_unreachable(self._endpoint.addresses[0].unreachable(error))
 
-    def _prefer_address_after(self, connection: Connection) -> None:
-        self._first_address = self._endpoint.addresses.index(connection.address) + 1
-
-    def _dial(self) -> None:
-        reached = dial(self._endpoint, self._first_address, self._has_reached)
+    def _dial(self, former: Connection | None) -> None:
+        reached = dial(self._endpoint, former, self.session.handle_outcome)
         if isinstance(reached, Greeted):
             self.post(partial(self._on_greeted, reached))
         else:
             self.post(partial(self.session.handle_unreachable, reached))
 
     def _on_greeted(self, greeted: Greeted) -> None:
-        session, address, transport = self.session, greeted.address, greeted.transport
-        self._has_reached = True
-        self._first_address = self._endpoint.addresses.index(address)
-        if transport is None:
-            detached = Detached(self._endpoint, address, session.handle_outcome, self.post)
-            session.handle_connected(detached)
-            return
-        connection = Connection(address, session.handle_outcome, greeted.is_stopping)
-        connection.handle_bytes(greeted.unparsed)
+        session, former = self.session, self.session.current
+        connection, transport = greeted.connection, greeted.transport
         # The program may have given up, and closed its mesh, in the meantime.
-        self._is_closing |= not self._is_needed()
+        self._is_closing |= transport is not None and not self._is_needed()
+        if former and former.is_in_doubt:
+            self._disconnect(former, TimeoutError("timed out"))
+        if transport is None:
+            self._detach(connection.address)
+            return
         if not session.handle_connected(connection):
             transport.close()
             return
+        # A stopping node finishes its calls, and ends its streams itself.
+        if former and not former.is_ready and not former.is_stopping:
+            self._disconnect(former, ConnectionError("it is cut off from its mesh"))
         self._transports[connection] = transport
         if isinstance(transport, PlainHttp):
             transport.begin(
@@ -282,6 +286,12 @@ class Driver:
         else:
             transport.channel.sock.setblocking(False)
             self.websocket = transport
+
+    def _detach(self, address: Address) -> None:
+        session = self.session
+        session.handle_connected(
+            Detached(self._endpoint, address, session.handle_outcome, self.post)
+        )
 
     def _on_bytes(self, connection: Connection, data: bytes) -> None:
         try:
@@ -296,7 +306,7 @@ class Driver:
             self.websocket = self.guest_socket = None
         connection.close(reason_of(error), transport.close())
         if isinstance(error, NoAffinity) and connection is self.session.current:
-            self._on_greeted(Greeted(connection.address, None))
+            self._detach(connection.address)
 
 
 def is_in_turn() -> bool:

@@ -28,6 +28,7 @@ SILENT_MAX_S = 20.0
 # These are guesses.
 _SWEEP_EVERY_MIN_S = 0.05
 _DIAL_EVERY_MIN_S = 0.05
+_MOVE_AGAIN_AFTER_S = 5.0
 _CONNECTION_AWAITED_MIN_S = 1.0
 
 _NO_AFFINITY = (
@@ -47,8 +48,8 @@ class Session:
         self._endpoint = endpoint
         self._lanes = Lanes(self._on_turn)
         self._unconnected: dict[Exchange, None] = {}
-        self._wants_other_node = False
-        self._dial_after = 0.0
+        """The calls that wait for a connection, or for the end of a doubt about the current one."""
+        self._dial_after = self._move_after = 0.0
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._timer_numbers = itertools.count()
         self._sweep_at = inf
@@ -141,13 +142,15 @@ class Session:
         """Take a connection, and say whether it is of use. An earlier one keeps its calls."""
         waiting = self._end_dial()
         former = self.current
-        is_better = not (
-            former and former.is_open and former.has_streams and connection.is_stopping
+        is_better = not (former and former.is_open and former.has_streams) or (
+            former.is_last_resort and not connection.is_last_resort
         )
         if is_better:
-            self.current = connection
+            self.current, connection.on_confirmed = connection, self._send_unconnected
+        if is_better and not connection.is_last_resort:
+            self._move_after = 0.0
         for exchange in waiting:
-            if exchange.credit and not connection.has_streams:
+            if exchange.credit and is_better and not connection.has_streams:
                 self._fail(exchange, NotSent(_NO_AFFINITY, type="no-affinity"))
             else:
                 self._send(exchange)
@@ -178,7 +181,7 @@ class Session:
         """Plan the next attempt, or raise the error."""
         call, lane, earlier = exchange.call, exchange.lane, exchange.error
         if error.type == "closed" and self.current and exchange.connection is self.current:
-            self.current.is_stopping = self._wants_other_node = True
+            self.current.is_stopping, self._move_after = True, 0.0
         # A send that may have arrived once must never be reported as not sent.
         if not (lane and earlier and earlier.may_have_arrived) or error.may_have_arrived:
             exchange.error = error
@@ -211,13 +214,23 @@ class Session:
         connection, within = exchange.via, exchange.call.silence_max
         if connection is None or not connection.is_open:
             connection = self.current
-        if connection and connection.is_open and (connection.has_streams or not exchange.credit):
+        if (
+            connection
+            and connection.is_open
+            and not (connection.is_in_doubt and connection is self.current)
+            and (connection.has_streams or not exchange.credit)
+        ):
             exchange.connection = connection
             connection.start(exchange)
         else:
             self._unconnected[exchange] = None
             within = max(within, _CONNECTION_AWAITED_MIN_S)
         self._limit(exchange, time.monotonic() + within)
+
+    def _send_unconnected(self) -> None:
+        waiting, self._unconnected = self._unconnected, {}
+        for exchange in waiting:
+            self._send(exchange)
 
     def _limit(self, exchange: Exchange, deadline: float) -> None:
         exchange.deadline = deadline
@@ -246,10 +259,17 @@ class Session:
             self._lanes.leave(exchange.lane, exchange)
 
     def _dial_at(self) -> float:
-        return self._dial_after if self._unconnected or self._wants_other_node else inf
+        current = self.current
+        if current and current.is_open and current.is_in_doubt:
+            return max(self._dial_after, self._move_after, current.replace_at)
+        if self._unconnected:
+            return self._dial_after
+        if current and current.is_open and current.is_last_resort:
+            return max(self._dial_after, self._move_after)
+        return inf
 
     def _end_dial(self) -> dict[Exchange, None]:
-        self._wants_other_node = False
-        self._dial_after = time.monotonic() + _DIAL_EVERY_MIN_S
+        now = time.monotonic()
+        self._dial_after, self._move_after = now + _DIAL_EVERY_MIN_S, now + _MOVE_AGAIN_AFTER_S
         waiting, self._unconnected = self._unconnected, {}
         return waiting

@@ -10,7 +10,7 @@ import json
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from http.client import BadStatusLine, HTTPException, HTTPResponse, RemoteDisconnected
@@ -20,6 +20,7 @@ from . import frames
 from .address import Address
 from .calls import Answer, Endpoint
 from .channel import READ_BYTES, Channel, wait_for_sockets
+from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError, Unreachable, error_of, reason_of
 from .greenlets import Flag, start_thread
 from .session import SILENT_MAX_S
@@ -232,35 +233,33 @@ Transport: TypeAlias = WebSocket | PlainHttp
 class Greeted:
     """A node that has been reached."""
 
-    address: Address
+    connection: Connection
     transport: Transport | None
     """None behind a balancer that has neither WebSocket nor affinity."""
-    is_stopping: bool = False
-    unparsed: bytes = b""
 
 
-def dial(endpoint: Endpoint, first: int, has_reached: bool) -> Greeted | RolecastError:
-    """Try each address once, from this index on. A node that is about to stop is the last resort.
+def dial(
+    endpoint: Endpoint, former: Connection | None, on_outcome: Callable[[Exchange, Outcome], None]
+) -> Greeted | RolecastError:
+    """Try each IP address once. A node that stops or is not ready is the last resort.
 
-    If the program `has_reached` a node before, whatever else answers is a passing error.
+    If the program has had a `former` connection, whatever answers instead of a node is a passing error.
     """
-    addresses = endpoint.addresses[first:] + endpoint.addresses[:first]
-    within = CONNECT_WITHIN_S if len(addresses) == 1 else _NEXT_ADDRESS_AFTER_S
-    stopping: Greeted | None = None
+    last_resort: Greeted | None = None
     errors: list[RolecastError] = []
-    for address in addresses:
+    for address, within in _candidates(endpoint, former, errors):
         try:
-            greeted = _greet(endpoint, address, within)
+            greeted = _greet(endpoint, Connection(address, on_outcome), within)
         except Exception as error:
-            errors.append(_not_sent(address, error, has_reached))
+            errors.append(_not_sent(address, error, has_reached=former is not None))
             continue
-        if not greeted.is_stopping:
+        if not greeted.connection.is_last_resort:
             return greeted
-        stopping = stopping or greeted
-    if stopping is not None:
-        return stopping
+        last_resort = last_resort or greeted
+    if last_resort is not None:
+        return last_resort
     # The choice decides whether calls are repeated. Another node would refuse a wrong token too.
-    chosen = max(errors, key=lambda error: (error.status == 401, error.is_temporary))
+    chosen = max(errors, key=_precedence)
     detail = "; ".join(dict.fromkeys(error.detail for error in errors))
     return type(chosen)(detail, type=chosen.type, status=chosen.status)
 
@@ -272,31 +271,59 @@ def answer_of(response: HTTPResponse) -> Answer:
         return Answer(response.status, fields, response.read())
 
 
-def _greet(endpoint: Endpoint, address: Address, within: float) -> Greeted:
+def _candidates(
+    endpoint: Endpoint, former: Connection | None, errors: list[RolecastError]
+) -> Iterator[tuple[Address, float]]:
+    """Give what to try, and for how long: first the former node, or last if that was left."""
+    names = [str(address) for address in endpoint.addresses]
+    first = names.index(str(former.address)) if former else 0
+    known = former.address.place if former else ()
+    is_left = former is not None and (former.is_in_doubt or former.is_last_resort)
+    last_within = CONNECT_WITHIN_S if len(names) == 1 else _NEXT_ADDRESS_AFTER_S
+    postponed = []
+    for named in endpoint.addresses[first:] + endpoint.addresses[:first]:
+        try:
+            resolved = sorted(named.resolve(), key=lambda address: address.place != known)
+        except (OSError, UnicodeError) as error:
+            errors.append(named.unreachable(error))
+            continue
+        for address in resolved:
+            if is_left and address.place == known:
+                postponed.append((address, last_within))
+            else:
+                yield address, last_within if address is resolved[-1] else _NEXT_ADDRESS_AFTER_S
+    yield from postponed
+
+
+def _precedence(error: RolecastError) -> tuple[bool, bool]:
+    return error.status == 401, error.is_temporary
+
+
+def _greet(endpoint: Endpoint, connection: Connection, within: float) -> Greeted:
     if HAS_WEBSOCKETS:
         try:
-            return _await_hello(address, WebSocket(endpoint, address, within))
+            return _await_hello(connection, WebSocket(endpoint, connection.address, within))
         except _NoUpgrade:
             pass
     try:
-        transport = PlainHttp(endpoint, address, within)
-        greeted = _await_hello(address, transport)
+        transport = PlainHttp(endpoint, connection.address, within)
+        greeted = _await_hello(connection, transport)
         transport.check_affinity()
     except NoAffinity:
-        return Greeted(address, None)
+        return Greeted(connection, None)
     return greeted
 
 
-def _await_hello(address: Address, transport: Transport) -> Greeted:
-    unparsed = b""
+def _await_hello(connection: Connection, transport: Transport) -> Greeted:
+    received = b""
     while True:
-        found, unparsed = frames.split(unparsed + transport.receive())
-        for kind, _, content in found:
+        received += transport.receive()
+        for kind, _, content in frames.split(received)[0]:
             if kind == frames.CLOSE:
                 raise error_of(json.loads(content)["status"], "json", content)
             if kind == frames.HELLO:
-                is_stopping = bool(json.loads(content).get("stopping"))
-                return Greeted(address, transport, is_stopping, unparsed)
+                connection.handle_bytes(received)
+                return Greeted(connection, transport)
 
 
 def _refusal(address: Address, response: HTTPResponse) -> RolecastError:

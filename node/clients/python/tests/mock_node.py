@@ -161,7 +161,7 @@ class MockNode:
         self.hellos = []
         self.peers = []
         self.upgrades = True
-        self.is_stopping = False
+        self.hello = {}
         self._answers = defaultdict(deque)
         self._changed = threading.Condition()
         self._server = _Server(("127.0.0.1", port), _Handler)
@@ -268,7 +268,7 @@ class _Peer:
 
     def __init__(self, handler, protocol):
         self.node = handler.server.node
-        self.has_left = False
+        self.has_left = self.is_silent = False
         self._sock = handler.connection
         self._protocol = protocol
         self._writing = threading.Lock()
@@ -287,12 +287,12 @@ class _Peer:
             socket.socket.shutdown(self._sock, socket.SHUT_WR)
 
     def receive(self, message):
-        while message:
+        while message and not self.is_silent:
             kind, number, length = struct.unpack_from(">BII", message)
             content, message = message[9 : 9 + length], message[9 + length :]
             if kind == HELLO:
                 self.node.hellos.append(json.loads(content))
-                self.send(HELLO, 0, json.dumps({"stopping": self.node.is_stopping}).encode())
+                self.send(HELLO, 0, json.dumps(self.node.hello).encode())
             elif kind == PING:
                 self.send(PONG, number)
             elif kind & ~MORE == CALL:

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import signal
+import socket
 import threading
 import unittest
 from unittest import mock
@@ -17,7 +18,7 @@ from rolecast.connection import Connection, Exchange
 from rolecast.payload import Body
 
 from .case import NodeCase
-from .clients import ClientCase, on_loop
+from .clients import ClientCase, in_thread, on_loop
 from .harness import PATIENCE_S, eventually
 from .mock_node import (
     CONNECT,
@@ -29,21 +30,21 @@ from .mock_node import (
     document,
     event,
     job,
+    page,
     problem,
 )
 
 SEND = "POST /v1/roles/chat/messages"
 READ = "GET /v1/roles/chat/messages"
 WORK = "POST /v1/queues/q/work"
+NOT_READY = (frames.HELLO, 0, b'{"ready": false}')
 SENT = document({"id": "a", "holders": 1})
 
 
 class Frames(unittest.TestCase):
     def setUp(self):
         self.outcomes = []
-        self.connection = Connection(
-            Address("node"), lambda _, end: self.outcomes.append(end), False
-        )
+        self.connection = Connection(Address("node"), lambda _, end: self.outcomes.append(end))
 
     def start(self, payload=b""):
         self.connection.start(exchange := Exchange(Call("POST", "/"), Body(payload), print))
@@ -89,6 +90,8 @@ class Connecting(ClientCase):
         self.node, self.other = MockNode(), MockNode()
         self.addCleanup(self.node.close)
         self.addCleanup(self.other.close)
+        for node in (self.node, self.other):
+            node.on("GET /v1/node", document({"node": node.url}))
 
     @mock.patch("rolecast.transports.HAS_WEBSOCKETS", False)
     def test_without_the_library_it_uses_plain_http(self):
@@ -112,14 +115,53 @@ class Connecting(ClientCase):
             [hello["program"] for hello in self.node.hellos], ["own", "daemon", "bill.py"]
         )
 
-    def test_a_node_that_stops_is_the_last_resort(self):
-        self.node.is_stopping = True
-        for node in (self.node, self.other):
-            node.on("GET /v1/node", document({"node": node.url}))
-        self.assertEqual(
-            self.connect([self.node.url, self.other.url]).node()["node"], self.other.url
-        )
-        self.assertEqual(self.connect(self.node.url).node()["node"], self.node.url)
+    def test_a_node_that_stops_or_is_not_ready_is_the_last_resort(self):
+        for self.node.hello in ({"stopping": True}, {"ready": False}):
+            both = self.connect([self.node.url, self.other.url])
+            self.assertEqual(both.node()["node"], self.other.url)
+            self.assertEqual(self.connect(self.node.url).node()["node"], self.node.url)
+
+    def test_a_listener_leaves_a_node_that_is_no_longer_ready(self):
+        self.node.on(READ, Stream([event("holding", 1)]))
+        self.other.on(READ, Stream([event("message", 2, payload="x")]))
+        mesh = self.connect([self.node.url, self.other.url])
+        with self.assertLogs("rolecast"), mesh.listen("chat") as messages:
+            in_thread(lambda: self.node.wait_for(READ) and self.node.peers[0].send(*NOT_READY))
+            self.assertEqual(next(messages).text, "x")
+
+    def stall(self, mesh, seconds):
+        """Have the connection's last frame be so old."""
+        driver = mesh._blocking.driver
+        with driver._turning:
+            driver.session.current.heard_at -= seconds
+            driver._read_at = 0.0
+        driver.wake()
+
+    @mock.patch("rolecast.driver.SILENT_MAX_S", 10 * PATIENCE_S)
+    def test_calls_leave_a_silent_node_without_being_written_to_it(self):
+        self.other.on(SEND, SENT)
+        mesh = self.connect([self.node.url, self.other.url], patience=0)
+        mesh.node()
+        self.node.peers[0].is_silent = True
+        self.stall(mesh, 9)
+        self.assertEqual(mesh.send("chat", "x").id, "a")
+        eventually(lambda: self.node.peers[0].has_left)
+
+    @mock.patch("rolecast.connection._PONG_WITHIN_S", PATIENCE_S)
+    def test_a_connection_that_answers_after_a_stall_stays(self):
+        mesh = self.connect([self.node.url, self.other.url])
+        mesh.node()
+        self.stall(mesh, 9)
+        self.assertEqual((mesh.node()["node"], len(self.node.hellos)), (self.node.url, 1))
+
+    def test_each_address_of_a_name_is_tried(self):
+        self.node.on(CONNECT, page(503))
+        places = [
+            socket.getaddrinfo("127.0.0.1", node.port, 0, socket.SOCK_STREAM)[0]
+            for node in (self.node, self.other)
+        ]
+        with mock.patch("_socket.getaddrinfo", return_value=places):
+            self.assertEqual(self.connect(self.node.url).node()["node"], self.other.url)
 
     def test_a_job_ends_at_its_stopping_node_while_its_worker_moves_on(self):
         self.node.on(WORK, Feed(Stream([job(1), problem(503, "closed")])), problem(503, "closed"))
