@@ -32,7 +32,7 @@ import {
   readNumber,
 } from "./frames.js";
 import { isConnectFailure } from "./http.js";
-import type { Exchange, Link, Receiver, Request } from "./link.js";
+import type { Exchange, Link, NodeState, Receiver, Request } from "./link.js";
 import { chunksOf } from "./payload.js";
 import { endOfTurn, isPage, pollSockets } from "./runtime.js";
 import { afterIfAlive, afterSilence, elapsedMs, type Instant, instant } from "./time.js";
@@ -46,6 +46,14 @@ interface OpenCall extends Exchange {
   upload: Upload | undefined;
   /** A response or a batch whose last continuation has not come. */
   partial: { kind: number; pieces: Uint8Array[] } | undefined;
+}
+
+/** What a node says first, and again when its state changes. */
+interface Hello {
+  node: string;
+  stopping?: boolean;
+  ready?: boolean;
+  expires_in_ms?: number | null;
 }
 
 /** The rest of a body that needs continuations. */
@@ -74,6 +82,8 @@ const IDLE_READER_MS_MAX = 120_000;
 const LINGER_MS = 100;
 /** After this time without a read, a socket may have been closed unnoticed. */
 const FRESH_MS = 2;
+/** This is longer than a call takes by default. */
+const RENEW_BEFORE_MS_MAX = 45_000;
 const ID_MAX = 2 ** 30;
 /** Clients that were dropped without `close` must not use up the sockets. This is a guess. */
 const SPARES_MAX = 8;
@@ -87,10 +97,12 @@ export class Connection implements Link {
   readonly isOrdered = true;
   readonly isVisitor: boolean;
   isOpen = true;
-  isStopping = false;
+  state: NodeState = "ready";
+  /** The id of its node. */
+  node: string | undefined;
   doubtedSince: Instant | undefined;
-  /** Called at each check while it `isSilent`. */
-  onSilent = () => {};
+  /** Called every second. */
+  onCheck = () => {};
   /** Called once, when it has ended. */
   onEnd = () => {};
   readonly #transport: Transport;
@@ -105,6 +117,7 @@ export class Connection implements Link {
   #unpingedBytes = 0;
   #windowBytes = WINDOW_BYTES;
   #greeting: { resolve(): void; reject(why: unknown): void } | undefined;
+  #fresh: { since: Instant; forMs: number } | undefined;
   #lastId = 0;
   #lastCall = { method: "", target: "", lines: "", head: NO_BYTES };
   #lastHead: Head | undefined;
@@ -126,9 +139,17 @@ export class Connection implements Link {
     this.#transport = transport;
   }
 
-  /** Whether it is in doubt, and nothing has arrived from one check to the next. */
   get isSilent(): boolean {
     return this.#unansweredChecks > 1;
+  }
+
+  /** Whether its token expires so soon that further calls could be cut off. */
+  get isExpiring(): boolean {
+    return this.#fresh !== undefined && elapsedMs(this.#fresh.since) >= this.#fresh.forMs;
+  }
+
+  get isIdle(): boolean {
+    return this.#calls.size === 0;
   }
 
   /** Exchanges hellos. It rejects with the type `gone` if POSTs do not reach the node of the GET. */
@@ -176,7 +197,7 @@ export class Connection implements Link {
       grant: (credit) => this.#grant(call, credit),
       cancel: () => this.#cancel(call),
     };
-    if (this.#calls.size === 0) {
+    if (this.isIdle) {
       this.#transport.socket?.ref();
       this.#cancelLinger();
       spares.delete(this);
@@ -193,7 +214,14 @@ export class Connection implements Link {
 
   retire(): void {
     this.#isRetired = true;
-    if (this.#calls.size === 0) this.#onIdle();
+    if (this.isIdle) this.#onIdle();
+  }
+
+  /** Breaks off its streams, whose readers then open them on the current connection. */
+  cutStreams(): void {
+    for (const call of this.#calls.values()) {
+      if (call.request.credit) this.#breakOff(call, "another connection has replaced it");
+    }
   }
 
   /** Closes the transport, and fails the open calls. */
@@ -240,12 +268,22 @@ export class Connection implements Link {
         this.#flushSoon();
         break;
       case Kind.hello:
-        this.isStopping = JSON.parse(textOf(content)).stopping === true;
-        this.#greeting?.resolve();
+        this.#onHello(JSON.parse(textOf(content)));
         break;
       case Kind.close:
         this.end(errorOfProblem(JSON.parse(textOf(content))));
     }
+  }
+
+  #onHello({ node, stopping, ready = true, expires_in_ms: validMs }: Hello): void {
+    this.node = node;
+    this.state = ready ? "ready" : "unready";
+    if (stopping) this.state = "stopping";
+    if (typeof validMs === "number") {
+      const forMs = validMs - Math.min(validMs / 2, RENEW_BEFORE_MS_MAX);
+      this.#fresh ??= { since: this.#heardAt, forMs };
+    }
+    this.#greeting?.resolve();
   }
 
   #onPiece(call: OpenCall, kind: number, piece: Uint8Array, hasMore: boolean): void {
@@ -304,7 +342,7 @@ export class Connection implements Link {
       call.upload.source?.return().catch(() => {});
       call.upload = undefined;
     }
-    if (this.#calls.size === 0 && !this.#hasEnded) this.#onIdle();
+    if (this.isIdle && !this.#hasEnded) this.#onIdle();
   }
 
   #onIdle(): void {
@@ -322,13 +360,14 @@ export class Connection implements Link {
     if (this.doubtedSince) this.#unansweredChecks++;
     if (this.#silentChecks++ >= SILENT_CHECKS_MAX) {
       this.end(`it was silent for ${SILENT_CHECKS_MAX * CHECK_EVERY_MS} ms`);
-    } else if (this.isSilent) {
-      if (this.#calls.size > 0) this.onSilent();
+    } else if (this.isIdle && this.isSilent) {
+      this.retire();
+    } else if (this.isIdle && elapsedMs(this.#idleSince) >= this.#idleMsMax) {
+      if (this.state === "ready") spares.add(this);
       else this.retire();
-    } else if (this.#calls.size === 0) {
-      if (elapsedMs(this.#idleSince) >= this.#idleMsMax) spares.add(this);
       if (spares.size > SPARES_MAX) spares.values().next().value?.retire();
     }
+    if (this.isOpen) this.onCheck();
   }
 
   #doubtAfter(silentMs: number): void {

@@ -13,8 +13,8 @@ import { openTransport, type Transport } from "./transports.js";
 /** How long a node has for its hello, and less if there are others to try. These are guesses. */
 const CONNECT_WITHIN_MS = { only: 20_000, oneOfSeveral: 4000 };
 const UPGRADE_WITHIN_MS = 2500;
-/** While all nodes are stopping, they are not asked more often than this. */
-const LEAVE_EVERY_MS = 250;
+/** How often other nodes are tried while this one refuses calls, or is only a last resort. */
+const LEAVE_EVERY_MS = { refusing: 250, lastResort: 5000 };
 /** The live page tells the programs of one machine apart by this. */
 const AGENT = `rolecast-typescript${nodeProcess ? ` (pid ${nodeProcess.pid})` : ""}`;
 
@@ -31,7 +31,7 @@ export class Dialer {
   /** The address that has worked last. Its node has this client's jobs, locks and readers. */
   #index = 0;
   #dialing: { done: Promise<void>; abandon: AbortController } | undefined;
-  #leaveAt = 0;
+  #leftAt = -Infinity;
   #hasConnected = false;
   /** Resolves when the visitor is on this page. */
   #shown: Promise<unknown> | undefined;
@@ -88,10 +88,10 @@ export class Dialer {
     return new NotSent("not sent: the token function has not returned", { type: "no-token" });
   }
 
-  /** Looks for another node, because this one is stopping. Until then, calls still go to it. */
-  leave(link: Link): void {
-    if (link !== this.#latest || now() < this.#leaveAt) return;
-    this.#leaveAt = now() + LEAVE_EVERY_MS;
+  /** Looks for a better node than that of this link. Until then, calls still go to it. */
+  leave(link: Link, everyMs = LEAVE_EVERY_MS.refusing): void {
+    if (link !== this.#latest || now() < this.#leftAt + everyMs) return;
+    this.#leftAt = now();
     this.connect(this.#index + 1).catch(() => {});
   }
 
@@ -127,31 +127,27 @@ export class Dialer {
 
   async #dialEach(first: number, token: string | undefined, signal: AbortSignal): Promise<void> {
     const errors: unknown[] = [];
-    const silent = [...this.#connections].find((known) => known === this.#latest && known.isSilent);
-    let stopping: Link | undefined;
+    const wasSilent = this.current?.isSilent;
+    let lastResort: Link | undefined;
     for (let turn = 0; turn < this.#urls.length && !signal.aborted; turn++) {
       const index = (first + turn) % this.#urls.length;
       try {
         const link = await this.#dial(this.#urls[index] as string, token, signal);
-        if (silent?.isOpen && !silent.isSilent) {
-          stopping?.retire();
-          return link.retire();
-        }
         // The node that was in use has running jobs, whose ends only it can take.
-        const isFormer = this.#hasConnected && !this.current && link.url === this.#latest?.url;
-        if (!link.isStopping || isFormer) {
-          stopping?.retire();
-          return this.#use(link);
+        const isFormer = !this.current && link.url === this.#latest?.url;
+        if (link.state === "ready" || (link.state === "stopping" && isFormer)) {
+          lastResort?.retire();
+          return wasSilent && this.isConnected ? link.retire() : this.#use(link);
         }
-        if (stopping || (this.current && !silent)) link.retire();
-        else stopping = link;
+        if (lastResort || this.isConnected) link.retire();
+        else lastResort = link;
       } catch (error) {
         errors.push(error);
         // Calls with short timeouts would otherwise never get past a node that hangs.
         if (signal.aborted) this.#index = index + 1;
       }
     }
-    if (stopping) return this.#use(stopping);
+    if (lastResort) return this.#use(lastResort);
     if (errors.length === 0) return;
     const refusal = errors.find((error) => hasType(error, "unauthorized"));
     throw refusal ?? errors.find(isTemporary) ?? errors[0];
@@ -161,16 +157,39 @@ export class Dialer {
     this.#latest = link;
     this.#index = this.#urls.indexOf(link.url);
     this.#hasConnected = true;
-    for (const connection of this.#connections) if (connection.isSilent) this.#onSilent(connection);
+    for (const connection of this.#connections) {
+      if (connection !== link) this.#clear(connection);
+    }
   }
 
-  /** Ends a silent connection once another one works. Until then, its node may only be slow. */
-  #onSilent(connection: Connection): void {
-    if (this.isConnected) {
-      connection.end("it was silent");
-    } else if (this.#dialing === undefined) {
+  /** Looks for a replacement of the current connection if it needs one. */
+  #review(connection: Connection): void {
+    if (this.#dialing) return;
+    if (connection !== this.#latest) {
+      if (this.isConnected) this.#clear(connection);
+    } else if (connection.isSilent) {
       this.#countSilence(connection.url);
-      this.connect(this.#index + 1).catch(() => {});
+      this.leave(connection);
+    } else if (connection.isExpiring && this.#tokens.isRenewable) {
+      this.#tokens.discard();
+      if (connection.isIdle) connection.retire();
+      else this.connect().catch(() => {});
+    } else if (connection.state !== "ready") {
+      this.leave(connection, LEAVE_EVERY_MS.lastResort);
+    }
+  }
+
+  /** Takes from a former connection what is better off with the current one. */
+  #clear(former: Connection): void {
+    const current = this.#latest;
+    if (!(current instanceof Connection)) return;
+    // A visitor's streams resume at the same node without a loss, and a browser has few sockets.
+    const isDouble = former.isVisitor && former.node === current.node;
+    if (former.isSilent) {
+      former.end("it was silent");
+    } else if (isDouble || (former.state === "unready" && current.state === "ready")) {
+      former.cutStreams();
+      former.retire();
     }
   }
 
@@ -224,7 +243,7 @@ export class Dialer {
     };
     globalThis.addEventListener?.("pagehide", onHide);
     this.#connections.add(connection);
-    connection.onSilent = () => this.#onSilent(connection);
+    connection.onCheck = () => this.#review(connection);
     connection.onEnd = () => {
       globalThis.removeEventListener?.("pagehide", onHide);
       this.#connections.delete(connection);

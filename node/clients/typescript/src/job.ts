@@ -26,6 +26,7 @@ export interface WireJob extends WirePayload {
   id?: string | null;
   key?: string | null;
   group?: string | null;
+  lease_ms?: number | null;
 }
 
 /** What the jobs of one worker share. */
@@ -150,6 +151,8 @@ export class Attempt {
   readonly #link: Link;
   readonly #number: number;
   readonly #since: Instant;
+  /** For how long a heartbeat keeps the job. */
+  readonly #aliveMs: number;
   #heartbeats: AbortController | undefined;
   #ending: Promise<boolean> | undefined;
   #isStopped = false;
@@ -162,18 +165,22 @@ export class Attempt {
     this.#link = link;
     this.#number = wire.job;
     this.#since = since;
+    this.#aliveMs = Math.min(worker.aliveMs, wire.lease_ms ?? Infinity);
     this.job = new Job(wire, worker.queue, this);
     this.lease = new Lease(what, since, this.#validMs(since), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
     });
   }
 
-  /** Begins the heartbeats and the timer of the lease, unless they run already. */
-  watch(): void {
-    if (this.#heartbeats || this.#isStopped) return;
+  /** Begins the heartbeats and the timer of the lease. It returns false if those are not due yet. */
+  watch(): boolean {
+    if (this.#heartbeats || this.#isStopped) return true;
+    // An end that is on its way needs heartbeats only if it is held up.
+    if (this.hasEnded && elapsedMs(this.#since) < this.#aliveMs / HEARTBEATS) return false;
     this.#heartbeats = new AbortController();
     this.lease.watch();
     void this.#keepAlive(this.#heartbeats.signal);
+    return true;
   }
 
   /** Whether its end has been sent or is on its way. */
@@ -211,7 +218,8 @@ export class Attempt {
   /** Stops the heartbeats and the timers. */
   stop(): void {
     this.#isStopped = true;
-    this.#heartbeats?.abort();
+    // Without a reason, this would record a stack trace.
+    this.#heartbeats?.abort("stopped");
     this.lease.settle();
   }
 
@@ -261,10 +269,7 @@ export class Attempt {
 
   /** Sends heartbeats until the node has the job's end, which may be held up, or the job is lost. */
   async #keepAlive(signal: AbortSignal): Promise<void> {
-    const worker = this.#worker;
-    const everyMs = Math.min(worker.aliveMs, worker.timeLimitMs) / HEARTBEATS;
-    // An end that is on its way needs heartbeats only if it is held up.
-    if (this.hasEnded) await sleep(everyMs - elapsedMs(this.#since), signal);
+    const everyMs = Math.min(this.#aliveMs, this.#worker.timeLimitMs) / HEARTBEATS;
     while (!signal.aborted && !this.lease.checkLost()) {
       try {
         // The first extends the lease at once, and the second waits for a cancellation.
@@ -282,13 +287,12 @@ export class Attempt {
   }
 
   async #heartbeat(wait: number | undefined, signal: AbortSignal): Promise<void> {
-    const { caller, aliveMs } = this.#worker;
     const sent = instant();
-    await caller.call({
+    await this.#worker.caller.call({
       method: "POST",
       path: `/v1/jobs/${this.#number}/alive`,
       limits: wait === undefined ? {} : { wait },
-      timeoutMs: wait ?? aliveMs / HEARTBEATS,
+      timeoutMs: wait ?? this.#aliveMs / HEARTBEATS,
       patienceMs: 0,
       kind: "urgent",
       via: this.#link,
@@ -299,8 +303,7 @@ export class Attempt {
 
   /** Returns for how long the job stays with this worker without another heartbeat. */
   #validMs(since: Instant): number {
-    const { aliveMs, timeLimitMs } = this.#worker;
-    return Math.min(aliveMs, this.takenAt + timeLimitMs - since.monotonicMs);
+    return Math.min(this.#aliveMs, this.takenAt + this.#worker.timeLimitMs - since.monotonicMs);
   }
 }
 

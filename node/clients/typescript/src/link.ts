@@ -45,6 +45,9 @@ export interface Exchange {
   cancel(): void;
 }
 
+/** An `unready` node has not found the mesh. */
+export type NodeState = "ready" | "stopping" | "unready";
+
 /** A way to a node. */
 export interface Link {
   readonly url: string;
@@ -52,10 +55,12 @@ export interface Link {
   readonly isOpen: boolean;
   /** Whether requests arrive in the order in which they were started. */
   readonly isOrdered: boolean;
-  /** Whether its node has said that it is about to stop. */
-  readonly isStopping: boolean;
+  /** What its node has said of itself. One that is not `ready` is a last resort. */
+  readonly state: NodeState;
   /** Unless its node is known to respond: when it was last heard before its silence. */
   readonly doubtedSince?: Instant | undefined;
+  /** Whether a ping has not ended that doubt in time. */
+  readonly isSilent?: boolean;
   /** Whether its streams are those of a visitor. */
   readonly isVisitor?: boolean;
   start(request: Request, receiver: Receiver): Exchange;
@@ -75,7 +80,7 @@ const SINGLE_REQUESTS_FOR_MS = 10_000;
 export class SingleRequests implements Link {
   readonly url: string;
   readonly isOrdered = false;
-  readonly isStopping = false;
+  readonly state = "ready";
   readonly #http: Http;
   readonly #headers: (signal: AbortSignal) => Promise<Record<string, string>>;
   readonly #until = now() + SINGLE_REQUESTS_FOR_MS;

@@ -89,6 +89,8 @@ const SLOTS_MAX = 65_536;
 const DELETE_FEED_WITHIN_MS = 2000;
 /** A job's first lease begins early by at most one such part of its length. */
 const CHECKS_PER_LEASE = 20;
+/** A consumer's default. The worker learns the actual lease only with its first job. */
+const KEPT_LEASE_MS = 15_000;
 /** A job that ends sooner costs no heartbeat and no timer. */
 const WATCH_AFTER_MS = 50;
 /** A job that waits no longer than this is begun, however short its time limit is. */
@@ -112,6 +114,8 @@ export class Worker implements Drainable {
   #cancelWatch: (() => void) | undefined;
   /** When the sockets were last known to be read. A job may have lain in one since then. */
   #polledAt = instant();
+  /** The lease of the latest kept job. */
+  #keptLeaseMs = Infinity;
   #hasAnswer = false;
   #isStandby = false;
   #notice = "";
@@ -212,6 +216,8 @@ export class Worker implements Drainable {
   }
 
   #onBatch({ items, bytes, link, delayedSince, grant }: Batch, handler: Handler): void {
+    this.#keptLeaseMs =
+      (items.at(-1) as Partial<WireJob> | undefined)?.lease_ms ?? this.#keptLeaseMs;
     // After a long block or silence, another worker may have these jobs, or soon will.
     const isDelayed = delayedSince && elapsedMs(delayedSince) > elapsedMs(this.#polledAt);
     const since = isDelayed ? delayedSince : this.#polledAt;
@@ -224,10 +230,10 @@ export class Worker implements Drainable {
         this.#era = working.era ?? this.#era;
         this.#passOnWarnings(working);
       } else if (item.event === "job" && this.#feed) {
+        const job = item as unknown as WireJob;
         this.#feed.accepted++;
         this.#feed.slots--;
-        const attempt = new Attempt(this.#state, item as unknown as WireJob, link, since);
-        void this.#occupySlot(attempt, handler, isStale);
+        void this.#occupySlot(new Attempt(this.#state, job, link, since), handler, isStale);
       }
     }
     if (this.#feed) this.#feed.owedBytes += bytes;
@@ -241,8 +247,7 @@ export class Worker implements Drainable {
       const dueBy = now() - WATCH_AFTER_MS;
       this.#cancelWatch = undefined;
       for (const attempt of this.#attempts) {
-        if (attempt.takenAt > dueBy) return this.#watchSoon(WATCH_AFTER_MS / 2);
-        attempt.watch();
+        if (attempt.takenAt > dueBy || !attempt.watch()) this.#watchSoon(WATCH_AFTER_MS / 2);
       }
     });
   }
@@ -287,7 +292,7 @@ export class Worker implements Drainable {
     const { draining } = this.#state;
     while (!draining.aborted) {
       await this.#notePoll();
-      await sleep(this.#leaseMs() / CHECKS_PER_LEASE, draining);
+      await sleep(Math.min(this.#leaseMs(), KEPT_LEASE_MS) / CHECKS_PER_LEASE, draining);
     }
   }
 
@@ -298,7 +303,7 @@ export class Worker implements Drainable {
   }
 
   #leaseMs(): number {
-    return Math.min(this.#state.aliveMs, this.#state.timeLimitMs);
+    return Math.min(this.#state.aliveMs, this.#state.timeLimitMs, this.#keptLeaseMs);
   }
 
   /** Warns once of what the node repeats with every stream. */

@@ -142,7 +142,7 @@ test("a worker leaves a stopping node, and ends its job there", async (t) => {
     feed = response;
   };
   const url = [
-    await mockNode(t, assert.fail, { isStopping: true }),
+    await mockNode(t, assert.fail, { hello: { stopping: true } }),
     await mockNode(t, simpleNode({ calls: calls.old, onHandedOver })),
     await mockNode(t, simpleNode({ calls: calls.next, jobs: 0 })),
   ];
@@ -153,6 +153,25 @@ test("a worker leaves a stopping node, and ends its job there", async (t) => {
     mesh.drain();
   });
   assert.ok(calls.old.includes("POST /v1/jobs/1/done"));
+});
+
+test("a node that is not ready is the last resort", async (t) => {
+  const name = (node) => (_, response) => sendJson(response, { node });
+  const unready = await mockNode(t, name("unready"), { hello: { ready: false } });
+  const ready = await mockNode(t, name("ready"));
+  assert.deepEqual(await new Mesh([unready, ready]).node(), { node: "ready" });
+  assert.deepEqual(await new Mesh([unready]).node(), { node: "unready" });
+});
+
+test("a listener leaves a node that is no longer ready", async (t) => {
+  const cutOff = (_, response) => {
+    sendEvent(response, 1, "holding");
+    response.sendHello({ ready: false });
+  };
+  const mesh = new Mesh([await mockNode(t, cutOff), await mockNode(t, simpleNode())]);
+  const stream = await mesh.listen("chat", { release: true, signal: AbortSignal.timeout(30_000) });
+  assert.equal((await stream.next()).value.text(), "hello");
+  await stream.close();
 });
 
 test("a reader resumes while its program is busy with a message", async (t) => {

@@ -82,3 +82,18 @@ test("own warns if its function has outlasted the lease", async (t) => {
   await mesh.own("slow", () => skip(60_000));
   assert.match(warnings.join(), /^role slow was lost/);
 });
+
+test("a kept job is lost after the lease of its consumer, if that is shorter than alive", async (t) => {
+  const skip = skippingClock(t);
+  const url = await mockNode(t, simpleNode({ job: { lease_ms: 300_000 } }));
+  const mesh = new Mesh({ url, onWarning() {} });
+  const seen = [];
+  const handler = (job) => {
+    mesh.drain();
+    seen.push(job.lost);
+    skip(300_000);
+    seen.push(job.lost);
+  };
+  await mesh.work("jobs", handler, { alive: "10m" });
+  assert.deepEqual(seen, [false, true]);
+});

@@ -13,7 +13,7 @@ const MORE = 128;
 /**
  * Serves `respond(request, response)` for each complete call until the test ends, and returns the URL.
  *
- * `node` may change meanwhile. It can have `accepts(hello)`, `isStopping`, `ignoresPings`,
+ * `node` may change meanwhile. It can have `accepts(hello)`, members of its `hello`, `ignoresPings`,
  * `lacksUpgrade`, `lacksAffinity`, and a `refusal` with the status and body for every request.
  */
 export async function mockNode(test, respond, node = {}) {
@@ -67,7 +67,7 @@ function session(socket, write, respond, node) {
     [HELLO](_, content) {
       hello = JSON.parse(content);
       if (node.accepts?.(hello) === false) send(CLOSE, 0, problem(401, "unauthorized"));
-      else send(HELLO, 0, JSON.stringify({ protocol: 1, stopping: node.isStopping }));
+      else send(HELLO, 0, JSON.stringify({ protocol: 1, node: "a", ...node.hello }));
     },
     [CALL](id, content, hasMore) {
       const end = content.indexOf("\n\n");
@@ -77,6 +77,7 @@ function session(socket, write, respond, node) {
       const response = {
         socket,
         send: (status, body = "") => send(RESPONSE, id, `${status}\n\n${body}`),
+        sendHello: (members) => send(HELLO, 0, JSON.stringify(members)),
         sendBatch: (items) => send(BATCH, id, batch(items)),
       };
       calls.set(id, { request: { method, url, headers, hello, body: Buffer.of() }, response });

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Mesh } from "../dist/index.js";
-import { mockNode, sendEvent, sendJson, sendProblem } from "./mock-node.js";
+import { mockNode, sendEvent, sendJson, sendProblem, until } from "./mock-node.js";
 
 test("a stream resumes with the next token, even if the function fails once", async (t) => {
   const seen = [];
@@ -87,4 +87,37 @@ test("a name that the token lacks is tried with the next token, and other stream
   assert.equal((await first.next()).value.text(), "hello");
   await mesh.close();
   assert.equal(calls, 3);
+});
+
+test("a visitor has one connection, however many rooms it joins", async (t) => {
+  const streams = new Map();
+  const url = await mockNode(t, ({ url, hello }, response) => {
+    const room = Number(url.split("/")[3]);
+    if (room > Number(hello.token.at(-1))) return sendProblem(response, 403, "forbidden");
+    streams.set(room, response.socket);
+    sendEvent(response, 1, "holding");
+  });
+  let issued = 0;
+  const mesh = new Mesh({ url, token: () => `rcv1.${++issued}` });
+  t.after(() => mesh.close());
+  for (const room of ["1", "2", "3"]) await mesh.listen(room, { release: true });
+  await until(() => new Set(streams.values()).size === 1);
+});
+
+test("a token is replaced before it expires, and the calls under it go on", async (t) => {
+  let slow;
+  const respond = ({ url, hello }, response) => {
+    if (url.includes("/requests")) slow = response;
+    else sendJson(response, hello);
+  };
+  const node = { hello: { expires_in_ms: 100 } };
+  let issued = 0;
+  const mesh = new Mesh({ url: await mockNode(t, respond, node), token: () => `t${++issued}` });
+  const request = mesh.request("search");
+  await until(() => slow);
+  node.hello = {};
+  await until(() => issued === 2);
+  while ((await mesh.node()).token === "t1");
+  slow.send(200, "found");
+  assert.equal((await request).text(), "found");
 });
