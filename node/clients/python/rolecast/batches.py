@@ -12,7 +12,7 @@ from .connection import Connection
 from .errors import NotSent, RolecastError, error_of
 from .frames import batch_of
 from .headers import json_field
-from .operations import Place, Sent, check_keywords, query_of, sent_of
+from .operations import Place, Sent, check_keywords, published, query_of, sent_of
 from .payload import NO_JSON, Body, body_of
 
 REPLIES_MAX = 24
@@ -77,11 +77,14 @@ def send_many(
 
 
 def publish_many(
-    endpoint: Endpoint, call: Call, messages: Batch, ack: bool, place: Place
+    endpoint: Endpoint, role: str, call: Call, messages: Batch, ack: bool, place: Place
 ) -> Steps[Outcomes]:
     """Do the same for messages that need no receiver."""
     query = {**call.query, "if_nobody": "drop", **query_of("publish_many", place, Place)}
-    return send_many(endpoint, replace(call, query=query), messages, ack, {})
+    outcomes = yield from send_many(endpoint, replace(call, query=query), messages, ack, {})
+    if outcomes and isinstance(first := outcomes[0], Sent):
+        published(role, first)
+    return outcomes
 
 
 def is_short(body: Body) -> bool:

@@ -148,7 +148,9 @@ class _Sigterm:
         self._is_piped = False
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if not self._workers and not callable(self._previous):
+        # A later handler that calls this one, as another copy of this module does, decides itself.
+        is_installed = signal.getsignal(number) == self._on_signal
+        if is_installed and not self._workers and not callable(self._previous):
             signal.signal(number, signal.SIG_DFL)
             _terminate()
         is_second = self._drain()

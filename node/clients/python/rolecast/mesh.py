@@ -153,7 +153,7 @@ class Mesh(BaseMesh):
         call = self._role_call(role, "messages", None, timeout)
         body = with_headers(body_of(payload, json), headers)
         answer = self._blocking.call(operations.publish(call, ack, place), body)
-        return operations.published(role, self._endpoint.parse(answer))
+        return operations.published(role, operations.sent_of(self._endpoint.parse(answer)))
 
     def send_many(
         self,
@@ -185,7 +185,9 @@ class Mesh(BaseMesh):
     ) -> Outcomes:
         """Do what `send_many` does, but drop the messages if the role has no receiver."""
         call = self._role_call(role, "messages", None, timeout)
-        return self._blocking.run(batches.publish_many(self._endpoint, call, messages, ack, place))
+        return self._blocking.run(
+            batches.publish_many(self._endpoint, role, call, messages, ack, place)
+        )
 
     def request(
         self,

@@ -472,9 +472,8 @@ def publish(call: Call, ack: bool, place: Place) -> Call:
     return send(addressed(_dropping(call), "publish", place, Place), None, ack, {})
 
 
-def published(role: str, said: dict[str, Any]) -> Sent:
-    """Read what the node says of a message that needs no receiver."""
-    sent = sent_of(said)
+def published(role: str, sent: Sent) -> Sent:
+    """Check what became of a message that needs no receiver."""
     if not sent.holders and role.endswith("*"):
         warn_of_published_pattern(role)
     return sent

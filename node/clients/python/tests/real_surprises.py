@@ -39,6 +39,8 @@ class Jobs(JobCase):
     def test_a_publish_to_a_pattern_that_reaches_no_listener_is_warned_of(self):
         with self.mesh.listen(f"{self.name}:17:*"), self.assertLogs("rolecast", "WARNING"):
             self.assertEqual(self.mesh.publish(f"{self.name}:*", "x").holders, 0)
+        with self.assertLogs("rolecast", "WARNING"):
+            self.mesh.publish_many(f"{self.name}:1*", ["x"])
 
     def test_a_program_reads_later_what_it_has_sent_to_itself(self):
         with self.mesh.listen(self.name) as messages:
@@ -107,6 +109,20 @@ threading.Event().wait()""")
         self.mesh.submit(self.name, "x")
         worker.send_signal(signal.SIGTERM)
         self.assertEqual(worker.wait(), 143)
+
+    def test_a_copy_of_the_client_without_workers_lets_another_one_drain(self):
+        worker = self.program("""
+first = rolecast.Mesh(url).work(name)
+next(first).done()
+for module in [module for module in sys.modules if module.startswith("rolecast")]:
+    del sys.modules[module]
+for job in __import__("rolecast").Mesh(url).work(name + "-2"):
+    first.close()
+    signal.raise_signal(signal.SIGTERM)
+    job.done()""")
+        for queue in (self.name, f"{self.name}-2"):
+            self.mesh.submit(queue, "x", wait=False)
+        self.assertEqual(worker.wait(), 0)
 
     def test_a_forked_child_and_its_parent_both_use_the_mesh(self):
         program = self.program("""

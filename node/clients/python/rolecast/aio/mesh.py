@@ -121,7 +121,7 @@ class Mesh(BaseMesh):
         call = self._role_call(role, "messages", None, timeout)
         body = with_headers(body_of(payload, json), headers)
         answer = await self._caller.call(operations.publish(call, ack, place), body)
-        return operations.published(role, self._endpoint.parse(answer))
+        return operations.published(role, operations.sent_of(self._endpoint.parse(answer)))
 
     async def send_many(
         self,
@@ -150,7 +150,7 @@ class Mesh(BaseMesh):
         """Do what `send_many` does, but drop the messages if the role has no receiver."""
         call = self._role_call(role, "messages", None, timeout)
         return await self._caller.run(
-            batches.publish_many(self._endpoint, call, messages, ack, place)
+            batches.publish_many(self._endpoint, role, call, messages, ack, place)
         )
 
     async def request(
