@@ -1,12 +1,12 @@
-"""Takes the frames of the client protocol out of a WebSocket, and puts them back one by one."""
+"""Takes the frames of the client protocol out of their transport, and puts them back one by one."""
 
 import asyncio
 import struct
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-CALL, RESPONSE, BATCH = 2, 3, 4
+CALL, RESPONSE, BATCH, PONG = 2, 3, 4, 9
 
 _HEADER = struct.Struct(">BII")
 _BINARY, _FIRST_CONTROL = 2, 8
@@ -14,12 +14,12 @@ _TOP_BIT = 0x80
 
 
 class Frame(NamedTuple):
-    """A frame, or with kind 0 a control message of WebSocket."""
+    """A frame, or with kind 0 any other bytes."""
 
     kind: int
     id: int
     message: bytes
-    """A WebSocket message of its own, in which its text is readable."""
+    """Its bytes in the transport, in which its text is readable."""
 
 
 async def read(source: asyncio.StreamReader) -> AsyncIterator[Frame]:
@@ -36,18 +36,47 @@ async def read(source: asyncio.StreamReader) -> AsyncIterator[Frame]:
             data += payload
             if first < _TOP_BIT:
                 continue
-            at = 0
-            while at < len(data):
-                kind, id, length = _HEADER.unpack_from(data, at)
-                end = at + _HEADER.size + length
-                yield Frame(kind & ~_TOP_BIT, id, _message(_BINARY, data[at:end], is_masked))
-                at = end
+            for frame in split(data):
+                yield frame._replace(message=_message(_BINARY, frame.message, is_masked))
             data = b""
 
 
-def response(id: int, content: bytes) -> bytes:
+async def read_chunked(source: asyncio.StreamReader) -> AsyncIterator[Frame]:
+    """Give the frames in the body of a GET, each in a chunk of its own."""
+    data = b""
+    with suppress(asyncio.IncompleteReadError):
+        while length := int(await source.readuntil(b"\r\n"), 16):
+            data += (await source.readexactly(length + 2))[:-2]
+            for frame in split(data):
+                data = data[len(frame.message) :]
+                yield frame._replace(message=_chunk(frame.message))
+        yield Frame(0, 0, b"0\r\n" + await source.readexactly(2))
+
+
+def split(data: bytes) -> Iterator[Frame]:
+    """Give the whole frames with which these bytes begin."""
+    at = 0
+    while at + _HEADER.size <= len(data):
+        kind, id, length = _HEADER.unpack_from(data, at)
+        if (end := at + _HEADER.size + length) > len(data):
+            return
+        yield Frame(kind & ~_TOP_BIT, id, data[at:end])
+        at = end
+
+
+def response(id: int, content: bytes, is_upgraded: bool) -> bytes:
     """Write a response as a node would."""
-    return _message(_BINARY, _HEADER.pack(RESPONSE, id, len(content)) + content, is_masked=False)
+    frame = _HEADER.pack(RESPONSE, id, len(content)) + content
+    return _message(_BINARY, frame, is_masked=False) if is_upgraded else _chunk(frame)
+
+
+def filler(length: int) -> bytes:
+    """Write a frame of this length, which a node ignores."""
+    return _HEADER.pack(PONG, 0, length - _HEADER.size).ljust(length)
+
+
+def _chunk(data: bytes) -> bytes:
+    return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 async def _payload(source: asyncio.StreamReader, length: int, is_masked: bool) -> bytes:

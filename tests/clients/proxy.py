@@ -1,6 +1,6 @@
 """A TCP proxy between one program and its node, which can stop a call at a chosen point.
 
-It sees the frames in a WebSocket, and any other connection as chunks of bytes.
+It sees the frames of the client protocol in both transports, and anything else as chunks of bytes.
 It reads no faster than it can write, so a slow reader looks slow to the node.
 """
 
@@ -20,6 +20,8 @@ POINTS = ("before-request", "in-request", "before-response", "in-response", "in-
 
 _READ_BYTES = 64 * 1024
 _UPGRADE = re.compile(rb"(?i)\r\nupgrade: *websocket")
+_KEY = re.compile(rb"(?i)\r\nrolecast-connection: *(\w+)")
+_LENGTH = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _END_OF_HEAD = b"\r\n\r\n"
 _DRIP_PAUSE_S = 0.001
 
@@ -44,7 +46,7 @@ class Refusal:
     """Without one, it is the error page of a proxy."""
     may_have_arrived: bool
 
-    def response(self, to: Frame) -> bytes:
+    def response(self, to: Frame, is_upgraded: bool) -> bytes:
         """Write it for a call, or else for a request over HTTP."""
         problem = {
             "type": f"urn:rolecast:{self.type}",
@@ -56,7 +58,8 @@ class Refusal:
         if self.type is None:
             kind, body = "text/html", "<h1>No route</h1>"
         if to.kind == frames.CALL:
-            return frames.response(to.id, f"{self.status}\ncontent-type: {kind}\n\n{body}".encode())
+            content = f"{self.status}\ncontent-type: {kind}\n\n{body}".encode()
+            return frames.response(to.id, content, is_upgraded)
         head = f"HTTP/1.1 {self.status} Refused\r\nContent-Type: {kind}\r\n"
         return f"{head}Content-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
 
@@ -76,6 +79,8 @@ class Proxy:
         self.connections = 0
         self.requests = bytearray()
         self.responses = bytearray()
+        self.streams: dict[bytes, _Connection] = {}
+        """The GETs that carry frames, by their keys."""
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -143,6 +148,9 @@ class _Connection:
     node_writer: asyncio.StreamWriter
     trap: tuple[Trap, int] | None = None
     """The trap that waits for the response to the call with this id."""
+    stream: "_Connection | None" = None
+    """The GET that carries the responses to the calls in the current POST."""
+    has_frames: bool = False
     is_upgraded: bool = False
     is_answered: asyncio.Event = field(default_factory=asyncio.Event)
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -159,7 +167,7 @@ class _Connection:
                 if trap and trap.point.endswith("request"):
                     data = await _stop(trap, data, self.node_writer)
                 elif trap:
-                    self.trap = trap, frame.id
+                    (self.stream or self).trap = trap, frame.id
                 self.node_writer.write(data)
                 await self.node_writer.drain()
             self.node_writer.write_eof()
@@ -167,22 +175,39 @@ class _Connection:
             self.node_writer.transport.abort()
 
     async def forward_responses(self) -> None:
-        head = await self.node_reader.readuntil(_END_OF_HEAD)
-        self.is_upgraded = head.startswith(b"HTTP/1.1 101")
-        self.is_answered.set()
-        await self._forward_response(Frame(0, 0, head))
-        async for frame in self._read(self.node_reader):
+        async for frame in self._responses():
             async with self.writing:
                 await self._forward_response(frame)
 
     async def _requests(self) -> AsyncIterator[Frame]:
-        head = await self.client_reader.readuntil(_END_OF_HEAD)
-        if not self.proxy.upgrades:
-            head = _UPGRADE.sub(b"", head)
-        yield Frame(0, 0, head)
+        while head := await _head(self.client_reader):
+            if not self.proxy.upgrades:
+                head = _UPGRADE.sub(b"", head)
+            yield Frame(0, 0, head)
+            key, length = _KEY.search(head), _LENGTH.search(head)
+            self.stream = self.proxy.streams.get(key[1]) if key else None
+            if not (self.stream and length):
+                break
+            for frame in frames.split(await self.client_reader.readexactly(int(length[1]))):
+                yield frame
         if _UPGRADE.search(head):
             await self.is_answered.wait()
         async for frame in self._read(self.client_reader):
+            yield frame
+
+    async def _responses(self) -> AsyncIterator[Frame]:
+        while (head := await _head(self.node_reader)).startswith(b"HTTP/1.1 204"):
+            yield Frame(0, 0, head)
+        if key := _KEY.search(head):
+            self.proxy.streams[key[1]] = self
+        self.is_upgraded = head.startswith(b"HTTP/1.1 101")
+        self.has_frames = self.is_upgraded or bool(key)
+        self.is_answered.set()
+        yield Frame(0, 0, head)
+        if key:
+            async for frame in frames.read_chunked(self.node_reader):
+                yield frame
+        async for frame in self._read(self.node_reader):
             yield frame
 
     def _read(self, source: asyncio.StreamReader) -> AsyncIterator[Frame]:
@@ -192,7 +217,7 @@ class _Connection:
         data = frame.message
         self.proxy.responses += data
         trap = self._armed_trap(data, in_stream=True)
-        is_response = frame.kind in (frames.RESPONSE, frames.BATCH) or not self.is_upgraded
+        is_response = frame.kind in (frames.RESPONSE, frames.BATCH) or not self.has_frames
         if self.trap and self.trap[1] == frame.id and is_response:
             trap, self.trap = self.trap[0], None
         if trap:
@@ -213,14 +238,26 @@ class _Connection:
         return trap
 
     async def _refuse(self, refusal: Refusal, frame: Frame) -> None:
-        response = refusal.response(frame)
-        async with self.writing:
+        response = refusal.response(frame, self.is_upgraded)
+        answering = self.stream if self.stream and frame.kind == frames.CALL else self
+        async with answering.writing:
             self.proxy.responses += response
-            self.client_writer.write(response)
-        if not self.is_upgraded:
+            answering.client_writer.write(response)
+        if answering is not self:
+            # The POST has stated its length.
+            self.node_writer.write(frames.filler(len(frame.message)))
+        elif not self.is_upgraded:
             # Closing with an unread body would reset the connection, and could destroy the response.
             await self.client_reader.read()
             raise EOFError
+
+
+async def _head(source: asyncio.StreamReader) -> bytes:
+    """Read the head of a request or a response, or nothing at the connection's end."""
+    try:
+        return await source.readuntil(_END_OF_HEAD)
+    except asyncio.IncompleteReadError:
+        return b""
 
 
 async def _chunks(source: asyncio.StreamReader) -> AsyncIterator[Frame]:
