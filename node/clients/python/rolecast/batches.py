@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, TypedDict
 from .calls import Call, CallKind, Endpoint, Seconds, Steps
 from .connection import Connection
 from .errors import NotSent, RolecastError, error_of
-from .frames import batch_of
+from .frames import batch_of, each_with_fields
 from .headers import json_field
 from .operations import Place, Sent, check_keywords, published, query_of, sent_of
 from .payload import NO_JSON, Body, body_of
@@ -68,11 +68,15 @@ def send_many(
             raise
         detail = f"split the batch ({error.detail})"
         raise NotSent(detail, type=error.type, status=error.status) from None
+    results = endpoint.parse(answer)["results"]
+    # Usually each has only its `id` and `holders`.
+    if set(map(len, results)) == {2}:
+        return list(each_with_fields(Sent, results))
     return [
         error_of(said["status"], "json", json.dumps(said).encode())
         if "status" in said
         else sent_of(said)
-        for said in endpoint.parse(answer)["results"]
+        for said in results
     ]
 
 

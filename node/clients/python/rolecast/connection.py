@@ -43,6 +43,7 @@ _ID_MAX = (1 << 32) - 1
 _LEFT_AFTER_S = 8.0
 _PONG_WITHIN_S = 1.0
 _WINDOW_PING, _DOUBT_PING = 1, 2
+_OF_CONNECTION = {frames.HELLO, frames.PING, frames.PONG, frames.CLOSE}
 
 
 class Exchange:
@@ -171,8 +172,10 @@ class Connection:
         for kind, number, content in found:
             if kind == RESPONSE:
                 self._on_response(number, content)
-            else:
+            elif kind in _OF_CONNECTION:
                 self._on_frame(kind, number, content)
+            elif exchange := self._open.get(number):
+                self._on_frame_of(exchange, kind, content)
 
     def handle_hello(self, content: bytes) -> None:
         """Take the node's hello, which it repeats when its state changes."""
@@ -291,8 +294,6 @@ class Connection:
             self.handle_hello(content)
         elif kind == frames.CLOSE:
             raise ValueError(error_of(500, "json", content).detail)
-        elif exchange := self._open.get(number):
-            self._on_frame_of(exchange, kind, content)
 
     def _on_frame_of(self, exchange: Exchange, kind: int, content: bytes) -> None:
         number = exchange.number

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .frames import Item
+from .frames import Item, with_fields
 from .headers import NO_HEADERS, Headers
 from .payload import NO_JSON, Body, Payload, Readable, body_of, with_headers
 
@@ -58,7 +58,9 @@ class Message(Event, Readable):
             # Few programs read `data`, so it is made on demand.
             if name != "data":
                 raise AttributeError(f"'Message' object has no attribute {name!r}")
-            return self.__dict__.setdefault("data", _data_of(self._item))
+            data = {key: value for key, value in vars(self).items() if key not in _ADDED}
+            data["headers"] = dict(self.headers)
+            return self.__dict__.setdefault("data", _data_of(data))
 
     @property
     def is_request(self) -> bool:
@@ -245,36 +247,37 @@ class RoleParser:
         self._fence = fence
 
     def __call__(self, data: Item) -> Event:
-        """Make an object of an event. A payload behind `payload_at` has to be fetched first."""
+        """Make an object of an event, which takes over `data`.
+
+        A payload behind `payload_at` has to be fetched first.
+        """
         name = data["event"]
+        if name not in MESSAGE_EVENTS or data.get("payload") is None or data.get("problem"):
+            return self._notice(name, data)
+        data["name"] = name
+        headers = data.get("headers")
+        data["headers"] = Headers(headers) if headers else NO_HEADERS
+        if self._fence is not None:
+            data["fence"] = self._fence
+        if "kind" not in data:
+            data["kind"] = "multicast"
+        if (request := data.get("request")) is not None:
+            data["_reply"] = partial(self._reply, data["via"], request)
+        if "redelivered" in data:
+            data["is_redelivered"] = data["redelivered"]
+        return with_fields(self._class, data)
+
+    def _notice(self, name: str, data: Item) -> Event:
         if name in MESSAGE_EVENTS:
-            if data.get("problem"):
-                return _event(Unread, name, data)
-            if data.get("payload") is None:
-                return _event(Unread, name, data, problem="the node sent no payload")
-            return self._message(name, data)
+            return _event(
+                Unread, name, data, problem=data.get("problem") or "the node sent no payload"
+            )
         event = _event(_KINDS.get(name, Event), name, data)
         if isinstance(event, Owner):
             self._fence = event.fence
         elif isinstance(event, Lost):
             self._fence = None
         return event
-
-    def _message(self, name: str, data: dict[str, Any]) -> Message:
-        # The constructor of a frozen dataclass takes several times as long.
-        message = object.__new__(self._class)
-        fields = data.copy()
-        fields["name"], fields["_item"], fields["fence"] = name, data, self._fence
-        headers = data.get("headers")
-        fields["headers"] = Headers(headers) if headers else NO_HEADERS
-        if "kind" not in data:
-            fields["kind"] = "multicast"
-        if (request := data.get("request")) is not None:
-            fields["_reply"] = partial(self._reply, data["via"], request)
-        if "redelivered" in data:
-            fields["is_redelivered"] = data["redelivered"]
-        object.__setattr__(message, "__dict__", fields)
-        return message
 
 
 def mesh_event(data: Item) -> Event:
@@ -314,5 +317,6 @@ def _data_of(item: Item) -> dict[str, Any]:
     return data
 
 
+_ADDED = ("name", "fence", "_reply", "is_redelivered")
 _MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)
 _KNOWN_ANYWAY = {"event", "role", "unix_ms", "headers"}

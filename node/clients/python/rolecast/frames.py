@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 import struct
+from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from typing import Any, TypeAlias
+from itertools import repeat
+from typing import Any, TypeAlias, TypeVar
+
+T = TypeVar("T")
 
 Item: TypeAlias = dict[str, Any]
 """An event or a job of a batch, whose `payload` has the bytes."""
@@ -19,6 +23,8 @@ CONTENT_BYTES_MAX = 1 << 16
 MESSAGE_BYTES_MAX = 1 << 20
 
 decode_json = json.JSONDecoder().raw_decode
+_new = object.__new__
+_set_attribute = object.__setattr__
 
 
 def frame(kind: int, number: int, content: bytes | memoryview = b"") -> bytes:
@@ -70,6 +76,20 @@ def batch_of(listed: str, payloads: list[bytes]) -> bytes:
     """Encode a batch, given its items as a JSON list."""
     encoded = listed.encode()
     return b"".join([len(encoded).to_bytes(4, "big"), encoded, *payloads])
+
+
+def with_fields(kind: type[T], fields: Item) -> T:
+    """Make a frozen dataclass that takes over a dict. Its constructor takes several times as long."""
+    made = _new(kind)
+    _set_attribute(made, "__dict__", fields)
+    return made
+
+
+def each_with_fields(kind: type[T], items: list[Item]) -> list[T]:
+    """Do the same for many, without a loop in Python."""
+    made: list[T] = list(map(_new, repeat(kind, len(items))))
+    deque(map(_set_attribute, made, repeat("__dict__"), items), maxlen=0)
+    return made
 
 
 def parse_batch(batch: bytes) -> list[Item]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import lru_cache, partial
-from typing import Any, Literal, TypeAlias, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, TypeVar, cast
 from urllib.parse import quote
 
 from .calls import (
@@ -31,6 +31,7 @@ from .errors import (
     RolecastError,
     Unreachable,
 )
+from .frames import with_fields
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 from .retry import Retry
@@ -105,6 +106,14 @@ class Sent:
     """
     skipped: tuple[str, ...] = ()
     """With `ack=True`: the nodes at which a listener was too slow for it."""
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            # `with_fields` runs no default factory, and few programs read `roles`.
+            if name != "roles":
+                raise AttributeError(f"'Sent' object has no attribute {name!r}")
+            return self.__dict__.setdefault("roles", {})
 
 
 @dataclass(frozen=True)
@@ -482,11 +491,7 @@ def published(role: str, sent: Sent) -> Sent:
 def sent_of(said: dict[str, Any]) -> Sent:
     """Read what the node says of a message."""
     if len(said) == 2 and "holders" in said:
-        # The usual case. The constructor of a frozen dataclass takes several times as long.
-        sent = object.__new__(Sent)
-        said["roles"] = {}
-        object.__setattr__(sent, "__dict__", said)
-        return sent
+        return with_fields(Sent, said)
     return Sent(
         id=said.get("id"),
         holders=said.get("holders", 0 if "position" in said else 1),
@@ -534,7 +539,10 @@ def request_all(endpoint: Endpoint, call: Call, body: Body) -> Steps[list[Reply 
 def reply_of(answer: Answer) -> Reply:
     """Read the answer to a request to one holder."""
     fields = answer.headers
-    return Reply(answer.body, fields.get("rolecast-node", ""), from_fields(fields))
+    node = fields.get("rolecast-node", "")
+    return with_fields(
+        Reply, {"payload": answer.body, "node": node, "headers": from_fields(fields)}
+    )
 
 
 @lru_cache(maxsize=1024)

@@ -31,15 +31,19 @@ class Body:
     is_json = False
     """Whether the client has encoded it as JSON."""
 
+    data: bytes | memoryview | None = None
+    """Its bytes, unless it is a file."""
+
+    length: int | None = None
+    """How many bytes it has, or None if only its end will tell."""
+
+    problem: OSError | None = None
+    """Why its file could not be read."""
+
+    _file: BinaryIO | None = None
+    _start: int | None = None
+
     def __init__(self, payload: Payload) -> None:
-        self.data: bytes | memoryview | None = None
-        """Its bytes, unless it is a file."""
-        self._file: BinaryIO | None = None
-        self._start: int | None = None
-        self.length: int | None = None
-        """How many bytes it has, or None if only its end will tell."""
-        self.problem: OSError | None = None
-        """Why its file could not be read."""
         if isinstance(payload, bytes):
             self.data = payload
         elif isinstance(payload, str):

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from http.client import BadStatusLine, HTTPException, HTTPResponse, RemoteDisconnected
 from typing import TypeAlias
 
@@ -26,7 +27,7 @@ from .greenlets import Flag, start_thread
 from .session import SILENT_MAX_S
 
 try:
-    from websockets.frames import DATA_OPCODES, Frame
+    from websockets.frames import DATA_OPCODES, Frame, apply_mask  # type: ignore[attr-defined]
     from websockets.protocol import CLIENT, OPEN, Protocol
     from websockets.utils import accept_key, generate_key
 
@@ -44,6 +45,8 @@ _GET_ENDS_WITHIN_S = 0.3
 # With these, a proxy says that it has no node, and not that it refuses WebSocket.
 _NO_ROUTE = {404, 429, 500, 502, 503, 504}
 _MESSAGE_BYTES_MAX = 4 << 20
+# The first byte of a binary message in one frame, and the marks in the second (RFC 6455, section 5.2).
+_WHOLE_BINARY, _MASKED, _LENGTH_FOLLOWS = 0x82, 0x80, 126
 _KEY = "rolecast-connection"
 # At the level DEBUG, the library would log the token and every payload.
 _QUIET = logging.Logger("rolecast.websocket", logging.WARNING)
@@ -58,7 +61,11 @@ class NoAffinity(ConnectionError):
 
 
 class WebSocket:
-    """Frames in the binary messages of a WebSocket."""
+    """Frames in the binary messages of a WebSocket.
+
+    A short message that travels alone passes the library by, whose generality would be a fifth of
+    the cost of a request.
+    """
 
     def __init__(self, endpoint: Endpoint, address: Address, within: float) -> None:
         self.channel = Channel(address, endpoint.tls, within)
@@ -78,6 +85,8 @@ class WebSocket:
             if response.status != 101 or accepted != accept_key(key):
                 raise _NoUpgrade
         self._protocol = Protocol(CLIENT, max_size=_MESSAGE_BYTES_MAX, logger=_QUIET)
+        self._partial_bytes = 0
+        """How much the library has of an unfinished WebSocket frame."""
         self.send([endpoint.hello()], [])
 
     def send(self, output: list[bytes], urgent: list[bytes]) -> None:
@@ -85,6 +94,11 @@ class WebSocket:
         protocol = self._protocol
         if protocol.state is not OPEN:
             raise ConnectionError("the connection was closed")
+        data = b"".join(urgent + output)
+        if 0 < len(data) < 1 << 16:
+            mask = os.urandom(4)
+            self.channel.send(_short_header(len(data), _MASKED) + mask + apply_mask(data, mask))
+            return
         for message in frames.messages_of(urgent + output):
             protocol.send_binary(message)
         self.channel.send(b"".join(protocol.data_to_send()))
@@ -94,10 +108,20 @@ class WebSocket:
         protocol = self._protocol
         if protocol.state is not OPEN or not (data := self.channel.receive()):
             raise ConnectionError("the connection was closed")
+        if not self._partial_bytes and len(data) < 1 << 16:
+            message = data[2:] if len(data) < 2 + _LENGTH_FOLLOWS else data[4:]
+            if message and data.startswith(_short_header(len(message), 0)):
+                return message
         protocol.receive_data(data)
+        self._partial_bytes += len(data)
         received = b""
         for event in protocol.events_received():
-            if isinstance(event, Frame) and event.opcode in DATA_OPCODES:
+            assert isinstance(event, Frame), "the handshake is over"
+            size = len(event.data)
+            self._partial_bytes -= size + (
+                2 if size < _LENGTH_FOLLOWS else 4 if size < 1 << 16 else 10
+            )
+            if event.opcode in DATA_OPCODES:
                 received += event.data
         if replies := protocol.data_to_send():
             self.channel.send(b"".join(replies))
@@ -269,6 +293,14 @@ def answer_of(response: HTTPResponse) -> Answer:
     with response:
         fields = {name.lower(): value for name, value in response.getheaders()}
         return Answer(response.status, fields, response.read())
+
+
+@lru_cache(maxsize=1024)
+def _short_header(length: int, mark: int) -> bytes:
+    """Give the header of a binary WebSocket message of less than 64 KiB, without its mask."""
+    if length < _LENGTH_FOLLOWS:
+        return bytes([_WHOLE_BINARY, mark | length])
+    return bytes([_WHOLE_BINARY, mark | _LENGTH_FOLLOWS]) + length.to_bytes(2, "big")
 
 
 def _candidates(

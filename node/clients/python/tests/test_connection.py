@@ -11,11 +11,14 @@ import threading
 import unittest
 from unittest import mock
 
+from websockets.protocol import SERVER, Protocol
+
 from rolecast import MayHaveArrived, Mesh, NotSent, aio, frames
 from rolecast.address import Address
-from rolecast.calls import Call
+from rolecast.calls import Call, Endpoint
 from rolecast.connection import Connection, Exchange
 from rolecast.payload import Body
+from rolecast.transports import WebSocket
 
 from .case import NodeCase
 from .clients import ClientCase, in_thread, on_loop
@@ -69,6 +72,27 @@ class Frames(unittest.TestCase):
             items, answer = self.outcomes
             self.assertEqual(items, [{"n": "grün", "payload": b"\xff\n"}, {}])
             self.assertEqual((answer.headers, answer.body), ({"a": "b"}, b"\n\nend"))
+
+    def test_websocket_messages_are_read_however_they_are_cut(self):
+        server, node = Protocol(SERVER), MockNode()
+        self.addCleanup(node.close)
+        endpoint = Endpoint(node.url, None, PATIENCE_S, None, None)
+        transport = WebSocket(endpoint, endpoint.addresses[0].resolve()[0], PATIENCE_S)
+        # Each payload looks like messages itself.
+        messages = [b"\x82\x01x" * count for count in (1, 41, 42, 21_845, 21_846)]
+        for message in messages:
+            server.send_binary(message)
+        server.send_binary(b"in ", fin=False)
+        server.send_ping(b"")
+        server.send_continuation(b"pieces", fin=True)
+        whole = server.data_to_send()
+        data = b"".join(whole)
+        cuts = [[part for one in whole for part in (one[:at], one[at:]) if part] for at in range(8)]
+        for reads in [[data], *cuts, [data[:2], data[2:5], data[5:]]]:
+            transport.channel = mock.Mock(receive=iter(reads).__next__)
+            received = b"".join(transport.receive() for _ in reads)
+            self.assertEqual(received, b"".join(messages) + b"in pieces")
+            self.assertEqual(transport._partial_bytes, 0)
 
     def test_a_short_call_passes_large_payloads(self):
         for _ in range(20):

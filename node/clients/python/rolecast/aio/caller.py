@@ -91,6 +91,9 @@ class Caller:
                 watched.wakers.discard(wake)
                 if timer is not None:
                     timer.cancel()
+            # Most changes end the wait, which then needs no further future.
+            if (found := attempt()) is not None:
+                return found
 
     def reply(
         self, backlog: object, via: Connection | None, request: int, body: Body

@@ -90,10 +90,12 @@ class EventSource:
         try:
             if subscription.confirms:
                 subscription.confirm()
-            if self.backlog and time.monotonic() >= self._turn_due_at:
+            yields = not self.backlog or time.monotonic() >= self._turn_due_at
+            if yields and self.backlog:
                 await asyncio.sleep(0)
-                self._turn_due_at = time.monotonic() + _TURN_EVERY_S
             if item := await self._caller.until(subscription, subscription.poll):
+                if yields:
+                    self._turn_due_at = time.monotonic() + _TURN_EVERY_S
                 return item
             await self.close()
             return None

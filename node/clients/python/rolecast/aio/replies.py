@@ -40,6 +40,8 @@ class Replies:
         self._guest = guest
         self._call = operations.telling("/v1/requests", None, endpoint.timeout, None)
         self._unsent: deque[_Reply] = deque()
+        self._assumed: asyncio.Future[bool] = guest.loop.create_future()
+        self._assumed.set_result(True)
         self._is_posted = False
         # Each with the future of a flush that waits for it.
         self._unanswered: dict[_Reply, asyncio.Future[None] | None] = {}
@@ -49,9 +51,16 @@ class Replies:
     ) -> asyncio.Future[bool]:
         """Send a reply; the future says whether the node took it, or else at once if `is_busy`."""
         guest = self._guest
-        reply = _Reply(via, request, body, guest.loop.create_future())
-        self._unanswered[reply] = None
         is_short = body.data is not None and len(body.data) <= SHORT_BYTES_MAX
+        # A program that ends after this reply would lose one that cannot be written at once.
+        is_assumed = (
+            is_busy
+            and is_short
+            and guest.driver.websocket
+            and len(self._unanswered) < _UNCONFIRMED_MAX
+        )
+        taken = self._assumed if is_assumed else guest.loop.create_future()
+        self._unanswered[reply := _Reply(via, request, body, taken)] = None
         if not is_short or body.fields:
             guest.post(self._alone(reply))
         else:
@@ -59,15 +68,7 @@ class Replies:
             if not self._is_posted:
                 self._is_posted = True
                 guest.post(self._send)
-        # A program that ends after this reply would lose one that cannot be written at once.
-        if (
-            is_busy
-            and is_short
-            and guest.driver.websocket
-            and len(self._unanswered) < _UNCONFIRMED_MAX
-        ):
-            reply.taken.set_result(True)
-        return reply.taken
+        return taken
 
     async def flush(self) -> None:
         """Wait until the node has answered the replies that were made so far."""
@@ -91,30 +92,37 @@ class Replies:
                 session.run(steps, partial(self._on_batch, batch))
 
     def _alone(self, reply: _Reply) -> Exchange:
-        exchange = Exchange(self._call, reply.body, partial(self._on_outcome, reply))
+        exchange = Exchange(self._call, reply.body, partial(self._on_outcome, [reply]))
         exchange.head, exchange.via = b"POST /v1/requests/%d/reply\n" % reply.request, reply.via
         return exchange
 
     def _on_batch(self, batch: list[_Reply], taken: list[bool] | Exception) -> None:
+        succeeded = []
         for index, reply in enumerate(batch):
             if isinstance(taken, list) and taken[index]:
-                self._on_outcome(reply, None)
+                succeeded.append(reply)
             else:
                 self._guest.driver.session.start(self._alone(reply))
+        self._on_outcome(succeeded, None)
 
-    def _on_outcome(self, reply: _Reply, outcome: Outcome | None) -> None:
+    def _on_outcome(self, replies: list[_Reply], outcome: Outcome | None) -> None:
         guest, error = self._guest, outcome if isinstance(outcome, Exception) else None
         if guest.driver.guest is guest and error is None:
-            self._settle(reply, None)
+            self._settle(replies, None)
         else:
-            guest.call_soon(partial(self._settle, reply, error))
+            guest.call_soon(partial(self._settle, replies, error))
 
-    def _settle(self, reply: _Reply, error: Exception | None) -> None:
-        if end := self._unanswered.pop(reply):
-            end.set_result(None)
-        if error is None:
-            settle(reply.taken, True)
-        elif reply.taken.done() or (
+    def _settle(self, replies: list[_Reply], error: Exception | None) -> None:
+        for reply in replies:
+            if end := self._unanswered.pop(reply):
+                end.set_result(None)
+            if error is not None:
+                self._refuse(reply, error)
+            elif not reply.taken.done():
+                reply.taken.set_result(True)
+
+    def _refuse(self, reply: _Reply, error: Exception) -> None:
+        if reply.taken.done() or (
             isinstance(error, RolecastError) and operations.is_discarded(error)
         ):
             logger.warning("the reply to request %s was discarded: %s", reply.request, error)
