@@ -67,6 +67,7 @@ export class Caller {
   readonly callsMax: number;
   readonly drainsOnSigterm: boolean;
   readonly warn: (message: string, cause?: unknown) => void;
+  readonly dialer: Dialer;
   readonly #scheduler: Scheduler;
   readonly #answered = new Condition();
   readonly #warnedOf = new Set<string>();
@@ -90,7 +91,8 @@ export class Caller {
     this.drainsOnSigterm = options.drainOnSigterm ?? true;
     const tokens = new TokenCache(options.token ?? (ownEnv.ROLECAST_TOKEN || undefined));
     const program = options.program ?? (env.ROLECAST_PROGRAM || scriptName());
-    this.#scheduler = new Scheduler(this, new Dialer(urls, tokens, program));
+    this.dialer = new Dialer(urls, tokens, program);
+    this.#scheduler = new Scheduler(this, this.dialer);
   }
 
   /** Makes a call, and retries it for as long as that is safe and the client has patience. */
@@ -180,11 +182,6 @@ export class Caller {
       );
     }
     await answered;
-  }
-
-  /** Closes the connection once its calls have ended. */
-  disconnect(): void {
-    this.#scheduler.dialer.retire();
   }
 
   /** Warns of an unknown option, where programs that pass one have to keep working. */

@@ -98,10 +98,9 @@ export class Connection implements Link {
   readonly isVisitor: boolean;
   isOpen = true;
   state: NodeState = "ready";
-  /** The id of its node. */
   node: string | undefined;
   doubtedSince: Instant | undefined;
-  /** Called every second. */
+  /** Called every second, and when its state changes. */
   onCheck = () => {};
   /** Called once, when it has ended. */
   onEnd = () => {};
@@ -146,6 +145,11 @@ export class Connection implements Link {
   /** Whether its token expires so soon that further calls could be cut off. */
   get isExpiring(): boolean {
     return this.#fresh !== undefined && elapsedMs(this.#fresh.since) >= this.#fresh.forMs;
+  }
+
+  /** Whether it has ended although its node seemed well. */
+  get wasCut(): boolean {
+    return this.#hasEnded && !this.#isRetired && !this.isSilent && this.state === "ready";
   }
 
   get isIdle(): boolean {
@@ -284,6 +288,7 @@ export class Connection implements Link {
       this.#fresh ??= { since: this.#heardAt, forMs };
     }
     this.#greeting?.resolve();
+    this.onCheck();
   }
 
   #onPiece(call: OpenCall, kind: number, piece: Uint8Array, hasMore: boolean): void {

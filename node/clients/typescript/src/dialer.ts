@@ -6,20 +6,32 @@ import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./err
 import { fetchKind, type Http, lookupFrom, withFetch } from "./http.js";
 import { type Link, SingleRequests } from "./link.js";
 import { nodeProcess } from "./runtime.js";
-import { afterSilence, now, unlessAborted } from "./time.js";
+import { afterSilence, Condition, now, unlessAborted } from "./time.js";
 import { isVisitorToken, type TokenCache } from "./token.js";
-import { openTransport, type Transport } from "./transports.js";
+import { NoConnection, openTransport, type Transport } from "./transports.js";
 
-/** How long a node has for its hello, and less if there are others to try. These are guesses. */
-const CONNECT_WITHIN_MS = { only: 20_000, oneOfSeveral: 4000 };
-const UPGRADE_WITHIN_MS = 2500;
+/**
+ * How long a node has for the handshake of WebSocket and for its hello. These are guesses, but for
+ * Chromium, which delays a handshake by up to 5 s if earlier ones have failed.
+ */
+const LIMITS = {
+  onlyAddress: { upgradeWithinMs: 2500, withinMs: 20_000 },
+  oneOfSeveral: { upgradeWithinMs: 1300, withinMs: 4000 },
+  browser: { upgradeWithinMs: 7000, withinMs: 20_000 },
+};
 /** How often other nodes are tried while this one refuses calls, or is only a last resort. */
 const LEAVE_EVERY_MS = { refusing: 250, lastResort: 5000 };
+/** A balancer that picks one of three nodes at random misses the right one so often in 1 % of cuts. */
+const HOME_SEARCH = { tries: 12, withinMs: 2000 };
+const SPREADS = "spreads this program's requests over several nodes, without session affinity";
 /** The live page tells the programs of one machine apart by this. */
 const AGENT = `rolecast-typescript${nodeProcess ? ` (pid ${nodeProcess.pid})` : ""}`;
 
 /** The links of one client. Only the current one gets new calls; older ones finish theirs. */
 export class Dialer {
+  /** How many links it has used. */
+  generation = 0;
+  readonly #changed = new Condition();
   readonly #urls: string[];
   readonly #tokens: TokenCache;
   readonly #program: string | undefined;
@@ -32,7 +44,6 @@ export class Dialer {
   #index = 0;
   #dialing: { done: Promise<void>; abandon: AbortController } | undefined;
   #leftAt = -Infinity;
-  #hasConnected = false;
   /** Resolves when the visitor is on this page. */
   #shown: Promise<unknown> | undefined;
 
@@ -75,6 +86,11 @@ export class Dialer {
       this.#dialing = { done, abandon };
     }
     return this.#dialing.done;
+  }
+
+  /** Waits for so long, or until there is a link after that of `generation`. */
+  pause(ms: number, generation: number, signal: AbortSignal): Promise<void> {
+    return this.#changed.until(() => this.generation > generation && this.isConnected, signal, ms);
   }
 
   /** Ends an attempt that no call waits for, since it would keep the process alive. */
@@ -132,7 +148,7 @@ export class Dialer {
     for (let turn = 0; turn < this.#urls.length && !signal.aborted; turn++) {
       const index = (first + turn) % this.#urls.length;
       try {
-        const link = await this.#dial(this.#urls[index] as string, token, signal);
+        const link = await this.#dialHome(this.#urls[index] as string, token, signal);
         // The node that was in use has running jobs, whose ends only it can take.
         const isFormer = !this.current && link.url === this.#latest?.url;
         if (link.state === "ready" || (link.state === "stopping" && isFormer)) {
@@ -153,10 +169,33 @@ export class Dialer {
     throw refusal ?? errors.find(isTemporary) ?? errors[0];
   }
 
+  /**
+   * Behind a load balancer, looks for the node of a connection that was cut, since only that knows
+   * its jobs, locks and tickets. Visitors have none, and are too many to look for a dead node.
+   */
+  async #dialHome(url: string, token: string | undefined, signal: AbortSignal): Promise<Link> {
+    const cut = this.#latest;
+    const first = await this.#dial(url, token, signal);
+    const hasHome = cut instanceof Connection && cut.wasCut && cut.url === url && !cut.isVisitor;
+    if (!hasHome || first.node === cut.node) return first;
+    const searching = new AbortController();
+    const cancelTimer = afterSilence(HOME_SEARCH.withinMs, () => searching.abort());
+    let home: Link | undefined;
+    for (let tries = 1; tries < HOME_SEARCH.tries && !home && !searching.signal.aborted; tries++) {
+      const link = await this.#dial(url, token, searching.signal).catch(() => undefined);
+      if (link?.node === cut.node) home = link;
+      else link?.retire();
+    }
+    cancelTimer();
+    if (home) first.retire();
+    return home ?? first;
+  }
+
   #use(link: Link): void {
     this.#latest = link;
     this.#index = this.#urls.indexOf(link.url);
-    this.#hasConnected = true;
+    this.generation++;
+    this.#changed.notify();
     for (const connection of this.#connections) {
       if (connection !== link) this.#clear(connection);
     }
@@ -198,7 +237,8 @@ export class Dialer {
   }
 
   async #dial(url: string, token: string | undefined, abandoned: AbortSignal): Promise<Link> {
-    const withinMs = CONNECT_WITHIN_MS[this.#urls.length > 1 ? "oneOfSeveral" : "only"];
+    const limits = this.#urls.length > 1 ? LIMITS.oneOfSeveral : LIMITS.onlyAddress;
+    const { upgradeWithinMs, withinMs } = nodeProcess ? limits : LIMITS.browser;
     const givingUp = new AbortController();
     const { signal } = givingUp;
     const giveUp = () => givingUp.abort();
@@ -208,7 +248,6 @@ export class Dialer {
     const headers = nodeProcess ? headersOf(token) : {};
     let transport: Transport | undefined;
     try {
-      const upgradeWithinMs = Math.min(UPGRADE_WITHIN_MS, withinMs / 3);
       const lookup = lookupFrom(this.#silences.get(url) ?? 0);
       transport = await openTransport({ url, headers, lookup, upgradeWithinMs, signal });
       const connection = new Connection(url, transport, isVisitorToken(token));
@@ -217,12 +256,15 @@ export class Dialer {
       this.#track(connection);
       return connection;
     } catch (error) {
-      const why = signal.aborted ? `it was silent for ${withinMs} ms` : error;
+      let why = signal.aborted ? `it was silent for ${withinMs} ms` : error;
       if (signal.aborted) this.#countSilence(url);
       giveUp();
-      if (transport?.http && hasType(why, "gone")) return this.#singleRequests(url, transport.http);
+      if (transport?.http && hasType(why, "gone")) {
+        why = new NoConnection(transport.http, url, SPREADS);
+      }
+      if (why instanceof NoConnection) return this.#singleRequests(url, why.http, why);
       // Where a node has been, a proxy's own response says only that the node is away.
-      const isProxy = this.#hasConnected && hasType(why, "foreign");
+      const isProxy = this.generation > 0 && hasType(why, "foreign");
       if (isProxy || !(why instanceof RolecastError)) throw unreachable(url, why);
       throw new NotSent(why.message, why);
     } finally {
@@ -231,8 +273,9 @@ export class Dialer {
     }
   }
 
-  #singleRequests(url: string, http: Http): Link {
-    return new SingleRequests(url, http, (signal) => this.#tokens.obtain(signal).then(headersOf));
+  #singleRequests(url: string, http: Http, refusal?: NoConnection): Link {
+    const headers = (signal: AbortSignal) => this.#tokens.obtain(signal).then(headersOf);
+    return new SingleRequests({ url, http, headers, refusal });
   }
 
   #track(connection: Connection): void {

@@ -7,7 +7,7 @@ import { Fifo } from "./fifo.js";
 import type { Credit, Item } from "./frames.js";
 import type { Link } from "./link.js";
 import { Retry } from "./retry.js";
-import { Condition, sleep } from "./time.js";
+import { Condition } from "./time.js";
 
 /** An event with its parsed data. */
 export interface Arrival {
@@ -142,18 +142,24 @@ export class EventReader implements Source {
   }
 
   async #follow(call: Call, retry: Retry): Promise<void> {
+    const { dialer } = this.#caller;
     const signal = this.closed;
+    let generation = 0;
     const onBatch = (batch: Batch) => {
+      generation = dialer.generation;
       retry.noteSuccess();
       this.#onBatch(batch);
+      // A node closes a claim for many reasons, but any other stream only when it stops.
+      if (this.#isEndUnread && !call.query?.unique) dialer.leave(batch.link);
     };
     while (!this.isStopped) {
+      generation = dialer.generation;
       const headers = this.#lastId ? { "last-event-id": this.#lastId } : {};
       this.isConnected = true;
       const error = await this.#caller.stream({ ...call, headers, signal }, WINDOW, onBatch);
       this.isConnected = false;
       if (this.isStopped) return;
-      await sleep(retry.pauseForNode(error), signal);
+      await dialer.pause(retry.pauseForNode(error), generation, signal);
       // Each call has a window of its own, and those must not pile up.
       await this.#changed.until(() => this.#unreadBytes < 2 * WINDOW.bytes, signal);
       // A daemon takes a new subscription as the sign that the program has handled all events.

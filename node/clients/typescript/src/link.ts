@@ -1,7 +1,7 @@
 /** What a call needs of the way to its node, and such a way for a client that has no connection. */
 
 import { readAll, textOf } from "./bytes.js";
-import { cutOff, NotSent, RolecastError, unreachable } from "./errors.js";
+import { cutOff, RolecastError, unreachable } from "./errors.js";
 import type { Credit, Item } from "./frames.js";
 import { type Http, isConnectFailure } from "./http.js";
 import { type Body, chunksOf } from "./payload.js";
@@ -51,6 +51,8 @@ export type NodeState = "ready" | "stopping" | "unready";
 /** A way to a node. */
 export interface Link {
   readonly url: string;
+  /** The id of its node, if it has only one. */
+  readonly node?: string | undefined;
   /** Whether it takes further requests. */
   readonly isOpen: boolean;
   /** Whether requests arrive in the order in which they were started. */
@@ -68,12 +70,20 @@ export interface Link {
   retire(): void;
 }
 
-/** After this time the client tries again to get a connection. This is a guess. */
-const SINGLE_REQUESTS_FOR_MS = 10_000;
+/** Where single requests go, and how. */
+interface Route {
+  url: string;
+  http: Http;
+  headers(signal: AbortSignal): Promise<Record<string, string>>;
+  /** What a stream gets. */
+  refusal: RolecastError | undefined;
+}
+
+/** After this time, or after a failure, the client tries again to get a connection. This is a guess. */
+const SINGLE_REQUESTS_FOR_MS = 60_000;
 
 /**
- * Makes each call an HTTP request: behind a load balancer with neither WebSocket nor affinity, and
- * for a mock of `fetch`.
+ * Makes each call an HTTP request: behind a proxy that passes no connection, and for a mock of `fetch`.
  *
  * It uses the resources themselves, since frames in a single POST get no credit for a long body.
  */
@@ -81,18 +91,12 @@ export class SingleRequests implements Link {
   readonly url: string;
   readonly isOrdered = false;
   readonly state = "ready";
-  readonly #http: Http;
-  readonly #headers: (signal: AbortSignal) => Promise<Record<string, string>>;
-  readonly #until = now() + SINGLE_REQUESTS_FOR_MS;
+  readonly #route: Route;
+  #until = now() + SINGLE_REQUESTS_FOR_MS;
 
-  constructor(
-    url: string,
-    http: Http,
-    headers: (signal: AbortSignal) => Promise<Record<string, string>>,
-  ) {
-    this.url = url;
-    this.#http = http;
-    this.#headers = headers;
+  constructor(route: Route) {
+    this.url = route.url;
+    this.#route = route;
   }
 
   get isOpen(): boolean {
@@ -104,7 +108,7 @@ export class SingleRequests implements Link {
     const { signal } = cancelling;
     this.#send(request, signal).then(
       (answer) => signal.aborted || receiver.onAnswer(answer),
-      (error) => signal.aborted || receiver.onError(this.#errorOf(error)),
+      (error) => signal.aborted || receiver.onError(this.#onFailure(error)),
     );
     return { isWritten: true, grant() {}, cancel: () => cancelling.abort() };
   }
@@ -112,15 +116,10 @@ export class SingleRequests implements Link {
   retire(): void {}
 
   async #send(request: Request, signal: AbortSignal): Promise<Answer> {
-    if (request.credit) {
-      const message =
-        `the load balancer at ${this.url} spreads this program's requests over several nodes: ` +
-        "listeners, workers and locks need one that passes WebSocket on, or has session affinity";
-      throw new NotSent(message, { type: "no-affinity" });
-    }
-    const { status, headers, body } = await this.#http(this.url + request.target, {
+    if (request.credit) throw this.#route.refusal;
+    const { status, headers, body } = await this.#route.http(this.url + request.target, {
       method: request.method,
-      headers: { ...(await this.#headers(signal)), ...request.headers },
+      headers: { ...(await this.#route.headers(signal)), ...request.headers },
       body: request.body && (await readAll(chunksOf(request.body.data))),
       signal,
     });
@@ -131,7 +130,8 @@ export class SingleRequests implements Link {
     return { status, headers, body: await readAll(body), link: this };
   }
 
-  #errorOf(error: unknown): RolecastError {
+  #onFailure(error: unknown): RolecastError {
+    this.#until = 0;
     if (error instanceof RolecastError) return error;
     return isConnectFailure(error) ? unreachable(this.url, error) : cutOff(this.url, error);
   }

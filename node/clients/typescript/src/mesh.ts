@@ -260,7 +260,7 @@ export class Mesh implements AsyncDisposable {
     await Promise.allSettled([...closing, ...this.#workers.values(), this.#owners.settle()]);
     await this.#caller.flush();
     await this.#owners.release();
-    this.#caller.disconnect();
+    this.#caller.dialer.retire();
   }
 
   /** Closes the client, as `close` does. */

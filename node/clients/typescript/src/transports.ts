@@ -5,6 +5,7 @@ import { errorOfResponse, NotSent, RolecastError } from "./errors.js";
 import {
   fetchKind,
   type Http,
+  type HttpRequest,
   isConnectFailure,
   type Lookup,
   type NodeResponse,
@@ -13,7 +14,7 @@ import {
   withOwnSockets,
 } from "./http.js";
 import { isPage, nodeProcess } from "./runtime.js";
-import { afterSilence, onAbort } from "./time.js";
+import { afterIfAlive, afterSilence, onAbort } from "./time.js";
 
 /** An open way to a node. */
 export interface Transport {
@@ -38,6 +39,17 @@ export interface Endpoint {
   signal: AbortSignal;
 }
 
+/** Says that a node can be reached with `http`, but that no connection passes the proxy. */
+export class NoConnection extends NotSent {
+  readonly http: Http;
+
+  constructor(http: Http, url: string, why: string) {
+    const needs = "listeners, workers and locks need a proxy that passes WebSocket on";
+    super(`${needs}: the one at ${url} ${why}`, { type: "no-affinity" });
+    this.http = http;
+  }
+}
+
 /** A WebSocket with what the package `ws` adds. */
 interface AnyWebSocket extends WebSocket {
   on?(event: "upgrade", listener: (response: NodeResponse) => void): void;
@@ -50,6 +62,8 @@ type Connect = (url: string, endpoint: Endpoint) => AnyWebSocket;
 const PATH = "/v1/connection";
 const KEY = "rolecast-connection";
 const OPEN = 1;
+/** This is a guess. */
+const FLOWS_WITHIN_MS = 1000;
 
 let library: Promise<Connect | undefined> | undefined;
 
@@ -68,7 +82,11 @@ export async function openTransport(endpoint: Endpoint): Promise<Transport> {
   library ??= loadLibrary();
   const connect = (await library) ?? platform;
   const openOwn = () => openWith(connect, withOwnSockets, endpoint);
-  return openEither(openOwn, openPlatform, () => !endpoint.signal.aborted);
+  return openEither(
+    openOwn,
+    openPlatform,
+    (error) => !(error instanceof NoConnection || endpoint.signal.aborted),
+  );
 }
 
 /** Opens a WebSocket, or else plain HTTP, whose response also says why a node cannot be used. */
@@ -155,9 +173,17 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
   const { signal } = closing;
   const { lookup } = endpoint;
   onAbort(endpoint.signal, () => closing.abort());
-  const response = await http(url, { method: "GET", headers: endpoint.headers, lookup, signal });
+  const get: HttpRequest = { method: "GET", headers: endpoint.headers, lookup, signal };
+  const causeOf = (error: unknown) =>
+    signal.reason instanceof NoConnection ? signal.reason : error;
+  const noteFlow = watchForBuffering(http, endpoint.url, get, closing);
+  const response = await http(url, get).catch((error) => {
+    noteFlow();
+    throw causeOf(error);
+  });
   const key = response.headers.get(KEY);
   if (key === undefined) {
+    noteFlow();
     throw refusalOf(endpoint.url, response.status, textOf(await readAll(response.body)));
   }
   const headers = { ...endpoint.headers, [KEY]: key };
@@ -167,10 +193,13 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
     isOpen: () => !signal.aborted,
     async listen(onBytes, onEnd) {
       try {
-        for await (const piece of response.body) onBytes(piece);
+        for await (const piece of response.body) {
+          noteFlow();
+          onBytes(piece);
+        }
         onEnd("it was closed");
       } catch (error) {
-        onEnd(error);
+        onEnd(causeOf(error));
       }
     },
     async send(body) {
@@ -179,6 +208,30 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
       if (posted.status !== 204) throw errorOfResponse(posted.status, text);
     },
     close: () => closing.abort(),
+  };
+}
+
+/** Ends a GET that stays silent although a later request gets its response. The result ends the watch. */
+function watchForBuffering(
+  http: Http,
+  url: string,
+  get: HttpRequest,
+  closing: AbortController,
+): () => void {
+  let isFlowing = false;
+  const probe = async () => {
+    if (isFlowing) return;
+    const { status, body } = await http(`${url}/v1/node`, get);
+    await readAll(body);
+    const giveUp = () => {
+      const why = "buffers responses: in nginx, set proxy_buffering off";
+      if (!isFlowing && status < 500) closing.abort(new NoConnection(http, url, why));
+    };
+    afterSilence(FLOWS_WITHIN_MS, giveUp, afterIfAlive);
+  };
+  afterSilence(FLOWS_WITHIN_MS, () => probe().catch(() => {}), afterIfAlive);
+  return () => {
+    isFlowing = true;
   };
 }
 

@@ -79,6 +79,48 @@ test("with neither WebSocket nor affinity, listeners, workers and locks say why 
   await assert.rejects(mesh.own("leader"), error);
 });
 
+test("behind a proxy that buffers responses, a program can send, and hears why it cannot listen", async (t) => {
+  const mesh = new Mesh(
+    await mockNode(t, (_, response) => sendJson(response, {}), {
+      lacksUpgrade: true,
+      buffers: true,
+    }),
+  );
+  await mesh.publish("chat", "x", { signal: AbortSignal.timeout(15_000) });
+  await assert.rejects(mesh.listen("chat"), { name: "NotSent", message: /buffers/ });
+});
+
+test("after a balancer has cut its connection, a client returns to the same node", async (t) => {
+  let turn = 0;
+  const node = {
+    get hello() {
+      return { node: "abc"[turn++ % 3] };
+    },
+  };
+  const url = await mockNode(
+    t,
+    (_, response) => (turn === 1 ? response.socket.destroy() : sendJson(response, { turn })),
+    node,
+  );
+  assert.deepEqual(await new Mesh({ url, ...PATIENT }).node(), { turn: 4 });
+});
+
+test("a listener whose node stops goes to the next one without a pause", async (t) => {
+  const calls = [];
+  const stop = (_, response) => {
+    calls.push("old");
+    sendEvent(response, 1, "closed", { reason: "stopping" });
+    response.send(204);
+  };
+  // Every pause then lasts for hours.
+  t.mock.method(Math, "random", () => 1e6);
+  const mesh = new Mesh([await mockNode(t, stop), await mockNode(t, simpleNode())]);
+  const stream = await mesh.listen("chat", { release: true, signal: AbortSignal.timeout(30_000) });
+  assert.equal((await stream.next()).value.text(), "hello");
+  await stream.close();
+  assert.deepEqual(calls, ["old"]);
+});
+
 test("a message that a later one has overtaken is not repeated", async (t) => {
   let count = 0;
   const url = await mockNode(t, (_, response) =>

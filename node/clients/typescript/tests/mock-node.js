@@ -14,7 +14,7 @@ const MORE = 128;
  * Serves `respond(request, response)` for each complete call until the test ends, and returns the URL.
  *
  * `node` may change meanwhile. It can have `accepts(hello)`, members of its `hello`, `ignoresPings`,
- * `lacksUpgrade`, `lacksAffinity`, and a `refusal` with the status and body for every request.
+ * `lacksUpgrade`, `lacksAffinity`, `buffers`, and a `refusal` with the status and body for every request.
  */
 export async function mockNode(test, respond, node = {}) {
   const sessions = [];
@@ -26,6 +26,7 @@ export async function mockNode(test, respond, node = {}) {
     if (node.refusal) return send(...node.refusal);
     if (url !== "/v1/connection") return respond({ method, url, headers, body }, { send });
     if (method === "GET") {
+      if (node.buffers) return;
       response.writeHead(200, { "rolecast-connection": sessions.length }).flushHeaders();
       return sessions.push(
         session(request.socket, (bytes) => response.write(bytes), respond, node),
