@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import _socket
 import copy
+import socket
 import ssl
 from typing import Any
 from urllib.parse import quote, urlsplit
 
 from .errors import NotSent, Unreachable, reason_of
+from .greenlets import sockets
 
 
 class Address:
@@ -39,7 +40,7 @@ class Address:
     def resolve(self) -> list[Address]:
         """Give a copy for each IP address of its host, since each may be another node. It blocks."""
         resolved = []
-        for place in _socket.getaddrinfo(self.host, self.port, 0, _socket.SOCK_STREAM):
+        for place in sockets().getaddrinfo(self.host, self.port, 0, socket.SOCK_STREAM):
             resolved.append(address := copy.copy(self))
             address.place = place
         return resolved

@@ -12,12 +12,12 @@ import os
 import select
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from http.client import HTTPResponse
 from typing import Any, cast
 
 from .address import Address
-from .greenlets import original
+from .greenlets import original, sockets
 
 # The allocator maps larger buffers anew for every read.
 READ_BYTES = 96 << 10
@@ -83,9 +83,9 @@ class Channel:
         ]
         self.send("\r\n".join([*lines, "", ""]).encode() + body)
 
-    def response(self) -> HTTPResponse:
-        """Read the head of an HTTP response."""
-        response = HTTPResponse(cast(socket.socket, _Reader(self)))
+    def response(self, receive: Callable[[], bytes] | None = None) -> HTTPResponse:
+        """Read the head of an HTTP response, by default with `receive`."""
+        response = HTTPResponse(cast(socket.socket, _Reader(receive or self.receive)))
         response.begin()
         return response
 
@@ -108,8 +108,8 @@ class Channel:
 class _Reader(io.RawIOBase):
     """A channel as `http.client` reads it."""
 
-    def __init__(self, channel: Channel) -> None:
-        self._channel = channel
+    def __init__(self, receive: Callable[[], bytes]) -> None:
+        self._receive = receive
         self._rest = b""
 
     def makefile(self, _: str) -> io.BufferedReader:
@@ -119,7 +119,7 @@ class _Reader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        data = self._rest or self._channel.receive()
+        data = self._rest or self._receive()
         size = min(len(data), len(buffer))
         buffer[:size], self._rest = data[:size], data[size:]
         return size
@@ -164,7 +164,7 @@ def wait_for_sockets(reads: list[int], writes: list[int], seconds: float) -> lis
 def _connect(address: Address, within: float) -> _socket.socket:
     family, kind, protocol, _, place = address.place
     with contextlib.ExitStack() as cleanup:
-        sock = _socket.socket(family, kind, protocol)
+        sock: _socket.socket = sockets().socket(family, kind, protocol)
         cleanup.callback(sock.close)
         if hasattr(os, "register_at_fork"):
             _inodes[sock.fileno()] = os.fstat(sock.fileno())

@@ -446,6 +446,8 @@ class Claimant(Watched):
             return
         if isinstance(outcome, Answer):
             said = self._caller.endpoint.parse(outcome)
+            if outcome.via is not None:
+                outcome.via.rely_on(said["valid_ms"] / 1000)
             self._on_renewed(claim, said["fence"], sent, said["valid_ms"] / 1000)
         elif isinstance(outcome, RolecastError) and outcome.type == "gone":
             self._end_claim("gone")

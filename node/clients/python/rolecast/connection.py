@@ -96,10 +96,15 @@ class Upload:
 class Connection:
     """The open calls at one node, which has answered the hello."""
 
-    has_streams = True
+    no_streams: str | None = None
+    """Why it cannot carry streams, if so."""
 
     def __init__(self, address: Address, on_outcome: Callable[[Exchange, Outcome], None]) -> None:
         self.address = address
+        self.node: str | None = None
+        self.relied_on_until = 0.0
+        """Until when the program may have a job, a lock or a ticket that only this node knows."""
+        self.closed_at = 0.0
         self.is_stopping = False
         self.is_ready = True
         """Whether the node is part of its mesh."""
@@ -132,6 +137,10 @@ class Connection:
     def is_last_resort(self) -> bool:
         """Whether any other node would be better."""
         return self.is_stopping or not self.is_ready
+
+    def rely_on(self, seconds: float) -> None:
+        """Record that the program has something for so long that only this node knows."""
+        self.relied_on_until = max(self.relied_on_until, time.monotonic() + seconds)
 
     def doubt(self) -> None:
         """Ask the node for a sign of life, after `DOUBTED_AFTER_S` without one."""
@@ -180,6 +189,7 @@ class Connection:
     def handle_hello(self, content: bytes) -> None:
         """Take the node's hello, which it repeats when its state changes."""
         hello = json.loads(content)
+        self.node = hello.get("node")
         self.is_stopping = bool(hello.get("stopping"))
         self.is_ready = hello.get("ready") is not False
 
@@ -204,7 +214,7 @@ class Connection:
 
     def close(self, reason: str, unread: bytes = b"") -> None:
         """Fail the open calls. The node is known not to have read the frames in `unread`."""
-        self.is_open = False
+        self.is_open, self.closed_at = False, time.monotonic()
         unwritten = frames.split(b"".join([unread, *self.urgent, *self.output]))[0]
         unsent = {0} | {number for kind, number, _ in unwritten if kind & ~MORE == CALL}
         exchanges = [*self._open.values(), *self._backlog]

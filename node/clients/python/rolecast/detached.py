@@ -1,4 +1,4 @@
-"""Calls behind a balancer that has neither WebSocket nor affinity, each in a request of its own.
+"""Calls behind a proxy that lets no connection through, each in a request of its own.
 
 They use their ordinary HTTP resources: a lone POST of frames could not carry a body beyond its credit.
 """
@@ -14,10 +14,11 @@ from .address import Address
 from .calls import Endpoint
 from .channel import Channel
 from .connection import Connection, Exchange, Outcome
+from .dialing import CONNECT_WITHIN_S
 from .errors import Unreachable, reason_of
 from .greenlets import start_thread
 from .payload import Body
-from .transports import CONNECT_WITHIN_S, answer_of
+from .transports import answer_of
 
 # Each has a thread and a descriptor. This is a guess.
 _OPEN_MAX = 128
@@ -26,16 +27,16 @@ _OPEN_MAX = 128
 class Detached(Connection):
     """Stands in for a connection. `post` runs a function where the session runs."""
 
-    has_streams = False
-
     def __init__(
         self,
         endpoint: Endpoint,
         address: Address,
+        why: str,
         on_outcome: Callable[[Exchange, Outcome], None],
         post: Callable[[Callable[[], object]], None],
     ) -> None:
         super().__init__(address, on_outcome)
+        self.no_streams = why
         self._endpoint = endpoint
         self._post = post
         self._running: dict[Exchange, list[Channel]] = {}

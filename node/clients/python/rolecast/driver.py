@@ -26,10 +26,11 @@ from .calls import Endpoint
 from .channel import Bell, wait_for_sockets
 from .connection import DOUBTED_AFTER_S, Connection, Exchange, Upload
 from .detached import Detached
+from .dialing import NO_AFFINITY, Dial, Greeted
 from .errors import RolecastError, reason_of
 from .greenlets import native_ident, native_lock, start_thread
 from .session import SILENT_MAX_S, Session
-from .transports import Greeted, NoAffinity, PlainHttp, Transport, WebSocket, dial
+from .transports import NoAffinity, PlainHttp, Transport, WebSocket
 
 logger = logging.getLogger("rolecast")
 
@@ -255,7 +256,7 @@ class Driver:
                 session.handle_unreachable(self._endpoint.addresses[0].unreachable(error))
 
     def _dial(self, former: Connection | None) -> None:
-        reached = dial(self._endpoint, former, self.session.handle_outcome)
+        reached = Dial(self._endpoint, former, self.session.handle_outcome).run()
         if isinstance(reached, Greeted):
             self.post(partial(self._on_greeted, reached))
         else:
@@ -265,11 +266,11 @@ class Driver:
         session, former = self.session, self.session.current
         connection, transport = greeted.connection, greeted.transport
         # The program may have given up, and closed its mesh, in the meantime.
-        self._is_closing |= transport is not None and not self._is_needed()
+        self._is_closing |= not isinstance(transport, str) and not self._is_needed()
         if former and former.is_in_doubt:
             self._disconnect(former, TimeoutError("timed out"))
-        if transport is None:
-            self._detach(connection.address)
+        if isinstance(transport, str):
+            self._detach(connection.address, transport)
             return
         if not session.handle_connected(connection):
             transport.close()
@@ -287,10 +288,10 @@ class Driver:
             transport.channel.sock.setblocking(False)
             self.websocket = transport
 
-    def _detach(self, address: Address) -> None:
+    def _detach(self, address: Address, why: str) -> None:
         session = self.session
         session.handle_connected(
-            Detached(self._endpoint, address, session.handle_outcome, self.post)
+            Detached(self._endpoint, address, why, session.handle_outcome, self.post)
         )
 
     def _on_bytes(self, connection: Connection, data: bytes) -> None:
@@ -306,7 +307,7 @@ class Driver:
             self.websocket = self.guest_socket = None
         connection.close(reason_of(error), transport.close())
         if isinstance(error, NoAffinity) and connection is self.session.current:
-            self._detach(connection.address)
+            self._detach(connection.address, NO_AFFINITY)
 
 
 def is_in_turn() -> bool:

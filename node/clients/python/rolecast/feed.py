@@ -300,18 +300,20 @@ class Feed(Watched, Generic[JobT]):
         if job not in self._held or not job._needs_heartbeats or self.is_abandoned():
             return
         # The lease counts from the start of the last answered wait, so two waits make one period.
-        wait = min(self._config.heartbeat_s / 2, POLL_S, max(0.0, job._valid_until - now()) / 3)
+        period = min(self._config.heartbeat_s, job._lease_s / 3)
+        wait = min(period / 2, POLL_S, max(0.0, job._valid_until - now()) / 3)
         if job.position is not None and not (job._via and job._via.is_open):
             wait = min(wait, _MOVED_HEARTBEAT_S)
         call = Call("POST", f"{job._path}/alive", {"wait": wait if waits else None}, via=job._via)
-        call.timeout, call.patience, call.is_urgent = wait + self._config.heartbeat_s, 0, True
+        call.timeout, call.patience, call.is_urgent = wait + period, 0, True
         self._held[job] = self._session.call(
             call, partial(self._on_heartbeat, job, now(), wait * waits)
         )
 
     def _on_heartbeat(self, job: BaseJob, sent: float, wait: float, outcome: Outcome) -> None:
+        job._check_clock()
         if isinstance(outcome, Answer):
-            job._extend(sent)
+            job._extend(sent, outcome.via)
             # A node that answers early is not asked without a pause.
             pause = min(sent + wait - now(), _HEARTBEAT_AGAIN_AFTER_S)
             self._session.call_later(pause, partial(self._send_heartbeat, job))
@@ -319,7 +321,6 @@ class Feed(Watched, Generic[JobT]):
             job._needs_heartbeats = False
             job._lose(outcome.detail)
         else:
-            job._check_clock()
             pause = min(self._config.heartbeat_s, _HEARTBEAT_AGAIN_AFTER_S)
             self._session.call_later(pause, partial(self._send_heartbeat, job, waits=False))
 

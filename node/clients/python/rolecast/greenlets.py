@@ -1,12 +1,15 @@
 """Threads of the system and ways to wait for them, also in a program that gevent has patched.
 
 This module never imports gevent: a program that has not done so does not use it.
+Under eventlet, the threads and locks here are green, and so the sockets have to be.
 """
 
 from __future__ import annotations
 
+import _socket
 import _thread
 import contextlib
+import socket
 import sys
 import threading
 from collections.abc import Callable
@@ -27,6 +30,12 @@ def original(module: ModuleType, name: str) -> Any:
 native_lock: Callable[[], _thread.LockType] = original(_thread, "allocate_lock")
 native_rlock: Callable[[], threading.RLock] = original(_thread, "RLock")
 native_ident: Callable[[], int] = original(_thread, "get_ident")
+
+
+def sockets() -> ModuleType:
+    """Give the module with the sockets for which a thread from `start_thread` can wait."""
+    patcher = sys.modules.get("eventlet.patcher")
+    return socket if patcher and patcher.is_monkey_patched("thread") else _socket
 
 
 class Flag:

@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Awaitable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from math import inf
 from types import AsyncGeneratorType, GeneratorType
 from typing import Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
@@ -153,6 +154,7 @@ class BaseJob(Readable):
         self.key = get("key") or None
         self.group = get("group") or None
         self._number: int = item["job"]
+        self._lease_s: float = (get("lease_ms") or inf) / 1000
 
     @property
     def is_lost(self) -> bool:
@@ -181,12 +183,14 @@ class BaseJob(Readable):
         self._alive = alive
         self._via = via
         self._taken_at = time.monotonic()
-        self._valid_until = sent + alive
+        self._lease_s = min(self._lease_s, alive)
+        self._extend(sent, via)
 
-    def _extend(self, sent: float) -> None:
-        """Take the answer to a heartbeat that was sent at this time."""
-        self._check_clock()
-        self._valid_until = sent + self._alive
+    def _extend(self, sent: float, via: Connection | None) -> None:
+        """Begin a lease at this time."""
+        self._valid_until = sent + self._lease_s
+        if self.position is None and via is not None:
+            via.rely_on(self._alive)
 
     def _check_clock(self) -> None:
         if now() >= self._valid_until:

@@ -279,7 +279,9 @@ class Submission:
         said = endpoint.parse(answer)
         ticket = make(said["ticket"])
         ticket._has_reached_node = True
-        ticket._via = answer.via if self.keep is None else None
+        if self.keep is None and answer.via is not None:
+            ticket._via = answer.via
+            answer.via.rely_on(float("inf"))
         ticket.is_duplicate = said.get("duplicate", False)
         if ticket.is_duplicate and "phase" in said:
             ticket.duplicate_of = _status_of(said)

@@ -31,12 +31,6 @@ _DIAL_EVERY_MIN_S = 0.05
 _MOVE_AGAIN_AFTER_S = 5.0
 _CONNECTION_AWAITED_MIN_S = 1.0
 
-_NO_AFFINITY = (
-    "a load balancer sends this program's requests to different nodes, so it can only send: to "
-    "listen, work or own a role, the balancer needs affinity, or has to pass on WebSocket, for "
-    "which this program needs the package `websockets`"
-)
-
 
 class Session:
     """Gives each call exactly one outcome, unless it is cancelled."""
@@ -142,7 +136,7 @@ class Session:
         """Take a connection, and say whether it is of use. An earlier one keeps its calls."""
         waiting = self._end_dial()
         former = self.current
-        is_better = not (former and former.is_open and former.has_streams) or (
+        is_better = not (former and former.is_open and not former.no_streams) or (
             former.is_last_resort and not connection.is_last_resort
         )
         if is_better:
@@ -150,8 +144,8 @@ class Session:
         if is_better and not connection.is_last_resort:
             self._move_after = 0.0
         for exchange in waiting:
-            if exchange.credit and is_better and not connection.has_streams:
-                self._fail(exchange, NotSent(_NO_AFFINITY, type="no-affinity"))
+            if exchange.credit and is_better and connection.no_streams:
+                self._fail(exchange, NotSent(connection.no_streams, type="no-affinity"))
             else:
                 self._send(exchange)
         return is_better
@@ -218,7 +212,7 @@ class Session:
             connection
             and connection.is_open
             and not (connection.is_in_doubt and connection is self.current)
-            and (connection.has_streams or not exchange.credit)
+            and not (connection.no_streams and exchange.credit)
         ):
             exchange.connection = connection
             connection.start(exchange)

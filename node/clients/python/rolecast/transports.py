@@ -6,23 +6,21 @@ never blocks, and plain HTTP has threads of its own.
 
 from __future__ import annotations
 
-import json
+import contextlib
 import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
 from functools import lru_cache, partial
-from http.client import BadStatusLine, HTTPException, HTTPResponse, RemoteDisconnected
+from http.client import HTTPException, HTTPResponse
 from typing import TypeAlias
 
 from . import frames
 from .address import Address
 from .calls import Answer, Endpoint
 from .channel import READ_BYTES, Channel, wait_for_sockets
-from .connection import Connection, Exchange, Outcome
-from .errors import NotSent, RolecastError, Unreachable, error_of, reason_of
+from .errors import NotSent, RolecastError
 from .greenlets import Flag, start_thread
 from .session import SILENT_MAX_S
 
@@ -35,15 +33,12 @@ try:
 except ImportError:
     HAS_WEBSOCKETS = False
 
-CONNECT_WITHIN_S = 10.0
-# With several addresses, a silent one must not use up the leases. This is a guess.
-_NEXT_ADDRESS_AFTER_S = 3.0
 # Proxies close connections that are idle for longer, and what is sent at that moment would be lost.
 _IDLE_MAX_S = 4.0
 # A GET that outlasts a refused POST by this long belongs to another node. This is a guess.
 _GET_ENDS_WITHIN_S = 0.3
-# With these, a proxy says that it has no node, and not that it refuses WebSocket.
-_NO_ROUTE = {404, 429, 500, 502, 503, 504}
+# How long the greeting in a GET may lag behind the response to a later request. This is a guess.
+_BUFFERED_AFTER_S = 1.0
 _MESSAGE_BYTES_MAX = 4 << 20
 # The first byte of a binary message in one frame, and the marks in the second (RFC 6455, section 5.2).
 _WHOLE_BINARY, _MASKED, _LENGTH_FOLLOWS = 0x82, 0x80, 126
@@ -52,8 +47,12 @@ _KEY = "rolecast-connection"
 _QUIET = logging.Logger("rolecast.websocket", logging.WARNING)
 
 
-class _NoUpgrade(Exception):
-    """Something between here and the node does not pass WebSocket on."""
+class NoUpgrade(Exception):
+    """The handshake of WebSocket was answered with another status, which is the argument."""
+
+
+class Buffered(Exception):
+    """A proxy holds the response to a GET back until its end."""
 
 
 class NoAffinity(ConnectionError):
@@ -79,11 +78,9 @@ class WebSocket:
         # The library's own handshake does not give the body of every refusal.
         self.channel.request("GET /v1/connection", endpoint.fields() | upgrade)
         with self.channel.response() as response:
-            if response.status in _NO_ROUTE:
-                raise _refusal(address, response)
             accepted = response.getheader("Sec-WebSocket-Accept")
             if response.status != 101 or accepted != accept_key(key):
-                raise _NoUpgrade
+                raise NoUpgrade(response.status)
         self._protocol = Protocol(CLIENT, max_size=_MESSAGE_BYTES_MAX, logger=_QUIET)
         self._partial_bytes = 0
         """How much the library has of an unfinished WebSocket frame."""
@@ -141,7 +138,10 @@ class PlainHttp:
     def __init__(self, endpoint: Endpoint, address: Address, within: float) -> None:
         self.channel = Channel(address, endpoint.tls, within)
         self.channel.request("GET /v1/connection", endpoint.fields())
-        self._response = self.channel.response()
+        # Only the greeting has a timeout.
+        self.channel.sock.settimeout(_BUFFERED_AFTER_S)
+        receive = partial(_receive_unbuffered, self.channel, endpoint, within)
+        self._response = self.channel.response(receive)
         if (key := self._response.getheader(_KEY)) is None:
             raise _refusal(address, self._response)
         self._posts = _Poster(endpoint, address, key, within)
@@ -253,46 +253,24 @@ class _Poster:
 Transport: TypeAlias = WebSocket | PlainHttp
 
 
-@dataclass
-class Greeted:
-    """A node that has been reached."""
-
-    connection: Connection
-    transport: Transport | None
-    """None behind a balancer that has neither WebSocket nor affinity."""
-
-
-def dial(
-    endpoint: Endpoint, former: Connection | None, on_outcome: Callable[[Exchange, Outcome], None]
-) -> Greeted | RolecastError:
-    """Try each IP address once. A node that stops or is not ready is the last resort.
-
-    If the program has had a `former` connection, whatever answers instead of a node is a passing error.
-    """
-    last_resort: Greeted | None = None
-    errors: list[RolecastError] = []
-    for address, within in _candidates(endpoint, former, errors):
-        try:
-            greeted = _greet(endpoint, Connection(address, on_outcome), within)
-        except Exception as error:
-            errors.append(_not_sent(address, error, has_reached=former is not None))
-            continue
-        if not greeted.connection.is_last_resort:
-            return greeted
-        last_resort = last_resort or greeted
-    if last_resort is not None:
-        return last_resort
-    # The choice decides whether calls are repeated. Another node would refuse a wrong token too.
-    chosen = max(errors, key=_precedence)
-    detail = "; ".join(dict.fromkeys(error.detail for error in errors))
-    return type(chosen)(detail, type=chosen.type, status=chosen.status)
-
-
 def answer_of(response: HTTPResponse) -> Answer:
     """Read the rest of an HTTP response."""
     with response:
         fields = {name.lower(): value for name, value in response.getheaders()}
         return Answer(response.status, fields, response.read())
+
+
+def _receive_unbuffered(channel: Channel, endpoint: Endpoint, within: float) -> bytes:
+    """Wait for bytes of a GET. If the node answers a later request first, a proxy holds them back."""
+    with contextlib.suppress(TimeoutError):
+        return channel.receive()
+    probe = Channel(channel.address, endpoint.tls, within)
+    probe.request("GET /v1/node", endpoint.fields())
+    if (answer := answer_of(probe.response())).status >= 500:
+        raise answer.error()
+    with contextlib.suppress(TimeoutError):
+        return channel.receive()
+    raise Buffered
 
 
 @lru_cache(maxsize=1024)
@@ -301,61 +279,6 @@ def _short_header(length: int, mark: int) -> bytes:
     if length < _LENGTH_FOLLOWS:
         return bytes([_WHOLE_BINARY, mark | length])
     return bytes([_WHOLE_BINARY, mark | _LENGTH_FOLLOWS]) + length.to_bytes(2, "big")
-
-
-def _candidates(
-    endpoint: Endpoint, former: Connection | None, errors: list[RolecastError]
-) -> Iterator[tuple[Address, float]]:
-    """Give what to try, and for how long: first the former node, or last if that was left."""
-    names = [str(address) for address in endpoint.addresses]
-    first = names.index(str(former.address)) if former else 0
-    known = former.address.place if former else ()
-    is_left = former is not None and (former.is_in_doubt or former.is_last_resort)
-    last_within = CONNECT_WITHIN_S if len(names) == 1 else _NEXT_ADDRESS_AFTER_S
-    postponed = []
-    for named in endpoint.addresses[first:] + endpoint.addresses[:first]:
-        try:
-            resolved = sorted(named.resolve(), key=lambda address: address.place != known)
-        except (OSError, UnicodeError) as error:
-            errors.append(named.unreachable(error))
-            continue
-        for address in resolved:
-            if is_left and address.place == known:
-                postponed.append((address, last_within))
-            else:
-                yield address, last_within if address is resolved[-1] else _NEXT_ADDRESS_AFTER_S
-    yield from postponed
-
-
-def _precedence(error: RolecastError) -> tuple[bool, bool]:
-    return error.status == 401, error.is_temporary
-
-
-def _greet(endpoint: Endpoint, connection: Connection, within: float) -> Greeted:
-    if HAS_WEBSOCKETS:
-        try:
-            return _await_hello(connection, WebSocket(endpoint, connection.address, within))
-        except _NoUpgrade:
-            pass
-    try:
-        transport = PlainHttp(endpoint, connection.address, within)
-        greeted = _await_hello(connection, transport)
-        transport.check_affinity()
-    except NoAffinity:
-        return Greeted(connection, None)
-    return greeted
-
-
-def _await_hello(connection: Connection, transport: Transport) -> Greeted:
-    received = b""
-    while True:
-        received += transport.receive()
-        for kind, _, content in frames.split(received)[0]:
-            if kind == frames.CLOSE:
-                raise error_of(json.loads(content)["status"], "json", content)
-            if kind == frames.HELLO:
-                connection.handle_bytes(received)
-                return Greeted(connection, transport)
 
 
 def _refusal(address: Address, response: HTTPResponse) -> RolecastError:
@@ -367,15 +290,3 @@ def _refusal(address: Address, response: HTTPResponse) -> RolecastError:
         f"upgrade the nodes before their clients, or check the address ({error.detail})"
     )
     return NotSent(detail, type="needs-upgrade")
-
-
-def _not_sent(address: Address, error: Exception, has_reached: bool) -> RolecastError:
-    if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
-        detail = f"what answers at {address} is no Rolecast node: it does not speak HTTP"
-        error = NotSent(detail, type="foreign")
-    if not isinstance(error, RolecastError):
-        return address.unreachable(error)
-    if has_reached and error.type in ("foreign", "certificate", "needs-upgrade"):
-        return Unreachable(f"no node answers at {address}: {reason_of(error)}", type="unreachable")
-    kind = Unreachable if isinstance(error, Unreachable) else NotSent
-    return kind(error.detail, type=error.type, status=error.status)

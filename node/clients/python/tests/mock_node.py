@@ -161,7 +161,9 @@ class MockNode:
         self.hellos = []
         self.peers = []
         self.upgrades = True
+        self.buffers = False
         self.hello = {}
+        self.hellos_to_send = []
         self._answers = defaultdict(deque)
         self._changed = threading.Condition()
         self._server = _Server(("127.0.0.1", port), _Handler)
@@ -235,6 +237,8 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.command == "POST":
             node.peers[int(self.headers["Rolecast-Connection"])].receive(body)
             self.wfile.write(page(204, b"").data)
+        elif node.buffers:
+            self.rfile.read()
         elif "Sec-WebSocket-Key" not in self.headers:
             node.peers.append(peer := _Peer(self, None))
             key = node.peers.index(peer)
@@ -292,7 +296,10 @@ class _Peer:
             content, message = message[9 : 9 + length], message[9 + length :]
             if kind == HELLO:
                 self.node.hellos.append(json.loads(content))
-                self.send(HELLO, 0, json.dumps(self.node.hello).encode())
+                planned = self.node.hellos_to_send
+                self.send(
+                    HELLO, 0, json.dumps(planned.pop(0) if planned else self.node.hello).encode()
+                )
             elif kind == PING:
                 self.send(PONG, number)
             elif kind & ~MORE == CALL:

@@ -178,6 +178,40 @@ class Connecting(ClientCase):
         self.stall(mesh, 9)
         self.assertEqual((mesh.node()["node"], len(self.node.hellos)), (self.node.url, 1))
 
+    @mock.patch("rolecast.dialing._STRANGERS_WITHIN_S", PATIENCE_S)
+    def test_behind_a_balancer_it_looks_for_its_former_node(self):
+        self.node.hellos_to_send = [{"node": name} for name in "abca"]
+        self.node.on("GET /v1/roles", BreakOff(), document({"roles": []}))
+        self.connect(self.node.url, patience=PATIENCE_S).roles()
+        self.assertEqual((len(self.node.hellos), self.node.hellos_to_send), (4, []))
+        eventually(lambda: self.node.peers[3]._calls)
+
+    @mock.patch("rolecast.dialing._FORMER_WITHIN_S", PATIENCE_S)
+    def test_a_job_waits_for_its_node_although_another_one_answers(self):
+        self.node.on(CONNECT, None, page(502), page(502), None)
+        self.node.on(WORK, Feed(job(1)), Feed())
+        self.node.on("POST /v1/jobs/1/alive", Stream([]))
+        self.node.on("POST /v1/jobs/1/done", BreakOff(), Respond(204))
+        mesh = self.connect([self.node.url, self.other.url], patience=PATIENCE_S)
+        mesh.work("q", lambda _: mesh._workers.drain(), alive=600)
+        self.assertEqual((len(self.node.of("POST /v1/jobs/1/done")), self.other.hellos), (2, []))
+
+    def test_a_proxy_without_a_route_for_websocket_gets_plain_http(self):
+        self.node.on(CONNECT, page(404), None, page(404), None)
+        self.assertEqual(self.connect(self.node.url, patience=0).node()["node"], self.node.url)
+
+    @mock.patch("rolecast.transports.HAS_WEBSOCKETS", False)
+    @mock.patch("rolecast.transports._BUFFERED_AFTER_S", 0.01)
+    def test_behind_a_proxy_that_buffers_it_sends_and_says_why_it_cannot_listen(self):
+        self.node.buffers = True
+        self.node._answers.clear()
+        self.node.on("GET /v1/node", page(200, b"{}"))
+        self.node.on(SEND, page(200, SENT.body))
+        mesh = self.connect(self.node.url)
+        self.assertEqual(mesh.send("chat", "x").id, "a")
+        with self.assertRaisesRegex(NotSent, "buffers"):
+            mesh.listen("chat")
+
     def test_each_address_of_a_name_is_tried(self):
         self.node.on(CONNECT, page(503))
         places = [
@@ -250,6 +284,16 @@ class Sharing(NodeCase):
             Mesh(self.node.url).send("chat", "x")
         eventually(lambda: set(threading.enumerate()) <= threads)
         eventually(lambda: len(os.listdir("/dev/fd")) <= descriptors)
+
+    def test_under_eventlet_its_sockets_are_those_that_yield(self):
+        patcher = mock.Mock(is_monkey_patched=lambda _: True)
+        with (
+            mock.patch.dict("sys.modules", {"eventlet.patcher": patcher}),
+            mock.patch("socket.getaddrinfo", wraps=socket.getaddrinfo) as resolve,
+        ):
+            self.mesh.send("chat", "x")
+        resolve.assert_called()
+        self.assertIsInstance(self.mesh._blocking.driver.websocket.channel.sock, socket.socket)
 
     def test_a_signal_handler_can_send_in_the_middle_of_a_call(self):
         sent = []

@@ -7,7 +7,7 @@ from contextlib import closing
 from unittest import mock
 from unittest.mock import ANY
 
-from rolecast import Mesh, NotSent, aio
+from rolecast import Mesh, NotSent, aio, lease
 
 from .case import NodeCase
 from .harness import PATIENCE_S, eventually
@@ -88,11 +88,11 @@ class Jobs(NodeCase):
 
     def test_a_worker_outlasts_the_json_errors_of_a_proxy(self):
         refusal = page(500, b'{"type": "about:blank"}', "application/problem+json")
-        self.node.on(CONNECT, None, refusal, refusal, None)
+        self.node.on(CONNECT, None, *[refusal] * 4, None)
         self.node.on(WORK, Feed(BreakOff()), Feed(job(1)))
         with self.assertLogs("rolecast"):
             self.take_one()
-        self.assertEqual(len(self.node.of(CONNECT)), 4)
+        self.assertEqual(len(self.node.of(CONNECT)), 6)
 
     def test_a_job_that_waited_for_a_stalled_worker_beyond_its_lease_is_not_begun(self):
         def stalled():
@@ -104,6 +104,19 @@ class Jobs(NodeCase):
         self.accept(2)
         with self.assertLogs("rolecast"), closing(self.mesh.work("resize", alive=12)) as jobs:
             self.assertEqual(next(jobs).text, "fresh")
+
+    def test_a_kept_job_is_lost_with_its_lease_if_that_is_shorter_than_alive(self):
+        self.node.on(WORK, Feed(job(1, position=1, lease_ms=60_000)))
+        self.accept(1)
+        with closing(self.mesh.work("resize", alive=600)) as jobs:
+            kept = next(jobs)
+            self.assertLessEqual(
+                float(self.node.wait_for("POST /v1/jobs/1/alive").query["wait"]), 10
+            )
+            later = mock.patch("rolecast.jobs.now", return_value=lease.now() + 120)
+            with later, self.assertLogs("rolecast"):
+                self.assertTrue(kept.is_lost)
+            kept.done()
 
     def test_an_older_node_is_an_error(self):
         self.node.on(CONNECT, problem_page(401, "unauthorized"))

@@ -135,7 +135,8 @@ class Transfers(ClientCase):
 
     def test_a_worker_does_not_wait_for_what_is_no_node(self):
         # A handshake that is refused is followed by a plain GET.
-        answers = [page(200), page(200), page(404), Raw(b"SSH-2.0\r\n"), problem_page(401, "no")]
+        refusals = [page(200), page(200), page(404), page(404)]
+        answers = [*refusals, Raw(b"SSH-2.0\r\n"), problem_page(401, "no")]
         self.node.on(CONNECT, *answers)
         for name in ["foreign", "foreign", "foreign", "no"]:
             with self.assertRaises(RolecastError) as caught:

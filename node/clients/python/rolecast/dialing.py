@@ -1,0 +1,178 @@
+"""Finds the node and the transport for a connection. It blocks, in a thread that does nothing else.
+
+A broken connection does not mean that its node has failed: proxies restart, and balancers close live
+connections. Only that node knows the program's locks and its jobs that are not kept, so it comes first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from http.client import BadStatusLine, RemoteDisconnected
+
+from . import frames, transports
+from .address import Address
+from .calls import Endpoint
+from .connection import Connection, Exchange, Outcome
+from .errors import NotSent, RolecastError, Unreachable, error_of, reason_of
+from .greenlets import Flag
+from .transports import Buffered, NoAffinity, NoUpgrade, PlainHttp, Transport, WebSocket
+
+CONNECT_WITHIN_S = 10.0
+
+NO_AFFINITY = (
+    "a load balancer sends this program's requests to different nodes, so it can only send: to "
+    "listen, work or own a role, the balancer needs affinity, or has to pass on WebSocket, for "
+    "which this program needs the package `websockets`"
+)
+_BUFFERED = (
+    "a proxy buffers the node's responses, so this program can only send: to listen, work or own a "
+    "role, every proxy needs to pass them on at once (in nginx, `proxy_buffering off`), or has to "
+    "pass on WebSocket, for which this program needs the package `websockets`"
+)
+
+# With several addresses, a silent one must not use up the leases. This and the others are guesses.
+_NEXT_ADDRESS_AFTER_S = 3.0
+# How long a program that relies on its former node waits for that, and delays all its calls.
+_FORMER_WITHIN_S = 3.0
+_FORMER_AGAIN_AFTER_S = 0.1
+# How often and for how long a balancer may lead to other nodes than the former one.
+_STRANGERS_MAX = 12
+_STRANGERS_WITHIN_S = 1.0
+# With these, a proxy says that it has no route: to any node, or only for WebSocket.
+_NO_ROUTE = {404, 429, 500, 502, 503, 504}
+
+
+@dataclass
+class Greeted:
+    """A node that has been reached."""
+
+    connection: Connection
+    transport: Transport | str
+    """Or why it takes only single requests."""
+
+
+class Dial:
+    """One attempt to replace the `former` connection, if there was any."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        former: Connection | None,
+        on_outcome: Callable[[Exchange, Outcome], None],
+    ) -> None:
+        self._endpoint = endpoint
+        self._former = former
+        self._is_left = former is not None and (former.is_in_doubt or former.is_last_resort)
+        self._on_outcome = on_outcome
+        self._errors: list[RolecastError] = []
+
+    def run(self) -> Greeted | RolecastError:
+        """Try each IP address once. A node that stops or is not ready is the last resort."""
+        last_resort: Greeted | None = None
+        for address, within in self._candidates():
+            former = self._former
+            if former and former.address.place == address.place and not self._is_left:
+                greeted = self._find_again(former, address, within)
+            else:
+                greeted = self._try(address, within)
+            if greeted and not greeted.connection.is_last_resort:
+                return greeted
+            last_resort = last_resort or greeted
+        if last_resort is not None:
+            return last_resort
+        # The choice decides whether calls are repeated. Another node would refuse a wrong token too.
+        chosen = max(self._errors, key=lambda error: (error.status == 401, error.is_temporary))
+        detail = "; ".join(dict.fromkeys(error.detail for error in self._errors))
+        return type(chosen)(detail, type=chosen.type, status=chosen.status)
+
+    def _candidates(self) -> Iterator[tuple[Address, float]]:
+        """Give what to try, and for how long: first the former address, or last if that was left."""
+        addresses, former = self._endpoint.addresses, self._former
+        first = list(map(str, addresses)).index(str(former.address)) if former else 0
+        known = former.address.place if former else ()
+        last_within = CONNECT_WITHIN_S if len(addresses) == 1 else _NEXT_ADDRESS_AFTER_S
+        postponed = []
+        for named in addresses[first:] + addresses[:first]:
+            try:
+                resolved = sorted(named.resolve(), key=lambda address: address.place != known)
+            except (OSError, UnicodeError) as error:
+                self._errors.append(named.unreachable(error))
+                continue
+            for address in resolved:
+                if self._is_left and address.place == known:
+                    postponed.append((address, last_within))
+                else:
+                    yield address, last_within if address is resolved[-1] else _NEXT_ADDRESS_AFTER_S
+        yield from postponed
+
+    def _find_again(self, former: Connection, address: Address, within: float) -> Greeted | None:
+        """Look for the former node at its address, and settle for another one there."""
+        until = min(former.relied_on_until, former.closed_at + _FORMER_WITHIN_S)
+        while not (greeted := self._try(address, within)):
+            if time.monotonic() >= until:
+                return None
+            Flag().wait(_FORMER_AGAIN_AFTER_S)
+        until = time.monotonic() + _STRANGERS_WITHIN_S
+        for _ in range(_STRANGERS_MAX if former.node else 0):
+            if greeted.connection.node == former.node:
+                greeted.connection.relied_on_until = former.relied_on_until
+                break
+            if isinstance(greeted.transport, str) or time.monotonic() >= until:
+                break
+            greeted = self._try(address, _STRANGERS_WITHIN_S) or greeted
+        return greeted
+
+    def _try(self, address: Address, within: float) -> Greeted | None:
+        try:
+            return self._greet(address, within)
+        except Exception as error:
+            self._errors.append(_not_sent(address, error, has_reached=self._former is not None))
+            return None
+
+    def _greet(self, address: Address, within: float) -> Greeted:
+        had_no_route = False
+        if transports.HAS_WEBSOCKETS:
+            try:
+                return self._await_hello(WebSocket(self._endpoint, address, within))
+            except NoUpgrade as refusal:
+                had_no_route = refusal.args[0] in _NO_ROUTE
+        try:
+            greeted = self._await_hello(plain := PlainHttp(self._endpoint, address, within))
+            plain.check_affinity()
+        except (NoAffinity, Buffered) as error:
+            why = _BUFFERED if isinstance(error, Buffered) else NO_AFFINITY
+            greeted = Greeted(Connection(address, self._on_outcome), why)
+        # The route may have come back between the two attempts.
+        if had_no_route:
+            with contextlib.suppress(NoUpgrade):
+                return self._await_hello(WebSocket(self._endpoint, address, within))
+        return greeted
+
+    def _await_hello(self, transport: Transport) -> Greeted:
+        received = b""
+        while True:
+            received += transport.receive()
+            for kind, _, content in frames.split(received)[0]:
+                if kind == frames.CLOSE:
+                    raise error_of(json.loads(content)["status"], "json", content)
+                if kind == frames.HELLO:
+                    connection = Connection(transport.channel.address, self._on_outcome)
+                    connection.handle_bytes(received)
+                    return Greeted(connection, transport)
+
+
+def _not_sent(address: Address, error: Exception, has_reached: bool) -> RolecastError:
+    """Make the error of a dial. If a node was reached before, whatever else answers will pass."""
+    if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
+        detail = f"what answers at {address} is no Rolecast node: it does not speak HTTP"
+        error = NotSent(detail, type="foreign")
+    if not isinstance(error, RolecastError):
+        return address.unreachable(error)
+    if has_reached and error.type in ("foreign", "certificate", "needs-upgrade"):
+        return Unreachable(f"no node answers at {address}: {reason_of(error)}", type="unreachable")
+    kind = Unreachable if isinstance(error, Unreachable) else NotSent
+    return kind(error.detail, type=error.type, status=error.status)
