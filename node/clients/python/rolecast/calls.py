@@ -164,7 +164,9 @@ class Endpoint:
         url = url if isinstance(url, str) else ",".join(url)
         if token is None and url == own_url:
             token = os.environ.get("ROLECAST_TOKEN") or None
-        self.addresses = [Address(part.strip()) for part in url.split(",")]
+        self.addresses = [
+            Address(part.strip()) for part in url.strip().removesuffix(",").split(",")
+        ]
         self.url = ",".join(map(str, self.addresses))
         has_https = any(address.is_https for address in self.addresses)
         self.tls = (tls or ssl.create_default_context()) if has_https else None

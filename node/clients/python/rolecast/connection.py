@@ -36,12 +36,14 @@ DOUBTED_AFTER_S = 5.0
 """So much silence puts a connection in doubt: the node sends a heartbeat every 4 s."""
 
 # The protocol sets these two.
-_WINDOW_BYTES = 256 << 10
+_WINDOW_BYTES_MAX = 256 << 10
 _UPLOAD_CREDIT_BYTES = 256 << 10
 _ID_MAX = (1 << 32) - 1
 # A silent node is left in time to renew the leases of kept jobs, which have 15 s, at another one.
 _LEFT_AFTER_S = 8.0
 _PONG_WITHIN_S = 1.0
+# The window shrinks while it delays a frame by more than a fifth of a lock's default lease.
+_DELAY_MAX_S = 0.4
 _WINDOW_PING, _DOUBT_PING = 1, 2
 _OF_CONNECTION = {frames.HELLO, frames.PING, frames.PONG, frames.CLOSE}
 
@@ -125,10 +127,10 @@ class Connection:
         self._last_id = 0
         self._backlog: deque[Exchange] = deque()
         self._uploads: dict[int, Upload] = {}
-        self._window = _WINDOW_BYTES
-        self._unpinged_bytes = 0
-        self._pings: deque[int] = deque()
-        """For each unanswered ping, the bytes that its pong returns to the window."""
+        self._window_bytes = CONTENT_BYTES_MAX
+        self._unanswered_bytes = self._unpinged_bytes = 0
+        self._pings: deque[tuple[int, float]] = deque()
+        """For each unanswered ping, the bytes before it and its time."""
         self._stalled_at = 0.0
         self._unparsed = b""
         self._partial: dict[int, tuple[int, list[bytes]]] = {}
@@ -257,15 +259,15 @@ class Connection:
 
     def _fill_window(self) -> None:
         """Let the waiting calls and the uploads take turns."""
-        while self._window > 0 and self.is_open:
+        while self._unanswered_bytes < self._window_bytes and self.is_open:
             size = self._write_call(self._backlog.popleft()) if self._backlog else 0
             size += self._continue_upload()
             if not size:
                 return
-            self._window -= size
+            self._unanswered_bytes += size
             self._unpinged_bytes += size
             if self._unpinged_bytes >= CONTENT_BYTES_MAX:
-                self._pings.append(self._unpinged_bytes)
+                self._pings.append((self._unpinged_bytes, time.monotonic()))
                 self._unpinged_bytes = 0
                 self.output.append(frame(frames.PING, _WINDOW_PING))
 
@@ -295,8 +297,7 @@ class Connection:
             self.output.append(frame(frames.PONG, number))
         elif kind == frames.PONG:
             if number == _WINDOW_PING and self._pings:
-                self._window += self._pings.popleft()
-                self._fill_window()
+                self._on_pong(*self._pings.popleft())
             elif number == _DOUBT_PING:
                 self.is_in_doubt, self.replace_at = False, inf
                 self.on_confirmed()
@@ -304,6 +305,14 @@ class Connection:
             self.handle_hello(content)
         elif kind == frames.CLOSE:
             raise ValueError(error_of(500, "json", content).detail)
+
+    def _on_pong(self, size: int, sent: float) -> None:
+        self._unanswered_bytes -= size
+        if self.heard_at - sent <= _DELAY_MAX_S:
+            self._window_bytes = min(2 * self._window_bytes, _WINDOW_BYTES_MAX)
+        else:
+            self._window_bytes = max(self._window_bytes // 2, CONTENT_BYTES_MAX)
+        self._fill_window()
 
     def _on_frame_of(self, exchange: Exchange, kind: int, content: bytes) -> None:
         number = exchange.number

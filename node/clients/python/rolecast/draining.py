@@ -39,8 +39,6 @@ class Drainable(Protocol):
     """A worker, as a signal handler sees it."""
 
     is_draining: bool
-    has_failed: bool
-    """Whether it drains because of an error, and not because the program is in a hurry."""
 
     def drain(self) -> None:
         """Take no more jobs. It must neither block nor take a lock."""

@@ -63,7 +63,7 @@ class Feed(Watched, Generic[JobT]):
         """How the thread that runs the jobs reaches the session."""
         self.is_abandoned: Callable[[], bool] = lambda: False
         """Says whether the jobs can never end, because their event loop is closed."""
-        self.is_draining = self.has_failed = False
+        self.is_draining = False
         self._caller = caller
         self._session = self.driver.session
         self._config = config
@@ -143,7 +143,6 @@ class Feed(Watched, Generic[JobT]):
 
     def drain(self) -> None:
         """Take no more jobs. Any thread and any signal handler may call this."""
-        self.has_failed = False
         if not self.is_draining:
             self.is_draining = True
             self.driver.post(self._advance)
@@ -219,7 +218,6 @@ class Feed(Watched, Generic[JobT]):
 
     def _fail(self, error: Exception) -> None:
         self._error = self._error or error
-        self.has_failed |= not self.is_draining
         self.is_draining = True
 
     def _on_batch(self, stream: Exchange, items: list[Item], size: int) -> None:

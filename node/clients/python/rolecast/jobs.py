@@ -227,25 +227,18 @@ class BaseJob(Readable):
                 raise MayHaveArrived(detail, type="gone")
         return None
 
-    def _end(
-        self, how: str, body: Body, timeout: float = _TELL_WITHIN_S, alive: float = 0.0
-    ) -> Steps[bool]:
-        """Tell the node of its end. With `alive`, keep trying while the node may still hold it."""
+    def _end(self, how: str, body: Body, is_hurried: bool = False) -> Steps[bool]:
+        """Tell the node of its end. Unless it `is_hurried`, try while the node may still hold it."""
         if self.has_ended:
             raise ValueError("the job has ended already")
         what = f"{how!r} of a job of {self.queue}"
-        until = time.monotonic() + alive
-
-        def persists() -> bool:
-            return time.monotonic() < until and (
-                self._worker.has_failed or not self._worker.is_draining
-            )
-
+        until = 0.0 if is_hurried else time.monotonic() + self._alive
+        timeout = LEAVE_WITHIN_S if is_hurried else _TELL_WITHIN_S
         # First, so that a heartbeat on its way is not told that the job is lost.
         self.has_ended = True
         try:
             call = operations.telling(f"{self._path}/{how}", body, timeout, self._via)
-            was_taken = yield from operations.tell(call, what, persists)
+            was_taken = yield from operations.tell(call, what, until)
         except BaseException:
             self.has_ended = False
             raise
@@ -253,10 +246,10 @@ class BaseJob(Readable):
         self._needs_heartbeats = False
         return was_taken
 
-    def _end_without_result(self, how: str, reason: str, alive: float = 0.0) -> Steps[bool]:
+    def _end_without_result(self, how: str, reason: str) -> Steps[bool]:
         # A reason may quote a file name that is not UTF-8.
         encoded = reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
-        return self._end(how, Body(encoded), alive=alive)
+        return self._end(how, Body(encoded))
 
     def _encode(self, result: Returned) -> Body | Steps[None]:
         """Encode what its function returned, or give the steps that end it without that."""
@@ -272,7 +265,7 @@ class BaseJob(Readable):
     def _send_result(self, result: Body) -> Steps[None]:
         try:
             if not self.has_ended:
-                yield from self._deliver(result, self._alive)
+                yield from self._deliver(result)
         except Exception as error:
             yield from self._end_without_retry(error)
 
@@ -285,16 +278,16 @@ class BaseJob(Readable):
         logger.warning("the result of a job of %s %s", self.queue, problem)
         if self.position is not None:
             # A dead letter would invite running it again.
-            return self._deliver(_NO_RESULT, self._alive)
+            return self._deliver(_NO_RESULT)
         return self._give_reason("reject", f"its result {problem}")
 
     def _give_reason(self, how: str, reason: str) -> Steps[None]:
         if not self.has_ended:
-            yield from self._end_without_result(how, reason[:_REASON_CHARS_MAX], self._alive)
+            yield from self._end_without_result(how, reason[:_REASON_CHARS_MAX])
 
-    def _deliver(self, result: Body, alive: float) -> Steps[None]:
+    def _deliver(self, result: Body) -> Steps[None]:
         try:
-            yield from self._end("done", result, alive=alive)
+            yield from self._end("done", result)
         except (Exception, GeneratorExit):
             raise
         except BaseException:
@@ -318,7 +311,7 @@ class BaseJob(Readable):
     def _leave(self, how: str, body: Body | None = None) -> Steps[None]:
         try:
             if not self.has_ended:
-                yield from self._end(how, body or Body(b""), LEAVE_WITHIN_S)
+                yield from self._end(how, body or Body(b""), is_hurried=True)
         except RolecastError as error:
             logger.warning("the node could not be told %r of a job: %s", how, error)
 

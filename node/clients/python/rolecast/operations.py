@@ -583,17 +583,21 @@ def is_discarded(error: RolecastError) -> bool:
     return error.status in _GONE or error.is_temporary
 
 
-def tell(call: Call, what: str, persists: Callable[[], bool] = lambda: False) -> Steps[bool]:
+def tell(call: Call, what: str, until: float = 0.0) -> Steps[bool]:
     """Bring the node a reply or a result; say whether it took it.
 
     A program that serves others goes on when one of them is gone, or the node has restarted:
-    that is logged, and not raised. While `persists` is true, it waits for a busy or absent node.
+    that is logged, and not raised. It waits for a busy or absent node `until` a monotonic time.
     """
     while True:
         try:
             yield call
         except RolecastError as error:
-            if error.is_temporary and may_repeat(call, call.body, error) and persists():
+            if (
+                error.is_temporary
+                and may_repeat(call, call.body, error)
+                and time.monotonic() < until
+            ):
                 call.pause = _TELL_AGAIN_AFTER_S
                 continue
             if is_discarded(error):

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
 from http.client import HTTPException, HTTPResponse
+from math import inf
 from typing import TypeAlias
 
 from . import frames
@@ -192,6 +193,7 @@ class _Poster:
         self._fields = endpoint.fields() | {_KEY: key}
         self._channel: Channel | None = None
         self._used_at = 0.0
+        self._bytes_max = frames.MESSAGE_BYTES_MAX // 2
         self._unread: deque[bytes] = deque()
         self._changed = Flag()
         self._is_open = True
@@ -206,18 +208,21 @@ class _Poster:
         self._changed.set()
         if channel := self._channel:
             channel.shut_down()
-        return b"".join(iter(self._take, b""))
+        return b"".join(self._take(inf))
 
     def run(self, on_end: Callable[[Exception], None]) -> None:
         while self._is_open:
-            if not (message := self._take()):
+            if not (taken := self._take(self._bytes_max)):
                 self._changed.wait()
                 continue
             try:
-                self.post(message)
+                self.post(message := b"".join(taken))
             except (OSError, HTTPException, RolecastError) as error:
                 if isinstance(error, (NoAffinity, NotSent)):
-                    self._unread.appendleft(message)
+                    self._unread.extendleft(reversed(taken))
+                if isinstance(error, NotSent) and error.type == "too-large" and len(taken) > 1:
+                    self._bytes_max = min(len(message), self._bytes_max) // 2 or 1
+                    continue
                 until = time.monotonic() + _GET_ENDS_WITHIN_S
                 while self._is_open and (left := until - time.monotonic()) > 0:
                     self._changed.wait(left)
@@ -240,14 +245,14 @@ class _Poster:
             error = answer.error()
             raise NoAffinity(error.detail) if error.type == "gone" else error
 
-    def _take(self) -> bytes:
-        message = bytearray()
-        while len(message) < frames.MESSAGE_BYTES_MAX // 2:
-            try:
-                message += self._unread.popleft()
-            except IndexError:
-                break
-        return bytes(message)
+    def _take(self, bytes_max: float) -> list[bytes]:
+        """Remove frames until they reach this length."""
+        taken = []
+        with contextlib.suppress(IndexError):
+            while bytes_max > 0:
+                taken.append(self._unread.popleft())
+                bytes_max -= len(taken[-1])
+        return taken
 
 
 Transport: TypeAlias = WebSocket | PlainHttp

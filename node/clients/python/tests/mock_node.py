@@ -162,6 +162,7 @@ class MockNode:
         self.peers = []
         self.upgrades = True
         self.buffers = False
+        self.post_bytes_max = 1 << 20
         self.hello = {}
         self.hellos_to_send = []
         self._answers = defaultdict(deque)
@@ -234,6 +235,8 @@ class _Handler(BaseHTTPRequestHandler):
         if node.has_answer(f"{self.command} {parts.path}") and (raw := node.answer(request)):
             for at in range(len(raw.data)):
                 self.wfile.write(raw.data[at : at + 1])
+        elif len(body) > node.post_bytes_max:
+            self.wfile.write(page(413).data)
         elif self.command == "POST":
             node.peers[int(self.headers["Rolecast-Connection"])].receive(body)
             self.wfile.write(page(204, b"").data)

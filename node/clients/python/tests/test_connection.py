@@ -101,6 +101,19 @@ class Frames(unittest.TestCase):
         self.assertTrue(self.connection.output[-1].endswith(b"short"))
         self.assertLess(sum(map(len, self.connection.output)), 400_000)
 
+    def test_a_slow_link_gets_one_long_frame_at_a_time(self):
+        def frames_after_pong(seconds):
+            with mock.patch("time.monotonic", return_value=seconds):
+                self.connection.output.clear()
+                self.connection.handle_bytes(frames.frame(frames.PONG, 1))
+            return sum(len(frame) > 1000 for frame in self.connection.output)
+
+        with mock.patch("time.monotonic", return_value=0.0):
+            for _ in range(20):
+                self.start(bytes(1 << 20))
+        self.assertLess(sum(map(len, self.connection.output)), 70_000)
+        self.assertEqual([frames_after_pong(seconds) for seconds in (1, 1.01)], [1, 2])
+
     def test_only_a_call_that_was_written_may_have_arrived(self):
         self.start()
         self.connection.output.clear()
@@ -252,6 +265,18 @@ class Connecting(ClientCase):
 
 class AioConnecting(Connecting):
     is_aio = True
+
+    @mock.patch("rolecast.transports.HAS_WEBSOCKETS", False)
+    def test_calls_share_shorter_posts_if_a_proxy_limits_their_length(self):
+        async def main():
+            async with aio.Mesh(self.node.url) as mesh:
+                await asyncio.gather(*(mesh.send("chat", f"{n:500}") for n in range(40)))
+
+        self.node.post_bytes_max = 2000
+        self.node.on(SEND, SENT)
+        on_loop(main)
+        self.assertEqual([int(send.body) for send in self.node.of(SEND)], list(range(40)))
+        self.assertEqual(len(self.node.hellos), 1)
 
     def test_a_message_that_was_overtaken_is_not_repeated(self):
         async def main():

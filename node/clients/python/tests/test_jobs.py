@@ -118,6 +118,15 @@ class Jobs(NodeCase):
                 self.assertTrue(kept.is_lost)
             kept.done()
 
+    def test_a_result_waits_for_its_node_also_while_the_worker_drains(self):
+        for number, end in enumerate([lambda _: "x", lambda job: job.done("x")]):
+            mesh = Mesh(self.node.url, patience=0)
+            self.node.on(f"POST /v1/queues/{number}/work", Feed(job(number)))
+            self.node.on(f"POST /v1/jobs/{number}/done", problem(503, "busy"))
+            self.accept(number)
+            mesh.work(str(number), lambda job, m=mesh, end=end: m.drain() or end(job), alive=600)
+            self.assertEqual(self.ended(number, "done"), [b"x"] * 2)
+
     def test_an_older_node_is_an_error(self):
         self.node.on(CONNECT, problem_page(401, "unauthorized"))
         with self.assertRaisesRegex(NotSent, "too old"):
