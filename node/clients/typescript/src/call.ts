@@ -44,6 +44,10 @@ export interface Call {
   queuedMsMax?: number;
   /** The link to use while that is open, because the call concerns something at its node. */
   via?: Link | undefined;
+  /** Whether every node but that of `via` would answer that the call's subject is gone. */
+  needsNode?: boolean;
+  /** Asked when the call is written: whether the node may delay a success, which nobody awaits. */
+  isUnhurried?: (() => boolean) | undefined;
   /** Makes the call a stream. */
   stream?: { credit: Credit; onBatch(batch: Batch): void };
   signal?: AbortSignal | undefined;
@@ -77,6 +81,7 @@ export function requestOf(call: Call, link: Link, waitedMs: number): Request {
     headers,
     body,
     isUrgent: call.kind === "urgent",
+    isUnhurried: call.isUnhurried,
     credit: call.stream?.credit,
   };
 }

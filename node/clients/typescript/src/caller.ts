@@ -72,6 +72,7 @@ export class Caller {
   readonly #answered = new Condition();
   readonly #warnedOf = new Set<string>();
   #answers = 0;
+  #outageAfter: number | undefined;
 
   constructor(options: MeshOptions) {
     this.warn = options.onWarning ?? warnOnConsole;
@@ -133,20 +134,18 @@ export class Caller {
    * so that is a warning and not an error. While `persists` is true, it waits for the node.
    */
   async answer(
-    {
-      path,
-      body,
-      via,
-      timeoutMs = this.timeoutMs,
-    }: Pick<Call, "path" | "body" | "via" | "timeoutMs">,
+    answer: Pick<Call, "path" | "body" | "via" | "needsNode" | "isUnhurried" | "timeoutMs">,
     what: string,
     persists?: () => boolean,
   ): Promise<boolean> {
+    const { path, body, via, needsNode = true, isUnhurried, timeoutMs = this.timeoutMs } = answer;
     const call: Call = {
       method: "POST",
       path,
       body,
       via,
+      needsNode,
+      isUnhurried,
       timeoutMs,
       patienceMs: timeoutMs,
       kind: "unlimited",
@@ -193,6 +192,12 @@ export class Caller {
     }
   }
 
+  /** Warns once until the next connection, since a program may have thousands of streams. */
+  warnOfOutage(message: string): void {
+    if (this.#outageAfter !== this.dialer.generation || this.dialer.isConnected) this.warn(message);
+    this.#outageAfter = this.dialer.generation;
+  }
+
   /** Warns of a mistake that a program would repeat with every call. */
   warnOnce(topic: string, message: string): void {
     if (this.#warnedOf.has(topic)) return;
@@ -202,15 +207,23 @@ export class Caller {
 }
 
 function urlsOf(addresses: Addresses): string[] {
-  const list = typeof addresses === "string" ? addresses.split(",") : [addresses].flat();
+  const list =
+    typeof addresses === "string"
+      ? addresses.split(",").filter((text) => text.trim())
+      : [addresses].flat();
   if (list.length === 0) throw new TypeError("the list of URLs is empty");
   return list.map(baseOf);
 }
 
 function baseOf(address: string | URL): string {
-  const url = new URL(address, globalThis.location?.href);
+  const form = "the URL of a node has the form http://HOST:PORT, with an optional path";
+  const base = globalThis.location?.href;
+  if (base === undefined && !String(address).includes("://")) {
+    throw new TypeError(`${form}, and not ${address}`);
+  }
+  const url = new URL(address, base);
   if (!/^https?:$/.test(url.protocol) || url.username || url.password || url.search) {
-    throw new TypeError("the URL of a node has the form http://HOST:PORT, with an optional path");
+    throw new TypeError(form);
   }
   return `${url.origin}${url.pathname.replace(/\/+$/, "")}`;
 }

@@ -143,6 +143,7 @@ export class Claim {
       patienceMs: 0,
       kind: "unlimited",
       via: this.#reader.link,
+      needsNode: true,
     };
     // A claim that cannot be released expires.
     await this.#caller.call(call).catch(() => {});
@@ -220,6 +221,7 @@ export class Claim {
       timeoutMs: leaseMs / 2,
       patienceMs: 0,
       kind: "urgent",
+      needsNode: true,
       signal: this.#reader.closed,
     };
     while (!this.checkOver()) {
@@ -252,6 +254,7 @@ export class Claim {
     } else if (elapsedMs(sent) < validMs) {
       const lease = new Lease(`the role ${this.role}`, sent, validMs, (why) => this.#end(why));
       this.grant = { fence, lease };
+      this.#reader.needsNode = true;
       lease.watch();
       this.changed.notify();
     }

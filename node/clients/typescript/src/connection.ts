@@ -96,6 +96,7 @@ export class Connection implements Link {
   readonly url: string;
   readonly isOrdered = true;
   readonly isVisitor: boolean;
+  readonly isHttp: boolean;
   isOpen = true;
   state: NodeState = "ready";
   node: string | undefined;
@@ -134,6 +135,7 @@ export class Connection implements Link {
 
   constructor(url: string, transport: Transport, isVisitor: boolean) {
     this.isVisitor = isVisitor;
+    this.isHttp = transport.http !== undefined;
     this.url = url;
     this.#transport = transport;
   }
@@ -480,8 +482,12 @@ export class Connection implements Link {
     return true;
   }
 
-  #headOf({ method, target, headers }: Request, length: number | undefined): Uint8Array {
+  #headOf(
+    { method, target, headers, isUnhurried }: Request,
+    length: number | undefined,
+  ): Uint8Array {
     let lines = length === undefined ? "" : `content-length: ${length}\n`;
+    if (isUnhurried?.()) lines += "rolecast-unhurried: true\n";
     for (const name in headers) lines += `${name}: ${headers[name]}\n`;
     const last = this.#lastCall;
     if (target !== last.target || method !== last.method || lines !== last.lines) {

@@ -23,6 +23,8 @@ const LIMITS = {
 const LEAVE_EVERY_MS = { refusing: 250, lastResort: 5000 };
 /** A balancer that picks one of three nodes at random misses the right one so often in 1 % of cuts. */
 const HOME_SEARCH = { tries: 12, withinMs: 2000 };
+/** A proxy restarts within this time. After it, the jobs of a dead node may run elsewhere. */
+const RETURN_WITHIN_MS = 5000;
 const SPREADS = "spreads this program's requests over several nodes, without session affinity";
 /** The live page tells the programs of one machine apart by this. */
 const AGENT = `rolecast-typescript${nodeProcess ? ` (pid ${nodeProcess.pid})` : ""}`;
@@ -43,6 +45,9 @@ export class Dialer {
   /** The address that has worked last. Its node has this client's jobs, locks and readers. */
   #index = 0;
   #dialing: { done: Promise<void>; abandon: AbortController } | undefined;
+  /** The latest connection that was cut. */
+  #cut: { connection: Connection; at: number } | undefined;
+  #returning: Promise<void> | undefined;
   #leftAt = -Infinity;
   /** Resolves when the visitor is on this page. */
   #shown: Promise<unknown> | undefined;
@@ -64,12 +69,28 @@ export class Dialer {
   }
 
   /** Returns the link for a call, if there is one. A mock of `fetch` gets all calls but streams. */
-  linkFor({ via, stream }: Call): Link | undefined {
+  linkFor(call: Call): Link | undefined {
+    const { via } = call;
     if (via?.isOpen) return via;
-    if (stream || fetchKind() !== "mock") return this.current;
-    if (!this.#mocked?.isOpen)
+    if (via?.node && via.node !== this.current?.node) {
+      const same = [...this.#connections].find(({ node, isOpen }) => isOpen && node === via.node);
+      if (same || this.#homeOf(call)) return same;
+    }
+    if (call.stream || fetchKind() !== "mock") return this.current;
+    if (!this.#mocked?.isOpen) {
       this.#mocked = this.#singleRequests(this.#urls[0] as string, withFetch);
+    }
     return this.#mocked;
+  }
+
+  /** Makes one attempt to get the link that a call lacks. */
+  connectFor(call: Call): Promise<void> {
+    const home = this.#homeOf(call);
+    if (home === undefined) return this.connect();
+    this.#returning ??= this.#returnTo(home).finally(() => {
+      this.#returning = undefined;
+    });
+    return this.#returning;
   }
 
   /** Tries each address once. All callers share one attempt, which may end without a link. */
@@ -127,6 +148,23 @@ export class Dialer {
     for (const connection of this.#connections) connection.retire();
   }
 
+  /** Returns the cut connection at whose address a call should look for its node, if any. */
+  #homeOf({ via, needsNode }: Call): Connection | undefined {
+    if (!needsNode || !this.#cut || now() > this.#cut.at + RETURN_WITHIN_MS) return undefined;
+    const { connection } = this.#cut;
+    const hasMoved = this.current !== undefined && this.current.url !== connection.url;
+    return hasMoved && connection.node === via?.node ? connection : undefined;
+  }
+
+  /** Connects to a former node besides the current one. */
+  async #returnTo(home: Connection): Promise<void> {
+    const { signal } = new AbortController();
+    const link = await this.#dialHome(home.url, home, await this.#tokens.obtain(signal), signal);
+    if (link.node === home.node) return;
+    this.#cut = undefined;
+    link.retire();
+  }
+
   async #dialWithToken(first: number, signal: AbortSignal): Promise<void> {
     await this.#shown;
     for (let isFirst = true; ; isFirst = false) {
@@ -148,7 +186,7 @@ export class Dialer {
     for (let turn = 0; turn < this.#urls.length && !signal.aborted; turn++) {
       const index = (first + turn) % this.#urls.length;
       try {
-        const link = await this.#dialHome(this.#urls[index] as string, token, signal);
+        const link = await this.#dialHome(this.#urls[index] as string, this.#latest, token, signal);
         // The node that was in use has running jobs, whose ends only it can take.
         const isFormer = !this.current && link.url === this.#latest?.url;
         if (link.state === "ready" || (link.state === "stopping" && isFormer)) {
@@ -166,6 +204,9 @@ export class Dialer {
     if (lastResort) return this.#use(lastResort);
     if (errors.length === 0) return;
     const refusal = errors.find((error) => hasType(error, "unauthorized"));
+    if (errors.length > 1 && errors.every((error) => hasType(error, "unreachable"))) {
+      throw unreachable(this.#urls.join(", "), errors[0]?.cause);
+    }
     throw refusal ?? errors.find(isTemporary) ?? errors[0];
   }
 
@@ -173,8 +214,12 @@ export class Dialer {
    * Behind a load balancer, looks for the node of a connection that was cut, since only that knows
    * its jobs, locks and tickets. Visitors have none, and are too many to look for a dead node.
    */
-  async #dialHome(url: string, token: string | undefined, signal: AbortSignal): Promise<Link> {
-    const cut = this.#latest;
+  async #dialHome(
+    url: string,
+    cut: Link | undefined,
+    token: string | undefined,
+    signal: AbortSignal,
+  ): Promise<Link> {
     const first = await this.#dial(url, token, signal);
     const hasHome = cut instanceof Connection && cut.wasCut && cut.url === url && !cut.isVisitor;
     if (!hasHome || first.node === cut.node) return first;
@@ -249,7 +294,16 @@ export class Dialer {
     let transport: Transport | undefined;
     try {
       const lookup = lookupFrom(this.#silences.get(url) ?? 0);
-      transport = await openTransport({ url, headers, lookup, upgradeWithinMs, signal });
+      // Chromium would delay each further handshake, as for a visitor's next token.
+      const isHttpOnly = [...this.#connections].some((open) => open.url === url && open.isHttp);
+      transport = await openTransport({
+        url,
+        headers,
+        lookup,
+        isHttpOnly,
+        upgradeWithinMs,
+        signal,
+      });
       const connection = new Connection(url, transport, isVisitorToken(token));
       const hello = { protocol: 1, token, program: this.#program, agent: AGENT };
       await unlessAborted(connection.greet(hello), signal);
@@ -290,6 +344,7 @@ export class Dialer {
     connection.onEnd = () => {
       globalThis.removeEventListener?.("pagehide", onHide);
       this.#connections.delete(connection);
+      if (connection.wasCut) this.#cut = { connection, at: now() };
     };
   }
 }

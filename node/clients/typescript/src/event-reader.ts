@@ -51,6 +51,8 @@ export class EventReader implements Source {
   readonly isHeldForEvent = false;
   /** Where the latest events came from. */
   link: Link | undefined;
+  /** Whether it has to resume at the same node, which has its lock. */
+  needsNode = false;
   /** Whether a call is open, so that the node may yet send something. */
   isConnected = false;
   isStopped = false;
@@ -73,7 +75,7 @@ export class EventReader implements Source {
   constructor(caller: Caller, path: string, query: Query, patienceMs: number) {
     this.#caller = caller;
     const retry = new Retry(patienceMs, (error) =>
-      caller.warn(`the stream of ${path} waits for its node: ${error.message}`),
+      caller.warnOfOutage(`the stream of ${path} waits for its node: ${error.message}`),
     );
     this.#follow({ method: "GET", path, query }, retry).catch((error) => this.fail(error));
   }
@@ -156,7 +158,13 @@ export class EventReader implements Source {
       generation = dialer.generation;
       const headers = this.#lastId ? { "last-event-id": this.#lastId } : {};
       this.isConnected = true;
-      const error = await this.#caller.stream({ ...call, headers, signal }, WINDOW, onBatch);
+      const { needsNode } = this;
+      const via = needsNode ? this.link : undefined;
+      const error = await this.#caller.stream(
+        { ...call, headers, via, needsNode, signal },
+        WINDOW,
+        onBatch,
+      );
       this.isConnected = false;
       if (this.isStopped) return;
       await dialer.pause(retry.pauseForNode(error), generation, signal);

@@ -54,7 +54,7 @@ export class Message extends Received {
     super(contentOf(wire));
     this.role = wire.role;
     this.kind = wire.kind;
-    this.headers = wire.headers ?? {};
+    this.headers = { ...wire.headers };
     this.origin = wire.origin;
     this.epoch = wire.epoch;
     this.seq = wire.seq ?? undefined;
@@ -78,15 +78,42 @@ export class Message extends Received {
    * It returns false if this is not a request, its sender has gone, or the node has restarted.
    * It rejects with `NotSent` if the reply is too large or a header is invalid.
    */
-  async reply(
+  reply(
     payload?: Payload,
     options: { headers?: MessageHeaders | undefined } = {},
   ): Promise<boolean> {
-    if (this.#request === undefined) return false;
-    const path = `/v1/requests/${this.#request}/reply`;
-    const body = bodyOf(payload, options);
-    const what = `the reply to a request to ${this.role}`;
-    return this.#caller.answer({ path, body, via: this.#link }, what);
+    const replied: Watched<boolean> = new Watched((resolve, reject) => {
+      if (this.#request === undefined) return resolve(false);
+      const answer = {
+        path: `/v1/requests/${this.#request}/reply`,
+        body: bodyOf(payload, options),
+        via: this.#link,
+        isUnhurried: () => !replied.isAwaited,
+      };
+      this.#caller.answer(answer, `the reply to a request to ${this.role}`).then(resolve, reject);
+    });
+    return replied;
+  }
+}
+
+/**
+ * A promise that knows whether the program waits for its value. If it does not, the confirmation
+ * of a reply can arrive with the next request, and need not wake the process.
+ */
+class Watched<T> extends Promise<T> {
+  isAwaited = false;
+
+  static override get [Symbol.species]() {
+    return Promise;
+  }
+
+  // biome-ignore lint/suspicious/noThenProperty: It is a promise.
+  override then<A = T, B = never>(
+    onValue?: ((value: T) => A | PromiseLike<A>) | null,
+    onError?: ((error: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    if (onValue) this.isAwaited = true;
+    return super.then(onValue, onError);
   }
 }
 

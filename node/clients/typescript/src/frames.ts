@@ -99,6 +99,15 @@ export function frameReader(
   };
 }
 
+/** Returns the length of the first frames that fit into so many bytes, and at least that of one. */
+export function wholeFramesIn(message: Uint8Array, bytesMax: number): number {
+  if (message.length <= bytesMax) return message.length;
+  const endOf = (at: number) => at + HEADER_BYTES + readNumber(message, at + 5);
+  let length = endOf(0);
+  while (endOf(length) <= bytesMax) length = endOf(length);
+  return length;
+}
+
 /** Reads the head of a response. Most responses have the same as the `previous` one. */
 export function parseHead(content: Uint8Array, previous: Head | undefined): Head {
   if (previous && startsWith(content, previous.bytes)) return previous;
@@ -119,10 +128,14 @@ export function parseHead(content: Uint8Array, previous: Head | undefined): Head
 export function parseBatch(batch: Uint8Array): Item[] {
   let at = 4 + readNumber(batch, 0);
   const items = JSON.parse(textOf(batch.subarray(4, at)));
-  for (const item of items) {
-    const length = item.payload;
+  let full: Item | undefined;
+  for (let index = 0; index < items.length; index++) {
+    const length = items[index].payload;
+    // A short item has the other members of the last full one.
+    if (items[index].event) full = items[index];
+    else items[index] = Object.assign({ ...full }, items[index]);
     if (typeof length !== "number") continue;
-    item.payload = batch.slice(at, at + length);
+    items[index].payload = batch.slice(at, at + length);
     at += length;
   }
   if (at > batch.length) throw new RangeError("a batch is shorter than its payloads");

@@ -147,6 +147,8 @@ export class Attempt {
   readonly job: Job;
   readonly lease: Lease;
   readonly takenAt = now();
+  /** Whether it has ended with a result that leaves in this turn. */
+  hasShortResult = false;
   readonly #worker: WorkerState;
   readonly #link: Link;
   readonly #number: number;
@@ -167,7 +169,7 @@ export class Attempt {
     this.#since = since;
     this.#aliveMs = Math.min(worker.aliveMs, wire.lease_ms ?? Infinity);
     this.job = new Job(wire, worker.queue, this);
-    this.lease = new Lease(what, since, this.#validMs(since), (reason) => {
+    this.lease = new Lease(what, since, this.#validMs(since, 0), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
     });
   }
@@ -237,6 +239,7 @@ export class Attempt {
           patienceMs: 0,
           kind: "unlimited",
           via: this.#link,
+          needsNode: true,
           signal: this.lease.signal,
         })
         .catch((error) => {
@@ -259,12 +262,26 @@ export class Attempt {
 
   async #sendEnd(end: JobEnd, body: Body): Promise<boolean> {
     const { caller, queue, ends, aliveMs, draining } = this.#worker;
-    if (end === "done" && (await ends.sendInBatch(this.#number, body, this.#link))) return true;
+    const batched = end === "done" && ends.sendInBatch(this.#number, body, this.#link);
+    this.hasShortResult = batched !== false;
+    if (await batched) return true;
+    const isBack = end.startsWith("back");
     const until = now() + aliveMs;
-    const persists = () => now() < until && !draining.aborted;
-    const timeoutMs = end.startsWith("back") ? BACK_WITHIN_MS : caller.timeoutMs;
-    const call = { path: `/v1/jobs/${this.#number}/${end}`, body, via: this.#link, timeoutMs };
+    // A job that is not given back only comes later, but a lost result has it run again.
+    const persists = () => now() < until && !(isBack && draining.aborted);
+    const call = {
+      path: `/v1/jobs/${this.#number}/${end}`,
+      body,
+      via: this.#link,
+      needsNode: this.#needsNode,
+      timeoutMs: isBack ? BACK_WITHIN_MS : caller.timeoutMs,
+    };
     return caller.answer(call, `"${end}" for a job of ${queue}`, persists);
+  }
+
+  /** The attempt of a kept job is valid at every node. */
+  get #needsNode(): boolean {
+    return this.job.position === undefined;
   }
 
   /** Sends heartbeats until the node has the job's end, which may be held up, or the job is lost. */
@@ -296,14 +313,23 @@ export class Attempt {
       patienceMs: 0,
       kind: "urgent",
       via: this.#link,
+      needsNode: this.#needsNode,
       signal,
     });
-    this.lease.extend(sent, this.#validMs(sent));
+    this.lease.extend(sent, this.#validMs(sent, Math.min(wait ?? 0, elapsedMs(sent))));
   }
 
-  /** Returns for how long the job stays with this worker without another heartbeat. */
-  #validMs(since: Instant): number {
-    return Math.min(this.#aliveMs, this.takenAt + this.#worker.timeLimitMs - since.monotonicMs);
+  /**
+   * Returns for how long the job stays with this worker without another heartbeat.
+   * The lease at the keepers counts from the node's last sign of life, `waitedMs` later.
+   */
+  #validMs(since: Instant, waitedMs: number): number {
+    const { aliveMs, timeLimitMs } = this.#worker;
+    return Math.min(
+      aliveMs,
+      waitedMs + this.#aliveMs,
+      this.takenAt + timeLimitMs - since.monotonicMs,
+    );
   }
 }
 

@@ -24,6 +24,7 @@ export interface Request {
   body: Body | undefined;
   /** Whether it is a renewal or a heartbeat, which passes all other calls. */
   isUrgent: boolean;
+  isUnhurried: (() => boolean) | undefined;
   /** For a stream: its first credit. */
   credit: Credit | undefined;
 }

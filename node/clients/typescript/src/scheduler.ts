@@ -449,7 +449,7 @@ class Line {
         continue;
       }
       const link = this.#dialer.linkFor(call);
-      if (link === undefined) void this.#connect();
+      if (link === undefined) void this.#connect(call);
       if (link === undefined || this.#couldReorder(pending, link)) return;
       const queue = this.#queueOf(pending);
       queue.calls.shift();
@@ -483,10 +483,10 @@ class Line {
     for (const pending of calls) this.#queueOf(pending).calls.push(pending);
   }
 
-  async #connect(): Promise<void> {
+  async #connect(call: Call): Promise<void> {
     this.#isConnecting = true;
     try {
-      await this.#dialer.connect();
+      await this.#dialer.connectFor(call);
     } catch (error) {
       for (const pending of this.#takeQueued()) pending.onError(error as RolecastError);
     }

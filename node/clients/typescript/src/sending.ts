@@ -154,6 +154,7 @@ interface WireSent extends Partial<Omit<Sent, "roles">> {
   roles?: { role: string; holders: number }[];
   duplicate?: boolean;
   evicted_id?: boolean;
+  count?: number;
 }
 
 interface BatchItem {
@@ -265,7 +266,12 @@ export async function sendMany(
   call.headers = { "content-type": "application/vnd.rolecast.batch" };
   const { results } = await caller.json<{ results: (WireSent | Problem)[] }>(call);
   if ((results[0] as WireSent | undefined)?.holders === 0) warnOfPattern(caller, role);
-  return results.map((result) => ("status" in result ? errorOfProblem(result) : sentOf(result)));
+  const outcomes: (Sent | RolecastError)[] = [];
+  for (const result of results) {
+    if ("status" in result) outcomes.push(errorOfProblem(result));
+    else addRun(outcomes, result);
+  }
+  return outcomes;
 }
 
 /** Asks one holder. */
@@ -411,6 +417,19 @@ function itemOf(message: string | Uint8Array | Outgoing): BatchItem {
   if (!ArrayBuffer.isView(body.data)) throw new TypeError("a batch takes no stream or Blob");
   const item = { payload: body.length, headers: Object.fromEntries(body.headers), id, key, group };
   return { json: JSON.stringify(item), bytes: body.data, hasId: Boolean(id) };
+}
+
+/** Adds the messages for which one result stands. The last numbers of their ids count up. */
+function addRun(outcomes: (Sent | RolecastError)[], wire: WireSent): void {
+  outcomes.push(sentOf(wire));
+  const { id = "", count = 1 } = wire;
+  if (count === 1) return;
+  const prefix = id.slice(0, id.lastIndexOf("/") + 1);
+  const first = Number(id.slice(prefix.length));
+  for (let index = 1; index < count; index++) {
+    wire.id = `${prefix}${first + index}`;
+    outcomes.push(sentOf(wire));
+  }
 }
 
 function sentOf(wire: WireSent): Sent {

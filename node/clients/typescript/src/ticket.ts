@@ -166,6 +166,7 @@ export class Ticket {
         path: this.#path,
         isRepeatable: true,
         via: this.#via,
+        needsNode: true,
         signal,
       } as const;
       return (await this.#caller.call(call)).headers.get("rolecast-cancelled") !== "false";
@@ -225,6 +226,7 @@ export class Ticket {
       limits: { wait: 0 },
       patienceMs: 0,
       via: this.#via,
+      needsNode: true,
       signal,
     };
   }

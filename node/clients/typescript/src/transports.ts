@@ -1,7 +1,8 @@
 /** What carries the frames of a connection: a WebSocket, or a streaming GET with POSTs. */
 
 import { readAll, textOf } from "./bytes.js";
-import { errorOfResponse, NotSent, RolecastError } from "./errors.js";
+import { describe, errorOfResponse, NotSent, RolecastError } from "./errors.js";
+import { wholeFramesIn } from "./frames.js";
 import {
   fetchKind,
   type Http,
@@ -33,6 +34,8 @@ export interface Endpoint {
   url: string;
   headers: Record<string, string>;
   lookup: Lookup | undefined;
+  /** Whether WebSocket is known not to pass. */
+  isHttpOnly: boolean;
   /** After this time, a proxy is taken to ignore the handshake of WebSocket. */
   upgradeWithinMs: number;
   /** Ends the attempt, and closes its transport. */
@@ -95,7 +98,7 @@ function openWith(
   http: Http,
   endpoint: Endpoint,
 ): Promise<Transport> {
-  if (connect === undefined) return openHttp(http, endpoint);
+  if (connect === undefined || endpoint.isHttpOnly) return openHttp(http, endpoint);
   return openEither(
     () => openWebSocket(connect, endpoint),
     () => openHttp(http, endpoint),
@@ -176,22 +179,41 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
   const get: HttpRequest = { method: "GET", headers: endpoint.headers, lookup, signal };
   const causeOf = (error: unknown) =>
     signal.reason instanceof NoConnection ? signal.reason : error;
-  const noteFlow = watchForBuffering(http, endpoint.url, get, closing);
-  const response = await http(url, get).catch((error) => {
-    noteFlow();
-    throw causeOf(error);
-  });
+  const watch = () => watchForBuffering(http, endpoint.url, get, closing);
+  const noteHead = watch();
+  const response = await http(url, get)
+    .finally(noteHead)
+    .catch((error) => {
+      throw causeOf(error);
+    });
   const key = response.headers.get(KEY);
   if (key === undefined) {
-    noteFlow();
     throw refusalOf(endpoint.url, response.status, textOf(await readAll(response.body)));
   }
   const headers = { ...endpoint.headers, [KEY]: key };
+  let bodyBytesMax = Infinity;
+  const send = async (body: Uint8Array): Promise<void> => {
+    const firstBytes = wholeFramesIn(body, bodyBytesMax);
+    const first = body.subarray(0, firstBytes);
+    const posted = await http(url, { method: "POST", headers, body: first, lookup, signal });
+    const text = textOf(await readAll(posted.body));
+    if (posted.status === 413 && wholeFramesIn(first, 0) < firstBytes) {
+      // A proxy's limit for bodies must not fail short calls that travel together.
+      bodyBytesMax = firstBytes / 2;
+      return send(body);
+    }
+    if (posted.status !== 204) throw errorOfResponse(posted.status, text);
+    if (firstBytes === body.length) return;
+    await send(body.subarray(firstBytes)).catch((error) => {
+      throw new Error(`only a part was read: ${describe(error)}`);
+    });
+  };
   return {
     socket: response.socket,
     http,
     isOpen: () => !signal.aborted,
     async listen(onBytes, onEnd) {
+      const noteFlow = watch();
       try {
         for await (const piece of response.body) {
           noteFlow();
@@ -202,11 +224,7 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
         onEnd(causeOf(error));
       }
     },
-    async send(body) {
-      const posted = await http(url, { method: "POST", headers, body, lookup, signal });
-      const text = textOf(await readAll(posted.body));
-      if (posted.status !== 204) throw errorOfResponse(posted.status, text);
-    },
+    send,
     close: () => closing.abort(),
   };
 }

@@ -110,6 +110,8 @@ export class Worker implements Drainable {
   readonly #draining = new AbortController();
   #failure: { error: unknown } | undefined;
   #feed: Feed | undefined;
+  /** How many attempts only await the confirmation of their results. Their slots are free. */
+  #finishing = 0;
   #isGrantDue = false;
   #cancelWatch: (() => void) | undefined;
   /** When the sockets were last known to be read. A job may have lain in one since then. */
@@ -260,7 +262,9 @@ export class Worker implements Drainable {
       this.#isGrantDue = false;
       const feed = this.#feed;
       if (feed === undefined) return;
-      const slots = Math.min(this.#atOnce, SLOTS_MAX) - this.#attempts.size - feed.slots;
+      const atOnce = Math.min(this.#atOnce, SLOTS_MAX);
+      const occupied = this.#attempts.size - Math.min(this.#finishing, atOnce);
+      const slots = Math.max(0, atOnce - occupied - feed.slots);
       if (slots === 0 && feed.owedBytes < WINDOW_BYTES / 2) return;
       feed.grant({ bytes: feed.owedBytes, slots });
       feed.slots += slots;
@@ -359,7 +363,16 @@ export class Worker implements Drainable {
       return;
     }
     if (attempt.hasEnded) await attempt.awaitEnd();
-    if (!attempt.hasEnded) await this.#finish(attempt.job, result);
+    if (attempt.hasEnded) return;
+    const finished = this.#finish(attempt.job, result);
+    if (!attempt.hasShortResult) return finished;
+    this.#finishing++;
+    this.#grantSoon();
+    try {
+      await finished;
+    } finally {
+      this.#finishing--;
+    }
   }
 
   /** Runs the handler. One that ignores its signal is left behind at the time limit. */

@@ -347,3 +347,46 @@ test("a call that has always ignored unknown options warns of them", async (t) =
   ]);
   await assert.rejects(mesh.recoverKept({ dry_run: true }), TypeError);
 });
+
+test("short items and runs of results are expanded", async (t) => {
+  const url = await mockNode(t, ({ method }, response) => {
+    const results = [
+      { id: "a/1/9", holders: 2, count: 2 },
+      { id: "a/1/20", holders: 1 },
+    ];
+    if (method !== "GET") return sendJson(response, { results });
+    const first = { event: "message", role: "chat", headers: { a: "b" }, seq: 1, payload: "x" };
+    response.sendBatch([first, { seq: 2, payload: "yz" }]);
+  });
+  const mesh = new Mesh(url);
+  t.after(() => mesh.close());
+  const sent = await mesh.publishMany("chat", ["a", "b", "c"]);
+  assert.deepEqual(
+    sent.map(({ id, holders }) => `${id} ${holders}`),
+    ["a/1/9 2", "a/1/10 2", "a/1/20 1"],
+  );
+  const stream = await mesh.listen("chat");
+  (await stream.next()).value.headers.a = "changed";
+  const { value } = await stream.next();
+  assert.deepEqual([value.role, value.seq, value.headers.a, value.text()], ["chat", 2, "b", "yz"]);
+});
+
+test("only a reply that the program does not await lets its confirmation wait", async (t) => {
+  const marks = [];
+  const url = await mockNode(t, ({ method, url, headers }, response) => {
+    if (url.endsWith("/reply")) marks.push(headers["rolecast-unhurried"]);
+    if (method === "GET") sendEvent(response, 1, "message", { request: 7, payload: "x" });
+    else response.send(204);
+  });
+  const mesh = new Mesh(url);
+  const { value: request } = await (await mesh.listen("pricing")).next();
+  assert.equal(await request.reply("a"), true);
+  request.reply("b").catch(assert.fail);
+  await mesh.close();
+  assert.deepEqual(marks, [undefined, "true"]);
+});
+
+test("an address that is no URL is named", () => {
+  assert.throws(() => new Mesh("127.0.0.1:7480"), /http:\/\/HOST:PORT.*127\.0\.0\.1:7480/);
+  new Mesh("http://127.0.0.1:7480,");
+});

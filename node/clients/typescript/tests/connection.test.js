@@ -105,6 +105,47 @@ test("after a balancer has cut its connection, a client returns to the same node
   assert.deepEqual(await new Mesh({ url, ...PATIENT }).node(), { turn: 4 });
 });
 
+test("a job and a lock stay with their node while its proxy restarts", async (t) => {
+  t.mock.method(performance, "now", () => 0);
+  const calls = { own: [], other: [] };
+  const node = {};
+  let socket;
+  const onHandedOver = (response) => {
+    socket = response.socket;
+  };
+  const url = [
+    await mockNode(t, simpleNode({ calls: calls.own, onHandedOver }), node),
+    await mockNode(t, simpleNode({ calls: calls.other, jobs: 0 }), { hello: { node: "b" } }),
+  ];
+  const mesh = new Mesh({ url, onWarning() {} });
+  const claims = (at) => at.filter((call) => call.includes("unique=true")).length;
+  await mesh.own("leader");
+  await mesh.work("jobs", async () => {
+    node.refusal = [502, "restarting"];
+    socket.destroy();
+    await until(() => calls.other.length > 0);
+    delete node.refusal;
+    await until(() => claims(calls.own) + claims(calls.other) > 1);
+    mesh.drain();
+  });
+  await mesh.close();
+  assert.equal(claims(calls.other), 0);
+  assert.ok(calls.own.includes("POST /v1/jobs/1/done"));
+});
+
+test("over plain HTTP, short messages pass a proxy's limit for bodies", async (t) => {
+  const arrived = [];
+  const respond = ({ body }, response) => {
+    arrived.push(body[0]);
+    sendJson(response, {});
+  };
+  const url = await mockNode(t, respond, { lacksUpgrade: true, bodyBytesMax: 10_000 });
+  const mesh = new Mesh(url);
+  const numbers = Array.from({ length: 50 }, (_, number) => number);
+  await Promise.all(numbers.map((number) => mesh.publish("chat", Buffer.alloc(1000, number))));
+  assert.deepEqual(arrived, numbers);
+});
+
 test("a listener whose node stops goes to the next one without a pause", async (t) => {
   const calls = [];
   const stop = (_, response) => {

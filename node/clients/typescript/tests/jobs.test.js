@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import { Mesh } from "../dist/index.js";
-import { mockNode, sendJson, simpleNode } from "./mock-node.js";
+import { mockNode, sendJson, sendProblem, simpleNode, until } from "./mock-node.js";
 
 /** Runs a handler for one kept job, and returns how that has ended. */
 async function endOf(t, handler) {
@@ -68,4 +68,34 @@ test("results share a call, and one that the node has not taken is sent again", 
     });
   await mesh.work("jobs", handler, { atOnce: 3 });
   assert.deepEqual(ends.sort(), ["62", "a,b", "ff"]);
+});
+
+test("a draining worker keeps a result until its node is back", async (t) => {
+  const serve = simpleNode();
+  const ends = [];
+  const url = await mockNode(t, (request, response) => {
+    const isRefused = request.url.endsWith("/done") && ends.push(`${request.body}`) === 1;
+    if (isRefused) sendProblem(response, 503, "busy");
+    else serve(request, response);
+  });
+  const mesh = new Mesh({ url, patience: 0, onWarning() {} });
+  await mesh.work("jobs", () => mesh.drain() ?? "paid");
+  assert.deepEqual(ends, ["paid", "paid"]);
+});
+
+test("a slot is granted with the end of its job, but unconfirmed ends do not pile up", async (t) => {
+  const serve = simpleNode({ jobs: 3 });
+  const held = [];
+  const url = await mockNode(t, (request, response) =>
+    request.url.endsWith("/done") ? held.push(response) : serve(request, response),
+  );
+  const mesh = new Mesh(url);
+  const working = mesh.work("jobs", () => {});
+  await until(() => held.length === 2);
+  await mesh.publish("chat");
+  await mesh.publish("chat");
+  assert.equal(held.length, 2);
+  mesh.drain();
+  for (const response of held) response.send(204);
+  await working;
 });

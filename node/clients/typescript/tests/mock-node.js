@@ -14,7 +14,8 @@ const MORE = 128;
  * Serves `respond(request, response)` for each complete call until the test ends, and returns the URL.
  *
  * `node` may change meanwhile. It can have `accepts(hello)`, members of its `hello`, `ignoresPings`,
- * `lacksUpgrade`, `lacksAffinity`, `buffers`, and a `refusal` with the status and body for every request.
+ * `lacksUpgrade`, `lacksAffinity`, `buffers`, `bodyBytesMax`,
+ * and a `refusal` with the status and body for every request.
  */
 export async function mockNode(test, respond, node = {}) {
   const sessions = [];
@@ -32,6 +33,7 @@ export async function mockNode(test, respond, node = {}) {
         session(request.socket, (bytes) => response.write(bytes), respond, node),
       );
     }
+    if (body.length > node.bodyBytesMax) return send(413, "too large");
     if (node.lacksAffinity) return sendProblem({ send }, 404, "gone");
     sessions[headers["rolecast-connection"]](body);
     send(204);
