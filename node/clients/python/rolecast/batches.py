@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any, TypeAlias, TypedDict
 
 from .calls import Call, CallKind, Endpoint, Seconds, Steps
@@ -68,7 +69,7 @@ def send_many(
             raise
         detail = f"split the batch ({error.detail})"
         raise NotSent(detail, type=error.type, status=error.status) from None
-    results = endpoint.parse(answer)["results"]
+    results = list(chain.from_iterable(map(_each_of, endpoint.parse(answer)["results"])))
     # Usually each has only its `id` and `holders`.
     if set(map(len, results)) == {2}:
         return list(each_with_fields(Sent, results))
@@ -123,6 +124,17 @@ def _tell_many(
 ) -> Steps[list[bool]]:
     call = Call("POST", path, body=Body(text), timeout=endpoint.timeout, patience=0, via=via)
     return [result is None for result in endpoint.parse((yield call))["results"]]
+
+
+def _each_of(result: dict[str, Any]) -> list[dict[str, Any]]:
+    """Give a result for each message that this one stands for. Their ids count up."""
+    if (count := result.pop("count", 1)) == 1:
+        return [result]
+    if result["id"] is None:
+        return [result.copy() for _ in range(count)]
+    prefix, _, first = result["id"].rpartition("/")
+    holders, numbers = result["holders"], range(int(first), int(first) + count)
+    return [{"id": f"{prefix}/{number}", "holders": holders} for number in numbers]
 
 
 def _batch_of(messages: list[Any]) -> bytes:

@@ -41,8 +41,6 @@ _WATCHED_AFTER_S = 0.05
 # The least and the most time for which a job waits for a blocked program before it goes back.
 _BEGUN_WITHIN_S = (0.1, 1.0)
 _HEARTBEAT_AGAIN_AFTER_S = 0.2
-# At another node, only heartbeats renew the lease of a kept job, whose length is unknown here.
-_MOVED_HEARTBEAT_S = 1.0
 _ENDS_PER_CALL_MAX = 1_000
 
 
@@ -85,6 +83,8 @@ class Feed(Watched, Generic[JobT]):
 
         self._held: dict[BaseJob, Exchange | None] = {}
         """The jobs in hand, each with its latest heartbeat."""
+        self._finished: set[BaseJob] = set()
+        """Those of them whose short results are on their way, which need no slot."""
         self._stream: Exchange | None = None
         self._via: Connection | None = None
         self._feed: int | None = None
@@ -179,7 +179,8 @@ class Feed(Watched, Generic[JobT]):
         self._session.start(stream)
 
     def _grant(self, stream: Exchange) -> None:
-        free = self._at_once - len(self._held) - self._slots
+        busy = len(self._held) - min(len(self._finished), self._at_once)
+        free = self._at_once - busy - self._slots
         if self._feed is not None and (free > 0 or self._owed_bytes >= _WINDOW_BYTES // 2):
             self._session.grant(stream, self._owed_bytes, free)
             self._slots += free
@@ -300,8 +301,6 @@ class Feed(Watched, Generic[JobT]):
         # The lease counts from the start of the last answered wait, so two waits make one period.
         period = min(self._config.heartbeat_s, job._lease_s / 3)
         wait = min(period / 2, POLL_S, max(0.0, job._valid_until - now()) / 3)
-        if job.position is not None and not (job._via and job._via.is_open):
-            wait = min(wait, _MOVED_HEARTBEAT_S)
         call = Call("POST", f"{job._path}/alive", {"wait": wait if waits else None}, via=job._via)
         call.timeout, call.patience, call.is_urgent = wait + period, 0, True
         self._held[job] = self._session.call(
@@ -311,7 +310,7 @@ class Feed(Watched, Generic[JobT]):
     def _on_heartbeat(self, job: BaseJob, sent: float, wait: float, outcome: Outcome) -> None:
         job._check_clock()
         if isinstance(outcome, Answer):
-            job._extend(sent, outcome.via)
+            job._extend(sent, min(now(), sent + wait), outcome.via)
             # A node that answers early is not asked without a pause.
             pause = min(sent + wait - now(), _HEARTBEAT_AGAIN_AFTER_S)
             self._session.call_later(pause, partial(self._send_heartbeat, job))
@@ -330,6 +329,7 @@ class Feed(Watched, Generic[JobT]):
             via = ends[0][0]._via
             while results and results[0][0]._via is via and len(ends) < _ENDS_PER_CALL_MAX:
                 ends.append(results.popleft())
+            self._finished.update(job for job, _ in ends)
             if len(ends) == 1:
                 self._on_results(ends, [False])
                 continue
@@ -338,12 +338,13 @@ class Feed(Watched, Generic[JobT]):
             numbered = [(job._number, body) for job, body in ends]
             steps = batches.finish_many(self._caller.endpoint, via, numbered)
             self._session.run(steps, partial(self._on_results, ends))
+        self._advance()
 
     def _on_results(self, ends: list[tuple[BaseJob, Body]], taken: list[bool] | Exception) -> None:
         """Send each result alone that the node has not taken, which has the retries and the errors."""
         for index, (job, body) in enumerate(ends):
             if isinstance(taken, list) and taken[index]:
-                self._session.cancel(self._held.pop(job, None))
+                self._let_go(job)
             else:
                 job.has_ended = False
                 self._end(job, job._send_result(body))
@@ -355,5 +356,9 @@ class Feed(Watched, Generic[JobT]):
     def _on_ended(self, job: BaseJob, error: Exception | None) -> None:
         if error is not None:
             self._fail(error)
-        self._session.cancel(self._held.pop(job, None))
+        self._let_go(job)
         self._advance()
+
+    def _let_go(self, job: BaseJob) -> None:
+        self._finished.discard(job)
+        self._session.cancel(self._held.pop(job, None))

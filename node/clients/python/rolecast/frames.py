@@ -93,10 +93,15 @@ def each_with_fields(kind: type[T], items: list[Item]) -> list[T]:
 
 
 def parse_batch(batch: bytes) -> list[Item]:
-    """Give the items of a batch."""
+    """Give the items of a batch. One without `event` has what it lacks from the last with one."""
     at = 4 + int.from_bytes(batch[:4], "big")
     items: list[Item] = decode_json(batch[4:at].decode())[0]
-    for item in items:
+    full: Item = {}
+    for index, item in enumerate(items):
+        if "event" in item:
+            full = item
+        else:
+            item = items[index] = full | item
         if (length := item.get("payload")) is not None:
             item["payload"] = batch[at : (at := at + length)]
     if at != len(batch):

@@ -183,12 +183,11 @@ class BaseJob(Readable):
         self._alive = alive
         self._via = via
         self._taken_at = time.monotonic()
-        self._lease_s = min(self._lease_s, alive)
-        self._extend(sent, via)
+        self._extend(sent, sent, via)
 
-    def _extend(self, sent: float, via: Connection | None) -> None:
-        """Begin a lease at this time."""
-        self._valid_until = sent + self._lease_s
+    def _extend(self, sent: float, answered: float, via: Connection | None) -> None:
+        """Take a heartbeat. The node counts from its start, and the keepers from the node's answer."""
+        self._valid_until = min(sent + self._alive, answered + self._lease_s)
         if self.position is None and via is not None:
             via.rely_on(self._alive)
 

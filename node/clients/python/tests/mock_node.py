@@ -318,6 +318,7 @@ class _Call:
         self.peer = peer
         self.number = number
         self.slots = threading.Semaphore(0)
+        self.granted = 0
         head, _, body = content.partition(b"\n\n")
         first, *lines = head.decode().split("\n")
         method, target = first.split()
@@ -331,6 +332,7 @@ class _Call:
 
     def grant(self, size, slots):
         self._request.credit += size
+        self.granted += slots
         if slots:
             self.slots.release(min(slots, 1000))
 

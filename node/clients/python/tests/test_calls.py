@@ -5,7 +5,7 @@ import os
 import pickle
 import unittest
 
-from rolecast import Mesh, NotSent, Unreachable
+from rolecast import Mesh, NotSent, Sent, Unreachable
 from rolecast.address import Address
 
 from .case import NodeCase
@@ -47,6 +47,14 @@ class Calls(NodeCase):
             self.mesh.request("db:master", io.StringIO("text"))
         with self.assertRaises(TypeError):
             self.mesh.request("db:master", 42)
+
+    def test_a_result_of_a_batch_may_stand_for_many(self):
+        runs = [{"id": "f/9", "holders": 1, "count": 2}, {"id": None, "holders": 0, "count": 2}]
+        self.node.on(f"{SEND}/batch", document({"results": runs}))
+        self.assertEqual(
+            self.mesh.publish_many("chat", ["x"] * 4),
+            [Sent("f/9", 1), Sent("f/10", 1), Sent(None, 0), Sent(None, 0)],
+        )
 
     def test_what_has_not_arrived_is_sent_again(self):
         self.node.on(SEND, problem(503, "no-holder"), document({"id": "a", "holders": 1}))

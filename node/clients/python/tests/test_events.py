@@ -66,6 +66,14 @@ class Listening(NodeCase):
         replies = self.node.of("POST /v1/requests/17/reply")
         self.assertEqual([reply.body for reply in replies], [b"42", b"43"])
 
+    def test_a_short_item_has_the_members_of_the_last_full_one(self):
+        full = event("message", 1, origin="f", seq=1, headers={"a": "b"}, payload="x")
+        self.node.on(READ, Stream([[*full, {"id": "2", "seq": 2, "payload": "yz"}]]))
+        with self.mesh.listen("chat") as messages:
+            _, short = itertools.islice(messages, 2)
+        self.assertEqual((short.origin, short.seq, short.text), ("f", 2, "yz"))
+        self.assertEqual((short.headers["A"], short.data["headers"]), ("b", {"a": "b"}))
+
     def test_what_is_missing_is_logged_or_an_event(self):
         pieces = [
             event("gap", "1", why="lost", first=3, last=5, origin="f"),

@@ -178,6 +178,31 @@ class Jobs(NodeCase):
         self.mesh.close()
         eventually(lambda: self.node.peers[0].has_left, "nothing outlasts the worker")
 
+    def test_an_asyncio_worker_takes_one_job_ahead_of_its_unconfirmed_results(self):
+        async def main():
+            async with aio.Mesh(self.node.url) as mesh:
+                worker = asyncio.create_task(mesh.work("resize", lambda job: job.text))
+                await asyncio.to_thread(self.node.wait_for, "POST /v1/jobs/2/done")
+                await mesh.node()
+                (feed,) = [call for call in self.node.peers[0]._calls.values() if call.granted]
+                self.assertEqual(feed.granted, 2)
+                may_answer.set()
+                mesh.drain()
+                await worker
+
+        class Held(Respond):
+            def send(self, call):
+                may_answer.wait(PATIENCE_S)
+                super().send(call)
+
+        may_answer = threading.Event()
+        self.node.on(WORK, Feed(job(1), job(2)))
+        self.node.on("GET /v1/node", Respond(body=b"{}"))
+        for number in (1, 2):
+            self.node.on(f"POST /v1/jobs/{number}/done", Held(204))
+        self.accept(1, 2)
+        asyncio.run(main())
+
     def test_a_cancelled_asyncio_worker_tells_its_thread_before_the_node(self):
         running, lost_when_told = [], []
         has_begun, may_end = threading.Event(), threading.Event()
