@@ -106,10 +106,10 @@ class WebSocket:
         protocol = self._protocol
         if protocol.state is not OPEN or not (data := self.channel.receive()):
             raise ConnectionError("the connection was closed")
-        if not self._partial_bytes and len(data) < 1 << 16:
-            message = data[2:] if len(data) < 2 + _LENGTH_FOLLOWS else data[4:]
-            if message and data.startswith(_short_header(len(message), 0)):
-                return message
+        if not self._partial_bytes and 4 < len(data) < 1 << 16:
+            at = 4 if data[1] == _LENGTH_FOLLOWS else 2
+            if data[:at] == _short_header(len(data) - at, 0):
+                return data[at:]
         protocol.receive_data(data)
         self._partial_bytes += len(data)
         received = b""

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import itertools
 import json
 import logging
 import os
@@ -93,6 +94,12 @@ class Frames(unittest.TestCase):
             received = b"".join(transport.receive() for _ in reads)
             self.assertEqual(received, b"".join(messages) + b"in pieces")
             self.assertEqual(transport._partial_bytes, 0)
+        for length, extra in itertools.product(range(120, 132), range(1, 6)):
+            server.send_binary(first := bytes(range(length)))
+            server.send_binary(b"next")
+            data = b"".join(server.data_to_send())
+            transport.channel.receive = iter([data[:-extra], data[-extra:]]).__next__
+            self.assertEqual([transport.receive(), transport.receive()], [first, b"next"])
 
     def test_a_short_call_passes_large_payloads(self):
         for _ in range(20):
