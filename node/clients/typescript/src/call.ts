@@ -64,6 +64,9 @@ export interface Batch {
   grant(credit: Credit): void;
 }
 
+/** The part of its timeout that a call may wait without telling the node. */
+const NEGLIGIBLE_WAIT = 1 / 100;
+
 /** Writes a call that the program made `waitedMs` ago. */
 export function requestOf(call: Call, link: Link, waitedMs: number): Request {
   // A visitor holds nothing, so the node refuses its program's name.
@@ -71,7 +74,8 @@ export function requestOf(call: Call, link: Link, waitedMs: number): Request {
     return requestOf({ ...call, query: { ...call.query, program: undefined } }, link, waitedMs);
   }
   const { method, body } = call;
-  const target = (waitedMs < 1 && call.target) || targetOf(call, Math.floor(waitedMs));
+  const isPrompt = waitedMs < (call.timeoutMs ?? 0) * NEGLIGIBLE_WAIT;
+  const target = (isPrompt && call.target) || targetOf(call, Math.floor(waitedMs));
   const headers = body?.headers.length
     ? { ...call.headers, "rolecast-headers": new URLSearchParams(body.headers).toString() }
     : call.headers;

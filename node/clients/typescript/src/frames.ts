@@ -28,7 +28,8 @@ export interface Credit {
 /** An event or a job of a batch. */
 export interface Item {
   event: string;
-  payload?: Uint8Array;
+  /** An empty one is text, which costs no buffer. */
+  payload?: Uint8Array | "";
   [member: string]: unknown;
 }
 
@@ -135,7 +136,7 @@ export function parseBatch(batch: Uint8Array): Item[] {
     if (items[index].event) full = items[index];
     else items[index] = Object.assign({ ...full }, items[index]);
     if (typeof length !== "number") continue;
-    items[index].payload = batch.slice(at, at + length);
+    items[index].payload = length === 0 ? "" : batch.slice(at, at + length);
     at += length;
   }
   if (at > batch.length) throw new RangeError("a batch is shorter than its payloads");

@@ -3,7 +3,7 @@
 import { textOf } from "./bytes.js";
 import type { Caller } from "./caller.js";
 import type { Link } from "./link.js";
-import { type Body, documentOf } from "./payload.js";
+import { type Body, bodyOf } from "./payload.js";
 import { endOfTurn } from "./runtime.js";
 
 interface Done {
@@ -47,11 +47,14 @@ export class JobEnds {
   }
 
   async #send(items: Done[], via: Link): Promise<unknown[]> {
-    const jobs = items.map(({ job, payload }) => ({ job, end: "done", payload }));
+    const jobs = items.map(({ job, payload }) => {
+      const result = payload === "" ? "" : `,"payload":${JSON.stringify(payload)}`;
+      return `{"job":${job},"end":"done"${result}}`;
+    });
     const { results } = await this.#caller.json<{ results: unknown[] }>({
       method: "POST",
       path: "/v1/jobs/batch",
-      body: documentOf({ jobs }),
+      body: bodyOf(`{"jobs":[${jobs.join()}]}`),
       kind: "unlimited",
       patienceMs: 0,
       via,

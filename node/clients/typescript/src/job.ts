@@ -128,7 +128,7 @@ export class Job extends Received {
   async done(result?: Payload): Promise<boolean> {
     const body = bodyOf(result);
     body.headers = [];
-    return this.#attempt.end("done", body);
+    return await this.#attempt.end("done", body);
   }
 
   /** Fails this attempt. The job is retried if it has attempts left. */

@@ -40,6 +40,8 @@ export class Scheduler {
   readonly #lines = new Map<string, Line>();
   readonly #calls = new Set<PendingCall>();
   readonly #changed = new Condition();
+  /** Most lines serve a single call, and cost more to make than that call. */
+  #spare: Line | undefined;
   #sends = 0;
   #lastNumber = 0;
   #sweepAt = Infinity;
@@ -79,6 +81,7 @@ export class Scheduler {
     const { call } = pending;
     this.#calls.delete(pending);
     if (line.size === 0 && call.destination !== undefined) this.#lines.delete(call.destination);
+    if (line.isSpare) this.#spare = line;
     if (isSend(call) && --this.#sends === 0) this.#changed.notify();
     if (this.#calls.size === 0) this.dialer.abandon();
   }
@@ -121,9 +124,11 @@ export class Scheduler {
   }
 
   #lineTo(destination: string | undefined): Line {
-    if (destination === undefined) return new Line(this.dialer);
-    const line = this.#lines.get(destination) ?? new Line(this.dialer);
-    if (line.size === 0) this.#lines.set(destination, line);
+    const known = destination === undefined ? undefined : this.#lines.get(destination);
+    if (known) return known;
+    const line = this.#spare ?? new Line(this.dialer);
+    this.#spare = undefined;
+    if (destination !== undefined) this.#lines.set(destination, line);
     return line;
   }
 }
@@ -401,6 +406,12 @@ class Line {
 
   constructor(dialer: Dialer) {
     this.#dialer = dialer;
+  }
+
+  /** Whether it is empty, and nothing is left of its calls. */
+  get isSpare(): boolean {
+    const isWaiting = this.#isConnecting || this.#short.isBlocked || this.#long.isBlocked;
+    return this.size === 0 && !isWaiting && !this.error && !this.#cancelPause;
   }
 
   add(pending: PendingCall): void {
