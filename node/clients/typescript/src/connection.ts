@@ -35,7 +35,7 @@ import { isConnectFailure } from "./http.js";
 import type { Exchange, Link, NodeState, Receiver, Request } from "./link.js";
 import { chunksOf } from "./payload.js";
 import { endOfTurn, isPage, pollSockets } from "./runtime.js";
-import { afterIfAlive, afterSilence, elapsedMs, type Instant, instant } from "./time.js";
+import { afterIfAlive, afterSilence, elapsedMs, type Instant, instant, now } from "./time.js";
 import type { Transport } from "./transports.js";
 
 interface OpenCall extends Exchange {
@@ -65,8 +65,11 @@ interface Upload {
   creditBytes: number;
 }
 
-/** Both the bytes that may await a pong, and the first credit of an upload. */
-const WINDOW_BYTES = 256 << 10;
+/** The bytes that may await a pong. The slow window takes half a second at 1 Mbit/s. */
+const WINDOW_BYTES = { slow: CONTENT_BYTES_MAX, fast: 256 << 10 };
+/** A link is fast if its latest pong has come within this time. */
+const FAST_PONG_MS = 250;
+const UPLOAD_CREDIT_BYTES = 256 << 10;
 const CHECK_EVERY_MS = 1000;
 /** The node sends a heartbeat every 4 s. */
 const DOUBT_AFTER_MS = 5000;
@@ -113,9 +116,10 @@ export class Connection implements Link {
   readonly #uploads = new Set<OpenCall>();
   readonly #writer = new FrameWriter();
   /** How much of the window each unanswered ping stands for. */
-  readonly #pings: number[] = [];
+  readonly #pings: { bytes: number; sentAt: number }[] = [];
   #unpingedBytes = 0;
-  #windowBytes = WINDOW_BYTES;
+  #unconfirmedBytes = 0;
+  #windowBytes = WINDOW_BYTES.slow;
   #greeting: { resolve(): void; reject(why: unknown): void } | undefined;
   #fresh: { since: Instant; forMs: number } | undefined;
   #lastId = 0;
@@ -270,7 +274,7 @@ export class Connection implements Link {
       case Kind.pong:
         if (id === 0) break;
         if (id === Ping.doubt) this.doubtedSince = undefined;
-        else this.#windowBytes += this.#pings.shift() ?? 0;
+        else this.#openWindow();
         this.#flushSoon();
         break;
       case Kind.hello:
@@ -401,7 +405,7 @@ export class Connection implements Link {
     const written: OpenCall[] = [];
     while (
       !this.doubtedSince &&
-      this.#windowBytes > 0 &&
+      this.#unconfirmedBytes < this.#windowBytes &&
       this.#unwritten.length + this.#uploads.size > 0
     ) {
       const before = writer.length;
@@ -449,12 +453,19 @@ export class Connection implements Link {
   }
 
   #useWindow(bytes: number): void {
-    this.#windowBytes -= bytes;
+    this.#unconfirmedBytes += bytes;
     this.#unpingedBytes += bytes;
     if (this.#unpingedBytes < CONTENT_BYTES_MAX) return;
-    this.#pings.push(this.#unpingedBytes);
+    this.#pings.push({ bytes: this.#unpingedBytes, sentAt: now() });
     this.#unpingedBytes = 0;
     this.#writer.add(Kind.ping, Ping.window);
+  }
+
+  #openWindow(): void {
+    const ping = this.#pings.shift();
+    if (ping === undefined) return;
+    this.#unconfirmedBytes -= ping.bytes;
+    this.#windowBytes = now() - ping.sentAt < FAST_PONG_MS ? WINDOW_BYTES.fast : WINDOW_BYTES.slow;
   }
 
   /** Writes the first frame of a call, unless the call has ended. */
@@ -474,7 +485,7 @@ export class Connection implements Link {
       }
       writer.add(Kind.call | MORE, call.id, head);
       const source = isBytes ? undefined : chunksOf(data);
-      call.upload = { chunk: isBytes ? data : NO_BYTES, source, creditBytes: WINDOW_BYTES };
+      call.upload = { chunk: isBytes ? data : NO_BYTES, source, creditBytes: UPLOAD_CREDIT_BYTES };
       this.#uploads.add(call);
     }
     if (credit) writer.addCredit(call.id, credit);

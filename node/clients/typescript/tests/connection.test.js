@@ -291,6 +291,22 @@ for (const name of ["WebSocket", "plain HTTP"]) {
   });
 }
 
+test("until a pong shows a fast link, little of an upload is ahead of an urgent call", async (t) => {
+  const serve = simpleNode({ leaseMs: 2000 });
+  let bytesRead;
+  const respond = (request, response) => {
+    bytesRead = response.socket.bytesRead;
+    serve(request, response);
+  };
+  const url = await mockNode(t, respond, { ignoresPings: true });
+  const mesh = new Mesh({ url, onWarning() {} });
+  await mesh.own("leader", async (owner) => {
+    mesh.publish("files", new Uint8Array(1 << 20), { signal: owner.signal }).catch(() => {});
+    await until(() => bytesRead > 60_000 || owner.lost);
+    assert.ok(bytesRead < 140_000, `${bytesRead} bytes`);
+  });
+});
+
 /** Makes a request for each name, with room for `limit`. A name's first letter is its role. */
 async function flood(t, limit, names) {
   const open = new Map();
