@@ -53,6 +53,7 @@ interface Hello {
   node: string;
   stopping?: boolean;
   ready?: boolean;
+  unhurried?: boolean;
   expires_in_ms?: number | null;
 }
 
@@ -122,6 +123,7 @@ export class Connection implements Link {
   #windowBytes = WINDOW_BYTES.slow;
   #greeting: { resolve(): void; reject(why: unknown): void } | undefined;
   #fresh: { since: Instant; forMs: number } | undefined;
+  #knowsUnhurried = false;
   #lastId = 0;
   #lastCall = { method: "", target: "", lines: "", head: NO_BYTES };
   #lastHead: Head | undefined;
@@ -285,8 +287,9 @@ export class Connection implements Link {
     }
   }
 
-  #onHello({ node, stopping, ready = true, expires_in_ms: validMs }: Hello): void {
+  #onHello({ node, stopping, ready = true, unhurried, expires_in_ms: validMs }: Hello): void {
     this.node = node;
+    this.#knowsUnhurried = unhurried === true;
     this.state = ready ? "ready" : "unready";
     if (stopping) this.state = "stopping";
     if (typeof validMs === "number") {
@@ -498,7 +501,7 @@ export class Connection implements Link {
     length: number | undefined,
   ): Uint8Array {
     let lines = length === undefined ? "" : `content-length: ${length}\n`;
-    if (isUnhurried?.()) lines += "rolecast-unhurried: true\n";
+    if (this.#knowsUnhurried && isUnhurried?.()) lines += "rolecast-unhurried: true\n";
     for (const name in headers) lines += `${name}: ${headers[name]}\n`;
     const last = this.#lastCall;
     if (target !== last.target || method !== last.method || lines !== last.lines) {
