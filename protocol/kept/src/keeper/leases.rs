@@ -462,14 +462,9 @@ impl Leader<'_> {
     }
 
     /// The open attempt with a secret, among those that a node may work on. A result also finds an abandoned one.
-    pub(super) fn find_attempt(
-        &mut self,
-        may: &May,
-        secret: u64,
-        has_result: bool,
-    ) -> Option<(ConsumerId, LeaseTerms)> {
+    pub(super) fn find_attempt(&mut self, may: &May, secret: u64, has_result: bool) -> Reply {
         let mut allowed = self.state.schedulers.keys().filter(|id| may.hold(&id.role));
-        let (id, mut terms) = allowed.find_map(|id| {
+        let found = allowed.find_map(|id| {
             let (_, consumer) = self.store.state.consumer(id)?;
             let attempts = &consumer.attempts;
             let abandoned = attempts
@@ -480,17 +475,24 @@ impl Leader<'_> {
             let mut all = attempts.open.values().map(|open| &open.id).chain(abandoned);
             let attempt = *all.find(|own| attempts.secret_of(**own) == Some(secret))?;
             Some((id.clone(), self.terms_of(consumer, attempt)?))
-        })?;
+        });
+        let Some((id, mut terms)) = found else {
+            return Reply::Attempt(None);
+        };
         let position = terms.attempt.position;
         let selected = self.state.schedulers[&id].selected.get(&position);
-        let kind = selected.and_then(|own| own.kind).or_else(|| {
-            let slot = message_id(&id.role, position);
-            self.store.state.slot(&slot)?;
-            Some(self.store.read(&slot).ok()?.properties().kind)
-        });
-        let (role, consumer) = self.store.state.consumer(&id)?;
-        // An unreadable job may have asked for one attempt.
+        let mut kind = selected.and_then(|own| own.kind);
+        let slot = message_id(&id.role, position);
+        if kind.is_none() && self.store.state.slot(&slot).is_some() {
+            // Only the job can tell whether it may run again, so the worker has to ask once more.
+            match self.store.read(&slot) {
+                Ok(message) => kind = Some(message.properties().kind),
+                Err(_) => return Reply::Unavailable(Trouble::Busy),
+            }
+        }
+        let (role, consumer) = (self.store.state.consumer(&id)).expect("it has the attempt");
+        // A job that has gone may have asked for one attempt.
         terms.runs_once = kind.is_none() || policy_of(role, consumer, position, kind).attempts == 1;
-        Some((id, terms))
+        Reply::Attempt(Some((id, terms)))
     }
 }

@@ -145,9 +145,7 @@ impl Leader<'_> {
             }
             Query::Roles { only, after } => self.roles(&may, only, after),
             Query::Job(role, position) => return self.job(id, role, position),
-            Query::Attempt { secret, has_result } => {
-                Reply::Attempt(self.find_attempt(&may, secret, has_result))
-            }
+            Query::Attempt { secret, has_result } => self.find_attempt(&may, secret, has_result),
             Query::Jobs(consumer) => Reply::Jobs(self.jobs(&consumer)),
             _ => Reply::Refused,
         })

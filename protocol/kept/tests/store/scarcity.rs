@@ -182,3 +182,27 @@ fn an_unreadable_message_makes_room_for_its_own_repair() {
     assert_eq!(cluster.nodes[follower].disk.lock().counts.set_aside, 0);
     cluster.store("b", b"next");
 }
+
+#[test]
+fn a_job_that_cannot_be_read_is_not_taken_for_one_with_a_single_attempt() {
+    let mut cluster = Cluster::founded(1, 1 << 20, 1);
+    let id = consumer("a", "b");
+    cluster.store("a", b"job");
+    cluster.subscribe(&id);
+    let secret = cluster.take(&id, 1)[0].terms.unwrap().secret;
+    cluster.cut_all_power();
+    cluster.start_all();
+    cluster.await_health();
+    let query = || Query::Attempt {
+        secret,
+        has_result: false,
+    };
+    cluster.nodes[0].disk.lock().scarcity = Some(Scarcity {
+        errno: EMFILE,
+        percent: 100,
+    });
+    assert_eq!(cluster.ask(query()), Reply::Unavailable(Trouble::Busy));
+    cluster.nodes[0].disk.lock().scarcity = None;
+    let reply = cluster.ask(query());
+    assert!(matches!(reply, Reply::Attempt(Some((_, terms))) if !terms.runs_once));
+}
