@@ -45,6 +45,7 @@ mod notices;
 mod options;
 mod pulse;
 mod queues;
+mod read_ahead;
 mod reporting;
 mod resize;
 mod sending;

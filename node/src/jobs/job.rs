@@ -296,6 +296,13 @@ impl Job {
             .map(|lease| lease.terms.last_lease())
     }
 
+    /// For a gateway: how long its client may rely on a sign of life from this node, if the job has a lease.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lease_valid_for(&self) -> Option<Duration> {
+        self.lease().map(|lease| lease.terms.valid_for())
+    }
+
     fn lease(&self) -> Option<&Lease> {
         match &self.kept_attempt {
             Some(KeptAttempt::Leased(lease)) => Some(lease),
@@ -352,10 +359,15 @@ impl Job {
         let outcome = overdue.unwrap_or(outcome);
         let reserves_slot = self.header.reserves_slot;
         // Programs move this future into a task for each job, so the rarer ends are boxed.
-        if let ReplyTo::Client(responder) = reply_to {
-            reply(&self.worker, responder, &outcome, reserves_slot).await?;
-        } else {
-            Box::pin(deliver(&self.worker, reply_to, outcome, reserves_slot)).await?;
+        match reply_to {
+            ReplyTo::Client(responder) => {
+                reply(&self.worker, responder, &outcome, reserves_slot).await?;
+            }
+            ReplyTo::Leased(lease) => {
+                self.worker.record_outcome(&outcome, reserves_slot);
+                Box::pin(lease.deliver(outcome)).await?;
+            }
+            other => Box::pin(deliver(&self.worker, other, outcome, reserves_slot)).await?,
         }
         if is_overdue {
             Err(ReplyError::Gone)

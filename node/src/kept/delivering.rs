@@ -159,7 +159,8 @@ pub(super) async fn run(
             },
             Some(Ok((worker, found))) = task.census_tasks.join_next() => task.on_census(worker, found),
             Some(first) = task.events.recv() => task.report(Some(first)),
-            Some(_) = task.attempts.join_next() => {}
+            // A pass of this loop for each attempt would cost more than reaping it.
+            Some(_) = task.attempts.join_next() => while task.attempts.try_join_next().is_some() {},
             () = sleep_until(check_at) => {}
         }
     }
@@ -442,7 +443,7 @@ impl Offer {
         let Delivery {
             attempt, message, ..
         } = &self.delivery;
-        let properties = message.properties();
+        let (properties, payload) = message.parts();
         let job = KeptJob {
             role: context.consumer.role.clone(),
             position: attempt.position,
@@ -469,7 +470,7 @@ impl Offer {
                 may_reuse_slot,
                 leaving: &self.leaving,
             },
-            payload: &message.payload(),
+            payload,
             headers: &properties.decoded_headers(),
             end_by: None,
         }

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use rolecast_kept::{Disk, SetAside, is_scarcity, lacks_descriptors};
 
+use super::read_ahead::ReadAhead;
+
 /// The most files that stay open, and the fewest that do when descriptors are scarce.
 const OPEN_MAX: usize = 32;
 const OPEN_MIN: usize = 4;
@@ -24,6 +26,7 @@ pub(super) struct Directory {
     /// The open files, each with the number of its last use.
     open: BTreeMap<String, (File, u64)>,
     uses: u64,
+    ahead: ReadAhead,
 }
 
 /// Keeps other processes out of a directory, until it is dropped.
@@ -40,6 +43,7 @@ impl Directory {
             spares: Vec::new(),
             open: BTreeMap::new(),
             uses: 0,
+            ahead: ReadAhead::default(),
         };
         directory.refill_spares();
         Ok(directory)
@@ -104,6 +108,8 @@ impl Directory {
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
         if !self.open.contains_key(name) {
+            // Another file may have had this name.
+            self.ahead.clear();
             if self.open.len() >= OPEN_MAX {
                 self.close_oldest();
             }
@@ -159,10 +165,17 @@ impl Disk for Directory {
     }
 
     fn read(&mut self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        read_at(self.file(name)?, offset, buffer)
+        self.file(name)?;
+        let (file, _) = &self.open[name];
+        let read_block = |block: &mut [u8]| read_at(file, offset, block);
+        if self.ahead.read(name, offset, buffer, read_block) {
+            return Ok(());
+        }
+        read_at(file, offset, buffer)
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.ahead.clear();
         write_at(self.file(name)?, offset, bytes)
     }
 
@@ -294,6 +307,29 @@ fn write_at(_: &File, _: u64, _: &[u8]) -> io::Result<()> {
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn consecutive_reads_reach_the_end_of_a_file_and_see_every_change() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut directory = Directory::open(folder.path().to_owned()).unwrap();
+        let read = |directory: &mut Directory, offset: usize| {
+            let mut buffer = [0; 100];
+            directory.read("log", offset as u64, &mut buffer).unwrap();
+            buffer
+        };
+        let content = Vec::from_iter((0..44_000).map(|offset| (offset % 251) as u8));
+        directory.create("log", content.len() as u64).unwrap();
+        directory.write("log", 0, &content).unwrap();
+        for offset in (10..content.len()).step_by(110).chain([0, 100]) {
+            assert_eq!(read(&mut directory, offset), content[offset..][..100]);
+        }
+        directory.write("log", 200, &[7; 100]).unwrap();
+        assert_eq!(read(&mut directory, 200), [7; 100]);
+        assert_eq!(read(&mut directory, 300), content[300..400]);
+        directory.create("other", content.len() as u64).unwrap();
+        directory.rename("other", "log").unwrap();
+        assert_eq!(read(&mut directory, 400), [0; 100]);
+    }
 
     #[test]
     fn a_write_to_a_deleted_file_is_not_confirmed() {

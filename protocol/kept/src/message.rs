@@ -98,6 +98,12 @@ impl Message {
         self.0.slice_ref(split(&self.0).expect("it was checked").1)
     }
 
+    /// Its properties and its payload, for the price of one of them.
+    #[must_use]
+    pub fn parts(&self) -> (Properties<'_>, &[u8]) {
+        split(&self.0).expect("it was checked")
+    }
+
     /// The headers that its sender has given it.
     #[must_use]
     pub fn headers(&self) -> Headers {
