@@ -12,6 +12,7 @@ mod roles;
 pub(crate) mod route;
 pub(crate) mod routes;
 mod sending;
+pub(crate) mod standing;
 mod status;
 mod submitting;
 mod visitors;
@@ -28,7 +29,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use rolecast::{Headers, Node, NodeId, Right, RoleName};
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 
 use self::access::Client;
@@ -36,6 +37,7 @@ use self::clients::Clients;
 use self::kept::KeeperCache;
 use self::route::{Need, Route};
 use self::routes::Resolved;
+use self::standing::Standing;
 use self::visitors::Visitors;
 use crate::daemon::programs::Programs;
 use crate::daemon::tenant::Tenant;
@@ -173,6 +175,7 @@ pub(crate) struct Api {
     pub(crate) node: Node,
     /// Whether the node has seeds, and so is not ready while it is alone.
     expects_others: bool,
+    pub(crate) standing: watch::Sender<Standing>,
     pub(crate) public_url: Option<PublicUrl>,
     readers: Arc<Readers>,
     claims: Arc<Claims>,
@@ -292,6 +295,7 @@ impl Api {
             budget,
             node,
             expects_others: false,
+            standing: watch::Sender::default(),
             kept: KeeperCache::default(),
             clients: Clients::default(),
             programs: Programs::default(),

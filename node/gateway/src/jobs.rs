@@ -12,20 +12,22 @@ pub(crate) mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
 use rolecast::{AttemptOutcome, ForeignAttempt, Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::parts::PartReader;
 use self::pollers::{Offer, PartReaders, Poller, serve};
 use self::supervising::{JobEnd, JobUpdate, Supervisor};
 use self::takes::{Take, Takes};
+use crate::frames::exchange::Allowance;
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
@@ -41,7 +43,7 @@ const NEXT_STEPS_PER_JOB: usize = 4;
 /// The shortest wait for a job, which also applies without `wait`.
 pub(crate) const WAIT_MIN: Duration = Duration::from_millis(200);
 
-/// How long the first job of a batch waits for further ones.
+/// How long the first job in a response waits for further ones, each of which would cost another request.
 const BATCH_WITHIN: Duration = Duration::from_millis(2);
 /// A batch whose payloads have this length takes no further job.
 const BATCH_BYTES_FULL: usize = 1 << 20;
@@ -86,6 +88,8 @@ pub(crate) struct WorkerKey {
 pub(crate) struct TakeOptions<'a> {
     /// The most jobs that it takes.
     pub(crate) count: usize,
+    /// The slots of a worker that speaks the client protocol. It takes no more jobs than these, and may grant more while it waits.
+    pub(crate) slots: Option<&'a Allowance>,
     pub(crate) wait: Duration,
     /// The job fails after this long without a heartbeat.
     pub(crate) heartbeat_timeout: Duration,
@@ -269,17 +273,26 @@ impl Jobs {
         options: TakeOptions<'_>,
         count: usize,
     ) -> Result<Vec<Offer>, Problem> {
-        let mut polls =
-            FuturesUnordered::from_iter((0..count).map(|_| self.poll_queue(worker, options)));
+        let (sender, mut offered) = mpsc::unbounded_channel();
+        let mut asking = pin!(self.ask_for_jobs(worker, options, count, sender));
         let mut offers = Vec::new();
         let mut bytes = 0;
-        let mut until = Instant::now() + options.wait.max(WAIT_MIN);
-        while bytes < BATCH_BYTES_FULL
-            && let Ok(Some(offer)) = timeout_at(until, polls.next()).await
-        {
-            let offer = offer?;
+        let mut deadline = pin!(sleep(options.wait.max(WAIT_MIN)));
+        while offers.len() < count && bytes < BATCH_BYTES_FULL {
+            let is_urgent = options.slots.is_some() && !offers.is_empty();
+            let next = if is_urgent {
+                offered.try_recv().ok()
+            } else {
+                tokio::select! {
+                    biased;
+                    offer = offered.recv() => offer,
+                    () = &mut deadline => None,
+                    problem = &mut asking => return Err(problem),
+                }
+            };
+            let Some(offer) = next else { break };
             if offers.is_empty() {
-                until = Instant::now() + BATCH_WITHIN;
+                deadline.as_mut().reset(Instant::now() + BATCH_WITHIN);
             }
             bytes += offer.job().payload().len();
             offers.push(offer);
@@ -341,7 +354,8 @@ impl Jobs {
                     is_disowned.store(true, Ordering::SeqCst);
                     job.give_back();
                 }
-                Some((job, cause)) => supervisor.wind_up(job, cause).await,
+                // Every job's task would otherwise have room for this rare end.
+                Some((job, cause)) => Box::pin(supervisor.wind_up(job, cause)).await,
                 None => {}
             }
             jobs.taken().remove(&number);
@@ -353,36 +367,44 @@ impl Jobs {
         Ok((handoff, described))
     }
 
-    /// Cancel safe.
-    async fn poll_queue(
+    /// Asks a worker's task for as many jobs as the worker has room for. It resolves only if there can be no such task. Cancel safe.
+    async fn ask_for_jobs(
         &self,
         worker: &WorkerKey,
         options: TakeOptions<'_>,
-    ) -> Result<Offer, Problem> {
-        let TakeOptions {
-            interval,
-            reads_parts,
-            heartbeat_timeout,
-            ..
-        } = options;
+        count: usize,
+        offers: mpsc::UnboundedSender<Offer>,
+    ) -> Problem {
         loop {
-            let (offer, offered) = oneshot::channel();
-            let pollers = self.pollers_of(worker, options).await?;
+            let pollers = match self.pollers_of(worker, options).await {
+                Ok(pollers) => pollers,
+                Err(problem) => return problem,
+            };
+            let asking = async {
+                let mut asked = 0;
+                while asked < count {
+                    let room = match options.slots {
+                        Some(slots) => slots.exceeds(asked).await.min(count),
+                        None => count,
+                    };
+                    let poller = Poller {
+                        offers: offers.clone(),
+                        wanted: room - asked,
+                        interval: options.interval,
+                        reads_parts: options.reads_parts,
+                        heartbeat_timeout: options.heartbeat_timeout,
+                    };
+                    drop(pollers.send(poller).await);
+                    asked = room;
+                }
+                pending::<()>().await;
+            };
             // The worker's task exits when it is idle, which may race with this request.
-            if pollers
-                .send(Poller {
-                    offer,
-                    interval,
-                    reads_parts,
-                    heartbeat_timeout,
-                })
-                .await
-                .is_ok()
-                && let Ok(offer) = offered.await
-            {
-                return Ok(offer);
+            tokio::select! {
+                biased;
+                () = pollers.closed() => sleep(RETRY_DELAY).await,
+                () = asking => {}
             }
-            sleep(RETRY_DELAY).await;
         }
     }
 

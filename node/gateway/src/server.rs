@@ -333,6 +333,7 @@ impl Gateway {
                 () = pruning => {}
                 () = renewing => {}
                 () = self.history.follow(&node) => {}
+                () = shared.api.follow_standing() => {}
                 _ = join_all(accepting), if !listeners.is_empty() => {}
             }
         };
@@ -452,6 +453,7 @@ impl Drain {
     /// Workers get further jobs only while there are tickets, whose jobs would end with the node.
     #[must_use]
     pub fn begin(&self) -> usize {
+        self.api.announce_stop();
         match self.api.tickets.close() {
             0 => self.stop_workers(),
             tickets => tickets,

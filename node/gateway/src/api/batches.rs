@@ -9,7 +9,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_util::future::{join_all, maybe_done};
 use hyper::header::CONTENT_TYPE;
-use rolecast::{Channel, Headers, KeepOptions, RoleName, Spelling};
+use rolecast::{Channel, Headers, KeepOptions, MessageId, Receipt, RoleName, Spelling};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -87,6 +87,19 @@ enum SendResult {
     Failed(Box<ProblemObject>),
     Stored(Box<SentToKeepers>),
     Sent(SentToAll),
+    #[schemars(skip)]
+    Run(Run),
+}
+
+/// In the answer to a binary batch: multicasts to equally many holders, whose ids count up from that of the first.
+#[derive(Serialize)]
+struct Run {
+    #[serde(flatten)]
+    first: SentToAll,
+    count: usize,
+    /// The id with which a further one would continue it.
+    #[serde(skip)]
+    next: Option<MessageId>,
 }
 
 /// The ends of jobs that a worker has taken.
@@ -151,7 +164,8 @@ impl Api {
         let mut keep = unchecked_message_options(&call.query, &call.parts.headers)?;
         let turn = call.body.take_turn();
         let kind = call.parts.headers.get(CONTENT_TYPE);
-        let (mut batch, _permit) = if kind.is_some_and(|kind| kind == BATCH) {
+        let is_binary = kind.is_some_and(|kind| kind == BATCH);
+        let (mut batch, _permit) = if is_binary {
             let (bytes, permit) =
                 body::read(call.body, BODY_BYTES_MAX, &self.new_work_budget).await?;
             (OutgoingMessages::from_binary(bytes)?, permit)
@@ -169,7 +183,9 @@ impl Api {
                 .await?
         } else {
             let options = Multicasting::parse(&role, &call.query)?;
-            multicast_all(&self.channel(&role, &call.query)?, options, messages, turn).await
+            let has_runs = is_binary && !options.wants_ack && !options.is_pattern;
+            let channel = self.channel(&role, &call.query)?;
+            multicast_all(&channel, options, messages, turn, has_runs).await
         };
         Ok(unsorted_object(&SendResults { results }))
     }
@@ -192,6 +208,7 @@ impl Api {
             ))
         });
         messages.truncate(refusal.as_ref().map_or(count, |(index, _)| *index));
+        let unsent = count - messages.len();
         let store = async |message: Checked| {
             let options = (message.options).map_or_else(|| keep.clone(), |own| *own);
             let storing = storing.store(message.payload, &message.headers, options, ());
@@ -222,7 +239,7 @@ impl Api {
         Ok(with_failure(
             results,
             refusal.map(|(_, problem)| problem),
-            count,
+            unsent,
         ))
     }
 
@@ -295,6 +312,7 @@ async fn multicast_all(
     options: Multicasting,
     messages: Vec<Checked>,
     turn: Turn,
+    has_runs: bool,
 ) -> Vec<SendResult> {
     let until = Instant::now().checked_add(options.limit);
     turn.is_first().await;
@@ -321,28 +339,54 @@ async fn multicast_all(
     }
     drop(turn);
     let deadlines = Deadlines::new(until);
-    let mut results = Vec::with_capacity(count);
+    let mut results = Vec::new();
     for receipt in &receipts {
+        if let Some(SendResult::Run(run)) = results.last_mut()
+            && run.extend(receipt, deadlines.id_of(receipt).await)
+        {
+            continue;
+        }
         results.push(match options.outcome(receipt, deadlines).await {
+            Ok(first) if has_runs && first.id.is_some() => SendResult::Run(Run {
+                first,
+                count: 1,
+                next: deadlines
+                    .id_of(receipt)
+                    .await
+                    .and_then(MessageId::successor),
+            }),
             Ok(sent) => SendResult::Sent(sent),
             Err(error) => SendResult::Failed(Problem::from(error).object().into()),
         });
     }
-    with_failure(results, failure, count)
+    with_failure(results, failure, count - receipts.len())
 }
 
-/// Adds the results of the message that has failed, and of the rest of a batch of `count`.
+impl Run {
+    /// Adds a multicast, if it continues the run.
+    fn extend(&mut self, receipt: &Receipt, id: Option<MessageId>) -> bool {
+        let continues = id.is_some() && id == self.next && receipt.holders() == self.first.holders;
+        if continues {
+            self.count += 1;
+            self.next = id.and_then(MessageId::successor);
+        }
+        continues
+    }
+}
+
+/// Adds the results of so many unsent messages, of which the first has failed.
 fn with_failure(
     mut results: Vec<SendResult>,
     failure: Option<Problem>,
-    count: usize,
+    unsent: usize,
 ) -> Vec<SendResult> {
     if let Some(problem) = failure {
+        let length = results.len() + unsent;
         results.push(SendResult::Failed(problem.object().into()));
         let later = problem
             .may_have_arrived(false)
             .with_hint("that was an earlier message of the batch");
-        results.resize_with(count, || SendResult::Failed(later.object().into()));
+        results.resize_with(length, || SendResult::Failed(later.object().into()));
     }
     results
 }

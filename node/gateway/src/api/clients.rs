@@ -41,6 +41,8 @@ struct Program {
     name: Option<String>,
     transport: &'static str,
     calls: BTreeMap<u32, Arc<Exchange>>,
+    /// The calls of workers that take no more jobs, and may still run some.
+    draining: Vec<Arc<Exchange>>,
 }
 
 /// Lists a connection until it is dropped.
@@ -103,7 +105,8 @@ impl Program {
             transport: self.transport,
             ..ConnectedProgram::default()
         };
-        for call in self.calls.values() {
+        let draining = self.draining.iter().filter(|call| call.has_jobs());
+        for call in self.calls.values().chain(draining) {
             call.describe(&mut program);
         }
         program
@@ -125,6 +128,7 @@ impl ClientEntry<'_> {
             name,
             transport,
             calls: BTreeMap::new(),
+            draining: Vec::new(),
         });
     }
 
@@ -144,8 +148,12 @@ impl ClientEntry<'_> {
     }
 
     pub(crate) fn end_call(&self, id: u32) {
-        if let Some(program) = &mut lock(&self.client).program {
-            program.calls.remove(&id);
+        if let Some(program) = &mut lock(&self.client).program
+            && let Some(call) = program.calls.remove(&id)
+            && call.has_jobs()
+        {
+            program.draining.retain(|earlier| earlier.has_jobs());
+            program.draining.push(call);
         }
     }
 

@@ -288,6 +288,7 @@ pub(super) fn take_options(
 ) -> Result<TakeOptions<'_>, Problem> {
     Ok(TakeOptions {
         count,
+        slots: None,
         wait,
         heartbeat_timeout: query
             .duration("alive")?

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use hyper::{HeaderMap, StatusCode};
-use rolecast::{Channel, Headers, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown};
+use rolecast::{
+    Channel, Headers, MessageId, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown,
+};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::submitting::set;
@@ -54,6 +56,14 @@ impl Deadlines {
     pub(super) fn new(for_acks: Option<Instant>) -> Self {
         let for_id = Instant::now() + ID_TIMEOUT;
         Deadlines { for_id, for_acks }
+    }
+
+    pub(super) async fn id_of(self, receipt: &Receipt) -> Option<MessageId> {
+        // Behind a slow holder, its number is not known yet.
+        match receipt.id().now_or_never() {
+            Some(id) => id,
+            None => (timeout_at(self.for_id, receipt.id()).await).unwrap_or(None),
+        }
     }
 }
 
@@ -276,11 +286,7 @@ impl Multicasting {
             holders: each.holders(),
         };
         let roles = self.is_pattern.then(|| sent().map(to_role).collect());
-        // Behind a slow holder, its number is not known yet.
-        let id = match receipt.id().now_or_never() {
-            Some(id) => id,
-            None => (timeout_at(deadlines.for_id, receipt.id()).await).unwrap_or(None),
-        };
+        let id = deadlines.id_of(receipt).await;
         let mut acks = None;
         if self.wants_ack {
             let outcome = match deadlines.for_acks {

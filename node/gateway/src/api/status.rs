@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use hyper::StatusCode;
-use rolecast::{CredentialId, ElectorState, LinkState, MemberInfo, Node, Revocation, RoleName};
+use rolecast::{CredentialId, ElectorState, Node, Revocation, RoleName};
 use tokio::time::Instant;
 
 use super::access::Client;
@@ -52,10 +52,7 @@ impl Api {
         if self.is_draining() {
             return Err(not_ready("the node is stopping".to_owned()));
         }
-        let is_own = |member: &MemberInfo| {
-            member.link == LinkState::Myself || member.daemon == Some(self.node.id())
-        };
-        let is_alone = members.iter().all(is_own);
+        let is_alone = self.is_alone_among(&members);
         let elector = self.node.own_elector();
         if let Some(elector) = elector.as_ref().filter(|elector| !elector.is_ready) {
             let why = elector.reason.as_deref().unwrap_or_default();

@@ -13,12 +13,13 @@ use super::queues::{COUNT_MAX, take_options, worker_of};
 use super::{Answer, Api, Call, no_content};
 use crate::describe::jobs::TakenJob;
 use crate::describe::mesh::ProgramWorker;
+use crate::describe::ms;
 use crate::frames::batch::Batch;
 use crate::frames::exchange::Exchange;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::jobs::feeds::Feed;
-use crate::jobs::{Handoff, WorkerKey};
+use crate::jobs::{Handoff, TakeOptions, WorkerKey};
 
 /// How soon an idle worker hears that its consumer has changed.
 const REVIEWED_EVERY: Duration = Duration::from_secs(10);
@@ -39,6 +40,9 @@ struct Working {
 struct JobEvent {
     #[serde(flatten)]
     job: TakenJob,
+    /// Of a kept job: how long it stays with its worker at least if this node fails.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease_ms: Option<u64>,
     /// Its length.
     payload: usize,
 }
@@ -96,12 +100,15 @@ impl Api {
         mut worker: WorkerKey,
         query: &Query,
     ) -> Result<(), Problem> {
-        let mut options = take_options(query, 1, REVIEWED_EVERY)?;
+        let options = TakeOptions {
+            slots: Some(&exchange.slots),
+            ..take_options(query, COUNT_MAX, REVIEWED_EVERY)?
+        };
         let mut told = None;
         loop {
             exchange.bytes.available().await;
             if told.is_some() {
-                options.count = exchange.slots.available().await.min(COUNT_MAX);
+                exchange.slots.available().await;
             }
             let mut consumer = self.consumer_take(&worker, query).await?;
             let working = Some(Working::new(feed, consumer.as_ref()));
@@ -111,10 +118,12 @@ impl Api {
                 continue;
             }
             let describe = |number, job: &Job| {
-                (
-                    TakenJob::without_payload(number, job),
-                    job.payload().clone(),
-                )
+                let event = JobEvent {
+                    job: TakenJob::without_payload(number, job),
+                    lease_ms: job.lease_valid_for().map(ms),
+                    payload: job.payload().len(),
+                };
+                (event, job.payload().clone())
             };
             let taken = self.next_jobs(consumer.as_mut(), &mut worker, options, describe);
             let Some(taken) = taken.await else {
@@ -127,9 +136,8 @@ impl Api {
             if !jobs.is_empty() {
                 exchange.slots.spend(jobs.len());
                 let mut batch = Batch::default();
-                for (job, bytes) in jobs {
-                    let payload = bytes.len();
-                    batch.push(&JobEvent { job, payload }, &bytes);
+                for (event, payload) in jobs {
+                    batch.push(&event, &payload);
                 }
                 exchange.send_batch(batch.finish()).await;
                 handoffs.into_iter().for_each(Handoff::confirm);

@@ -67,6 +67,13 @@ impl Exchange {
         *lock(&self.activity) = Some(Arc::new(activity));
     }
 
+    /// Whether it is the call of a worker that is running jobs.
+    pub(crate) fn has_jobs(&self) -> bool {
+        let mut program = ConnectedProgram::default();
+        self.describe(&mut program);
+        program.workers.iter().any(|worker| worker.jobs > 0)
+    }
+
     pub(crate) fn describe(&self, program: &mut ConnectedProgram) {
         let activity = lock(&self.activity).clone();
         if let Some(activity) = activity {
@@ -78,17 +85,27 @@ impl Exchange {
 impl Allowance {
     /// Returns what is left, once there is anything.
     pub(crate) fn poll(&self, waker: &Waker) -> Poll<usize> {
-        let mut balance = lock(&self.0);
-        if balance.left > 0 {
-            return Poll::Ready(usize::try_from(balance.left).unwrap_or(usize::MAX));
-        }
-        balance.waiter = Some(waker.clone());
-        Poll::Pending
+        self.poll_beyond(0, waker)
     }
 
     /// The same. Cancel safe.
     pub(crate) async fn available(&self) -> usize {
-        poll_fn(|cx| self.poll(cx.waker())).await
+        self.exceeds(0).await
+    }
+
+    /// Returns what is left, once that is more than this amount. Cancel safe.
+    pub(crate) async fn exceeds(&self, amount: usize) -> usize {
+        poll_fn(|cx| self.poll_beyond(amount, cx.waker())).await
+    }
+
+    fn poll_beyond(&self, amount: usize, waker: &Waker) -> Poll<usize> {
+        let mut balance = lock(&self.0);
+        let left = usize::try_from(balance.left.max(0)).unwrap_or(usize::MAX);
+        if left > amount {
+            return Poll::Ready(left);
+        }
+        balance.waiter = Some(waker.clone());
+        Poll::Pending
     }
 
     pub(crate) fn spend(&self, amount: usize) {

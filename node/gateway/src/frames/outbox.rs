@@ -5,9 +5,11 @@
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout_at};
 
 use super::codec::{CONTENT_BYTES_MAX, Frame, Kind};
 
@@ -16,6 +18,8 @@ const WINDOW_BYTES: usize = 256 << 10;
 const SHORT_BYTES_MAX: usize = 1 << 10;
 /// Beyond this, short frames need the window too, and the client's frames are not read.
 const FULL_BYTES: usize = 1 << 20;
+/// How long an unhurried frame waits for another one. A guess: a busy connection has one by then.
+const UNHURRIED_FOR: Duration = Duration::from_millis(5);
 
 pub(crate) struct Outbox {
     state: Mutex<State>,
@@ -27,6 +31,8 @@ pub(crate) struct Outbox {
 #[derive(Default)]
 struct State {
     frames: BytesMut,
+    /// When they have to leave, while all of them are unhurried.
+    due_at: Option<Instant>,
     /// How much of the window the frames since the last ping use, and the same for each unanswered ping.
     unpinged_bytes: usize,
     pings: VecDeque<usize>,
@@ -38,7 +44,6 @@ impl Outbox {
         Outbox {
             state: Mutex::default(),
             window: Semaphore::new(WINDOW_BYTES),
-
             filled: Notify::new(),
             emptied: Notify::new(),
         }
@@ -47,6 +52,19 @@ impl Outbox {
     /// Adds a short frame at once.
     pub(crate) fn push(&self, frame: &Frame) {
         self.append(frame, 0);
+    }
+
+    /// Adds a short frame that may wait for others, because writing it alone would wake the client for nothing.
+    pub(crate) fn push_unhurried(&self, frame: &Frame) {
+        let mut state = self.state();
+        if state.is_closed {
+            return;
+        }
+        if state.frames.is_empty() {
+            state.due_at = Some(Instant::now() + UNHURRIED_FOR);
+            self.filled.notify_one();
+        }
+        frame.write(&mut state.frames);
     }
 
     /// Adds content of any length, in as many frames as it needs.
@@ -93,16 +111,22 @@ impl Outbox {
     /// Takes all frames, as soon as there are any; `None` after the last ones. Cancel safe.
     pub(crate) async fn next(&self) -> Option<Bytes> {
         loop {
-            {
+            let due_at = {
                 let mut state = self.state();
-                if !state.frames.is_empty() {
+                let may_wait = |at: &Instant| !state.is_closed && Instant::now() < *at;
+                let due_at = state.due_at.filter(may_wait);
+                if due_at.is_none() && !state.frames.is_empty() {
                     return Some(self.take(&mut state));
                 }
                 if state.is_closed {
                     return None;
                 }
+                due_at
+            };
+            match due_at {
+                Some(at) => drop(timeout_at(at, self.filled.notified()).await),
+                None => self.filled.notified().await,
             }
-            self.filled.notified().await;
         }
     }
 
@@ -112,6 +136,7 @@ impl Outbox {
             state.pings.push_back(bytes);
             Frame::new(Kind::Ping, 1, "").write(&mut state.frames);
         }
+        state.due_at = None;
         self.emptied.notify_one();
         std::mem::take(&mut state.frames).freeze()
     }
@@ -131,6 +156,7 @@ impl Outbox {
         if !state.is_closed {
             frame.write(&mut state.frames);
             state.unpinged_bytes += window_bytes;
+            state.due_at = None;
             self.filled.notify_one();
         }
     }

@@ -1,6 +1,6 @@
 //! The long polls of one worker over HTTP.
 //!
-//! The worker's concurrency is the number of its polls and running jobs, so it prefetches no jobs.
+//! The worker's concurrency is the number of jobs that it asks for or runs, so it prefetches no jobs.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast::{Job, Worker};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
 /// How long a keyed job waits for a poll that reads parts, after the last such poll.
@@ -16,9 +16,11 @@ const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a rate applies after the last poll that asked for it: longer than a poll waits.
 const RATE_TTL: Duration = Duration::from_secs(120);
 
-/// A worker's request for a job.
+/// A worker's request for jobs.
 pub(crate) struct Poller {
-    pub(crate) offer: oneshot::Sender<Offer>,
+    pub(crate) offers: mpsc::UnboundedSender<Offer>,
+    /// How many more it takes: at least one. This bounds the channel.
+    pub(crate) wanted: usize,
     /// The least time between the starts of two jobs, if the worker limits the rate.
     pub(crate) interval: Option<Duration>,
     /// Whether the worker can read the parts of a keyed job.
@@ -142,8 +144,16 @@ pub(crate) async fn serve(
     // Keyed jobs stay here for such a worker, since their clients would have to send them again.
     let mut unclaimed: Vec<Job> = Vec::new();
     let mut adopted = None;
+    let mut newcomer: Option<Poller> = None;
     loop {
-        waiting.retain(|poller| !poller.offer.is_closed());
+        // A poll that replaces another has to count at once, or the jobs that are in flight for it would be refused.
+        let newcomers = std::iter::from_fn(|| pollers.try_recv().ok());
+        for poller in newcomer.take().into_iter().chain(newcomers) {
+            rate.record(poller.interval);
+            worker.pace(rate.interval);
+            waiting.push_back(poller);
+        }
+        waiting.retain(|poller| !poller.offers.is_closed());
         if waiting.iter().any(|poller| poller.reads_parts) {
             reader_until = Some(Instant::now() + READER_TIMEOUT);
         }
@@ -166,7 +176,8 @@ pub(crate) async fn serve(
             worker.set_margin(margin);
         }
         let running = jobs.count.load(Ordering::Relaxed);
-        worker.at_once(running + waiting.len() as u32);
+        let wanted: usize = waiting.iter().map(|poller| poller.wanted).sum();
+        worker.at_once(running.saturating_add(u32::try_from(wanted).unwrap_or(u32::MAX)));
         let is_idle = waiting.is_empty() && running == 0;
         // The next worker would begin with a job at once.
         let idle_timeout = idle_timeout.max(rate.interval.unwrap_or_default().min(RATE_TTL));
@@ -174,11 +185,7 @@ pub(crate) async fn serve(
             biased;
             () = &mut closed => return,
             poller = pollers.recv() => match poller {
-                Some(poller) => {
-                    rate.record(poller.interval);
-                    worker.pace(rate.interval);
-                    waiting.push_back(poller);
-                }
+                Some(poller) => newcomer = Some(poller),
                 None => return,
             },
             Some(job) = async { adopted.as_mut()?.recv().await } => unclaimed.push(job),
@@ -201,12 +208,16 @@ fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) -
         return Some(job);
     }
     let mut offer = Offer(Some((job, RunningGuard::new(jobs))));
-    while let Some(index) = waiting.iter().position(can_take)
-        && let Some(poller) = waiting.remove(index)
-    {
-        match poller.offer.send(offer) {
+    while let Some(index) = waiting.iter().position(can_take) {
+        let poller = &mut waiting[index];
+        poller.wanted -= 1;
+        let sent = poller.offers.send(offer);
+        if sent.is_err() || poller.wanted == 0 {
+            waiting.remove(index);
+        }
+        match sent {
             Ok(()) => break,
-            Err(back) => offer = back,
+            Err(refused) => offer = refused.0,
         }
     }
     None
@@ -221,7 +232,7 @@ fn fail_unread(job: Job) {
 /// Resolves when the first poller has gone.
 async fn first_gone(waiting: &mut VecDeque<Poller>) {
     if let Some(first) = waiting.front_mut() {
-        first.offer.closed().await;
+        first.offers.closed().await;
     }
 }
 
@@ -247,9 +258,10 @@ mod tests {
             std::future::pending(),
         ));
         let poll = |reads_parts| {
-            let (offer, offered) = oneshot::channel();
+            let (offers, offered) = mpsc::unbounded_channel();
             let poller = Poller {
-                offer,
+                offers,
+                wanted: 1,
                 interval: None,
                 heartbeat_timeout: READER_TIMEOUT,
                 reads_parts,
@@ -257,9 +269,9 @@ mod tests {
             assert!(pollers.try_send(poller).is_ok());
             offered
         };
-        let first = poll(true);
+        let mut first = poll(true);
         let _plain = node.queue("merge").submit("plain").later().await.unwrap();
-        let _busy = first.await.unwrap().accept();
+        let _busy = first.recv().await.unwrap().accept();
         let _older_worker = poll(false);
         let queue = node.queue("merge");
         let keyed = tokio::spawn(async move {
@@ -271,7 +283,7 @@ mod tests {
         let held = async { while !is_held().await && !keyed.is_finished() {} };
         timeout(Duration::from_secs(10), held).await.unwrap();
         assert!(!keyed.is_finished(), "it has failed");
-        let offer = timeout(Duration::from_secs(10), poll(true)).await;
+        let offer = timeout(Duration::from_secs(10), poll(true).recv()).await;
         let (job, _running) = offer.unwrap().unwrap().accept();
         let part = job.parts().next().await.unwrap().into_bytes().await;
         job.done(part.unwrap()).await.unwrap();
@@ -295,9 +307,10 @@ mod tests {
             part_readers,
             closed,
         ));
-        let (offer, _offered) = oneshot::channel();
+        let (offers, _offered) = mpsc::unbounded_channel();
         let poller = Poller {
-            offer,
+            offers,
+            wanted: 1,
             interval: None,
             heartbeat_timeout: READER_TIMEOUT,
             reads_parts: false,

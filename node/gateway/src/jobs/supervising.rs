@@ -52,7 +52,7 @@ impl Supervisor {
         loop {
             let update = tokio::select! {
                 biased;
-                () = &mut overdue => return Some((job, Stop::Overdue(limit))),
+                () = &mut overdue, if self.time_limit.is_some() => return Some((job, Stop::Overdue(limit))),
                 update = self.updates.recv() => update.unwrap_or(JobUpdate::Requeue),
                 Some(end) = self.ends.recv() => {
                     if is_received && matches!(end.outcome, AttemptOutcome::Interrupted { .. }) {

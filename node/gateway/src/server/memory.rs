@@ -19,9 +19,13 @@ use crate::auth::tokens::Tokens;
 pub struct InMemory(Drain);
 
 impl InMemory {
-    /// As [`Gateway::serve`].
+    /// As [`Gateway::serve`], for a node that has seeds.
     pub fn serve(node: Node) -> (impl Future<Output = ()>, Self) {
-        let (serving, drain) = Gateway::default().serve(node);
+        let gateway = Gateway {
+            expects_others: true,
+            ..Gateway::default()
+        };
+        let (serving, drain) = gateway.serve(node);
         (serving, InMemory(drain))
     }
 

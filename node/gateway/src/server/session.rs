@@ -13,10 +13,10 @@ use bytes::Bytes;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
-use hyper::Response;
 use hyper::body::Body as _;
-use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
 use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
 use rolecast::VisitorTokenError;
 use serde::Deserialize;
 use serde_json::json;
@@ -27,7 +27,9 @@ use super::connection::Connection;
 use crate::api::access::Client;
 use crate::api::clients::ClientEntry;
 use crate::api::routes::resolve;
+use crate::api::standing::Standing;
 use crate::api::{Answer, Call, EVENT_STREAM};
+use crate::describe::ms;
 use crate::frames::codec::{CONTENT_BYTES_MAX, Credit, Frame, Kind, parse_call, response_head};
 use crate::frames::exchange::Exchange;
 use crate::frames::outbox::Outbox;
@@ -49,6 +51,8 @@ const VISITOR_CALLS_MAX: usize = 512;
 const CALL_BYTES: usize = 4 << 10;
 /// How many frames are read before their calls run.
 const FRAMES_PER_PASS: usize = 256;
+/// Marks a call whose program is not waiting for its success.
+const UNHURRIED: HeaderName = HeaderName::from_static("rolecast-unhurried");
 
 /// What a transport has received.
 pub(super) enum Input {
@@ -125,13 +129,8 @@ impl<'a> Session<'a> {
             Client::Visitor(token) => Some(connection.api.admit_visitor(token)?),
             _ => None,
         };
-        let hello = json!({
-            "protocol": PROTOCOL,
-            "node": connection.api.node.id().to_hex(),
-            "version": env!("CARGO_PKG_VERSION"),
-            "stopping": connection.api.is_draining(),
-        });
-        outbox.push(&Frame::new(Kind::Hello, 0, hello.to_string()));
+        let mut standing = connection.api.standing.subscribe();
+        caller.say_hello(*standing.borrow_and_update());
         let calls = Calls {
             caller: &caller,
             open: BTreeMap::new(),
@@ -143,10 +142,18 @@ impl<'a> Session<'a> {
                 outbox.push_heartbeat();
             }
         };
+        let hellos = async {
+            // The sender outlives the connection.
+            while standing.changed().await.is_ok() {
+                caller.say_hello(*standing.borrow_and_update());
+            }
+            pending().await
+        };
         tokio::select! {
             biased;
             () = caller.expired() => Err(VisitorTokenError::Expired.into()),
             never = heartbeats => never,
+            never = hellos => never,
             served = calls.serve(first, inputs) => served,
         }
     }
@@ -338,6 +345,30 @@ impl Calls<'_> {
 }
 
 impl Caller<'_> {
+    fn say_hello(&self, standing: Standing) {
+        let mut hello = json!({
+            "protocol": PROTOCOL,
+            "node": self.session.connection.api.node.id().to_hex(),
+            "version": env!("CARGO_PKG_VERSION"),
+            "ready": !standing.is_cut_off,
+            "stopping": standing.is_stopping,
+        });
+        if let Some(left) = self.token_time_left() {
+            hello["expires_in_ms"] = ms(left).into();
+        }
+        let frame = Frame::new(Kind::Hello, 0, hello.to_string());
+        self.session.outbox.push(&frame);
+    }
+
+    /// Only a visitor's token expires.
+    fn token_time_left(&self) -> Option<Duration> {
+        let Client::Visitor(token) = &self.client else {
+            return None;
+        };
+        let left = token.expires().duration_since(SystemTime::now());
+        Some(left.unwrap_or_default())
+    }
+
     /// Reserves the memory for a call whose first frame has this length, beside so many open ones.
     fn admit(&self, open: usize, bytes: usize) -> Result<Permit, Problem> {
         let is_visitor = matches!(self.client, Client::Visitor(_));
@@ -374,6 +405,11 @@ impl Caller<'_> {
         let kind = response.headers().get(CONTENT_TYPE);
         if kind.is_some_and(|kind| kind == EVENT_STREAM) {
             return send_events(&exchange, response.into_body()).await;
+        }
+        if response.status() == StatusCode::NO_CONTENT && parts.headers.contains_key(UNHURRIED) {
+            let head = response_head(response.status(), response.headers());
+            let frame = Frame::new(Kind::Response, exchange.id, head);
+            return exchange.outbox.push_unhurried(&frame);
         }
         // The client decides how many responses wait for it.
         let length = response.body().size_hint().lower() as usize;
@@ -413,11 +449,10 @@ impl Caller<'_> {
 
     /// Resolves when a visitor's token has expired.
     async fn expired(&self) {
-        let Client::Visitor(token) = &self.client else {
+        let Some(left) = self.token_time_left() else {
             return pending().await;
         };
-        let left = token.expires().duration_since(SystemTime::now());
-        let at = Instant::now() + left.unwrap_or_default();
+        let at = Instant::now() + left;
         self.session.connection.expires_at.send_replace(Some(at));
         sleep_until(at).await;
     }

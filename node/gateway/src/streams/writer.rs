@@ -10,6 +10,7 @@ use crate::frames::batch::Batch;
 
 /// How the lines of every event end.
 const END: &[u8] = b"}\n\n";
+const SEQ: &[u8] = b"\"seq\":";
 const GROWS: &str = "writing to a Vec cannot fail";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +28,17 @@ pub(crate) struct EventWriter {
 
 enum Output {
     EventStream(Vec<u8>),
-    Batch(Batch),
+    Batch(Batch, Model),
+}
+
+/// The last full item of a batch, if it is a multicast. The items after it leave out what they share with it.
+#[derive(Default)]
+struct Model {
+    /// Its text up to the digits of its `seq`; empty if there is no model.
+    before_seq: Vec<u8>,
+    /// Its text between those digits and its payload.
+    after_seq: Vec<u8>,
+    after_payload: Vec<u8>,
 }
 
 /// The text of an event, without its [`END`].
@@ -41,7 +52,7 @@ impl EventWriter {
     pub(crate) fn new(format: Format, tag: u64, reader: u64, capacity: usize) -> Self {
         let output = match format {
             Format::EventStream => Output::EventStream(Vec::with_capacity(capacity)),
-            Format::Batches => Output::Batch(Batch::default()),
+            Format::Batches => Output::Batch(Batch::default(), Model::default()),
         };
         EventWriter {
             reader,
@@ -73,14 +84,14 @@ impl EventWriter {
     pub(crate) fn len(&self) -> usize {
         match &self.output {
             Output::EventStream(text) => text.len(),
-            Output::Batch(batch) => batch.len(),
+            Output::Batch(batch, _) => batch.len(),
         }
     }
 
     pub(crate) fn finish(self) -> Bytes {
         match self.output {
             Output::EventStream(text) => text.into(),
-            Output::Batch(batch) => batch.finish(),
+            Output::Batch(batch, _) => batch.finish(),
         }
     }
 
@@ -97,15 +108,60 @@ impl EventWriter {
                     text.extend_from_slice(piece);
                 }
             }
-            Output::Batch(batch) => {
+            Output::Batch(batch, model) => {
                 let item = batch.begin_item(pieces.payload.unwrap_or_default());
-                item.extend_from_slice(data_of(pieces.before));
-                if let Some(payload) = pieces.payload {
-                    write!(item, "\"payload\":{}", payload.len()).expect(GROWS);
+                let before = data_of(pieces.before);
+                let mut after = pieces.after;
+                // Any further member would pass on to the short items.
+                let is_plain = members.is_empty() && pieces.payload.is_some();
+                if let Some(seq) = model.seq_in(before).filter(|_| is_plain) {
+                    for piece in [b"{", SEQ, seq, b","] {
+                        item.extend_from_slice(piece);
+                    }
+                    if after == model.after_payload {
+                        after = &[];
+                    }
+                } else {
+                    item.extend_from_slice(before);
+                    model.replace(if is_plain { before } else { &[] }, after);
                 }
-                item.extend_from_slice(pieces.after);
-                write!(item, "{members},\"id\":\"{prefix}{number}\"}}").expect(GROWS);
+                if let Some(payload) = pieces.payload {
+                    item.extend_from_slice(b"\"payload\":");
+                    write_number(item, payload.len() as u64);
+                }
+                for piece in [after, members.as_bytes(), b",\"id\":\"", prefix.as_bytes()] {
+                    item.extend_from_slice(piece);
+                }
+                write_number(item, number);
+                item.extend_from_slice(b"\"}");
             }
+        }
+    }
+}
+
+impl Model {
+    /// The digits of an item's `seq`, if its text up to the payload differs from the model's in nothing else.
+    fn seq_in<'a>(&self, before: &'a [u8]) -> Option<&'a [u8]> {
+        let rest = before.strip_prefix(&self.before_seq[..])?;
+        let seq = rest.strip_suffix(&self.after_seq[..])?;
+        let is_number = !seq.is_empty() && seq.iter().all(u8::is_ascii_digit);
+        is_number.then_some(seq)
+    }
+
+    /// Takes the item with this text around its payload as the model. One without a number in `seq` is none.
+    fn replace(&mut self, before: &[u8], after: &[u8]) {
+        self.before_seq.clear();
+        self.after_seq.clear();
+        // A quote inside a string is escaped, and the headers come later.
+        let Some(member) = before.windows(SEQ.len()).position(|text| text == SEQ) else {
+            return;
+        };
+        let (before_seq, rest) = before.split_at(member + SEQ.len());
+        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        if digits > 0 {
+            self.before_seq.extend_from_slice(before_seq);
+            self.after_seq.extend_from_slice(&rest[digits..]);
+            after.clone_into(&mut self.after_payload);
         }
     }
 }
@@ -137,6 +193,11 @@ impl<'a> Pieces<'a> {
 fn data_of(lines: &[u8]) -> &[u8] {
     let start = lines.iter().position(|byte| *byte == b'{');
     &lines[start.expect("its data is an object")..]
+}
+
+/// Several times faster than `write!`.
+fn write_number(text: &mut Vec<u8>, number: u64) {
+    serde_json::to_writer(text, &number).expect(GROWS);
 }
 
 fn write_payload(text: &mut Vec<u8>, payload: &[u8]) {

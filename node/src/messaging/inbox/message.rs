@@ -376,6 +376,17 @@ impl MessageId {
     pub fn origin(&self) -> NodeId {
         self.origin
     }
+
+    /// For a gateway: the id of the multicast that would follow this one in its flow.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn successor(mut self) -> Option<Self> {
+        let Number::All { seq, .. } = &mut self.number else {
+            return None;
+        };
+        *seq = seq.checked_add(1)?;
+        Some(self)
+    }
 }
 
 impl fmt::Display for MessageId {

@@ -58,6 +58,11 @@ impl Client {
         }
     }
 
+    /// Lets the gateway take no more jobs, as before its node stops.
+    pub(crate) fn begin_drain(&self) {
+        let _jobs = self.gateway.drain().begin();
+    }
+
     /// The client of another process.
     pub(crate) fn with(&self, transport: Option<Transport>) -> Self {
         Client {

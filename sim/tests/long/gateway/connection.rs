@@ -48,6 +48,7 @@ struct Shared {
 struct State {
     last_id: u32,
     calls: BTreeMap<u32, UnboundedSender<(u8, Bytes)>>,
+    hellos: Vec<Value>,
     /// The error with which the node has ended the connection.
     closed: Option<Value>,
     withholds_pongs: bool,
@@ -61,6 +62,8 @@ pub(crate) struct Call {
     frames: UnboundedReceiver<(u8, Bytes)>,
     partial: (u8, BytesMut),
     items: VecDeque<Value>,
+    /// How many items have left out members.
+    pub(crate) short_items: usize,
 }
 
 pub(crate) fn frame(kind: u8, id: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
@@ -107,20 +110,26 @@ impl Connection {
         self.begin(CALL, head, body)
     }
 
-    pub(crate) fn begin(&self, kind: u8, head: &str, body: &str) -> Call {
+    pub(crate) fn begin(&self, kind: u8, head: &str, body: impl AsRef<[u8]>) -> Call {
         let (sender, frames) = unbounded_channel();
         let mut state = self.shared.state.lock().unwrap();
         state.last_id += 1;
         let id = state.last_id;
         state.calls.insert(id, sender);
-        self.send(frame(kind, id, format!("{head}\n\n{body}")));
+        let content = [head.as_bytes(), b"\n\n", body.as_ref()].concat();
+        self.send(frame(kind, id, content));
         Call {
             id,
             shared: Arc::clone(&self.shared),
             frames,
             partial: Default::default(),
             items: VecDeque::new(),
+            short_items: 0,
         }
+    }
+
+    pub(crate) fn hellos(&self) -> Vec<Value> {
+        self.shared.state.lock().unwrap().hellos.clone()
     }
 
     pub(crate) fn closed(&self) -> Option<Value> {
@@ -168,6 +177,17 @@ impl Call {
             self.grant(batch.len() as u32, 0);
             let length = batch.get_u32() as usize;
             self.items = serde_json::from_slice(&batch.split_to(length)).unwrap();
+            let mut model = Value::Null;
+            for item in &mut self.items {
+                if item.get("event").is_some() {
+                    model = item.clone();
+                } else {
+                    let mut members = model.as_object().unwrap().clone();
+                    members.append(item.as_object_mut().unwrap());
+                    *item = members.into();
+                    self.short_items += 1;
+                }
+            }
             for payload in self
                 .items
                 .iter_mut()
@@ -215,7 +235,8 @@ impl Shared {
             let content = buffer.split_to(length).freeze();
             match kind {
                 PING if !state.withholds_pongs => self.send(frame(PONG, id, "")),
-                HELLO | PING | PONG => {}
+                HELLO => state.hellos.push(serde_json::from_slice(&content).unwrap()),
+                PING | PONG => {}
                 CLOSE => state.closed = serde_json::from_slice(&content).unwrap(),
                 _ => drop(state.calls.get(&id).map(|call| call.send((kind, content)))),
             }

@@ -11,7 +11,7 @@ use super::client::serve;
 use super::connection::{
     CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, MORE, Transport, frame,
 };
-use crate::kept_jobs::start;
+use crate::kept_jobs::{job, start};
 
 /// Runs a test over both transports. It can connect to the node at place 1, with a hello.
 fn check(test: impl AsyncFn(&Sim, &[Node], &dyn Fn(Value) -> Connection)) {
@@ -146,6 +146,8 @@ fn a_visitor_sends_within_its_names_and_its_rate_until_its_token_expires() {
         let hello = json!({ "token": token.unwrap().to_string() });
         let tabs = [connect(hello.clone()), connect(hello)];
         let (mut room, _) = stream(&tabs[0], "GET /v1/roles/room:*/messages", 1 << 20, 0).await;
+        let expires_in_ms = tabs[0].hellos()[0]["expires_in_ms"].as_u64().unwrap();
+        assert!((500_000..=601_000).contains(&expires_in_ms));
         for path in [
             "roles/room:2/messages",
             "roles/room:1:*/messages",
@@ -175,6 +177,134 @@ fn a_visitor_sends_within_its_names_and_its_rate_until_its_token_expires() {
         }
         sim.sleep(secs(600)).await;
         assert_eq!(tabs[0].closed().unwrap()["status"], 401);
+    });
+}
+
+#[test]
+fn visitors_whose_sends_wait_leave_room_for_programs() {
+    check(async |sim, nodes, connect| {
+        let _unread = nodes[1].register("help").await.unwrap();
+        let tabs = [(); 2].map(|()| {
+            let token = nodes[2].sending_visitor_token(["help"], ["help"], millis(1), secs(600));
+            connect(json!({ "token": token.unwrap().to_string() }))
+        });
+        let head = "POST /v1/roles/help/requests?timeout=5";
+        let mut calls = Vec::new();
+        for index in 0..600 {
+            calls.push(tabs[index % 2].call(head, "").response());
+            sim.sleep(millis(1)).await;
+        }
+        let program = connect(json!({}));
+        let sent = program.call("POST /v1/roles/help/messages", "");
+        assert_eq!(sent.response().await.status, 200);
+        let responses = join_all(calls).await;
+        let refused = responses.iter().filter(|response| {
+            response.body["detail"] == "too many visitors send through this node"
+        });
+        assert!(refused.count() >= 600 - 512);
+    });
+}
+
+#[test]
+fn a_client_hears_when_its_node_is_cut_off_is_back_or_stops() {
+    Check::new().seeds(0..effort(1, 10)).run(async |sim| {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let client = serve(&sim, &nodes, 1);
+        let connection = Connection::open(client.clone(), Transport::WebSocket, json!({}));
+        let says = async |ready: bool, stopping: bool| {
+            let is_said = async || {
+                let last = connection.hellos().pop().unwrap_or_default();
+                last["ready"] == ready && last["stopping"] == stopping
+            };
+            sim.until(secs(60), is_said).await;
+        };
+        says(true, false).await;
+        sim.isolate(1);
+        says(false, false).await;
+        sim.heal();
+        says(true, false).await;
+        client.begin_drain();
+        says(true, true).await;
+    });
+}
+
+#[test]
+fn short_items_and_runs_of_results_stand_for_the_right_messages() {
+    check(async |sim, nodes, connect| {
+        let connection = connect(json!({}));
+        let mut inbox = nodes[1].register("a:1").await.unwrap();
+        let (mut reader, _) = stream(&connection, "GET /v1/roles/a:*/messages", 1, 0).await;
+        sim.sleep(secs(2)).await;
+        let headers = [json!({}), json!({}), json!({ "seq": "1" }), json!({})];
+        let items = headers
+            .iter()
+            .map(|headers| json!({ "payload": 1, "headers": headers }));
+        let list = Value::from_iter(items).to_string();
+        let length = (list.len() as u32).to_be_bytes();
+        let body = [&length, list.as_bytes(), b"0123"].concat();
+        let head =
+            "POST /v1/roles/a:1/messages/batch\ncontent-type: application/vnd.rolecast.batch";
+        let results = connection.begin(CALL, head, body).response().await.body;
+        let [run] = &results["results"].as_array().unwrap()[..] else {
+            panic!("{results}");
+        };
+        assert_eq!(run["count"], 4);
+        let (flow, first) = run["id"].as_str().unwrap().rsplit_once('/').unwrap();
+        for (index, headers) in (0..).zip(headers) {
+            let message = inbox.next().await.unwrap().into_message().unwrap();
+            let seq = first.parse::<u64>().unwrap() + index;
+            assert_eq!(message.id().to_string(), format!("{flow}/{seq}"));
+            let item = reader.next().await.unwrap();
+            assert_eq!(item["seq"], seq);
+            assert_eq!(item["headers"], headers);
+            assert_eq!(item["payload"], index.to_string());
+        }
+        assert_eq!(reader.short_items, 1);
+    });
+}
+
+#[test]
+fn an_unhurried_success_waits_for_the_next_write_but_not_for_long() {
+    check(async |sim, _, connect| {
+        let connection = connect(json!({}));
+        let (mut reader, _) = stream(&connection, "GET /v1/roles/a/messages", 1 << 20, 1).await;
+        let elsewhere = connect(json!({}));
+        let request = elsewhere.call("POST /v1/roles/a/requests", "");
+        let number = reader.next().await.unwrap()["request"].take();
+        let head = format!("POST /v1/requests/{number}/reply\nrolecast-unhurried: true");
+        for (status, delay) in [(204, millis(4)..millis(8)), (404, millis(0)..millis(2))] {
+            let sent_at = sim.now();
+            assert_eq!(connection.call(&head, "").response().await.status, status);
+            assert!(delay.contains(&(sim.now() - sent_at)), "{status}");
+        }
+        assert_eq!(request.response().await.status, 200);
+    });
+}
+
+#[test]
+fn a_job_waits_for_no_further_one_and_is_listed_while_its_worker_drains() {
+    check(async |sim, nodes, connect| {
+        let connection = connect(json!({ "program": "billing" }));
+        let head = "POST /v1/queues/jobs/work";
+        let (mut feed, working) = stream(&connection, head, 1 << 20, 8).await;
+        let (_idle, _) = stream(&connection, "POST /v1/queues/q/work", 1 << 20, 1).await;
+        let (mut plain, _) = stream(&connection, "POST /v1/queues/q/work", 1 << 20, 8).await;
+        sim.sleep(secs(2)).await;
+        let queue = connection.call("GET /v1/queues/q", "").response().await;
+        assert_eq!(queue.body["workers"].as_array().unwrap().len(), 2);
+        let _calls = [(); 2].map(|()| connection.call("POST /v1/queues/q/jobs", ""));
+        let first = timeout(millis(1), plain.next()).await.unwrap().unwrap();
+        assert!(first.get("lease_ms").is_none());
+
+        let _ticket = job(&nodes[2], "x").later().await.unwrap();
+        assert_eq!(feed.next().await.unwrap()["lease_ms"], 12_000);
+        let stop = format!("DELETE /v1/feeds/{}?after=1", working["feed"]);
+        connection.call(&stop, "").response().await;
+        assert!(feed.next().await.is_none());
+        let clients = connection.call("GET /v1/clients", "").response().await.body;
+        let listed = json!({ "jobs": 1, "queue": "jobs" }).to_string();
+        assert!(clients.to_string().contains(&listed), "{clients}");
     });
 }
 

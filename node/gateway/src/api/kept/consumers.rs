@@ -192,7 +192,7 @@ impl ConsumerTake {
             if left <= ASK_EVERY {
                 break;
             }
-            self.request().await?;
+            Box::pin(self.request()).await?;
         }
         Ok(self.presence.is_some())
     }
@@ -202,7 +202,8 @@ impl ConsumerTake {
         while self.presence.is_some() {
             sleep(CHECK_IN_EVERY).await;
             // While the keepers are away, the take goes on waiting for a job.
-            let _ = self.request().await;
+            // The task of every job has this future, and few jobs last long enough to need its largest part.
+            let _ = Box::pin(self.request()).await;
         }
     }
 
