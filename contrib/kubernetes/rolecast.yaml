@@ -20,14 +20,14 @@ data:
     # Commands that `kubectl exec` starts join the mesh through this socket.
     attach = "/run/rolecast/host.sock"
 ---
-# The seed: a name that resolves to the addresses of all three pods.
+# The seed: a name that resolves to the addresses of all three pods. It also gives each pod a name of its own.
 apiVersion: v1
 kind: Service
 metadata:
   name: rolecast
 spec:
   clusterIP: None
-  # The pods must find each other before they are ready.
+  # The pods must find each other before they are ready, and a worker must reach its pod while that drains.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: rolecast
@@ -35,15 +35,17 @@ spec:
     - name: mesh
       port: 7400
       protocol: UDP
+    - name: http
+      port: 7480
 ---
-# The HTTP API and the live page, on the pods that are ready.
+# The live page and single requests, on the pods that are ready.
+# Give the Python and TypeScript clients the three pods instead: http://rolecast-1.rolecast.NAMESPACE:7480 and so on.
 apiVersion: v1
 kind: Service
 metadata:
   name: rolecast-http
 spec:
-  # A client's WebSocket stays with its pod while that drains.
-  # Affinity does not: it only helps programs that use plain HTTP, and ends when the pod stops being ready.
+  # For requests that contain an id from an earlier response. It ends when the pod stops being ready.
   sessionAffinity: ClientIP
   selector:
     app.kubernetes.io/name: rolecast
