@@ -124,6 +124,7 @@ export class Connection implements Link {
   #greeting: { resolve(): void; reject(why: unknown): void } | undefined;
   #fresh: { since: Instant; forMs: number } | undefined;
   #knowsUnhurried = false;
+  #hasOnlyStreams = true;
   #lastId = 0;
   #lastCall = { method: "", target: "", lines: "", head: NO_BYTES };
   #lastHead: Head | undefined;
@@ -150,9 +151,10 @@ export class Connection implements Link {
     return this.#unansweredChecks > 1;
   }
 
-  /** Whether its token expires so soon that further calls could be cut off. */
+  /** Whether its token expires so soon that calls could be cut off. Mere streams would resume. */
   get isExpiring(): boolean {
-    return this.#fresh !== undefined && elapsedMs(this.#fresh.since) >= this.#fresh.forMs;
+    if (this.#fresh === undefined || this.#hasOnlyStreams) return false;
+    return elapsedMs(this.#fresh.since) >= this.#fresh.forMs;
   }
 
   /** Whether it has ended although its node seemed well. */
@@ -215,6 +217,7 @@ export class Connection implements Link {
       spares.delete(this);
     }
     this.#calls.set(call.id, call);
+    if (request.credit === undefined) this.#hasOnlyStreams = false;
     if (request.isUrgent) {
       if (this.#urgent.push(call) === 1) endOfTurn(() => this.#flushUrgent());
     } else {
