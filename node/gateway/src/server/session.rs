@@ -393,8 +393,15 @@ impl Caller<'_> {
         }
     }
 
-    async fn call(&self, exchange: Arc<Exchange>, parts: Parts, body: Incoming, _memory: Permit) {
+    async fn call(
+        &self,
+        exchange: Arc<Exchange>,
+        mut parts: Parts,
+        body: Incoming,
+        _memory: Permit,
+    ) {
         let Connection { api, client, .. } = self.session.connection;
+        let is_unhurried = parts.headers.remove(UNHURRIED).is_some();
         let mut handoffs = Vec::new();
         let answer = self.answer(&exchange, &parts, body, &mut handoffs).await;
         let response = answer.unwrap_or_else(|problem| {
@@ -406,7 +413,7 @@ impl Caller<'_> {
         if kind.is_some_and(|kind| kind == EVENT_STREAM) {
             return send_events(&exchange, response.into_body()).await;
         }
-        if response.status() == StatusCode::NO_CONTENT && parts.headers.contains_key(UNHURRIED) {
+        if is_unhurried && response.status() == StatusCode::NO_CONTENT {
             let head = response_head(response.status(), response.headers());
             let frame = Frame::new(Kind::Response, exchange.id, head);
             return exchange.outbox.push_unhurried(&frame);
