@@ -53,7 +53,6 @@ interface Hello {
   node: string;
   stopping?: boolean;
   ready?: boolean;
-  unhurried?: boolean;
   expires_in_ms?: number | null;
 }
 
@@ -123,7 +122,6 @@ export class Connection implements Link {
   #windowBytes = WINDOW_BYTES.slow;
   #greeting: { resolve(): void; reject(why: unknown): void } | undefined;
   #fresh: { since: Instant; forMs: number } | undefined;
-  #knowsUnhurried = false;
   #hasOnlyStreams = true;
   #lastId = 0;
   #lastCall = { method: "", target: "", lines: "", head: NO_BYTES };
@@ -290,9 +288,8 @@ export class Connection implements Link {
     }
   }
 
-  #onHello({ node, stopping, ready = true, unhurried, expires_in_ms: validMs }: Hello): void {
+  #onHello({ node, stopping, ready = true, expires_in_ms: validMs }: Hello): void {
     this.node = node;
-    this.#knowsUnhurried = unhurried === true;
     this.state = ready ? "ready" : "unready";
     if (stopping) this.state = "stopping";
     if (typeof validMs === "number") {
@@ -504,7 +501,7 @@ export class Connection implements Link {
     length: number | undefined,
   ): Uint8Array {
     let lines = length === undefined ? "" : `content-length: ${length}\n`;
-    if (this.#knowsUnhurried && isUnhurried?.()) lines += "rolecast-unhurried: true\n";
+    if (isUnhurried?.()) lines += "rolecast-unhurried: true\n";
     for (const name in headers) lines += `${name}: ${headers[name]}\n`;
     const last = this.#lastCall;
     if (target !== last.target || method !== last.method || lines !== last.lines) {

@@ -373,15 +373,11 @@ test("short items and runs of results are expanded", async (t) => {
 
 test("only a reply that the program does not await lets its confirmation wait", async (t) => {
   const marks = [];
-  const url = await mockNode(
-    t,
-    ({ method, url, headers }, response) => {
-      if (url.endsWith("/reply")) marks.push(headers["rolecast-unhurried"]);
-      if (method === "GET") sendEvent(response, 1, "message", { request: 7, payload: "x" });
-      else response.send(204);
-    },
-    { hello: { unhurried: true } },
-  );
+  const url = await mockNode(t, ({ method, url, headers }, response) => {
+    if (url.endsWith("/reply")) marks.push(headers["rolecast-unhurried"]);
+    if (method === "GET") sendEvent(response, 1, "message", { request: 7, payload: "x" });
+    else response.send(204);
+  });
   const mesh = new Mesh(url);
   const { value: request } = await (await mesh.listen("pricing")).next();
   assert.equal(await request.reply("a"), true);
