@@ -87,25 +87,48 @@ pub fn parse_rate(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| expected.to_owned())
 }
 
-/// Reads a number of bytes above zero, such as `500`, `64K` or `1G`. Each unit is 1,024 of the one before.
+/// Reads a number of bytes above zero, such as `500`, `64K`, `1.5Gi` or `10 GB`, in either case.
+///
+/// As in GNU coreutils, `K`, `Ki` and `KiB` are 1,024 bytes and `KB` is 1,000; `M`, `G` and `T` follow suit.
+/// The result is rounded down to whole bytes.
 ///
 /// # Errors
 /// The text is not such a number.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is not a number of bytes, such as 500, 64K, 100M or 1G");
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let shift = match unit.trim_end_matches("iB") {
-        "" => 0,
-        "K" | "k" => 10,
-        "M" => 20,
-        "G" => 30,
-        "T" => 40,
-        _ => return Err(wrong()),
+    let bytes = || {
+        let text = text.trim();
+        let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+        let unit_bytes = bytes_of_unit(&text[number.len()..])?;
+        let number = number.trim_end();
+        let (whole, fraction) = match number.split_once('.') {
+            Some((_, fraction)) if fraction.is_empty() || unit_bytes == 1 => return None,
+            Some(parts) => parts,
+            None => (number, ""),
+        };
+        let digits = format!("{whole}{fraction}");
+        if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
+        let scaled = digits.parse::<u128>().ok()?.checked_mul(unit_bytes)?;
+        let scale = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+        u64::try_from(scaled / scale).ok()
     };
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    let bytes = number.checked_mul(1 << shift).filter(|&bytes| bytes > 0);
-    bytes.ok_or_else(wrong)
+    bytes().filter(|&bytes| bytes > 0).ok_or_else(|| {
+        format!("{text:?} is not a number of bytes, such as 500, 64K, 100M, 1.5G or 10 GB")
+    })
+}
+
+fn bytes_of_unit(unit: &str) -> Option<u128> {
+    let unit = unit.to_ascii_lowercase();
+    let (power, suffix) = (1..)
+        .zip(['k', 'm', 'g', 't'])
+        .find_map(|(power, prefix)| Some((power, unit.strip_prefix(prefix)?)))
+        .unwrap_or((0, &unit));
+    match suffix {
+        "" | "i" | "ib" => Some(1_024_u128.pow(power)),
+        "b" => Some(1_000_u128.pow(power)),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -120,10 +143,36 @@ mod tests {
             ("64K", 65_536),
             ("3MiB", 3 << 20),
             ("1G", 1 << 30),
+            ("10g", 10 << 30),
+            ("10Gi", 10 << 30),
+            (" 10 GiB ", 10 << 30),
+            ("1.5G", 3 << 29),
+            ("2T", 2 << 40),
+            ("10 GB", 10_000_000_000),
+            ("4.35gb", 4_350_000_000),
+            ("1kB", 1_000),
+            ("0.1K", 102),
+            ("7 B", 7),
+            ("18446744073709551615", u64::MAX),
         ] {
-            assert_eq!(parse_bytes(text), Ok(bytes));
+            assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }
-        for text in ["", "G", "0", "-1", "1.5G", "1B", "1 G", "99999999T"] {
+        for text in [
+            "",
+            "G",
+            "0",
+            "-1",
+            "+1",
+            "1.5",
+            "1.G",
+            "1,5G",
+            "1.2.3G",
+            "1 0G",
+            "1e3",
+            "1 Gbit",
+            "0.0001K",
+            "99999999T",
+        ] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
     }

@@ -14,7 +14,7 @@ pub(crate) struct StoreOptions {
     /// Store kept messages in this directory. Needs --elector, and every elector needs its own store
     #[arg(long = "store", value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// The maximum size of the store, such as 500M or 10G. A full store refuses new messages, and consumers keep working [default: 4G]
+    /// The maximum size of the store, such as 500M, 1.5G or 10GB (G and GiB count in 1,024s, GB in 1,000s). A full store refuses new messages, and consumers keep working [default: 4G]
     #[arg(long = "store-max", value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) bytes_max: Option<u64>,
     /// Keep the store from changing to a later format, so that the keepers can be rolled back. Release 0.1.3 reads format 2 [default: 3]

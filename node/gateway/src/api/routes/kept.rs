@@ -200,8 +200,8 @@ fn set_limit() -> Route {
         KEPT_ROLE,
         query(
             "bytes_max",
-            Kind::Pattern("^[0-9]+[KkMGT]?(iB)*$"),
-            "A number of bytes above zero, optionally with K, M, G or T",
+            Kind::Pattern("^[0-9]+([.][0-9]+)? ?[KkMmGgTt]?[Ii]?[Bb]?$"),
+            "A size above zero, such as 500, 64K or 1.5G. K, Ki and KiB are 1,024 bytes, and KB is 1,000",
         )
         .required()
         .example("1G"),
