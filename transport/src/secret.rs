@@ -54,6 +54,8 @@ pub enum ParseSecretError {
 }
 
 /// The content of a secret file: one secret, or two while the secret is rotated, each on a line.
+///
+/// Empty lines and lines that start with `#` are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshSecrets {
     /// The secret with which a node signs its own certificate.
@@ -88,6 +90,7 @@ impl FromStr for MeshSecrets {
     type Err = ParseSecretError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = &without_comments(text);
         // One pair of quotation marks may enclose both lines.
         let inner = bare(text);
         let is_enclosed = !inner.contains(|c| QUOTES.iter().any(|(open, _)| c == *open));
@@ -149,9 +152,9 @@ impl fmt::Debug for MeshSecret {
 impl FromStr for MeshSecret {
     type Err = ParseSecretError;
 
-    /// Parses the text as people save it: white space, quotation marks, a byte order mark, `ROLECAST_SECRET=` before it and upper case are forgiven.
+    /// Parses the text as people save it: comment lines, white space, quotation marks, a byte order mark, `ROLECAST_SECRET=` before it and upper case are forgiven.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = bare(text).to_ascii_lowercase();
+        let text = bare(&without_comments(text)).to_ascii_lowercase();
         if text.is_empty() {
             return Err(ParseSecretError::Empty);
         }
@@ -173,6 +176,11 @@ impl FromStr for MeshSecret {
             .map_err(|_| ParseSecretError::Length(count))?;
         Ok(MeshSecret(bytes))
     }
+}
+
+fn without_comments(text: &str) -> String {
+    let lines = text.lines().filter(|line| !trim(line).starts_with('#'));
+    Vec::from_iter(lines).join("\n")
 }
 
 /// Strips what editors and scripts put around a secret.
@@ -240,6 +248,7 @@ mod tests {
             format!("ROLECAST_SECRET={secret}\n"),
             format!("\u{feff}export ROLECAST_SECRET = \" {secret} \"\r\n\r\n"),
             format!("\u{a0}{secret}\u{a0}"),
+            format!("\u{feff}# Ansible's\r\n\r\n{secret}\r\n  # the end\r\n"),
         ] {
             assert_eq!(text.parse(), Ok(secret.clone()), "{text:?}");
         }
@@ -253,6 +262,7 @@ mod tests {
             format!("ROLECAST_SECRET=\"{one}\n{other}\"\n"),
             format!("'{one}'\n'{other}'"),
             format!("`{one}\n{other}`"),
+            format!("# \"old\"\n#{other}\n'{one}\n\n# new\n{other}'"),
         ] {
             assert_eq!(text.parse(), Ok(plain.clone()), "{text:?}");
         }
@@ -264,6 +274,7 @@ mod tests {
         for (text, error) in [
             ("", ParseSecretError::Empty),
             (" \n", ParseSecretError::Empty),
+            (&format!("# {good}\n"), ParseSecretError::Empty),
             ("ROLECAST_SECRET=\"\"", ParseSecretError::Empty),
             ("\"rolecast1-", ParseSecretError::Prefix),
             ("hunter2", ParseSecretError::Prefix),

@@ -220,14 +220,19 @@ fn retire(secrets: MeshSecrets, newer: &Newer) -> Result<Stepped, &'static str> 
     })
 }
 
-/// Replaces a file's content in one step, and keeps its owner and its permissions.
+/// Replaces a file's secrets in one step, and keeps its comments, its owner and its permissions.
 fn replace(path: &Path, secrets: &MeshSecrets) -> io::Result<()> {
     let path = path.canonicalize()?;
     let before = path.metadata()?;
     let mut draft = path.clone().into_os_string();
     draft.push(format!(".{}.new", std::process::id()));
     let draft = PathBuf::from(draft);
-    write_new(&draft, secrets)?;
+    let former = std::fs::read(&path)?;
+    let former = String::from_utf8_lossy(&former);
+    let lines = former.trim_start_matches('\u{feff}').lines();
+    let comments = lines.filter(|line| line.trim_start().starts_with('#'));
+    let comments = String::from_iter(comments.flat_map(|line| [line, "\n"]));
+    write_new(&draft, format_args!("{comments}{secrets}"))?;
     let finish = || {
         std::os::unix::fs::chown(&draft, Some(before.uid()), Some(before.gid()))?;
         std::fs::set_permissions(&draft, before.permissions())?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use rolecast_gateway::{Gateway, OpenError, Settings, Token, collect_metrics};
 
+use crate::settings::config_text::decode;
 use crate::settings::http_tokens;
 use crate::settings::node_options::check_address;
 use crate::terminal::failure::Failure;
@@ -16,7 +17,7 @@ pub(crate) struct HttpOptions {
     /// Serve the API, the live page and metrics at this address, such as 127.0.0.1:7480 [default: none]
     #[arg(id = "http", long = "http", value_name = "HOST:PORT")]
     pub(crate) address: Option<String>,
-    /// The file with the token that requests must present. Required if other machines can reach the address
+    /// The file with the token that requests must present; empty lines and # comments are skipped. Required if other machines can reach the address
     #[arg(id = "http_token_file", long = "http-token-file", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// A TOML file of further tokens with limited rights: one table each, with `token` and the lists `send` and `hold`
@@ -155,17 +156,45 @@ fn address_of(text: &str) -> String {
 
 fn read_token(path: &Path) -> Result<String, Failure> {
     let shown = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let bytes = std::fs::read(path).map_err(|error| {
         Failure::usage(format!("the token file {shown} cannot be read: {error}"))
     })?;
-    let first = text.trim_start_matches('\u{feff}').lines().next();
-    let token = first.unwrap_or_default().trim();
-    match token.len() {
-        0..TOKEN_BYTES_MIN => Err(Failure::usage(format!(
-            "the first line of the token file {shown} should have at least {TOKEN_BYTES_MIN} characters that nobody can guess; `openssl rand -hex 32` makes some"
-        ))),
-        _ => Ok(token.to_owned()),
+    let token = decode(bytes).and_then(|text| token_in(&text).map(str::to_owned));
+    token.map_err(|problem| Failure::usage(format!("in the token file {shown}, {problem}")))
+}
+
+/// The first line that is neither empty nor a comment; an error is the end of a sentence about the file.
+///
+/// A generated password may start with `#`, so such a word in the first line is the token if the file has no other.
+fn token_in(text: &str) -> Result<&str, String> {
+    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let is_prose = |line: &str| line.contains(char::is_whitespace);
+    let is_comment = |line: &str| line.starts_with('#');
+    let plain = lines
+        .clone()
+        .filter(|line| !line.is_empty() && !is_comment(line));
+    let plain = Vec::from_iter(plain);
+    let password = lines.next().filter(|line| {
+        is_comment(line)
+            && line.len() >= TOKEN_BYTES_MIN
+            && line.contains(char::is_alphanumeric)
+            && !is_prose(line)
+    });
+    let token = plain.first().copied().or(password).unwrap_or_default();
+    // It may be a note below a password, or a comment in another syntax, such as `// managed by Puppet`.
+    let has_rival =
+        password.is_some() || plain.len() > 1 && !token.starts_with(char::is_alphanumeric);
+    if is_prose(token) && has_rival {
+        return Err(
+            "it is unclear which line is the token: start every other line with `# `".to_owned(),
+        );
     }
+    if token.len() < TOKEN_BYTES_MIN {
+        return Err(format!(
+            "the first line that is neither empty nor a comment should have at least {TOKEN_BYTES_MIN} characters that nobody can guess; `openssl rand -hex 32` makes some"
+        ));
+    }
+    Ok(token)
 }
 
 /// A shorter token can be guessed.
@@ -188,15 +217,37 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_the_first_line_of_its_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("token");
-        std::fs::write(&path, "\u{feff}0123456789abcdef \r\nmore\n").unwrap();
-        assert_eq!(read_token(&path).unwrap(), "0123456789abcdef");
-        for short in ["", "\n0123456789abcdef", "0123"] {
-            std::fs::write(&path, short).unwrap();
-            let refused = read_token(&path).unwrap_err().to_string();
-            assert!(refused.contains("at least 16 characters"), "{refused}");
+    fn a_token_is_the_first_line_that_is_no_comment() {
+        const TOKEN: &str = "0123456789abcdef";
+        for (text, token) in [
+            ("\u{feff}0123456789abcdef \r\nmore\n", TOKEN),
+            ("# Ansible managed\n0123456789abcdef\n", TOKEN),
+            ("\u{feff}#\r\n\r\n  # note\r\n0123456789abcdef", TOKEN),
+            ("\n0123456789abcdef", TOKEN),
+            ("#the-former-token-0123\n0123456789abcdef", TOKEN),
+            ("#0123456789abcdef\n# a note", "#0123456789abcdef"),
+            (
+                "a phrase of several words\na note",
+                "a phrase of several words",
+            ),
+        ] {
+            assert_eq!(token_in(text), Ok(token), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_comment_is_never_the_token() {
+        for (text, problem) in [
+            ("", "at least 16 characters"),
+            ("0123", "at least 16 characters"),
+            ("# Ansible managed\n\n", "at least 16 characters"),
+            ("####################\n", "at least 16 characters"),
+            ("# revoked:\n#0123456789abcdef", "at least 16 characters"),
+            ("// managed by Puppet\n0123456789abcdef", "which line"),
+            ("#0123456789abcdef\nthe token of the shop", "which line"),
+        ] {
+            let refused = token_in(text).unwrap_err();
+            assert!(refused.contains(problem), "{text:?}: {refused}");
         }
     }
 }

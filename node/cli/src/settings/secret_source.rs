@@ -95,13 +95,13 @@ fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
             "the secret file {shown} is text in UTF-16: save it as UTF-8, for instance with `iconv -f UTF-16 -t UTF-8`"
         )));
     }
-    let secrets = String::from_utf8_lossy(&bytes).parse::<MeshSecrets>();
-    let secrets = secrets.map_err(|error| {
+    let text = String::from_utf8_lossy(&bytes);
+    let secrets = text.parse::<MeshSecrets>().map_err(|error| {
         Failure::usage(match error {
             ParseSecretError::Empty => format!(
                 "the secret file {shown} is empty; copy the mesh's secret into it, or make a new one with `rolecast secret new`"
             ),
-            _ if bytes.starts_with(b"# Rolecast credential") => format!("{shown} is a credential and not a secret; a process joins with it through --credential"),
+            _ if text.contains("# Rolecast credential") => format!("{shown} is a credential and not a secret; a process joins with it through --credential"),
             error => format!("the secret file {shown} holds no mesh secret: {error}"),
         })
     })?;
@@ -125,7 +125,7 @@ fn read_bytes(path: &Path) -> io::Result<(Vec<u8>, u32)> {
 /// Permissions of users who are neither the owner nor in the owner's group.
 const OTHERS: u32 = 0o007;
 /// A file that is longer than this is no secret, and is not read to its end.
-const LONGEST_BYTES: u64 = 4_096;
+const LONGEST_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {

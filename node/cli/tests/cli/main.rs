@@ -12,4 +12,5 @@ mod place;
 mod pub_sub;
 mod queues;
 mod raw;
+mod secret_files;
 mod usage;

@@ -75,7 +75,7 @@ class Mesh(BaseMesh):
 
     - `url`: by default `ROLECAST_URL`, which a daemon sets for its programs, or `http://127.0.0.1:7480`.
       With several addresses, in a list or with commas, it moves on when its node stops or dies.
-    - `token`: the first line of the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
+    - `token`: the token in the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
     - `timeout`: how many seconds a message or a request may take, unless it has a time of its own.
     - `patience`: for how many seconds something is tried again if nothing has arrived, because the
       node does not answer, is busy, or knows no holder; 2 by default, and 0 tries once. Without it, a

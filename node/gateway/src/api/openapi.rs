@@ -239,4 +239,5 @@ fn usual_meaning(status: u16) -> &'static str {
 /// The tag of the routes that answer with an event stream.
 const STREAMS: &str = "streams";
 const INTRODUCTION: &str = "Request bodies are payloads, whatever their type, except for batches; a `Content-Encoding` other than `identity` is refused with 415. Replies and results come as bytes, and as JSON with `Accept: application/json`. `Rolecast-Header-NAME` sets a header of a message, a request, a reply or a job. Taken jobs come as JSON, and as bytes with `Accept: application/octet-stream`. A duration is a number of seconds, or has a unit, as in `500ms` or `2m`.";
-const TOKEN: &str = "The first line of the node's `--http-token-file`; needed unless the node serves a loopback address";
+const TOKEN: &str =
+    "The token in the node's `--http-token-file`; needed unless the node serves a loopback address";
