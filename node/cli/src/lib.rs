@@ -32,8 +32,8 @@ use crate::keys::{credential, operator, secret};
 use crate::mesh::members;
 use crate::messaging::{listen, request, send};
 use crate::terminal::failure::Failure;
-use crate::terminal::log;
-use crate::terminal::output::Output;
+use crate::terminal::output::{self, Output};
+use crate::terminal::{log, spool};
 
 /// Runs the command with the arguments of this process.
 #[must_use]
@@ -46,23 +46,26 @@ pub fn main() -> ExitCode {
         Err((failure, output)) => return output.fail(&failure),
     };
     let output = Output::new(cli.json);
-    log::init(cli.verbose, log_options(&cli.command));
-    match run(cli.command, cli.verbose, &output) {
+    if matches!(cli.command, Command::Node(_) | Command::Dev(_)) {
+        output::never_wait();
+    }
+    log::init(cli.verbose, muted_target(&cli.command));
+    let code = match run(cli.command, cli.verbose, &output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output.fail(&failure),
-    }
+    };
+    spool::finish();
+    code
 }
 
-fn log_options(command: &Command) -> log::Options {
-    log::Options {
-        muted: match command {
-            // These make their own stores, so an empty one is no sign of a wrong path.
-            Command::Dev(_) | Command::Bench(_) => Some("rolecast::kept::first_start"),
-            // It warns of evicted ids in its own words.
-            Command::Send(_) => Some("rolecast::kept::ids"),
-            _ => None,
-        },
-        shares_stderr: matches!(command, Command::Lock(_) | Command::Work(_)),
+/// The part of the log that a command leaves out.
+fn muted_target(command: &Command) -> Option<&'static str> {
+    match command {
+        // These make their own stores, so an empty one is no sign of a wrong path.
+        Command::Dev(_) | Command::Bench(_) => Some("rolecast::kept::first_start"),
+        // It warns of evicted ids in its own words.
+        Command::Send(_) => Some("rolecast::kept::ids"),
+        _ => None,
     }
 }
 

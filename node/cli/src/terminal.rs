@@ -11,5 +11,6 @@ pub(crate) mod log;
 pub(crate) mod nearest;
 pub(crate) mod output;
 pub(crate) mod progress;
+pub(crate) mod spool;
 pub(crate) mod style;
 pub(crate) mod table;

@@ -22,6 +22,7 @@ use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::Output;
+use crate::terminal::spool;
 use crate::terminal::style::NAME;
 
 /// The electors do not answer: `EX_UNAVAILABLE` of sysexits.h.
@@ -99,6 +100,7 @@ pub(crate) fn run(args: &LockArgs, output: &Output) -> Result<(), Failure> {
         },
     );
     if was_interrupted {
+        spool::finish();
         // A shell stops its loop or script only if the process dies of SIGINT. Without unsafe code, only `exec` removes the handler.
         let _ = Command::new("/bin/sh")
             .args(["-c", "kill -INT $$; exit 130"])

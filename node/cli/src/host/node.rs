@@ -42,6 +42,7 @@ use crate::terminal::failure::Failure;
 use crate::terminal::human::{number_of, shell_word};
 use crate::terminal::interrupt::{Interrupt, Postponement, claim_hangup};
 use crate::terminal::output::Output;
+use crate::terminal::spool;
 use crate::terminal::style::{DIM, NAME};
 
 /// What `rolecast node` is told.
@@ -183,6 +184,7 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         raise_file_limit();
     }
     with_node(settings, OnInterrupt::Done, output, async |node, end| {
+        spool::export_metrics(node.id());
         let mut gateway = match &http {
             Some(settings) => open(settings).await?,
             None => Gateway::default(),
@@ -200,7 +202,11 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         let events = node.watch();
         let mut log = MeshLog::new(output);
         let all = Filter::new();
-        let mut inboxes = vec![take_up(node, &RoleName::everyone(), 0, &all).await?];
+        let mut broadcasts = vec![take_up(node, &RoleName::everyone(), 0, &all).await?];
+        let mut inboxes = Vec::new();
+        if roles.contains(&RoleName::everyone()) {
+            inboxes.append(&mut broadcasts);
+        }
         for role in narrowest_first(&roles) {
             if *role != RoleName::everyone() {
                 inboxes.push(take_up(node, role, 0, &all).await?);
@@ -244,7 +250,14 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         }
         // Some may have been found while the node took up its roles, or before it was watched.
         log.begin(node.members().await)?;
-        follow(node, &roles, inboxes, events, log, programs, output).await
+        let arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(&roles);
+        tokio::select! {
+            biased;
+            // Once the output is closed, further messages would be acknowledged without being shown.
+            failure = output.closed() => Err(failure),
+            ended = show_messages(&roles, inboxes, output) => ended,
+            ended = follow(node, arrivals, broadcasts, events, log, programs, output) => ended,
+        }
     })?;
     if runs_programs && banner.development_dir.is_none() && !Daemon::ends_container() {
         output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` or `stop --all` ends them while a daemon runs");
@@ -309,24 +322,20 @@ async fn serve(
     let _ = tokio::join!(serving, draining);
 }
 
-/// Shows what happens in the mesh, what the roles receive, and what becomes of the programs.
+/// Shows what happens in the mesh, what is broadcast, and what becomes of the programs. What the output does not take is dropped.
 async fn follow(
     node: &Node,
-    roles: &[RoleName],
-    inboxes: Vec<Inbox>,
+    mut arrivals: Arrivals<'_>,
+    broadcasts: Vec<Inbox>,
     mut events: MeshEvents,
     mut log: MeshLog<'_>,
     mut programs: Option<mpsc::Receiver<Event>>,
     output: &Output,
 ) -> Result<(), Failure> {
-    let mut arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(roles);
-    let mut batches = batches(inboxes);
-    let mut closed = std::pin::pin!(output.closed());
+    let mut batches = batches(broadcasts);
     loop {
         tokio::select! {
             biased;
-            // Once the output is closed, further messages would be acknowledged without being shown.
-            failure = &mut closed => return Err(failure),
             event = events.next() => match event {
                 Some(event) => {
                     if let MeshEvent::Lagged(_) = event {
@@ -337,6 +346,25 @@ async fn follow(
                 None => return Err(Failure::failed("the node is closed")),
             },
             Some(event) = async { programs.as_mut()?.recv().await } => daemon::show(&event, output)?,
+            Some(batch) = batches.next() => arrivals.take(batch).await?,
+            done = arrivals.next_done() => arrivals.show(done)?,
+        }
+    }
+}
+
+/// Shows what the roles receive. Printing is all that becomes of these messages, so their senders wait for the output.
+async fn show_messages(
+    roles: &[RoleName],
+    inboxes: Vec<Inbox>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let output = &output.paced();
+    let mut arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(roles);
+    let mut batches = batches(inboxes);
+    loop {
+        output.caught_up().await?;
+        tokio::select! {
+            biased;
             Some(batch) = batches.next() => arrivals.take(batch).await?,
             done = arrivals.next_done() => arrivals.show(done)?,
         }

@@ -1,25 +1,17 @@
 //! The log, on the standard error.
 
+use std::cell::Cell;
 use std::io::{self, IsTerminal as _, Write};
-use std::sync::mpsc;
-use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
 use crate::terminal::output::Output;
-
-/// How one command logs.
-#[derive(Clone, Copy)]
-pub(crate) struct Options {
-    /// A target whose lines are left out unless [`LOG_VARIABLE`] asks for them.
-    pub(crate) muted: Option<&'static str>,
-    /// Whether the user's program writes to the same pipe. The command must not be held up when that program fills it.
-    pub(crate) shares_stderr: bool,
-}
+use crate::terminal::spool::STDERR;
 
 /// Starts to log: warnings, and more for every `-v`; [`LOG_VARIABLE`] says it in detail.
-pub(crate) fn init(verbose: u8, options: Options) {
+///
+/// The lines of the target `muted` are left out unless that variable asks for them.
+pub(crate) fn init(verbose: u8, muted: Option<&str>) {
     let said = std::env::var(LOG_VARIABLE).unwrap_or_default();
     let said = Some(said).filter(|said| !said.trim().is_empty());
     let said = said.and_then(|said| match EnvFilter::try_new(&said) {
@@ -32,17 +24,13 @@ pub(crate) fn init(verbose: u8, options: Options) {
             None
         }
     });
-    let filter = said.unwrap_or_else(|| match options.muted {
+    let filter = said.unwrap_or_else(|| match muted {
         Some(target) => EnvFilter::new(format!("{},{target}=off", filter(verbose))),
         None => EnvFilter::new(filter(verbose)),
     });
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(if options.shares_stderr {
-            Detached::start()
-        } else {
-            BoxMakeWriter::new(io::stderr)
-        })
+        .with_writer(|| LogWriter)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(verbose > 1)
         // The subscriber would report errors on the same standard error, and panic if that is closed.
@@ -50,32 +38,25 @@ pub(crate) fn init(verbose: u8, options: Options) {
         .init();
 }
 
-/// Hands lines to a thread that writes them, and drops those for which it has no room.
-#[derive(Clone)]
-struct Detached(mpsc::SyncSender<(Vec<u8>, mpsc::Sender<()>)>);
-
-impl Detached {
-    const LINES_MAX: usize = 1_024;
-    /// A line is awaited for this long, so that it is not lost if the process ends right after it.
-    const WRITTEN_WITHIN: Duration = Duration::from_millis(5);
-
-    fn start() -> BoxMakeWriter {
-        let (lines, queue) = mpsc::sync_channel::<(Vec<u8>, _)>(Detached::LINES_MAX);
-        // Without a thread, and without a standard error, there is no log.
-        let _ = std::thread::Builder::new().spawn(move || {
-            for (line, _awaited) in queue {
-                let _ = io::stderr().write_all(&line);
-            }
-        });
-        BoxMakeWriter::new(move || Detached(lines.clone()))
-    }
+/// Runs `work` without logging what it does on this thread, for checks that are repeated.
+pub(crate) fn silently<T>(work: impl FnOnce() -> T) -> T {
+    let was_silent = IS_SILENT.replace(true);
+    let result = work();
+    IS_SILENT.set(was_silent);
+    result
 }
 
-impl Write for Detached {
+thread_local! {
+    static IS_SILENT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Takes one line with each write, and never blocks: the threads of a node log too.
+struct LogWriter;
+
+impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let (awaited, written) = mpsc::channel();
-        if self.0.try_send((line.to_vec(), awaited)).is_ok() {
-            let _ = written.recv_timeout(Detached::WRITTEN_WITHIN);
+        if !IS_SILENT.get() {
+            STDERR.push(line);
         }
         Ok(line.len())
     }

@@ -4,6 +4,8 @@ use std::fmt;
 use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
@@ -11,7 +13,15 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::terminal::failure::Failure;
+use crate::terminal::spool::{STDERR, STDOUT};
 use crate::terminal::style;
+
+static IS_SPOOLED: AtomicBool = AtomicBool::new(false);
+
+/// From here on, no text of this process waits for its reader: it is [queued, or dropped](crate::terminal::spool).
+pub(crate) fn never_wait() {
+    IS_SPOOLED.store(true, Ordering::Relaxed);
+}
 
 /// The command's standard output, and the form in which it is wanted.
 ///
@@ -22,6 +32,8 @@ pub(crate) struct Output {
     terminal: bool,
     /// Whether text that cannot be written is dropped.
     is_lossy: bool,
+    /// Whether its user waits for [`Output::caught_up`], so that no text is dropped for lack of room.
+    is_paced: bool,
     warns: bool,
 }
 
@@ -32,13 +44,22 @@ impl Output {
             json,
             terminal: io::stdout().is_terminal(),
             is_lossy: false,
+            is_paced: false,
             warns: true,
         }
     }
 
-    /// With `is_lossy`, text that cannot be written is dropped, unless its reader is gone.
+    /// With `is_lossy`, queued text that cannot be written is dropped, unless its reader is gone.
     pub(crate) fn lossy(self, is_lossy: bool) -> Self {
         Output { is_lossy, ..self }
+    }
+
+    /// The same for a user that waits until it has [caught up](Self::caught_up) before it prints more.
+    pub(crate) fn paced(&self) -> Self {
+        Output {
+            is_paced: true,
+            ..self.clone()
+        }
     }
 
     /// The same without warnings, for checks that are repeated.
@@ -69,9 +90,29 @@ impl Output {
         if text.is_empty() {
             return Ok(());
         }
-        match write_whole(anstream::stdout().lock(), text.as_bytes()) {
-            Err(failure) if self.is_lossy && !matches!(failure, Failure::OutputClosed) => Ok(()),
-            written => written,
+        if !IS_SPOOLED.load(Ordering::Relaxed) {
+            return write_whole(anstream::stdout().lock(), text.as_bytes());
+        }
+        if self.is_paced {
+            STDOUT.push_paced(text.as_bytes());
+        } else {
+            STDOUT.push(text.as_bytes());
+        }
+        self.check_spool()
+    }
+
+    /// Resolves when the text that is queued at this moment is written. Cancel safe.
+    pub(crate) async fn caught_up(&self) -> Result<(), Failure> {
+        STDOUT.written().await;
+        self.check_spool()
+    }
+
+    fn check_spool(&self) -> Result<(), Failure> {
+        match STDOUT.error() {
+            Some(error) if !self.is_lossy || error.kind() == io::ErrorKind::BrokenPipe => {
+                Err(unwritable(&error))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -127,16 +168,14 @@ impl Output {
     /// Adds a remark on the standard error for people; programs do not need it.
     pub(crate) fn note(&self, remark: impl fmt::Display) {
         if !self.json {
-            // Who closed the standard error does not want to know.
-            let _ = writeln!(anstream::stderr().lock(), "{remark}");
+            write_stderr(&format!("{remark}\n"));
         }
     }
 
     /// Prints an event on the standard error if JSON is wanted: for commands whose standard output belongs to another program.
     pub(crate) fn report(&self, event: &serde_json::Value) {
         if self.json {
-            // Who closed the standard error does not want to know.
-            let _ = io::stderr().write_all(format!("{event}\n").as_bytes());
+            write_stderr(&format!("{event}\n"));
         }
     }
 
@@ -156,15 +195,23 @@ impl Output {
     }
 
     fn complain(&self, kind: &str, style: anstyle::Style, sentence: &dyn fmt::Display) {
-        let mut stderr = anstream::stderr().lock();
-        // Who closed the standard error does not want to know.
-        let _ = if self.json {
+        write_stderr(&if self.json {
             let object = serde_json::json!({ "event": kind, "message": sentence.to_string() });
-            writeln!(stderr, "{object}")
+            format!("{object}\n")
         } else {
-            writeln!(stderr, "{style}{kind}:{style:#} {sentence}")
-        };
+            format!("{style}{kind}:{style:#} {sentence}\n")
+        });
     }
+}
+
+fn write_stderr(text: &str) {
+    if IS_SPOOLED.load(Ordering::Relaxed) {
+        return STDERR.push(text.as_bytes());
+    }
+    // It follows the lines that were logged before it.
+    STDERR.flush(Duration::MAX);
+    // Who closed the standard error does not want to know.
+    let _ = anstream::stderr().lock().write_all(text.as_bytes());
 }
 
 /// An object in one line.
@@ -175,8 +222,12 @@ pub(crate) fn to_json(object: &impl Serialize) -> Result<String, Failure> {
 
 fn write_whole(mut stdout: impl Write, bytes: &[u8]) -> Result<(), Failure> {
     let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
-    written.map_err(|error| match error.kind() {
+    written.map_err(|error| unwritable(&error))
+}
+
+fn unwritable(error: &io::Error) -> Failure {
+    match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::OutputClosed,
         _ => Failure::failed(format!("the standard output cannot be written: {error}")),
-    })
+    }
 }

@@ -8,6 +8,7 @@ mod names;
 mod pub_sub;
 mod sending;
 mod slow;
+mod stalled_output;
 mod tickets;
 mod tokens;
 mod views;
