@@ -220,6 +220,14 @@ impl Keeper {
         Ok(keeper)
     }
 
+    /// Fails if [`open`](Self::open) would refuse the store on a disk. It writes nothing, so a keeper may be using the store.
+    pub fn check(format_max: Format, disk: &mut dyn Disk) -> Result<(), OpenError> {
+        match Store::inspect(disk)? {
+            Some(format) if format > format_max => Err(OpenError::Upgraded(format)),
+            _ => Ok(()),
+        }
+    }
+
     /// What is wrong with the store, until the other keepers or a recovery have replaced it.
     #[must_use]
     pub fn damage(&self) -> Option<&str> {

@@ -84,6 +84,14 @@ impl Store {
         Ok(store)
     }
 
+    /// The format of the store in a directory, if its anchor can be read. Fails as [`open`](Self::open) would, but reads no log and writes nothing.
+    pub(crate) fn inspect(disk: &mut dyn Disk) -> Result<Option<Format>, OpenError> {
+        for (name, _) in disk.list()?.iter().filter(|(name, _)| is_own_file(name)) {
+            check_access(disk, name)?;
+        }
+        Ok(Anchor::read(disk)?.map(|(anchor, _)| anchor.format))
+    }
+
     /// Creates a store that no keeper takes for whole before [`finish_backup`](Self::finish_backup), with segments that suit a keeper with this limit.
     pub(crate) fn begin_backup(disk: Box<dyn Disk>, bytes_max: u64, salt: u64) -> io::Result<Self> {
         let mut store = Store::blank(disk, new_anchor(salt, bytes_max), u64::MAX);
