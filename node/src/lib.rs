@@ -106,6 +106,8 @@ pub use messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 #[cfg(feature = "simulation")]
 pub use node::simulation;
 #[doc(hidden)]
+pub use node::state_dir::check_directory;
+#[doc(hidden)]
 pub use rolecast_queue::Outcome as AttemptOutcome;
 
 /// The options and results of what a [`Channel`] sends: multicasts, requests and ordered messages.

@@ -24,7 +24,7 @@ use super::shared::Shared;
 pub(crate) use super::shared::ShutdownGuard;
 #[cfg(feature = "simulation")]
 pub(crate) use super::simulation::Disk;
-pub(crate) use super::state_dir::{StateDir, beside_the_runtime, read};
+pub(crate) use super::state_dir::{StateDir, beside_the_runtime, check_directory, read};
 use crate::error::{ClosedReason, Forbidden, NotSent, RegisterError};
 use crate::messaging::channel::Channel;
 pub(crate) use crate::messaging::headers::{Draft, header_getter, header_setters};

@@ -27,42 +27,63 @@ impl StateDir {
     /// Uses this directory, and makes it if need be.
     pub(crate) fn open(path: PathBuf) -> Result<Self, StartError> {
         match fs::create_dir_all(&path) {
-            Ok(()) => Ok(StateDir {
-                path,
-                written: Arc::default(),
-                revocations_written: Arc::default(),
-            }),
+            Ok(()) => Ok(StateDir::at(path)),
             Err(error) => Err(unusable(&path, "cannot be made a directory", error)),
+        }
+    }
+
+    /// The same for reading only. Fails if a start could not write there.
+    pub(crate) fn inspect(path: PathBuf) -> Result<Self, StartError> {
+        match check_directory(&path) {
+            Ok(()) => Ok(StateDir::at(path)),
+            Err(error) => Err(unusable(&path, "cannot be written", error)),
+        }
+    }
+
+    fn at(path: PathBuf) -> Self {
+        StateDir {
+            path,
+            written: Arc::default(),
+            revocations_written: Arc::default(),
         }
     }
 
     /// The node's key, made on the first call.
     pub(crate) fn key(&self) -> Result<NodeKey, StartError> {
-        let path = self.path.join(KEY_FILE);
-        if let Some(pem) = read(&path)? {
-            return NodeKey::from_pem(&pem).map_err(|error| StartError::State {
-                path,
-                problem: format!("holds no node key: {error}; remove it to become another node"),
-                source: None,
-            });
+        if let Some(key) = self.stored_key()? {
+            return Ok(key);
         }
         let key = NodeKey::generate();
         self.write(KEY_FILE, &key.to_pkcs8_pem())
-            .map_err(|error| unusable(&path, "cannot be written", error))?;
+            .map_err(|error| unusable(&self.file(KEY_FILE), "cannot be written", error))?;
         Ok(key)
+    }
+
+    pub(crate) fn stored_key(&self) -> Result<Option<NodeKey>, StartError> {
+        let path = self.file(KEY_FILE);
+        let key = read(&path)?.map(|pem| NodeKey::from_pem(&pem));
+        key.transpose().map_err(|error| StartError::State {
+            path,
+            problem: format!("holds no node key: {error}; remove it to become another node"),
+            source: None,
+        })
+    }
+
+    /// The epoch of the last incarnation; 0 if there was none.
+    pub(crate) fn stored_epoch(&self) -> Result<u64, StartError> {
+        let path = self.file(EPOCH_FILE);
+        let epoch = read(&path)?.map_or(Ok(0), |text| text.trim().parse());
+        epoch.map_err(|_| StartError::State {
+            path,
+            problem: "holds no number; remove it if no other process of this node runs".into(),
+            source: None,
+        })
     }
 
     /// The epoch of the starting incarnation, which exceeds all earlier ones and is stored before it is used.
     pub(crate) fn next_epoch(&self) -> Result<Epoch, StartError> {
-        let path = self.path.join(EPOCH_FILE);
-        let former = match read(&path)? {
-            None => 0,
-            Some(text) => text.trim().parse::<u64>().map_err(|_| StartError::State {
-                path: path.clone(),
-                problem: "holds no number; remove it if no other process of this node runs".into(),
-                source: None,
-            })?,
-        };
+        let path = self.file(EPOCH_FILE);
+        let former = self.stored_epoch()?;
         let now = wall_clock_ms();
         let epoch = Epoch(if former < now {
             now
@@ -191,10 +212,35 @@ pub(crate) fn fresh_epoch() -> Epoch {
     Epoch(wall_clock_ms().max(1))
 }
 
+/// Checks that this process may write into a directory, or may make it. Nothing is changed.
+///
+/// # Errors
+/// A file is in the way, or permissions or a read-only mount forbid it.
+pub fn check_directory(path: &Path) -> io::Result<()> {
+    for folder in std::path::absolute(path)?.ancestors() {
+        match fs::metadata(folder) {
+            Ok(found) if found.is_dir() => {
+                #[cfg(unix)]
+                {
+                    use nix::unistd::{AccessFlags, access};
+                    access(folder, AccessFlags::W_OK | AccessFlags::X_OK)?;
+                }
+                break;
+            }
+            Ok(_) => return Err(io::ErrorKind::NotADirectory.into()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !folder.is_symlink() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
 /// The text of a file; `None` if there is no such file.
+///
+/// Bytes that are no text are damage like any other, and each file has its own rule for that.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, StartError> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(unusable(path, "cannot be read", error)),
     }
@@ -267,7 +313,7 @@ mod tests {
     fn damaged_state_is_named() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let state = StateDir::open(dir.path().to_owned()).expect("is there");
-        fs::write(dir.path().join(EPOCH_FILE), "soon").expect("writes it");
+        fs::write(dir.path().join(EPOCH_FILE), b"soon\xff").expect("writes it");
         let error = state.next_epoch().expect_err("is no number").to_string();
         assert!(error.contains("epoch holds no number"), "{error}");
         fs::create_dir(dir.path().join(KEY_FILE)).expect("makes it");
