@@ -44,7 +44,11 @@ pub(crate) struct Admissions {
     common: Admission,
     /// The users that may attach, besides those of programs.
     pub(crate) users: BTreeSet<u32>,
+    pub(crate) uids: Uids,
 }
+
+/// The ids of the programs' users, by name. A lookup may wait for a name service, so it is made at a reload and before each start.
+pub(crate) type Uids = BTreeMap<String, u32>;
 
 /// A process that was admitted.
 pub(crate) struct Admitted {
@@ -58,7 +62,7 @@ pub(crate) struct Admitted {
 type Programs = BTreeMap<String, Supervised>;
 
 impl Admissions {
-    pub(crate) async fn new(node: &Node, mesh: Mesh, users: BTreeSet<u32>) -> Self {
+    pub(crate) async fn new(node: &Node, mesh: Mesh, users: BTreeSet<u32>, uids: Uids) -> Self {
         let mut members = node.members().await.into_iter();
         let own = members.find(|member| member.id == node.id());
         let (site, host) = own.map(|own| (own.site, own.host)).unwrap_or_default();
@@ -83,6 +87,7 @@ impl Admissions {
             trust: node.trust(),
             common,
             users,
+            uids,
         }
     }
 
@@ -93,9 +98,8 @@ impl Admissions {
 
     /// Whether a user may use the socket.
     pub(crate) fn admits(&self, uid: u32, programs: &Programs) -> bool {
-        let of_programs =
-            || -> BTreeSet<&str> { programs.values().flat_map(Supervised::users).collect() };
-        self.users.contains(&uid) || of_programs().into_iter().any(|name| is_user(name, uid))
+        let mut of_programs = programs.values().flat_map(Supervised::users);
+        self.users.contains(&uid) || of_programs.any(|name| is_user(&self.uids, name, uid))
     }
 
     /// Admits a process, and finds the instance that it belongs to.
@@ -116,7 +120,8 @@ impl Admissions {
         // A process chooses its own environment and group, but not its user.
         let is_own = |run: &Run| {
             let user = run.launch.user.as_deref();
-            self.users.contains(&peer.uid) || user.is_some_and(|name| is_user(name, peer.uid))
+            self.users.contains(&peer.uid)
+                || user.is_some_and(|name| is_user(&self.uids, name, peer.uid))
         };
         let mut runs = programs
             .iter()
@@ -127,7 +132,7 @@ impl Admissions {
             None if peer.acts_for.is_some() => return Err("its instance has ended".to_owned()),
             Some((_, run)) => run.launch.may(),
             None if self.users.contains(&peer.uid) => May::ALL,
-            None => may_of_user(peer.uid, programs),
+            None => may_of_user(&self.uids, peer.uid, programs),
         };
         let (node, signed) = match identity {
             Identity::Key(key) => {
@@ -162,13 +167,13 @@ impl Admissions {
 }
 
 /// The permissions of a process that belongs to no instance, and is admitted only because programs run as its user.
-fn may_of_user(uid: u32, programs: &Programs) -> May {
+fn may_of_user(uids: &Uids, uid: u32, programs: &Programs) -> May {
     let programs = programs.values().map(Supervised::program);
     let own = programs.filter(|program| {
         program
             .user
             .as_deref()
-            .is_some_and(|name| is_user(name, uid))
+            .is_some_and(|name| is_user(uids, name, uid))
     });
     // Processes of one user can act for each other anyway.
     let widest = own
@@ -177,9 +182,20 @@ fn may_of_user(uid: u32, programs: &Programs) -> May {
     widest.cloned().unwrap_or_else(May::nothing)
 }
 
-/// A user that does not exist fails only its own program.
-fn is_user(name: &str, uid: u32) -> bool {
-    find_user(name).is_ok_and(|user| user.uid.as_raw() == uid)
+fn is_user(uids: &Uids, name: &str, uid: u32) -> bool {
+    uids.get(name) == Some(&uid)
+}
+
+/// Looks up the users of the configured programs and of running ones. A user that does not exist fails only its own program.
+pub(crate) fn uids_of(settings: &Settings, programs: &Programs) -> Uids {
+    let configured = settings
+        .programs
+        .values()
+        .filter_map(|program| program.user.as_deref());
+    let names =
+        BTreeSet::from_iter(configured.chain(programs.values().flat_map(Supervised::users)));
+    let look_up = |name: &str| Some((name.to_owned(), find_user(name).ok()?.uid.as_raw()));
+    names.into_iter().filter_map(look_up).collect()
 }
 
 /// The users that may attach, besides those of programs.

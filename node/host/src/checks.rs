@@ -106,7 +106,11 @@ async fn get(address: &str, path: &str) -> Result<(), String> {
 }
 
 fn run(service: &Service) -> Result<(), String> {
-    let GuardianStatus::MainExited(exit) = service.start(&[])?.poll_status() else {
+    let mut guardian = service.start(&[])?;
+    if let GuardianStatus::NotStarted(why) = guardian.poll_status() {
+        return Err(why);
+    }
+    let GuardianStatus::MainExited(exit) = guardian.poll_status() else {
         return Err("the guardian of its command was killed".to_owned());
     };
     let command = service.command.first().map_or("", String::as_str);

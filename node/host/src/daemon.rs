@@ -1,6 +1,7 @@
 //! The one task that owns the programs and the attached nodes.
 //!
 //! It sleeps until a child exits, a message arrives on the socket, the mesh changes or a tick is due, and then reconciles every program.
+//! It never waits for a disk or a name service, but leaves such work to the [background](crate::background).
 //! `attached` handles the attached processes, `requests` the commands, and `reload` a changed configuration.
 
 mod attached;
@@ -9,24 +10,28 @@ mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io;
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use nix::fcntl::{Flock, FlockArg};
-use rolecast::{Node, RoleName};
+use rolecast::{Node, RoleName, check_directory};
 use rolecast_transport::attach::ToDaemon;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use self::reload::Reloads;
 pub use self::reload::{Reloaded, ReloadedKeys};
-use crate::admission::{Admissions, Identity, Mesh, users_of};
+use crate::admission::{Admissions, Identity, Mesh, Uids, uids_of, users_of};
+use crate::background::Background;
 use crate::checks::Probe;
 use crate::control::{Action, Exit, ProcessStatus, Request, Response, State};
 use crate::demand::Demand;
@@ -34,7 +39,7 @@ use crate::guardian::tree::ProcessTable;
 use crate::instance::{AttachedNodes, Processes};
 use crate::operator::Operator;
 use crate::process;
-use crate::program::{ReconcileContext, Supervised};
+use crate::program::{ChangeFiles, ReconcileContext, Supervised};
 use crate::refusals::Refusals;
 use crate::remote::serve::Server;
 use crate::settings::Settings;
@@ -48,6 +53,7 @@ pub struct Daemon {
     settings: Settings,
     programs: BTreeMap<String, Supervised>,
     users: BTreeSet<u32>,
+    uids: Uids,
     listener: UnixListener,
     children: Signal,
     lock: Flock<File>,
@@ -115,24 +121,24 @@ pub(crate) enum Input {
         mark: String,
         outcome: Result<(), String>,
     },
-    /// The file of a version is in the store.
-    VersionCopied {
+    /// The files of a command have been read, and those of a deploy are in the store.
+    FilesRead {
         name: String,
         action: Action,
-        version: u32,
+        files: Box<ChangeFiles>,
         reply: oneshot::Sender<Response>,
     },
 }
 
 /// What a daemon needs from the other parts of its node.
 pub trait Hooks: Send + Sync {
-    /// Reads the configuration again.
+    /// Reads the configuration again. It may block.
     ///
     /// # Errors
     /// The file cannot be used.
     fn read_settings(&self) -> Result<Reloaded, String>;
 
-    /// Reads the HTTP tokens and the HTTPS certificate again, and applies each that can be used.
+    /// Reads the HTTP tokens and the HTTPS certificate again, and applies each that can be used. It may block.
     fn reload_keys(&self) -> ReloadedKeys;
 
     /// The answer to [`Question::Findings`](crate::control::Question::Findings).
@@ -147,6 +153,8 @@ struct Supervisor {
     node: Node,
     settings: Settings,
     hooks: Arc<dyn Hooks>,
+    background: Background,
+    reloads: Reloads,
     restart_keys: Vec<String>,
     /// What the last reload has applied outside the daemon.
     applied: Vec<String>,
@@ -172,13 +180,33 @@ struct Supervisor {
 }
 
 impl Daemon {
+    /// Fails as [`open`](Self::open) would, unless that is for another daemon; returns the warnings about stored states. It blocks, and changes nothing.
+    ///
+    /// # Errors
+    /// The directory, the socket or a configured user cannot be used.
+    pub fn check(settings: &Settings) -> Result<Vec<String>, String> {
+        let directory = &settings.directory;
+        users_of(settings)?;
+        check_directory(directory).map_err(|error| unwritable(directory, &error))?;
+        socket::check(&settings.socket)?;
+        let warning = |name: String| {
+            let store = Store::new(directory, &name);
+            let why = store.load().err()?;
+            Some(store.unusable(&why, settings.programs.contains_key(&name)))
+        };
+        Ok(Store::names(directory)
+            .into_iter()
+            .filter_map(warning)
+            .collect())
+    }
+
     /// Locks the directory, binds the socket, and adopts the programs that an earlier daemon left running.
     ///
     /// From here on this process inherits the orphans of its programs, and no other part of it may wait for children.
     /// The listener is where its instances look for the gateway, which serves them as [`tenants`](Self::tenants).
     ///
     /// # Errors
-    /// The directory, the socket, a stored state or a configured user cannot be used.
+    /// The directory, the socket or a configured user cannot be used.
     pub async fn open(settings: Settings) -> Result<(Self, TcpListener), String> {
         let directory = &settings.directory;
         let shown = settings.directory.display();
@@ -192,7 +220,7 @@ impl Daemon {
                 .open(directory.join(".lock"))
         };
         let file = create_public(directory).and_then(create);
-        let file = file.map_err(|error| format!("the directory {shown} cannot be written: {error}; name another one with `state-dir`"))?;
+        let file = file.map_err(|error| unwritable(directory, &error))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             .map_err(|_| format!("another daemon runs the programs in {shown}: stop it, or give this one its own `state-dir`"))?;
         let mut programs = BTreeMap::new();
@@ -201,13 +229,13 @@ impl Daemon {
         for (name, program) in &settings.programs {
             programs.insert(
                 name.clone(),
-                Supervised::open(name, program.clone(), directory, &table, &mut events)?,
+                Supervised::open(name, program.clone(), directory, &table, &mut events),
             );
         }
         for name in Store::names(directory) {
             if !programs.contains_key(&name) {
                 programs.extend(
-                    Supervised::open_removed(&name, directory, &table)?
+                    Supervised::open_removed(&name, directory, &table, &mut events)
                         .map(|removed| (name, removed)),
                 );
             }
@@ -223,6 +251,7 @@ impl Daemon {
             program.register_tenants(&tenants);
         }
         let daemon = Daemon {
+            uids: uids_of(&settings, &programs),
             settings,
             programs,
             users,
@@ -273,7 +302,7 @@ impl Daemon {
             &self.settings.directory,
         );
         let mut supervisor = Supervisor {
-            admissions: Admissions::new(&node, mesh, self.users).await,
+            admissions: Admissions::new(&node, mesh, self.users, self.uids).await,
             trust_generation: 0,
             operators,
             demand: Demand::default(),
@@ -281,6 +310,8 @@ impl Daemon {
             node,
             settings: self.settings,
             hooks,
+            background: Background::default(),
+            reloads: Reloads::default(),
             applied: Vec::new(),
             restart_keys: Vec::new(),
             programs: self.programs,
@@ -324,13 +355,13 @@ impl Daemon {
                 let _ = events.try_send(event);
             }
             if is_shutting_down && supervisor.programs.values().all(Supervised::is_inactive) {
-                return;
+                break;
             }
             tokio::select! {
                 biased;
                 () = &mut end, if !is_shutting_down => {
                     if !stops_programs && !process::is_machine_stopping().await {
-                        return;
+                        break;
                     }
                     is_shutting_down = true;
                     for program in supervisor.programs.values_mut() {
@@ -339,21 +370,34 @@ impl Daemon {
                     }
                 }
                 _ = self.children.recv() => {}
+                () = supervisor.background.finished() => {}
                 event = mesh_events.next() => match event {
                     Some(event) => supervisor.on_mesh_event(&event),
-                    None => return,
+                    None => break,
                 },
                 Some(input) = next_input.recv() => supervisor.on_input(input),
                 () = sleep(supervisor.tick_interval()) => {}
             }
         }
+        // The next daemon finds the instances all the same.
+        let _ = timeout(SAVED_WITHIN, supervisor.finish_saving()).await;
     }
 }
 
 impl Supervisor {
+    async fn finish_saving(&mut self) {
+        while self.programs.values().any(Supervised::is_saving) {
+            self.background.finished().await;
+            for program in self.programs.values_mut() {
+                program.save(&self.background, &mut self.events);
+            }
+        }
+    }
+
     /// Reaps the children that have exited, and reconciles every program.
     fn reconcile(&mut self) {
         process::reap_all();
+        self.advance_reloads();
         self.renew_certificates();
         let mut probes = Vec::new();
         let mut cx = ReconcileContext {
@@ -362,6 +406,8 @@ impl Supervisor {
             attached: &self.attached,
             tenants: &self.tenants,
             processes: &Processes::new(ProcessTable::read),
+            background: &self.background,
+            uids: &mut self.admissions.uids,
             backlogs: &std::mem::take(&mut self.backlogs),
             events: &mut self.events,
             probes: &mut probes,
@@ -392,8 +438,12 @@ impl Supervisor {
             );
         }
         let configured = &self.settings.programs;
-        self.programs
-            .retain(|name, program| configured.contains_key(name) || !program.is_inactive());
+        // A reload counts on the programs that were there when it began to read.
+        if self.reloads.waiting.is_empty() {
+            self.programs.retain(|name, program| {
+                configured.contains_key(name) || !program.is_inactive() || program.is_saving()
+            });
+        }
         while self.tasks.try_join_next().is_some() {}
         for probe in probes {
             self.tasks
@@ -499,18 +549,23 @@ impl Supervisor {
                     program.on_check_finished(Instant::now(), &mark, &outcome);
                 }
             }
-            Input::VersionCopied {
+            Input::FilesRead {
                 name,
                 action,
-                version,
+                files,
                 reply,
             } => {
                 if let Some(program) = self.programs.get_mut(&name) {
-                    program.begin_change(action, version, reply);
+                    program.begin_change(action, &files, reply);
                 }
             }
         }
     }
+}
+
+fn unwritable(directory: &Path, error: &io::Error) -> String {
+    let shown = directory.display();
+    format!("the directory {shown} cannot be written: {error}; name another one with `state-dir`")
 }
 
 async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {
@@ -525,4 +580,6 @@ const TICK_BUSY: Duration = Duration::from_millis(50);
 const TICK_STEADY: Duration = Duration::from_millis(250);
 /// The tick while there is no program to watch, and no certificate to renew.
 const TICK_EMPTY: Duration = Duration::from_secs(60);
+/// How long a daemon that ends waits for its disk.
+const SAVED_WITHIN: Duration = Duration::from_secs(5);
 const INPUTS_MAX: usize = 64;

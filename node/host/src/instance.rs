@@ -18,6 +18,7 @@ use rolecast_membership::{May, WORKER_PREFIX};
 use rolecast_transport::attach::ToProcess;
 
 use crate::admission::Identity;
+use crate::background::{Background, Pending};
 use crate::checks::{Probe, Target};
 use crate::control::{ProcessStatus, State, Usage};
 use crate::guardian::cgroup;
@@ -25,7 +26,7 @@ use crate::guardian::service::{GuardianHandle, GuardianStatus, Purpose};
 use crate::guardian::tree::{Process, ProcessTable};
 use crate::settings::{Check, Program, Test, signal_named};
 use crate::socket::Peer;
-use crate::store::Run;
+use crate::store::{Run, Store};
 
 /// The processes of the machine, which are read when a step first needs them.
 pub(crate) type Processes = LazyCell<ProcessTable>;
@@ -48,6 +49,8 @@ pub(crate) struct Instance {
     pub(crate) failure: Option<String>,
     /// The end of its output, if its guardian has reported that. Its log also has the lines of another version that ran beside it.
     pub(crate) output: Option<String>,
+    /// The end of its log, which stands in for that report.
+    log_tail: Option<Pending<String>>,
     phase: Phase,
     checks: CheckState,
     /// Until when the nodes of an adopted process may still reattach.
@@ -137,6 +140,7 @@ impl Instance {
             idle_announced_at: None,
             failure: None,
             output: None,
+            log_tail: None,
             phase,
             checks: CheckState::default(),
             reattach_deadline: is_adopted.then(|| now + REATTACH_TIMEOUT),
@@ -147,10 +151,9 @@ impl Instance {
         }
     }
 
-    /// Records that its guardian has started it.
-    pub(crate) fn on_started(&mut self, handle: GuardianHandle) {
+    /// Records the guardian that is about to start it.
+    pub(crate) fn on_spawned(&mut self, handle: GuardianHandle) {
         handle.set_nonblocking();
-        self.run.process = Some(handle.main);
         self.run.guardian = Some(handle.guardian);
         self.handle = Some(handle);
     }
@@ -166,6 +169,14 @@ impl Instance {
         while let Some(handle) = &mut self.handle {
             match handle.poll_status() {
                 GuardianStatus::Running => return false,
+                GuardianStatus::Started(main) => self.run.process = Some(main),
+                GuardianStatus::NotStarted(why) => {
+                    self.on_not_started(now, program, why, processes)
+                }
+                GuardianStatus::GuardianExited if self.is_launching() => {
+                    let why = "its guardian process has ended at once".to_owned();
+                    self.on_not_started(now, program, why, processes);
+                }
                 GuardianStatus::MainExited(exit) => {
                     self.on_main_exited(now, program, exit.how, processes);
                 }
@@ -184,6 +195,40 @@ impl Instance {
         }
         // The table of this step may have been read while they still ran, and not before they started.
         self.exit_reason.is_some() && !is_guarded && self.run.members(processes).is_empty()
+    }
+
+    /// For an instance that has ended, whether the end of its output is known or not needed. Otherwise it has that read from the log.
+    pub(crate) fn poll_output(&mut self, store: &Store, background: &Background) -> bool {
+        if self.failure.is_none() || self.output.is_some() {
+            return true;
+        }
+        let Run {
+            instance,
+            log_offset,
+            ..
+        } = self.run;
+        let tail = self.log_tail.get_or_insert_with(|| {
+            let store = store.clone();
+            background.run(move || store.log_tail(instance, log_offset))
+        });
+        self.output = tail.poll().map(Result::unwrap_or_default);
+        self.output.is_some()
+    }
+
+    /// Whether its guardian has yet to say if it could start it.
+    fn is_launching(&self) -> bool {
+        self.run.process.is_none() && self.exit_reason.is_none()
+    }
+
+    fn on_not_started(
+        &mut self,
+        now: Instant,
+        program: &Program,
+        why: String,
+        processes: &Processes,
+    ) {
+        self.output = Some(String::new());
+        self.on_main_exited(now, program, why, processes);
     }
 
     fn on_main_exited(
@@ -292,6 +337,15 @@ impl Instance {
         }
         match self.phase {
             Phase::Starting { .. } | Phase::Ready { .. } if self.run.is_stopping => {}
+            Phase::Starting { since, .. } if self.is_launching() => {
+                let within = program.ready_within;
+                if since + within <= now {
+                    self.failure = Some(format!(
+                        "its file did not start within {within:?}: check the disk that it is on"
+                    ));
+                    self.stop(now, program, attached);
+                }
+            }
             Phase::Starting { .. } | Phase::Ready { .. } => {
                 return self.check_health(now, program, attached);
             }
@@ -313,7 +367,8 @@ impl Instance {
         }
         // Processes start and exit meanwhile, so each step signals again.
         match self.phase {
-            Phase::Terminating { from, .. } if from <= now => {
+            // Before it has executed its file, a process has the signal handlers of its guardian.
+            Phase::Terminating { from, .. } if from <= now && !self.is_launching() => {
                 let signal = signal_named(&program.stop_signal).unwrap_or(Signal::SIGTERM);
                 self.run.terminate(signal, processes, &mut self.signalled);
             }

@@ -12,6 +12,7 @@
 //! | [`guardian`] | runs a command, so that none of its processes escapes |
 //! | `tenants` | instances that work over HTTP: their tokens, and the nodes that act for them |
 //! | `versions` | copies of deployed files and data |
+//! | `background` | work that may wait for a disk, on threads of its own |
 //! | `store` | what persists across restarts: the state, running processes, logs |
 //! | `socket` | the Unix socket, for processes that attach and for commands |
 //! | `admission` | which processes may attach, and what they are told |
@@ -19,6 +20,7 @@
 //! | [`control`] | the requests and responses of control commands |
 
 mod admission;
+mod background;
 mod checks;
 pub mod control;
 mod daemon;

@@ -5,26 +5,36 @@
 //! If a successor fails, the desired state is rolled back, and the same rule restores the instances that were already replaced.
 //!
 //! `change.rs` has the commands, and `starting.rs` starts and adopts instances.
+//! A step never waits for a disk: `files.rs` reads and `saving.rs` writes in the background.
 
 mod change;
+mod files;
+mod saving;
 mod starting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use rolecast::{NodeId, RoleName};
 
 use self::change::Change;
+pub(crate) use self::files::ChangeFiles;
+use self::saving::Saver;
+use self::starting::{Preparation, Prepared};
+use crate::admission::Uids;
+use crate::background::{Background, detach};
 use crate::checks::Probe;
 use crate::control::{Exit, State, Status};
 use crate::daemon::Event;
 use crate::guardian::cgroup;
 use crate::instance::{AttachedNodes, Instance, Processes};
-use crate::process::{self, Launch};
+use crate::process::Launch;
 use crate::scale::{Load, Scale};
 use crate::settings::{Program, Replace, Settings};
-use crate::store::{FORMAT, Release, Run, SavedState, Store, Version};
+use crate::store::{Release, Run, Store, Version};
 use crate::tenants::Tenants;
 use crate::versions::Original;
 
@@ -55,9 +65,14 @@ pub(crate) struct Supervised {
     state: State,
     /// When it entered that state, in milliseconds since 1970.
     state_since_ms: u64,
-    saved: Option<SavedState>,
-    /// Why the state is not on disk.
-    save_error: Option<String>,
+    saver: Saver,
+    /// Why its stored state cannot be read. It then starts nothing, which might be the wrong version, and leaves the file as it is.
+    state_problem: Option<Exit>,
+    /// The reading of files for the next start.
+    preparation: Option<Preparation>,
+    /// Has a clone for each command whose files are being read or copied.
+    reservations: Arc<()>,
+    log_rotation: Option<JoinHandle<()>>,
     /// Why the limits of its latest instance do not apply.
     limit_problem: Option<String>,
 }
@@ -82,6 +97,8 @@ pub(crate) struct ReconcileContext<'a> {
     pub(crate) attached: &'a AttachedNodes,
     pub(crate) tenants: &'a Tenants,
     pub(crate) processes: &'a Processes,
+    pub(crate) background: &'a Background,
+    pub(crate) uids: &'a mut Uids,
     /// The queues in which jobs wait for a worker.
     pub(crate) backlogs: &'a BTreeSet<String>,
     pub(crate) events: &'a mut Vec<Event>,
@@ -116,7 +133,8 @@ impl Supervised {
             .values()
             .any(|backoff| backoff.delay >= BACKOFF_CRASH_LOOP);
         let is_stuck = self.state() == State::Failing && keeps_failing
-            || self.waiting.as_ref().is_some_and(is_long);
+            || self.waiting.as_ref().is_some_and(is_long)
+            || self.state_problem.is_some();
         let is_offered =
             program.is_on_demand && !self.stopped && !self.is_shutting_down && !is_stuck;
         program.held_roles().filter(move |_| is_offered)
@@ -196,9 +214,9 @@ impl Supervised {
             version: self.committed().release.current().number,
             since_ms: self.state_since_ms,
             restarts: self.restarts,
-            last_exit: self.last_exit.clone(),
+            last_exit: (self.state_problem.as_ref().or(self.last_exit.as_ref())).cloned(),
             roles: program.roles.iter().map(ToString::to_string).collect(),
-            processes: self.instances.iter().map(Instance::status).collect(),
+            processes: self.started().map(Instance::status).collect(),
             logs: (1..=program.instances_max())
                 .map(|number| self.store.log_path(number))
                 .collect(),
@@ -206,18 +224,23 @@ impl Supervised {
         }
     }
 
+    /// The instances that have a main process.
+    fn started(&self) -> impl Iterator<Item = &Instance> {
+        let instances = self.instances.iter();
+        instances.filter(|instance| instance.run.process.is_some())
+    }
+
     pub(crate) fn status_with_usage(&self, processes: &Processes) -> Status {
         let mut status = self.status();
-        for (process, instance) in status.processes.iter_mut().zip(&self.instances) {
+        for (process, instance) in status.processes.iter_mut().zip(self.started()) {
             process.usage = Some(instance.usage(processes));
         }
         status
     }
 
-    /// Reserves the number of a version, and says where its file goes.
-    pub(crate) fn reserve_version(&mut self) -> (u32, Store) {
-        self.last_version += 1;
-        (self.last_version, self.store.clone())
+    /// Whether its stored state could be read.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.state_problem.is_none()
     }
 
     pub(crate) fn on_check_finished(
@@ -245,17 +268,20 @@ impl Supervised {
         pending_dependency: Option<&str>,
         is_needed: bool,
     ) {
-        for index in (0..self.instances.len()).rev() {
-            if self.instances[index].poll_exit(cx.now, &self.desired.program, cx.processes) {
-                self.on_exited(cx, index);
-            }
-        }
+        self.poll_instances(cx);
         self.autoscale(cx);
         self.advance_instances(cx, is_needed);
+        self.rotate_unguarded_logs();
+        if self.state_problem.is_some() {
+            let is_done = self.runs().all(|run| run.instance <= self.count());
+            return self.finish_step(cx, is_done);
+        }
+        let prepared = self.poll_preparation();
         let waited_since = self.waiting.take().map(|(since, _)| since);
         let mut is_done = true;
         for number in 1..=self.count() {
-            is_done &= self.reconcile_instance(cx, number, is_done, pending_dependency);
+            is_done &=
+                self.reconcile_instance(cx, number, is_done, pending_dependency, prepared.as_ref());
         }
         if let Some((since, other)) = &mut self.waiting {
             *since = waited_since.unwrap_or(*since);
@@ -266,6 +292,46 @@ impl Supervised {
         }
         is_done &= self.instances.len() == self.count() as usize;
         self.finish_step(cx, is_done);
+    }
+
+    /// Notices the instances that have started or ended.
+    fn poll_instances(&mut self, cx: &mut ReconcileContext<'_>) {
+        let mut index = 0;
+        while let Some(instance) = self.instances.get_mut(index) {
+            let had_started = instance.run.process.is_some();
+            let has_ended = instance.poll_exit(cx.now, &self.desired.program, cx.processes);
+            if !had_started && instance.run.process.is_some() {
+                cx.events.push(Event::Started {
+                    program: self.name.clone(),
+                    process: instance.status(),
+                });
+            }
+            if has_ended && instance.poll_output(&self.store, cx.background) {
+                self.on_exited(cx, index);
+            } else {
+                index += 1;
+            }
+        }
+    }
+
+    fn rotate_unguarded_logs(&mut self) {
+        let unguarded = self.runs().filter(|run| run.guardian.is_none());
+        let numbers = Vec::from_iter(unguarded.map(|run| run.instance));
+        if numbers.is_empty()
+            || !self
+                .log_rotation
+                .as_ref()
+                .is_none_or(JoinHandle::is_finished)
+        {
+            return;
+        }
+        let store = self.store.clone();
+        self.log_rotation = detach(move || {
+            for number in numbers {
+                // A log that has been deleted needs no rotation.
+                let _ = store.rotate_log(number);
+            }
+        });
     }
 
     fn autoscale(&mut self, cx: &ReconcileContext<'_>) {
@@ -336,10 +402,6 @@ impl Supervised {
             if instance.is_stable(cx.now) && instance.run.launch == desired {
                 self.backoffs.remove(&instance.run.instance);
             }
-            if instance.run.guardian.is_none() {
-                // A log that has been deleted needs no rotation.
-                let _ = self.store.rotate_log(instance.run.instance);
-            }
         }
     }
 
@@ -352,6 +414,7 @@ impl Supervised {
         number: u32,
         may_replace: bool,
         pending_dependency: Option<&str>,
+        prepared: Option<&Prepared>,
     ) -> bool {
         let launch = self.launch();
         let overlaps = self.starts_first();
@@ -399,7 +462,7 @@ impl Supervised {
         if let Some(pending_dependency) = pending_dependency {
             self.waiting = Some((cx.now, pending_dependency.to_owned()));
         } else if others.is_empty() || overlaps {
-            self.start(cx, number, launch);
+            self.start(cx, number, prepared);
         } else {
             stop_others(&mut others);
         }
@@ -426,8 +489,7 @@ impl Supervised {
             return cx.events.push(Event::Stopped { program, process });
         };
         let number = instance.run.instance;
-        let from_log = || self.store.log_tail(number, instance.run.log_offset);
-        let output = last_lines(&instance.output.unwrap_or_else(from_log));
+        let output = last_lines(&instance.output.unwrap_or_default());
         let exit = Exit {
             reason,
             output,
@@ -456,11 +518,12 @@ impl Supervised {
         self.last_exit = Some(exit);
     }
 
-    /// Updates the state, writes it to disk, and replies to the command if its change is complete.
+    /// Updates the state, completes the change if it is done, and has both saved.
     fn finish_step(&mut self, cx: &mut ReconcileContext<'_>, is_done: bool) {
         let launch = self.launch();
         let is_outdated = |instance: &Instance| instance.run.launch != launch;
         let state = match self.count() {
+            _ if self.start_refusal().is_some() => State::Failing,
             0 if is_done && self.desired.program.is_on_demand && !self.stopped => State::Idle,
             0 if is_done => State::Stopped,
             0 => State::Stopping,
@@ -480,64 +543,16 @@ impl Supervised {
                 Some(_) => cx.tenants.remove(&instance.run.mark),
             }
         }
-        match self.change.take_if(|_| is_done) {
-            Some(change) => self.commit_change(cx, change),
-            None => self.save(cx),
+        if let Some(change) = self.change.take_if(|_| is_done) {
+            self.commit_change(change);
         }
+        self.save(cx.background, cx.events);
     }
 
-    /// Deletes the copies that no kept version needs.
-    fn prune_versions(&mut self) {
-        let versions = &self.desired.release.versions;
-        self.originals
-            .retain(|number, _| versions.iter().any(|version| version.number == *number));
-        let deployed = versions
-            .iter()
-            .flat_map(|version| [version.file.clone(), version.data.clone()]);
-        let configured = Path::new(&self.desired.release.configured);
-        let originals = self
-            .originals
-            .values()
-            .map(|original| self.store.original_path(&original.ran, configured));
-        let kept: Vec<PathBuf> = deployed.flatten().chain(originals).collect();
-        self.store.retain_versions(&kept);
-    }
-
-    /// Writes the state if it has changed. A version is written only when its change is complete.
-    fn save(&mut self, cx: &mut ReconcileContext<'_>) {
-        let saved = SavedState {
-            format: FORMAT,
-            boot: process::boot_id(),
-            stopped: self.stopped,
-            release: self.committed().release.clone(),
-            last_version: self.last_version,
-            program: Some(self.committed().program.clone()),
-            rejected: self.rejected.clone(),
-            is_meshed: self.is_meshed,
-            originals: self.originals.clone(),
-            runs: self
-                .instances
-                .iter()
-                .map(|instance| instance.run.clone())
-                .collect(),
-        };
-        let is_saved = self.saved.as_ref() == Some(&saved);
-        let Err(error) = (if is_saved {
-            Ok(())
-        } else {
-            self.store.save(&saved)
-        }) else {
-            self.saved = Some(saved);
-            self.save_error = None;
-            return;
-        };
-        let why = format!(
-            "the state of {} cannot be written, so a restart of the daemon would undo the last changes: {error}",
-            self.name
-        );
-        if self.save_error.replace(why.clone()).is_none() {
-            cx.events.push(Event::Warning(why));
-        }
+    /// Why it starts no instance although it should.
+    fn start_refusal(&self) -> Option<&Exit> {
+        let is_wanted = !self.stopped && self.desired.program.instances > 0;
+        self.state_problem.as_ref().filter(|_| is_wanted)
     }
 
     /// The desired state before the change that is under way.

@@ -7,15 +7,18 @@ use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use rolecast::check_directory;
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::daemon::Input;
@@ -40,18 +43,44 @@ pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
             "another daemon runs at {shown}: stop it, or name another socket with `attach`"
         ));
     }
-    let bind = || -> io::Result<UnixListener> {
-        if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
-            fs::remove_file(path)?;
+    let owned = path.to_owned();
+    let bind = move || {
+        if is_socket(&owned) {
+            fs::remove_file(&owned)?;
         }
-        path.parent().map_or(Ok(()), create_public)?;
-        let listener = UnixListener::bind(path)?;
-        fs::set_permissions(path, Permissions::from_mode(0o666))?;
-        Ok(listener)
+        owned.parent().map_or(Ok(()), create_public)?;
+        let listener = net::UnixListener::bind(&owned)?;
+        fs::set_permissions(&owned, Permissions::from_mode(0o666))?;
+        listener.set_nonblocking(true)?;
+        UnixListener::from_std(listener)
     };
-    bind().map_err(|error| {
-        format!("the socket {shown} cannot be made: {error}; name another one with `attach`")
-    })
+    let bound = spawn_blocking(bind)
+        .await
+        .unwrap_or_else(|error| Err(error.into()));
+    bound.map_err(|error| unusable(path, &error))
+}
+
+/// Fails as [`bind`] would, unless that is for another daemon. It blocks, and changes nothing.
+pub(crate) fn check(path: &Path) -> Result<(), String> {
+    let check = || {
+        net::SocketAddr::from_pathname(path)?;
+        if fs::symlink_metadata(path).is_ok() && !is_socket(path) {
+            return Err(io::Error::other("a file of another kind is there"));
+        }
+        std::path::absolute(path)?
+            .parent()
+            .map_or(Ok(()), check_directory)
+    };
+    check().map_err(|error| unusable(path, &error))
+}
+
+fn is_socket(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
+}
+
+fn unusable(path: &Path, error: &io::Error) -> String {
+    let shown = path.display();
+    format!("the socket {shown} cannot be made: {error}; name another one with `attach`")
 }
 
 /// Serves the daemon's socket for ever, and recreates it if it is deleted, as cleaners of `/tmp` and `/run` do.
@@ -64,7 +93,7 @@ pub(crate) async fn serve_and_rebind(
         let replaced = async {
             loop {
                 sleep(REBIND_INTERVAL).await;
-                if !path.exists()
+                if tokio::fs::metadata(&path).await.is_err()
                     && let Ok(listener) = bind(&path).await
                 {
                     return listener;

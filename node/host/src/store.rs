@@ -81,7 +81,7 @@ pub(crate) struct Run {
     pub(crate) mark: String,
     pub(crate) instance: u32,
     pub(crate) launch: Launch,
-    /// The main process; `None` from just before the start until just after it.
+    /// The main process; `None` until its guardian has started it.
     pub(crate) process: Option<Process>,
     #[serde(default)]
     pub(crate) guardian: Option<Process>,
@@ -116,12 +116,8 @@ impl Store {
     /// Reads `state.json`, if it exists.
     pub(crate) fn load(&self) -> Result<Option<SavedState>, String> {
         let path = self.0.join(STATE);
-        let unusable = |why: &dyn std::fmt::Display| {
-            format!(
-                "{} cannot be used: {why}; without it, the program's running processes and deployed versions are forgotten",
-                path.display()
-            )
-        };
+        let unusable =
+            |why: &dyn std::fmt::Display| format!("{} cannot be used ({why})", path.display());
         let saved: SavedState = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unusable(&error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -131,6 +127,20 @@ impl Store {
             Ok(Some(saved))
         } else {
             Err(unusable(&"it is not of this version of rolecast"))
+        }
+    }
+
+    /// Adds to an error of [`load`](Self::load) what to do about it.
+    pub(crate) fn unusable(&self, why: &str, is_configured: bool) -> String {
+        if is_configured {
+            format!(
+                "{why}; restore it, or delete it to forget the deployed versions, and run `rolecast reload`"
+            )
+        } else {
+            format!(
+                "{why}; that program is not configured, so you can delete {}",
+                self.0.display()
+            )
         }
     }
 

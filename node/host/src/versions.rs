@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{User, geteuid};
 use serde::{Deserialize, Serialize};
 
+use crate::background::detach;
 use crate::guardian::service::find_user;
 use crate::store::{Store, create_public, sync_entry};
 
@@ -103,7 +104,7 @@ impl Store {
             && let Ok(source) = File::open(file)
         {
             // Without the copy, `revert` says that it cannot bring this build back.
-            let _ = std::thread::Builder::new().spawn(move || copy(source, &path, user.as_deref()));
+            detach(move || drop(copy(source, &path, user.as_deref())));
         }
         Some(stamp)
     }
@@ -160,23 +161,21 @@ impl Store {
         }
     }
 
-    /// Deletes all copies but those of these paths.
-    pub(crate) fn retain_versions(&self, kept: &[PathBuf]) {
+    /// All copies but those of these paths.
+    pub(crate) fn versions_besides(&self, kept: &[PathBuf]) -> Vec<PathBuf> {
         // The state directory may have been spelled in another way before.
         let names: Vec<_> = kept
             .iter()
             .flat_map(|path| path.iter().rev().take(2))
             .collect();
-        for entry in fs::read_dir(self.0.join(VERSIONS))
+        let entries = fs::read_dir(self.0.join(VERSIONS))
             .into_iter()
             .flatten()
-            .flatten()
-        {
-            if !names.contains(&entry.file_name().as_os_str()) {
-                // If this fails, the next change tries again.
-                let _ = fs::remove_dir_all(entry.path());
-            }
-        }
+            .flatten();
+        entries
+            .filter(|entry| !names.contains(&entry.file_name().as_os_str()))
+            .map(|entry| entry.path())
+            .collect()
     }
 }
 

@@ -7,6 +7,7 @@ use rolecast_host::ReloadedKeys;
 use rolecast_host::control::{self, Question, Request};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
 
 use crate::settings::http::{HttpOptions, repeated_admin_token};
 use crate::terminal::failure::Failure;
@@ -25,7 +26,7 @@ pub(crate) struct KeyFiles {
 }
 
 impl KeyFiles {
-    /// Applies the tokens and the certificate, each if it can be used.
+    /// Applies the tokens and the certificate, each if it can be used. Blocks.
     pub(crate) fn reload(&self) -> ReloadedKeys {
         let mut reloaded = ReloadedKeys::default();
         let Some(keys) = &self.keys else {
@@ -73,7 +74,10 @@ pub(crate) fn spawn_on_hangup(
                 warn_of_restart_keys(socket, &output).await;
                 Vec::from_iter(outcome.err())
             } else {
-                let ReloadedKeys { applied, failures } = files.reload();
+                let files = files.clone();
+                // A panic has been printed.
+                let reloaded = spawn_blocking(move || files.reload()).await;
+                let ReloadedKeys { applied, failures } = reloaded.unwrap_or_default();
                 // The node notices a closed output itself.
                 let _ = show_applied(&applied, &output);
                 failures

@@ -5,6 +5,7 @@ mod credentials;
 mod demo;
 mod electors;
 mod host;
+mod host_files;
 mod host_mesh;
 mod kept;
 mod lock;

@@ -1,11 +1,15 @@
 //! Reading the configuration again, and applying what differs.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
 use super::requests::outcome_of;
-use super::{Event, Supervisor};
-use crate::admission::users_of;
-use crate::control::{Action, Response};
+use super::{Event, Hooks, Supervisor};
+use crate::admission::{Uids, uids_of, users_of};
+use crate::background::Pending;
+use crate::control::Response;
 use crate::guardian::tree::ProcessTable;
 use crate::program::Supervised;
 use crate::settings::Settings;
@@ -27,16 +31,101 @@ pub struct ReloadedKeys {
     pub failures: Vec<String>,
 }
 
+/// The reloads that were asked for. They read their files one after the other, so that the last one counts.
+#[derive(Default)]
+pub(super) struct Reloads {
+    pub(super) waiting: VecDeque<oneshot::Sender<Response>>,
+    /// The files for the first of them.
+    reading: Option<Pending<(ReloadedKeys, Result<Configuration, String>)>>,
+}
+
+/// All that a reload needs from the disk and the name service.
+struct Configuration {
+    reloaded: Reloaded,
+    users: BTreeSet<u32>,
+    uids: Uids,
+    /// The programs that were added, or whose state could not be read before.
+    opened: BTreeMap<String, Supervised>,
+}
+
+impl Configuration {
+    /// Blocks. `loaded` names the programs whose state the daemon has.
+    fn read(
+        hooks: &dyn Hooks,
+        current: &Settings,
+        loaded: &BTreeSet<String>,
+    ) -> Result<Self, String> {
+        let reloaded = hooks.read_settings()?;
+        let settings = &reloaded.settings;
+        if (&settings.socket, &settings.directory) != (&current.socket, &current.directory) {
+            return Err(
+                "`attach` and `state-dir` change only with a restart of the daemon".to_owned(),
+            );
+        }
+        let users = users_of(settings)?;
+        let mut opened = BTreeMap::new();
+        for (name, program) in &settings.programs {
+            if !loaded.contains(name) {
+                let program = program.without_instances();
+                let table = ProcessTable::read();
+                let supervised =
+                    Supervised::open(name, program, &settings.directory, &table, &mut Vec::new());
+                opened.insert(name.clone(), supervised);
+            }
+        }
+        Ok(Configuration {
+            users,
+            uids: uids_of(settings, &opened),
+            opened,
+            reloaded,
+        })
+    }
+}
+
 impl Supervisor {
-    /// Reads the configuration again, and answers when every program that differs has been changed.
+    /// Applies the reload whose files have been read, and has those of the next one read.
+    pub(super) fn advance_reloads(&mut self) {
+        if let Some(read) = self.reloads.reading.as_mut().and_then(Pending::poll) {
+            self.reloads.reading = None;
+            let (keys, configuration) =
+                read.unwrap_or_else(|why| (ReloadedKeys::default(), Err(why)));
+            let reply = self
+                .reloads
+                .waiting
+                .pop_front()
+                .expect("files are read for a reload");
+            self.reload(keys, configuration, reply);
+        }
+        if self.reloads.reading.is_none() && !self.reloads.waiting.is_empty() {
+            let hooks = Arc::clone(&self.hooks);
+            let current = self.settings.clone();
+            let loaded = self
+                .programs
+                .iter()
+                .filter(|(_, program)| program.is_loaded());
+            let loaded = BTreeSet::from_iter(loaded.map(|(name, _)| name.clone()));
+            self.reloads.reading = Some(self.background.run(move || {
+                let keys = hooks.reload_keys();
+                (keys, Configuration::read(&*hooks, &current, &loaded))
+            }));
+        }
+    }
+
+    /// Answers when every program that differs has been changed.
     ///
     /// The tokens, the certificate and the configuration are independent, so that no broken file keeps a leaked token in use.
-    pub(super) fn reload(&mut self, reply: oneshot::Sender<Response>) {
+    fn reload(
+        &mut self,
+        keys: ReloadedKeys,
+        configuration: Result<Configuration, String>,
+        reply: oneshot::Sender<Response>,
+    ) {
         let ReloadedKeys {
             applied,
             mut failures,
-        } = self.hooks.reload_keys();
-        let changes = self.begin_reload().unwrap_or_else(|why| {
+        } = keys;
+        let changes = configuration.and_then(|configuration| self.apply(configuration));
+        let changes = changes.unwrap_or_else(|why| {
             failures.push(if applied.is_empty() {
                 format!("nothing was changed: {why}")
             } else {
@@ -56,45 +145,18 @@ impl Supervisor {
         });
     }
 
-    fn begin_reload(&mut self) -> Result<Vec<oneshot::Receiver<Response>>, String> {
+    fn apply(
+        &mut self,
+        configuration: Configuration,
+    ) -> Result<Vec<oneshot::Receiver<Response>>, String> {
+        if let Some(why) = self.programs.values().find_map(Supervised::why_busy) {
+            return Err(why);
+        }
         let Reloaded {
             settings,
             restart_keys,
-        } = self.hooks.read_settings()?;
-        if (&settings.socket, &settings.directory)
-            != (&self.settings.socket, &self.settings.directory)
-        {
-            return Err(
-                "`attach` and `state-dir` change only with a restart of the daemon".to_owned(),
-            );
-        }
-        let users = users_of(&settings)?;
-        if let Some(refusal) = self
-            .programs
-            .values()
-            .find_map(|program| program.refusal(&Action::Start))
-        {
-            return Err(refusal);
-        }
-
-        let mut added = Vec::new();
-        for (name, program) in settings
-            .programs
-            .iter()
-            .filter(|(name, _)| !self.programs.contains_key(*name))
-        {
-            added.push((
-                name.clone(),
-                Supervised::open(
-                    name,
-                    program.without_instances(),
-                    &settings.directory,
-                    &ProcessTable::read(),
-                    &mut Vec::new(),
-                )?,
-            ));
-        }
-        self.programs.extend(added);
+        } = configuration.reloaded;
+        self.programs.extend(configuration.opened);
         let mut changes = Vec::new();
         for (name, supervised) in &mut self.programs {
             let program = settings.programs.get(name).cloned();
@@ -107,7 +169,8 @@ impl Supervisor {
         }
         self.operators.send_replace(settings.operators.clone());
         self.settings = settings;
-        self.admissions.users = users;
+        self.admissions.users = configuration.users;
+        self.admissions.uids.extend(configuration.uids);
         self.evict_unauthorized();
         self.restart_keys = restart_keys;
         Ok(changes)

@@ -1,6 +1,5 @@
 //! The requests and questions of commands, and the changes of programs that they begin.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use nix::unistd::geteuid;
@@ -15,7 +14,6 @@ use crate::guardian::tree::ProcessTable;
 use crate::instance::Processes;
 use crate::program::Supervised;
 use crate::socket::Peer;
-use crate::store::Store;
 
 impl Supervisor {
     pub(super) fn on_control_message(&mut self, peer: &Peer, json: &str) {
@@ -73,9 +71,13 @@ impl Supervisor {
             Request::Programs => {
                 let processes = Processes::new(ProcessTable::read);
                 let status = |program: &Supervised| program.status_with_usage(&processes);
-                drop(reply.send(Ok(self.programs.values().map(status).collect())));
+                // One that was removed stays until its state is saved.
+                let shown = self.programs.iter().filter(|(name, program)| {
+                    self.settings.programs.contains_key(*name) || !program.is_inactive()
+                });
+                drop(reply.send(Ok(shown.map(|(_, program)| status(program)).collect())));
             }
-            Request::Reload => self.reload(reply),
+            Request::Reload => self.reloads.waiting.push_back(reply),
             Request::Change(name, action) => self.change(name, action, reply),
             Request::StartAll => self.change_all(&Action::Start, reply),
             Request::StopAll => self.change_all(&Action::Stop, reply),
@@ -95,32 +97,29 @@ impl Supervisor {
                 "there is no program {name}; this machine has {names}"
             ))));
         };
-        let is_deploy = matches!(action, Action::Deploy { .. } | Action::DeployCopy { .. });
-        if !is_deploy || program.refusal(&action).is_some() {
-            return program.begin_change(action, 0, reply);
+        if let Some(refusal) = program.refusal(&action) {
+            return drop(reply.send(Err(refusal)));
         }
-        let (version, store) = program.reserve_version();
-        let user = program.program().user.clone();
-        let copy = move || {
-            let copied = copy_version(&store, version, action, user.as_deref());
-            copied.inspect_err(|_| store.remove_version(version))
-        };
+        let mut files = program.change_files(&action);
+        if matches!(action, Action::Stop | Action::Revert) {
+            return program.begin_change(action, &files, reply);
+        }
+        let read = move || Ok((files.read(action)?, Box::new(files)));
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
-            match spawn_blocking(copy)
+            match spawn_blocking(read)
                 .await
                 .unwrap_or_else(|error| Err(error.to_string()))
             {
-                Ok(action) => drop(
-                    inputs
-                        .send(Input::VersionCopied {
-                            name,
-                            action,
-                            version,
-                            reply,
-                        })
-                        .await,
-                ),
+                Ok((action, files)) => {
+                    let input = Input::FilesRead {
+                        name,
+                        action,
+                        files,
+                        reply,
+                    };
+                    drop(inputs.send(input).await);
+                }
                 Err(why) => drop(reply.send(Err(why))),
             }
         });
@@ -157,38 +156,6 @@ pub(super) async fn outcome_of(
     } else {
         Err(failures.join("; "))
     }
-}
-
-/// Copies a deploy's file and data into the store, and returns an action that names the copies.
-fn copy_version(
-    store: &Store,
-    version: u32,
-    action: Action,
-    user: Option<&str>,
-) -> Result<Action, String> {
-    let failed = |path: &Path, error| format!("{} cannot be deployed: {error}", path.display());
-    let (file, data) = match action {
-        Action::Deploy {
-            data: Some(data), ..
-        } if !data.is_dir() => return Err(format!("{} is not a directory", data.display())),
-        Action::Deploy { file, data } => (file, data),
-        Action::DeployCopy { file, data } => {
-            let copy = store
-                .add_data(version, &data, user)
-                .map_err(|error| failed(&data, error));
-            (file, Some(copy?))
-        }
-        other => return Ok(other),
-    };
-    let copy = |file: &Path| {
-        store
-            .add_version(version, file, user)
-            .map_err(|error| failed(file, error))
-    };
-    Ok(Action::Deploy {
-        file: file.as_deref().map(copy).transpose()?,
-        data,
-    })
 }
 
 /// Has the other nodes confirm a revocation that this one knows already; returns those that do not.

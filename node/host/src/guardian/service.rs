@@ -88,13 +88,15 @@ pub(crate) struct ExitReport {
 #[derive(Debug)]
 pub(crate) struct GuardianHandle {
     pub(crate) guardian: Process,
-    pub(crate) main: Process,
     reports: BufReader<PipeReader>,
 }
 
 /// The status of a guardian and its main process.
 pub(crate) enum GuardianStatus {
     Running,
+    /// The main process has started.
+    Started(Process),
+    NotStarted(String),
     MainExited(ExitReport),
     /// All processes have ended, and this is the end of their output.
     Output(String),
@@ -103,7 +105,7 @@ pub(crate) enum GuardianStatus {
 }
 
 impl Service {
-    /// Starts the guardian, with this label as its arguments, and blocks until the program runs.
+    /// Starts the guardian with this label as its arguments. It reports later whether the program has started.
     ///
     /// The caller reaps the guardian.
     pub(crate) fn start(&self, label: &[String]) -> Result<GuardianHandle, String> {
@@ -123,22 +125,12 @@ impl Service {
             if let Some(mut input) = guardian.stdin.take() {
                 input.write_all(&serde_json::to_vec(self)?)?;
             }
-            Ok((
-                Process::of(guardian.id().cast_signed()),
-                BufReader::new(reports),
-            ))
+            Ok(GuardianHandle {
+                guardian: Process::of(guardian.id().cast_signed()),
+                reports: BufReader::new(reports),
+            })
         };
-        let (guardian, mut reports) =
-            spawn().map_err(|error| format!("its guardian process cannot be started: {error}"))?;
-        match next_report(&mut reports) {
-            Ok(Some(Report::Started(pid))) => Ok(GuardianHandle {
-                guardian,
-                main: Process::of(pid),
-                reports,
-            }),
-            Ok(Some(Report::NotStarted(why))) => Err(why),
-            _ => Err("its guardian process has ended at once".to_owned()),
-        }
+        spawn().map_err(|error| format!("its guardian process cannot be started: {error}"))
     }
 }
 
@@ -151,6 +143,8 @@ impl GuardianHandle {
 
     pub(crate) fn poll_status(&mut self) -> GuardianStatus {
         match next_report(&mut self.reports) {
+            Ok(Some(Report::Started(pid))) => GuardianStatus::Started(Process::of(pid)),
+            Ok(Some(Report::NotStarted(why))) => GuardianStatus::NotStarted(why),
             Ok(Some(Report::Ended(exit))) => GuardianStatus::MainExited(exit),
             Ok(Some(Report::Output(tail))) => GuardianStatus::Output(tail),
             Ok(None) => GuardianStatus::GuardianExited,
@@ -205,14 +199,19 @@ pub(super) fn run() -> ExitCode {
     let (copied, tail) = mpsc::channel();
     match service.purpose {
         Purpose::Program { log, mark, .. } => {
-            std::thread::spawn(move || copied.send(copy_with_tail(output, Log::new(log))));
+            wake(daemon);
+            std::thread::spawn(move || {
+                let mut log = Log::new(log);
+                // The guardian may have stopped waiting.
+                let _ = copied.send(copy_with_tail(output, &mut log));
+                log.close();
+                drop(copied);
+            });
             report(&Report::Ended(wait_for(main)));
-            if getppid() == daemon {
-                // If this fails, the daemon notices at its next tick.
-                let _ = kill(daemon, Signal::SIGCHLD);
-            }
+            wake(daemon);
             while waitpid(None, None) != Err(Errno::ECHILD) {}
-            if let Ok(tail) = tail.recv_timeout(OUTPUT_TIMEOUT) {
+            // The channel closes when the log is written.
+            while let Ok(tail) = tail.recv_timeout(OUTPUT_TIMEOUT) {
                 report(&Report::Output(tail));
             }
             // A daemon that has adopted the instance gets no report, and reads the cause there.
@@ -240,6 +239,14 @@ pub(super) fn run() -> ExitCode {
         }
     }
     ExitCode::SUCCESS
+}
+
+/// Has the daemon read the reports, if it is still this process's parent.
+fn wake(daemon: Pid) {
+    if getppid() == daemon {
+        // If this fails, the daemon notices at its next tick.
+        let _ = kill(daemon, Signal::SIGCHLD);
+    }
 }
 
 fn report(report: &Report) {

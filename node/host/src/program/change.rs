@@ -1,16 +1,15 @@
 //! The commands that change a program's desired state, and the rollback if a change fails.
 
-use std::path::PathBuf;
 use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::{DesiredState, ReconcileContext, Supervised};
+use super::{ChangeFiles, DesiredState, ReconcileContext, Supervised};
 use crate::control::{Action, Response};
 use crate::daemon::Event;
-use crate::settings::Program;
+use crate::settings::{Program, Resolved};
 use crate::store::Version;
-use crate::versions::{Original, stamp};
+use crate::versions::Original;
 
 /// A change that is under way.
 #[derive(Debug)]
@@ -23,6 +22,13 @@ pub(super) struct Change {
     failure: Option<String>,
     /// `None` if the daemon has found the configuration changed when it started.
     reply: Option<oneshot::Sender<Response>>,
+}
+
+/// A change that is complete, and not saved yet.
+#[derive(Debug)]
+pub(super) struct Commit {
+    change: Change,
+    response: Response,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,26 +51,50 @@ impl Change {
         (is_new && self.can_roll_back() && self.failure.is_none()).then_some(self.began)
     }
 
-    fn finish(self, cx: &mut ReconcileContext<'_>, response: Response) {
+    fn finish(self, events: &mut Vec<Event>, response: Response) {
         match (self.reply, response) {
             // A change goes on if its command is interrupted.
             (Some(reply), response) => drop(reply.send(response)),
-            (None, Err(why)) => cx.events.push(Event::Warning(why)),
+            (None, Err(why)) => events.push(Event::Warning(why)),
             (None, Ok(_)) => {}
         }
     }
 }
 
+impl Commit {
+    /// Answers the command, with the reason why its change was not saved if there is one.
+    pub(super) fn finish(self, events: &mut Vec<Event>, failure: Option<String>) {
+        self.change
+            .finish(events, failure.map_or(self.response, Err));
+    }
+}
+
 impl Supervised {
+    /// Why no change but a stop can begin at this moment, if none can.
+    pub(crate) fn why_busy(&self) -> Option<String> {
+        let name = &self.name;
+        if self.is_shutting_down {
+            Some("the daemon is stopping".to_owned())
+        } else {
+            self.change.as_ref().map(|_| format!(
+                "{name} is being changed by another command: wait until that has ended, or end it with `rolecast stop {name}`"
+            ))
+        }
+    }
+
     /// Why this action is refused at this moment, if it is.
     pub(crate) fn refusal(&self, action: &Action) -> Option<String> {
         let name = &self.name;
+        if *action == Action::Stop {
+            return None;
+        }
+        if let Some(why) = self.why_busy() {
+            return Some(why);
+        }
+        if let Some(problem) = &self.state_problem {
+            return Some(format!("{name} is not started: {}", problem.reason));
+        }
         match action {
-            Action::Stop => None,
-            _ if self.is_shutting_down => Some("the daemon is stopping".to_owned()),
-            _ if self.change.is_some() => Some(format!(
-                "{name} is being changed by another command: wait until that has ended, or end it with `rolecast stop {name}`"
-            )),
             Action::Deploy { .. } | Action::DeployCopy { .. } | Action::Revert if self.stopped => {
                 Some(format!(
                     "{name} is stopped, so no version can be tried: `rolecast start {name}` starts it"
@@ -77,15 +107,25 @@ impl Supervised {
         }
     }
 
-    /// Begins a change. `version` is the number of a deployed version, whose files are in the store.
+    /// Begins a change. The files of a deployed version are in the store.
     pub(crate) fn begin_change(
         &mut self,
         action: Action,
-        version: u32,
+        files: &ChangeFiles,
         reply: oneshot::Sender<Response>,
     ) {
         if let Some(refusal) = self.refusal(&action) {
             return drop(reply.send(Err(refusal)));
+        }
+        let Program {
+            command, directory, ..
+        } = &self.desired.program;
+        if *command != files.program.command || *directory != files.program.directory {
+            let why = format!(
+                "a reload has changed {} meanwhile: repeat the command",
+                self.name
+            );
+            return drop(reply.send(Err(why)));
         }
         self.cancel_change("was stopped by another command");
         let cause = match action {
@@ -99,23 +139,29 @@ impl Supervised {
         match action {
             Action::Stop => {}
             Action::Start if !self.instances.is_empty() => {}
-            Action::Start => self.refresh_paths(),
+            Action::Start => self.refresh_paths(files),
             Action::Restart => {
-                self.refresh_paths();
+                self.refresh_paths(files);
                 self.desired.release.generation += 1;
-                self.add_new_build();
+                self.add_new_build(files);
             }
             Action::Revert => drop(self.desired.release.versions.pop()),
-            Action::Deploy { file, data } => self.add_version(Version {
-                number: version,
-                file,
-                data,
-            }),
-            Action::DeployCopy { file, data } => self.add_version(Version {
-                number: version,
-                file,
-                data: Some(data),
-            }),
+            Action::Deploy { file, data } => self.add_version(
+                files,
+                Version {
+                    number: files.version,
+                    file,
+                    data,
+                },
+            ),
+            Action::DeployCopy { file, data } => self.add_version(
+                files,
+                Version {
+                    number: files.version,
+                    file,
+                    data: Some(data),
+                },
+            ),
         }
     }
 
@@ -131,12 +177,16 @@ impl Supervised {
         }
     }
 
+    /// The stamp of the configured file, if the current version runs it.
+    fn configured_stamp(&self, files: &ChangeFiles) -> Option<String> {
+        let is_run = self.desired.release.current().file.is_none();
+        files.stamp.clone().filter(|_| is_run)
+    }
+
     /// Follows links that have been switched, and takes a build of the configured file that is newer than the last deploy.
-    fn refresh_paths(&mut self) {
-        let mut program = self.desired.program.clone();
-        program.resolve();
-        self.configure(program);
-        let current = self.configured_file().map(|file| stamp(&file));
+    fn refresh_paths(&mut self, files: &ChangeFiles) {
+        self.move_to(files.program.resolved.clone());
+        let current = self.configured_stamp(files);
         if let Some(original) = self
             .originals
             .get_mut(&self.desired.release.current().number)
@@ -147,18 +197,32 @@ impl Supervised {
         }
     }
 
+    /// Takes the directories to which its links lead.
+    pub(super) fn move_to(&mut self, resolved: Resolved) {
+        self.configure(Program {
+            resolved,
+            ..self.desired.program.clone()
+        });
+    }
+
     /// Records a file that was rebuilt in place as a version, so that the previous build can be restored.
-    fn add_new_build(&mut self) {
+    fn add_new_build(&mut self, files: &ChangeFiles) {
         let original = self.originals.get(&self.desired.release.current().number);
-        let is_new = |(original, file): (&Original, PathBuf)| {
-            original.superseded_at.is_none() && original.ran != stamp(&file)
+        let is_new = |(original, stamp): (&Original, String)| {
+            original.superseded_at.is_none() && original.ran != stamp
         };
-        if original.zip(self.configured_file()).is_some_and(is_new) {
+        if original
+            .zip(self.configured_stamp(files))
+            .is_some_and(is_new)
+        {
             self.last_version += 1;
-            self.add_version(Version {
-                number: self.last_version,
-                ..Version::default()
-            });
+            self.add_version(
+                files,
+                Version {
+                    number: self.last_version,
+                    ..Version::default()
+                },
+            );
             if let Some(change) = &mut self.change {
                 change.cause = Cause::OtherVersion;
             }
@@ -166,9 +230,9 @@ impl Supervised {
     }
 
     /// Adds a version, which inherits the current file or data if it names none.
-    fn add_version(&mut self, version: Version) {
+    fn add_version(&mut self, files: &ChangeFiles, version: Version) {
         let current = self.desired.release.current().clone();
-        let stamp = self.configured_file().map(|file| stamp(&file));
+        let stamp = self.configured_stamp(files);
         if let Some(original) = self.originals.get_mut(&current.number) {
             let inherited = version.file.is_none().then(|| original.clone());
             original.superseded_at = stamp;
@@ -272,16 +336,11 @@ impl Supervised {
             }
             None => format!("{name} is not ready, and the daemon keeps trying: {why}"),
         };
-        change.finish(cx, Err(failure));
+        change.finish(cx.events, Err(failure));
     }
 
-    /// Saves the desired state once it is reached, and replies to the command.
-    pub(super) fn commit_change(&mut self, cx: &mut ReconcileContext<'_>, mut change: Change) {
-        self.save(cx);
-        if let Some(save_error) = self.save_error.clone() {
-            return change.finish(cx, Err(save_error));
-        }
-        self.prune_versions();
+    /// Ends a change whose desired state is reached. Its command is answered when that is saved.
+    pub(super) fn commit_change(&mut self, mut change: Change) {
         let name = &self.name;
         let version = self.desired.release.current().number;
         let response = match change.failure.take() {
@@ -290,6 +349,6 @@ impl Supervised {
                 "{name} stays as it was, at version {version}, because the new process failed: {why}"
             )),
         };
-        change.finish(cx, response);
+        self.saver.commits.push(Commit { change, response });
     }
 }

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use rolecast_transport::attach::SOCKET_VARIABLE;
 
+use super::files::{Build, StartBasis, StartFiles};
+use super::saving::Saver;
 use super::{DesiredState, ReconcileContext, Supervised, unix_ms};
-use crate::control::State;
+use crate::background::{Background, Pending, detach};
+use crate::control::{Exit, State};
 use crate::daemon::Event;
 use crate::guardian::cgroup;
 use crate::guardian::service::{GuardianHandle, Purpose, find_all};
@@ -16,9 +20,22 @@ use crate::instance::Instance;
 use crate::process::{self, Launch, MARK_VARIABLE};
 use crate::scale::Scale;
 use crate::settings::Program;
-use crate::store::{Release, Run, SavedState, Store, Version, create_public};
+use crate::store::{Release, Run, SavedState, Store, Version};
 use crate::tenants::Tenants;
-use crate::versions::{Original, stamp};
+use crate::versions::Original;
+
+/// The reading of files for a start.
+#[derive(Debug)]
+pub(super) struct Preparation {
+    basis: StartBasis,
+    files: Pending<Result<StartFiles, String>>,
+}
+
+/// Its result, which serves one step.
+pub(super) struct Prepared {
+    basis: StartBasis,
+    files: Result<StartFiles, String>,
+}
 
 impl Supervised {
     /// A program that has not run.
@@ -51,25 +68,39 @@ impl Supervised {
             last_exit: None,
             state: State::Starting,
             state_since_ms: unix_ms(),
-            saved: None,
-            save_error: None,
+            saver: Saver::default(),
+            state_problem: None,
+            preparation: None,
+            reservations: Arc::default(),
+            log_rotation: None,
             limit_problem: None,
         }
     }
 
-    /// Loads a program's state, and adopts its processes.
+    /// Loads a program's state, and adopts its processes. Blocks.
     pub(crate) fn open(
         name: &str,
         program: Program,
         directory: &Path,
         table: &ProcessTable,
         events: &mut Vec<Event>,
-    ) -> Result<Self, String> {
+    ) -> Self {
         let mut this = Supervised::new(name, program.clone(), Store::new(directory, name));
-        this.saved = this.store.load()?;
-        let Some(saved) = this.saved.clone() else {
+        match this.store.load() {
+            Ok(saved) => this.saver.saved = saved,
+            Err(why) => {
+                let reason = this.store.unusable(&why, true);
+                events.push(Event::Warning(format!("{name} is not started: {reason}")));
+                this.state_problem = Some(Exit {
+                    reason,
+                    output: String::new(),
+                    at_ms: unix_ms(),
+                });
+            }
+        }
+        let Some(saved) = this.saver.saved.clone() else {
             this.adopt(Vec::new(), table);
-            return Ok(this);
+            return this;
         };
         let SavedState {
             boot,
@@ -110,28 +141,36 @@ impl Supervised {
         } else {
             this.configure(program);
         }
-        Ok(this)
+        this
     }
 
-    /// Opens a program that was removed from the configuration while no daemon ran, so that its processes are stopped.
+    /// Opens a program that was removed from the configuration while no daemon ran, if it has processes to be stopped. Blocks.
     pub(crate) fn open_removed(
         name: &str,
         directory: &Path,
         table: &ProcessTable,
-    ) -> Result<Option<Self>, String> {
-        let Some(saved) = Store::new(directory, name).load()? else {
-            return Ok(None);
-        };
-        let unknown = || Program {
-            command: vec![saved.release.configured],
+        events: &mut Vec<Event>,
+    ) -> Option<Self> {
+        let store = Store::new(directory, name);
+        let unknown = |file| Program {
+            command: vec![file],
             ..Program::default()
         };
-        let program = saved.program.unwrap_or_else(unknown).without_instances();
-        let removed = Supervised::open(name, program, directory, table, &mut Vec::new())?;
-        Ok(Some(removed).filter(|removed| !removed.is_inactive()))
+        let program = match store.load().transpose()? {
+            Ok(saved) => saved
+                .program
+                .unwrap_or_else(|| unknown(saved.release.configured)),
+            Err(why) => {
+                events.push(Event::Warning(store.unusable(&why, false)));
+                unknown(name.to_owned())
+            }
+        };
+        let program = program.without_instances();
+        let removed = Supervised::open(name, program, directory, table, &mut Vec::new());
+        Some(removed).filter(|removed| !removed.is_inactive())
     }
 
-    /// Adopts the stored runs, and those with a running guardian that a full disk or a crash kept from being stored.
+    /// Adopts the stored runs, and those with a running guardian that a full or slow disk or a crash kept from being stored.
     fn adopt(&mut self, mut runs: Vec<Run>, table: &ProcessTable) {
         let launch = self.launch();
         let own = self.store.0.to_string_lossy();
@@ -140,7 +179,7 @@ impl Supervised {
                 continue;
             };
             let stored = runs.iter().position(|run| run.mark == *mark);
-            if *directory != own || stored.is_some_and(|index| runs[index].guardian.is_some()) {
+            if *directory != own || stored.is_some_and(|index| runs[index].process.is_some()) {
                 continue;
             }
             let unknown = || Run {
@@ -179,13 +218,17 @@ impl Supervised {
             .map(|run| Instance::new(run, true, Instant::now()))
             .collect();
         // A file that is older than the instances is the build that they run.
-        let built = self
+        let basis = self.start_basis();
+        let built = basis
             .configured_file()
             .and_then(|file| file.metadata().ok()?.modified().ok());
         let began = began_ms.map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
-        if !self.originals.contains_key(&launch.version) && built.is_some() && built <= began {
-            // Without an original, this cannot fail.
-            let _ = self.file_to_run();
+        if !self.originals.contains_key(&launch.version)
+            && built.is_some()
+            && built <= began
+            && let Ok(build) = basis.build(&self.store)
+        {
+            self.record_build(&build);
         }
     }
 
@@ -198,115 +241,104 @@ impl Supervised {
         }
     }
 
-    /// The configured file, if the current version runs it and it is named by a path.
-    pub(super) fn configured_file(&self) -> Option<PathBuf> {
-        let DesiredState { program, release } = &self.desired;
-        let is_run = release.current().file.is_none() && program.command[0].contains('/');
-        let spelled = || program.resolved.working_dir.join(&program.command[0]);
-        is_run.then(|| self.previously_resolved_file().unwrap_or_else(spelled))
-    }
-
-    /// Where the configured file was when it was resolved, if it is still there and a link on the way has been switched since.
-    fn previously_resolved_file(&self) -> Option<PathBuf> {
-        let DesiredState { program, release } = &self.desired;
-        let home = program.resolved.home.as_ref()?;
-        let spelled = program.resolved.working_dir.join(&program.command[0]);
-        let has_moved = spelled.parent()?.canonicalize().ok().as_ref() != Some(home);
-        Some(home.join(spelled.file_name()?))
-            .filter(|file| has_moved && release.current().file.is_none() && file.exists())
-    }
-
-    /// The copy to run instead of the configured file, if that has been rebuilt since this version was superseded.
-    fn file_to_run(&mut self) -> Result<Option<PathBuf>, String> {
-        let (Some(file), number) = (
-            self.configured_file(),
-            self.desired.release.current().number,
-        ) else {
-            return Ok(None);
+    /// Records which build of the configured file the current version runs.
+    fn record_build(&mut self, build: &Build) {
+        let Some(ran) = build.ran.clone() else {
+            return;
         };
-        let original = self.originals.get(&number);
-        if let Some(Original {
+        let original = Original {
             ran,
-            superseded_at: Some(_),
-        }) = original
-        {
-            let copy = self.store.original_path(ran, &file);
-            return if *ran == stamp(&file) {
-                Ok(None)
-            } else if copy.exists() {
-                Ok(Some(copy))
-            } else {
-                Err(format!(
-                    "{} has changed since version {number} ran, and no copy of that build was kept",
-                    file.display()
-                ))
-            };
+            superseded_at: None,
+        };
+        let former = self
+            .originals
+            .insert(self.desired.release.current().number, original);
+        // The file was rebuilt and started without a change, which would prune the copies.
+        let is_unused =
+            |former: &Original| self.originals.values().all(|kept| kept.ran != former.ran);
+        if let Some(former) = former.filter(is_unused) {
+            let store = self.store.clone();
+            detach(move || store.remove_original(&former.ran));
         }
-        let known = original.map(|original| original.ran.clone());
-        let ran =
-            self.store
-                .back_up_original(&file, self.desired.program.user.clone(), known.as_deref());
-        if let Some(ran) = ran.filter(|ran| Some(ran) != known.as_ref()) {
-            self.originals.insert(
-                number,
-                Original {
-                    ran,
-                    superseded_at: None,
-                },
-            );
-            // The file was rebuilt and started without a change, which would prune the copies.
-            let is_unused = |stamp: &String| self.originals.values().all(|kept| kept.ran != *stamp);
-            if let Some(stamp) = known.filter(is_unused) {
-                self.store.remove_original(&stamp);
-            }
-        }
-        Ok(None)
     }
 
-    pub(super) fn start(&mut self, cx: &mut ReconcileContext<'_>, number: u32, mut launch: Launch) {
-        // The release that a link led to may have been deleted.
-        if !launch.working_dir.is_dir() && self.change.is_none() {
-            let mut program = self.desired.program.clone();
-            program.resolve();
-            self.configure(program);
-            launch = self.launch();
+    /// The files for the starts of this step, if they have been read.
+    pub(super) fn poll_preparation(&mut self) -> Option<Prepared> {
+        let files = self.preparation.as_mut()?.files.poll()?;
+        Some(Prepared {
+            basis: self.preparation.take()?.basis,
+            files: files.and_then(|files| files),
+        })
+    }
+
+    fn prepare(&mut self, background: &Background) {
+        if self.preparation.is_none() {
+            let basis = self.start_basis();
+            let store = self.store.clone();
+            self.preparation = Some(Preparation {
+                basis: basis.clone(),
+                files: background.run(move || basis.read(&store)),
+            });
         }
+    }
+
+    /// Starts an instance if its files have been read, and otherwise has them read for a later step.
+    pub(super) fn start(
+        &mut self,
+        cx: &mut ReconcileContext<'_>,
+        number: u32,
+        prepared: Option<&Prepared>,
+    ) {
+        let Some(prepared) = prepared.filter(|prepared| prepared.basis == self.start_basis())
+        else {
+            return self.prepare(cx.background);
+        };
+        let (file, log_offset) = match &prepared.files {
+            Ok(StartFiles::Moved(resolved)) => {
+                self.move_to(resolved.clone());
+                return self.prepare(cx.background);
+            }
+            Ok(StartFiles::Found {
+                build,
+                log_offsets,
+                uid,
+            }) => {
+                self.record_build(build);
+                cx.uids.extend(self.desired.program.user.clone().zip(*uid));
+                (Ok(build.file.clone()), log_offsets[number as usize - 1])
+            }
+            Err(why) => (Err(why.clone()), 0),
+        };
         let nanos = SystemTime::UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
             .as_nanos();
         let mark = format!("{}.{number}.{}.{nanos}", self.name, std::process::id());
-        let file = self.file_to_run();
         let run = Run {
             cgroup: cgroup::create(&mark),
             mark,
             instance: number,
-            launch,
+            launch: self.launch(),
             url: Some(cx.tenants.url().to_owned()),
             since_ms: unix_ms(),
-            log_offset: self.store.log_length(number),
+            log_offset,
             ..Run::default()
         };
         let mut cgroups = self.limit(&run, cx.events);
         cgroups.extend(run.cgroup.clone());
         cx.tenants.update(&run);
-        let index = self.instances.len();
-        self.instances.push(Instance::new(run, false, cx.now));
-        // The mark is on disk before the process exists, unless the disk is full.
-        self.save(cx);
-        match file.and_then(|file| self.spawn(cx, &self.instances[index].run, file, cgroups)) {
-            Ok(started) => {
-                let instance = &mut self.instances[index];
-                instance.on_started(started);
+        let spawned = file.and_then(|file| self.spawn(cx, &run, file, cgroups));
+        let mut instance = Instance::new(run, false, cx.now);
+        match spawned {
+            Ok(guardian) => {
+                instance.on_spawned(guardian);
                 cx.tenants.update(&instance.run);
-                cx.events.push(Event::Started {
-                    program: self.name.clone(),
-                    process: instance.status(),
-                });
+                self.instances.push(instance);
             }
             Err(why) => {
-                self.instances[index].failure = Some(why);
-                self.on_exited(cx, index);
+                instance.failure = Some(why);
+                self.instances.push(instance);
+                self.on_exited(cx, self.instances.len() - 1);
             }
         }
     }
@@ -341,15 +373,13 @@ impl Supervised {
             variables.push(("ROLECAST_URL", cx.tenants.url().to_owned()));
             variables.push(("ROLECAST_TOKEN", cx.tenants.token(&run.mark)));
         }
-        // Without the directory it has no log.
-        let _ = create_public(&self.store.0);
         let purpose = Purpose::Program {
             log: self.store.log_path(run.instance),
             mark: run.mark.clone(),
             cgroups,
         };
         let mut service = run.launch.service(variables, purpose);
-        if let Some(file) = file.or_else(|| self.previously_resolved_file()) {
+        if let Some(file) = file {
             service.command[0] = text(&file);
         }
         service.start(&[

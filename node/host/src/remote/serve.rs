@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rolecast::{InboxItem, Node, NodeId, Responder};
+use rolecast::{Bytes, InboxItem, Node, NodeId, Responder};
 use tokio::fs::{self, File};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{FileHeader, HOST_ROLE, OTHER_VERSION, Order, RemoteRequest, RemoteResponse};
+use crate::background::detach;
 use crate::control::{Action, Request};
 use crate::daemon::Input;
 use crate::operator::Operator;
@@ -31,6 +32,13 @@ pub(crate) struct Server {
     /// The files that are being received, by their senders. Only an operator's order begins one.
     uploads: BTreeMap<NodeId, Upload>,
     uploads_begun: u64,
+}
+
+/// A request that waits for its turn.
+struct Received {
+    from: NodeId,
+    payload: Bytes,
+    responder: Responder,
 }
 
 struct Upload {
@@ -73,25 +81,54 @@ impl Server {
         }
     }
 
-    /// Answers until the node is closed.
-    pub(crate) async fn run(mut self) {
-        // An earlier daemon may have left files.
-        let _ = fs::remove_dir_all(&self.directory).await;
+    /// Answers until the node is closed. Orders take turns, and may wait for the disk; a request for the programs does neither.
+    pub(crate) async fn run(self) {
         let Ok(mut inbox) = self.node.register(HOST_ROLE).await else {
             return;
         };
-        while let Some(item) = inbox.next().await {
-            let InboxItem::Message(message) = item else {
-                continue;
-            };
-            let from = message.origin();
-            let (payload, Some(responder)) = message.into_parts() else {
-                continue;
-            };
+        let inputs = self.inputs.clone();
+        let (orders, queue) = mpsc::channel(WAITING_MAX);
+        let sorting = async move {
+            while let Some(item) = inbox.next().await {
+                let InboxItem::Message(message) = item else {
+                    continue;
+                };
+                let from = message.origin();
+                let (payload, Some(responder)) = message.into_parts() else {
+                    continue;
+                };
+                if let Ok((RemoteRequest::Programs, _)) = parse(&payload) {
+                    forward(&inputs, Request::Programs, Vec::new(), responder).await;
+                } else if let Ok(turn) = orders.try_reserve() {
+                    turn.send(Received {
+                        from,
+                        payload,
+                        responder,
+                    });
+                } else {
+                    let why = "too many orders wait at the daemon: check its disk, and try again";
+                    respond(responder, &Err(why.to_owned()));
+                }
+            }
+        };
+        tokio::join!(sorting, self.take_orders(queue));
+    }
+
+    async fn take_orders(mut self, mut queue: mpsc::Receiver<Received>) {
+        // An earlier daemon may have left files.
+        let _ = fs::remove_dir_all(&self.directory).await;
+        while let Some(Received {
+            from,
+            payload,
+            responder,
+        }) = queue.recv().await
+        {
             self.uploads
                 .retain(|_, upload| upload.last_piece_at.elapsed() < EXPIRY);
             match self.handle(from, &payload).await {
-                Ok(Outcome::Forward(request, file)) => self.forward(request, file, responder).await,
+                Ok(Outcome::Forward(request, file)) => {
+                    forward(&self.inputs, request, file, responder).await
+                }
                 Ok(Outcome::Respond(response)) => respond(responder, &Ok(response)),
                 Err(why) => respond(responder, &Err(why)),
             }
@@ -99,12 +136,8 @@ impl Server {
     }
 
     async fn handle(&mut self, from: NodeId, payload: &[u8]) -> Result<Outcome, String> {
-        let line = payload
-            .iter()
-            .take(LINE_BYTES_MAX)
-            .position(|byte| *byte == b'\n');
-        let (line, rest) = payload.split_at(line.ok_or(OTHER_VERSION)? + 1);
-        match serde_json::from_slice(line).map_err(|_| OTHER_VERSION)? {
+        let (request, rest) = parse(payload)?;
+        match request {
             RemoteRequest::Programs => Ok(Outcome::Forward(Request::Programs, Vec::new())),
             RemoteRequest::Challenge => Ok(Outcome::Respond(RemoteResponse::Challenge(
                 self.challenge()?,
@@ -279,24 +312,44 @@ impl Server {
         upload.file.flush().await.map_err(write_failed)?;
         self.begin_upload(from, upload.order, upload.paths).await
     }
-
-    async fn forward(&self, request: Request, file: Vec<TempFile>, responder: Responder) {
-        let (reply, response) = oneshot::channel();
-        let _ = self.inputs.send(Input::Request(request, reply)).await;
-        tokio::spawn(async move {
-            let response = response.await;
-            drop(file);
-            let response = response.unwrap_or_else(|_| Err("the daemon has ended".to_owned()));
-            respond(responder, &response.map(RemoteResponse::Programs));
-        });
-    }
 }
 
 impl Drop for TempFile {
     fn drop(&mut self) {
+        let file = std::mem::take(&mut self.0);
         // The next daemon removes what stays.
-        let _ = self.0.parent().map(std::fs::remove_dir_all);
+        detach(move || drop(file.parent().map(std::fs::remove_dir_all)));
     }
+}
+
+/// Splits a payload into its request and what follows that.
+fn parse(payload: &[u8]) -> Result<(RemoteRequest, &[u8]), &'static str> {
+    let line = payload
+        .iter()
+        .take(LINE_BYTES_MAX)
+        .position(|byte| *byte == b'\n');
+    let (line, rest) = payload.split_at(line.ok_or(OTHER_VERSION)? + 1);
+    Ok((
+        serde_json::from_slice(line).map_err(|_| OTHER_VERSION)?,
+        rest,
+    ))
+}
+
+/// Has the daemon's task answer a request.
+async fn forward(
+    inputs: &mpsc::Sender<Input>,
+    request: Request,
+    files: Vec<TempFile>,
+    responder: Responder,
+) {
+    let (reply, response) = oneshot::channel();
+    let _ = inputs.send(Input::Request(request, reply)).await;
+    tokio::spawn(async move {
+        let response = response.await;
+        drop(files);
+        let response = response.unwrap_or_else(|_| Err("the daemon has ended".to_owned()));
+        respond(responder, &response.map(RemoteResponse::Programs));
+    });
 }
 
 fn respond(responder: Responder, response: &Result<RemoteResponse, String>) {
@@ -314,6 +367,8 @@ const NOT_AS_SIGNED: &str =
     "the file is not the one that was signed: has it changed while it was sent?";
 /// A challenge expires after this time, and so does a stalled upload.
 const EXPIRY: Duration = Duration::from_secs(60);
+/// How many requests may wait for their turn. A command has one at a time.
+const WAITING_MAX: usize = 64;
 const LINE_BYTES_MAX: usize = 16 << 10;
 const FILE_BYTES_MAX: u64 = 4 << 30;
 
