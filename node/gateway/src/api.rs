@@ -50,6 +50,7 @@ use crate::http::headers;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
 use crate::http::query::Query;
+use crate::http::rounds::Rounds;
 use crate::http::turns::Turns;
 use crate::jobs::feeds::Feeds;
 use crate::jobs::tickets::Tickets;
@@ -205,6 +206,8 @@ pub(crate) struct Api {
     pub(crate) programs: Programs,
     pub(crate) counters: Counters,
     examiner: Examiner,
+    /// Why it is not safe to restart a node. Asking that needs no token.
+    restart_checks: Rounds<Option<String>>,
 }
 
 impl Api {
@@ -300,6 +303,7 @@ impl Api {
             clients: Clients::default(),
             programs: Programs::default(),
             counters: Counters::default(),
+            restart_checks: Rounds::default(),
         }
     }
 

@@ -7,4 +7,5 @@ pub(crate) mod ids;
 pub(crate) mod problem;
 pub(crate) mod public_url;
 pub(crate) mod query;
+pub(crate) mod rounds;
 pub(crate) mod turns;

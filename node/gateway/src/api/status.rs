@@ -76,7 +76,8 @@ impl Api {
                 "this node has not found the mesh: {why}"
             )));
         }
-        if is_strict && let Some(obstacle) = Box::pin(self.examiner.obstacle_to_restart()).await {
+        let ask = async { Box::pin(self.examiner.obstacle_to_restart()).await };
+        if is_strict && let Some(obstacle) = self.restart_checks.answer(ask).await {
             return Err(not_ready(format!(
                 "it is not safe to restart a node: {obstacle}"
             )));
