@@ -3,8 +3,8 @@
 //! This is the one place that knows all parts of the library, and wires them together.
 //! A node's own thread ends when the node is closed, by whatever cause.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::net::{SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use std::{io, thread};
 use rolecast_kept::Format;
 use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
 use rolecast_protocol::{Config, Engine, Limits};
-use rolecast_transport::{NodeKey, Transport, TransportConfig};
+use rolecast_transport::{BindError, NodeKey, Transport, TransportConfig};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tracing::subscriber::NoSubscriber;
@@ -52,13 +52,54 @@ impl NodeBuilder {
         start(self).await
     }
 
-    /// Makes those checks of a start that need neither the disk nor the network.
+    /// Fails as a start would, as far as that can be told without changing anything, and while an earlier incarnation still runs.
+    ///
+    /// It blocks its thread while it reads files. Attaching is not checked.
     #[doc(hidden)]
-    pub fn check(&self) -> Result<(), StartError> {
-        elector_seat(self)?;
-        Seeds::parse(&self.seeds, self.surroundings.resolver.clone())?;
-        let any_addr = SocketAddr::from(([0; 4], 0));
-        Ok(record(self, NodeId::from_bytes([0; 32]), any_addr).check()?)
+    pub fn check(self) -> Pin<Box<dyn Future<Output = Result<(), StartError>>>> {
+        Box::pin(check(self))
+    }
+}
+
+/// The steps of [`start_in_current_runtime`] that can be refused, in the same order.
+async fn check(mut builder: NodeBuilder) -> Result<(), StartError> {
+    let elector = elector_seat(&builder)?;
+    let resolver = builder.surroundings.resolver.clone();
+    let seeds = Seeds::parse(&builder.seeds, resolver.clone())?;
+    let listen = OwnAddress::look_up(&resolver, &builder)
+        .await?
+        .listen(&seeds);
+    let state = builder
+        .state_dir
+        .take()
+        .map(StateDir::inspect)
+        .transpose()?;
+    let key = || {
+        let stored = state.as_ref().map_or(Ok(None), StateDir::stored_key)?;
+        Ok(stored.unwrap_or_else(NodeKey::generate))
+    };
+    let source = std::mem::replace(&mut builder.trust, TrustSource::None);
+    let trust = OwnTrust::load(source, key)?.trust;
+    if trust.may().is_guest() && elector.is_some() {
+        return Err(trust::needs_secret("an elector"));
+    }
+    record(&builder, trust.node_id(), listen).check()?;
+    if let Some(state) = &state {
+        state.revocations()?;
+        if elector.is_some() {
+            Store::check(state)?;
+        }
+        state.stored_epoch()?;
+    }
+    if let Some(path) = &builder.store {
+        let elector = elector.map(|flag| (flag.seat, Size::at_start(flag, None)));
+        OpenStore::check(path, &store_config(&builder, path, elector)?)?;
+    }
+    match UdpSocket::bind(listen) {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            Err(BindError::of(listen, error).into())
+        }
+        _ => Ok(()),
     }
 }
 
@@ -80,6 +121,7 @@ fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, Start
 /// Starts the node in the current runtime.
 ///
 /// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
+/// A step that can be refused has its counterpart in [`check`].
 async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
     let is_seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
@@ -302,32 +344,10 @@ async fn open_store(
     let Some(path) = builder.store.take() else {
         return Ok(None);
     };
-    let refuse = |path, problem: &str| {
-        let problem = problem.to_owned();
-        Err(StartError::Store { path, problem })
-    };
-    let Some((seat, size)) = elector else {
-        return refuse(
-            path,
-            "only an elector keeps messages: make this node one, such as 1/1 on a single machine",
-        );
-    };
-    let format_max = match builder.store_format {
-        Some(2) => Format::V2,
-        Some(3) | None => Format::V3,
-        Some(_) => {
-            return refuse(
-                path,
-                "a store can stay on format 2, that of release 0.1.3, or have format 3",
-            );
-        }
-    };
+    let config = store_config(builder, &path, elector)?;
     let config = rolecast_kept::Config {
-        seat,
-        seats: size.seats,
-        format_max,
-        bytes_max: builder.store_bytes_max,
         seed: surroundings.engine_seed(),
+        ..config
     };
     let wall_ms = Clock::start(surroundings.clock()).wall_ms();
     #[cfg(feature = "simulation")]
@@ -336,10 +356,48 @@ async fn open_store(
         return OpenStore::simulated(path, disk, config, wall_ms).map(Some);
     }
     if surroundings.are_simulated() {
-        return refuse(path, "this simulated node has no disk");
+        return Err(unusable_store(&path, "this simulated node has no disk"));
     }
     let open = move || OpenStore::open(path, config, wall_ms);
     beside_the_runtime(open).await.map(Some)
+}
+
+/// The settings of the keeper, without its seed.
+fn store_config(
+    builder: &NodeBuilder,
+    path: &Path,
+    elector: Option<(u8, Size)>,
+) -> Result<rolecast_kept::Config, StartError> {
+    let Some((seat, size)) = elector else {
+        return Err(unusable_store(
+            path,
+            "only an elector keeps messages: make this node one, such as 1/1 on a single machine",
+        ));
+    };
+    let format_max = match builder.store_format {
+        Some(2) => Format::V2,
+        Some(3) | None => Format::V3,
+        Some(_) => {
+            return Err(unusable_store(
+                path,
+                "a store can stay on format 2, that of release 0.1.3, or have format 3",
+            ));
+        }
+    };
+    Ok(rolecast_kept::Config {
+        seat,
+        seats: size.seats,
+        format_max,
+        bytes_max: builder.store_bytes_max,
+        seed: 0,
+    })
+}
+
+fn unusable_store(path: &Path, problem: &str) -> StartError {
+    StartError::Store {
+        path: path.to_owned(),
+        problem: problem.to_owned(),
+    }
 }
 
 /// Adjusts the transport's limits to the engine's.

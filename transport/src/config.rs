@@ -127,3 +127,17 @@ pub enum BindError {
     #[error("a transport must be started inside a tokio runtime")]
     NoRuntime,
 }
+
+impl BindError {
+    /// Explains why a socket could not be bound to this address.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(addr: SocketAddr, error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::AddrInUse => BindError::InUse { addr },
+            io::ErrorKind::AddrNotAvailable => BindError::NotLocal { addr },
+            io::ErrorKind::PermissionDenied => BindError::NotPermitted { addr },
+            _ => BindError::Io(error),
+        }
+    }
+}

@@ -223,12 +223,7 @@ fn open(socket: Socket, dials: &Arc<Dials>) -> Result<Opened, BindError> {
     let socket = match socket {
         Socket::Abstract { socket, runtime } => return Ok((socket, runtime)),
         Socket::Bound(socket) => socket,
-        Socket::Bind(addr) => bind(addr).map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => BindError::InUse { addr },
-            io::ErrorKind::AddrNotAvailable => BindError::NotLocal { addr },
-            io::ErrorKind::PermissionDenied => BindError::NotPermitted { addr },
-            _ => BindError::Io(error),
-        })?,
+        Socket::Bind(addr) => bind(addr).map_err(|error| BindError::of(addr, error))?,
     };
     Ok(system(socket, dials)?)
 }

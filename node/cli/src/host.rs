@@ -7,3 +7,4 @@ pub(crate) mod other_hosts;
 pub(crate) mod program_logs;
 pub(crate) mod programs;
 pub(crate) mod reload;
+pub(crate) mod start_check;

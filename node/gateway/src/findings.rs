@@ -7,15 +7,14 @@ mod claims;
 mod machine;
 mod members;
 mod seats;
+mod start_check;
 mod work;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use rolecast::{KeeperInfo, Node, NodeId};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -24,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::machine::Machine;
+pub use self::start_check::{StartCheck, StartVerdict};
 use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
 use crate::describe::kept::{Keeper, KeptRole};
@@ -106,16 +106,6 @@ struct Answers {
     /// The names of credentials that expired while clients used them.
     expired_credentials: Vec<String>,
     machine: Machine,
-}
-
-/// Says why the node could not start again with its configuration as it is now, if it could not.
-#[derive(Clone)]
-pub struct StartCheck(pub Arc<dyn Fn() -> Option<String> + Send + Sync>);
-
-impl fmt::Debug for StartCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StartCheck").finish_non_exhaustive()
-    }
 }
 
 /// Finds what is wrong, from one node's point of view.
@@ -235,7 +225,8 @@ impl Examiner {
     /// Asks the electors and keepers, and adds what the node knows without asking.
     async fn ask_seats(&self) -> Answers {
         let node = &self.node;
-        let (electors, mut keepers) = tokio::join!(node.electors(), node.keepers());
+        let start = OptionFuture::from(self.start_check.as_ref().map(StartCheck::run));
+        let (electors, mut keepers, start) = tokio::join!(node.electors(), node.keepers(), start);
         let indexes = |keepers: &[KeeperInfo]| {
             let working = keepers.iter().filter(|keeper| keeper.trouble.is_none());
             Vec::from_iter(working.map(|keeper| keeper.commit_index))
@@ -255,7 +246,7 @@ impl Examiner {
             keepers: keepers.iter().map(Keeper::from).collect(),
             earlier_commit_index,
             lost_seats: self.history.lost_seats(),
-            machine: self.inspect_machine(&members),
+            machine: self.inspect_machine(&members, start.unwrap_or_default()),
             members,
             ..Answers::default()
         }
@@ -270,18 +261,16 @@ impl Examiner {
         Vec::new()
     }
 
-    fn inspect_machine(&self, members: &[Member]) -> Machine {
+    fn inspect_machine(&self, members: &[Member], start: StartVerdict) -> Machine {
         let is_other_node = |member: &Member| member.link != "self" && members::is_node(member);
         let ip = self.node.addr().ip();
         let refusals = self.refusals.iter().filter_map(|why| why.borrow().clone());
-        let mut refusals = Vec::from_iter(self.node.trust_refusal().into_iter().chain(refusals));
-        if let Some(StartCheck(check)) = self.start_check.as_ref().filter(|_| refusals.is_empty()) {
-            refusals.extend(check());
-        }
+        let refusals = Vec::from_iter(self.node.trust_refusal().into_iter().chain(refusals));
         Machine {
             is_alone: self.expects_others && !members.iter().any(is_other_node),
             lost_address: (self.had_address && machine::is_foreign(ip)).then_some(ip),
             refusals,
+            start,
             programs: Vec::new(),
             has_dialled: self.started.is_some_and(|at| at.elapsed() > DIALS_WITHIN),
         }
@@ -302,6 +291,17 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
     };
     if answers.members.iter().any(has_expired) {
         return Some("The certificate of a node, or its CA, has expired.".to_owned());
+    }
+    match answers.machine.start {
+        StartVerdict::Starts => {}
+        StartVerdict::Fails(_) => {
+            return Some(
+                "This node could not start again, and `rolecast doctor` says why.".to_owned(),
+            );
+        }
+        StartVerdict::Unknown => {
+            return Some("This node cannot read its files at present.".to_owned());
+        }
     }
     let mut found = machine::alone(answers);
     found.extend(seats::absent_electors(answers));

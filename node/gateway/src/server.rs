@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -88,6 +88,46 @@ pub struct Settings {
     pub allowed_origins: Vec<crate::Origin>,
     /// Whether the node must find other nodes before it is ready.
     pub expects_others: bool,
+}
+
+impl Settings {
+    /// Fails as [`Gateway::open`] would, except for an address that is in use. It blocks, and changes nothing.
+    ///
+    /// # Errors
+    /// The address is unknown, or needs a token, or the certificate cannot be used.
+    pub fn check(&self) -> Result<(), OpenError> {
+        self.certificate
+            .as_ref()
+            .map(Certificate::open)
+            .transpose()?;
+        let mut refusal = io::ErrorKind::AddrNotAvailable.into();
+        let addresses = self.address.to_socket_addrs();
+        for address in addresses.map_err(|error| self.cannot_listen(error))? {
+            match std::net::TcpListener::bind(address) {
+                Err(error) if error.kind() != io::ErrorKind::AddrInUse => refusal = error,
+                _ => return self.check_exposure(address),
+            }
+        }
+        Err(self.cannot_listen(refusal))
+    }
+
+    /// Refuses to serve other machines or other sites without a token.
+    fn check_exposure(&self, address: SocketAddr) -> Result<(), OpenError> {
+        if self.token.is_some() || !self.tokens.is_empty() {
+            Ok(())
+        } else if !self.allowed_origins.is_empty() {
+            Err(OpenError::OriginWithoutToken)
+        } else if !address.ip().is_loopback() {
+            Err(OpenError::NoToken { address })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn cannot_listen(&self, source: io::Error) -> OpenError {
+        let address = self.address.clone();
+        OpenError::Listen { address, source }
+    }
 }
 
 /// Why the gateway did not start.
@@ -173,20 +213,12 @@ impl Gateway {
         };
         keys.tokens.replace(token.as_deref(), tokens);
         let tls = keys.certificate.as_ref().map(Certificate::acceptor);
-        let failed = |source| OpenError::Listen {
-            address: address.clone(),
-            source,
-        };
+        let failed = |error| settings.cannot_listen(error);
         let socket = TcpListener::bind(address).await.map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
         let guard =
             Guard::new(keys.tokens.clone(), public_url.clone()).with_origins(allowed_origins);
-        if !guard.needs_token() && !allowed_origins.is_empty() {
-            return Err(OpenError::OriginWithoutToken);
-        }
-        if !guard.needs_token() && !address.ip().is_loopback() {
-            return Err(OpenError::NoToken { address });
-        }
+        settings.check_exposure(address)?;
         let listener = Listener {
             socket,
             address,

@@ -92,6 +92,16 @@ impl Store {
         Ok(store.with_used(used?.as_deref()))
     }
 
+    /// Fails as [`open`](Self::open) would, and writes nothing. It blocks.
+    pub(crate) fn check(state: &StateDir) -> Result<(), StartError> {
+        for name in [USED_FILE, STOPPED_FILE, BOOT_FILE, SIZE_FILE] {
+            read(&state.file(name))?;
+        }
+        let path = state.file(FILE);
+        let text = read(&path)?;
+        Store::new(Medium::Real(state.clone()), path, text, 0).map(drop)
+    }
+
     #[cfg(feature = "simulation")]
     pub(crate) fn simulated(
         disk: crate::node::layer::Disk,

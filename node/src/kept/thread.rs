@@ -28,7 +28,7 @@ use super::notices::Notices;
 use crate::Responder;
 use crate::electors::{KeeperNeeds, OwnSeat, Seating};
 use crate::error::StartError;
-use crate::node::layer::Core;
+use crate::node::layer::{Core, check_directory};
 use crate::runtime::decode;
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
@@ -116,6 +116,19 @@ impl OpenStore {
             unusable(&path, problem)
         })?;
         Self::load(path, Medium::Files { _lock: lock }, config, wall_ms)
+    }
+
+    /// Fails as [`open`](Self::open) would, unless that is for another keeper's lock. It changes nothing.
+    pub(crate) fn check(path: &Path, config: &Config) -> Result<(), StartError> {
+        check_limit(path, config)?;
+        let inspect = || {
+            check_directory(path)?;
+            if !path.exists() {
+                return Ok(());
+            }
+            Keeper::check(config.format_max, &mut Directory::open(path.to_owned())?)
+        };
+        inspect().map_err(|error| unusable(path, error.to_string()))
     }
 
     /// Opens a store on a simulated disk.

@@ -10,7 +10,9 @@ use rolecast::Node;
 use rolecast_gateway::findings::Examiner;
 use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, Request};
-use rolecast_host::{Daemon, Event, Hooks, Mesh, Refusals, Reloaded, ReloadedKeys, Tenants};
+use rolecast_host::{
+    Daemon, Event, Hooks, Mesh, Refusals, Reloaded, ReloadedKeys, Settings, Tenants,
+};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -24,16 +26,27 @@ use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::Output;
 use crate::terminal::style::{BAD, DIM, GOOD, NAME};
 
+/// A daemon that is ready to run.
+pub(crate) struct DaemonPlan {
+    pub(crate) config: DaemonConfig,
+    /// What the configuration says at the start.
+    pub(crate) settings: Settings,
+    pub(crate) mesh: Mesh,
+}
+
 /// Starts the programs, and has the gateway serve them.
 pub(crate) async fn start(
-    config: DaemonConfig,
+    plan: DaemonPlan,
     node: &Node,
-    mesh: Mesh,
     gateway: &mut Gateway,
     key_files: KeyFiles,
     mut end: Interrupt,
 ) -> Result<Started, Failure> {
-    let settings = config.read()?;
+    let DaemonPlan {
+        config,
+        settings,
+        mesh,
+    } = plan;
     let socket = settings.socket.clone();
     let (daemon, listener) = Daemon::open(settings).await.map_err(Failure::failed)?;
     let instances = Arc::new(Instances(daemon.tenants()));

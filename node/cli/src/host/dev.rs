@@ -81,9 +81,8 @@ pub(crate) fn run(args: DevArgs, output: &Output) -> Result<(), Failure> {
         settings,
         daemon: Some(daemon),
         development_dir: Some(dir),
-        start_check: None,
     };
-    node::run_plan(plan, output)?;
+    node::run_plan(plan, None, output)?;
     // A stale socket would hide that of another user's node from that user's commands.
     let _ = fs::remove_file(socket);
     Ok(())

@@ -1,10 +1,7 @@
 //! `rolecast node`: a node of the mesh that runs until it is told to stop.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -14,7 +11,7 @@ use rolecast::{Filter, Inbox, MeshEvent, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
 use rolecast_gateway::findings::StartCheck;
-use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
+use rolecast_host::{Daemon, Event, raise_file_limit};
 use serde_json::json;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc;
@@ -22,9 +19,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::children::orphans;
-use crate::host::daemon;
-use crate::host::dev;
+use crate::host::daemon::{self, DaemonPlan};
 use crate::host::reload::{KeyFiles, spawn_on_hangup};
+use crate::host::{dev, start_check};
 use crate::mesh::mesh_log::{MeshLog, registrations};
 use crate::mesh::session::{OnInterrupt, with_node};
 use crate::messaging::listen::take_up;
@@ -35,7 +32,6 @@ use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::{ElectorNumber, watch_seat};
 use crate::settings::http::{HttpOptions, open, repeated_admin_token};
 use crate::settings::node_options::{NodeOptions, Part, Settings};
-use crate::settings::secret_source::SecretSource;
 use crate::settings::store_options::StoreOptions;
 use crate::settings::trust::Trust;
 use crate::terminal::failure::Failure;
@@ -55,6 +51,9 @@ pub(crate) struct NodeArgs {
     /// Run as an elector: 2/3 is the second of three. Electors decide who owns a unique role, and the total order of messages
     #[arg(long, value_name = "SEAT/SEATS")]
     elector: Option<ElectorNumber>,
+    /// Start nothing and change nothing, but read the files as a start would, and fail as it would. The node may be running
+    #[arg(long)]
+    check: bool,
     #[command(flatten)]
     store: StoreOptions,
     #[command(flatten)]
@@ -69,7 +68,13 @@ pub(crate) struct Plan {
     pub(crate) daemon: Option<DaemonConfig>,
     /// The directory of `rolecast dev`, if that is the command.
     pub(crate) development_dir: Option<PathBuf>,
-    pub(crate) start_check: Option<StartCheck>,
+}
+
+/// What a plan runs beside the node itself.
+pub(crate) struct Parts {
+    roles: Vec<RoleName>,
+    pub(crate) http: Option<rolecast_gateway::Settings>,
+    pub(crate) daemon: Option<DaemonPlan>,
 }
 
 /// What the node says of itself when it starts.
@@ -86,18 +91,17 @@ struct Banner {
 
 /// Runs the node until Ctrl-C, and shows what happens in the mesh and what its roles receive.
 pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
-    let settings = args.settings(output)?;
-    let plan = Plan {
-        daemon: args.node.daemon(&settings)?,
-        start_check: args.into_start_check(&settings, output),
-        settings,
-        development_dir: None,
-    };
-    run_plan(plan, output)
+    if args.check {
+        return start_check::run(&args, output);
+    }
+    let plan = args.plan(output)?;
+    let start_check = start_check::for_restart(args, &plan.settings, output);
+    run_plan(plan, start_check, output)
 }
 
 impl NodeArgs {
-    fn settings(&self, output: &Output) -> Result<Settings, Failure> {
+    /// Reads the configuration and the secret, and changes nothing.
+    pub(crate) fn plan(&self, output: &Output) -> Result<Plan, Failure> {
         let mut settings = self.node.settings(Part::Daemon, output)?;
         settings.elector = self.elector.or(settings.elector);
         settings.store = self.store.clone().or(settings.store);
@@ -106,54 +110,60 @@ impl NodeArgs {
         if !self.roles.is_empty() {
             settings.roles.clone_from(&self.roles);
         }
-        Ok(settings)
+        Ok(Plan {
+            daemon: self.node.daemon(&settings)?,
+            settings,
+            development_dir: None,
+        })
     }
 
-    /// Repeats the checks of a start whenever the configuration differs from this one's. `None` if something comes from a pipe, which can be read only once.
-    fn into_start_check(self, first: &Settings, output: &Output) -> Option<StartCheck> {
-        if matches!(&first.trust, Trust::Secret(SecretSource::File(path)) if !path.is_file()) {
-            return None;
+    pub(crate) fn config_path(&self) -> Option<&Path> {
+        self.node.config_path()
+    }
+}
+
+impl Plan {
+    /// Reads the tokens and the programs, and changes nothing.
+    pub(crate) fn parts(&self, output: &Output) -> Result<Parts, Failure> {
+        let settings = &self.settings;
+        let roles = parse_roles(&settings.roles)?;
+        warn_of_foreign_wildcards(&roles, output);
+        let is_own = |seed: &String| settings.listen.as_ref() == Some(seed);
+        let expects_others = !settings.seeds.iter().all(is_own);
+        let http = settings.http.clone().settings(expects_others)?;
+        if let Some(http) = &http
+            && let Some(problem) = repeated_admin_token(http.token.as_deref(), &http.tokens)
+        {
+            output.warn(problem);
         }
-        let path = self.node.config_path().filter(|path| path.is_file())?;
-        let path = path.to_owned();
-        let text = fs::read(&path).ok()?;
-        let output = output.without_warnings();
-        Some(StartCheck(Arc::new(move || {
-            use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
-            let has_changed = match fs::read(&path) {
-                Ok(current) => current != text,
-                // Any other error, such as a lack of descriptors, says nothing about the file.
-                Err(error) => matches!(
-                    error.kind(),
-                    NotFound | PermissionDenied | IsADirectory | NotADirectory
-                ),
-            };
-            if !has_changed {
-                return None;
-            }
-            let checked = self.settings(&output).and_then(|settings| {
-                parse_roles(&settings.roles)?;
-                settings.http.clone().settings(false)?;
-                settings.check()
-            });
-            checked.err().map(|why| why.to_string())
-        })))
+        let daemon = match &self.daemon {
+            Some(config) => Some(DaemonPlan {
+                mesh: settings.mesh()?,
+                settings: config.read()?,
+                config: config.clone(),
+            }),
+            None => None,
+        };
+        Ok(Parts {
+            roles,
+            http,
+            daemon,
+        })
     }
 }
 
 /// Runs a node whose settings are complete.
-pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
+pub(crate) fn run_plan(
+    plan: Plan,
+    start_check: Option<StartCheck>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let Parts {
+        roles,
+        http,
+        daemon,
+    } = plan.parts(output)?;
     let settings = plan.settings;
-    let roles = parse_roles(&settings.roles)?;
-    warn_of_foreign_wildcards(&roles, output);
-    let is_own = |seed: &String| settings.listen.as_ref() == Some(seed);
-    let expects_others = !settings.seeds.iter().all(is_own);
-    let http = settings.http.clone().settings(expects_others)?;
-    if let Some(http) = &http
-        && let Some(problem) = repeated_admin_token(http.token.as_deref(), &http.tokens)
-    {
-        output.warn(problem);
-    }
     let reloads_on_hangup = plan.development_dir.is_none() && claim_hangup();
     let banner = Banner {
         seeds: settings.seeds.clone(),
@@ -164,19 +174,14 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         store: settings.store.dir.clone(),
         development_dir: plan.development_dir,
     };
-    let daemon = match plan.daemon {
-        Some(config) => {
-            let mesh = settings.mesh()?;
-            // The node would make the state directory with a umask that may lock the programs' users out. The daemon reports a failure.
-            let _ = create_public(&config.read()?.directory);
-            Some((config, mesh))
-        }
-        None => None,
-    };
+    if let Some(daemon) = &daemon {
+        // The node would make the state directory with a umask that may lock the programs' users out.
+        daemon.config.create_directory(&daemon.settings.directory);
+    }
     let runs_programs = daemon.is_some();
     let http_options = settings.http.clone();
-    // A full disk under the daemon's log must not end supervision.
-    let output = &output.clone().lossy(runs_programs);
+    // A full disk under its output ends only a node that is there to print messages.
+    let output = &output.clone().lossy(runs_programs || roles.is_empty());
     if runs_programs {
         orphans::leave_to_daemon();
     }
@@ -192,7 +197,7 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
         if !banner.other_seeds(node).is_empty() {
             gateway.report_being_alone();
         }
-        if let Some(check) = plan.start_check {
+        if let Some(check) = start_check {
             gateway.check_start_with(check);
         }
         let key_files = KeyFiles {
@@ -213,16 +218,9 @@ pub(crate) fn run_plan(plan: Plan, output: &Output) -> Result<(), Failure> {
             }
         }
         let (socket, programs, task) = match daemon {
-            Some((config, mesh)) => {
-                let daemon = daemon::start(
-                    config,
-                    node,
-                    mesh,
-                    &mut gateway,
-                    key_files.clone(),
-                    end.clone(),
-                )
-                .await?;
+            Some(plan) => {
+                let daemon =
+                    daemon::start(plan, node, &mut gateway, key_files.clone(), end.clone()).await?;
                 (Some(daemon.socket), Some(daemon.events), Some(daemon.task))
             }
             None => (None, None, None),
@@ -494,6 +492,8 @@ const EXAMPLES: &str = "Examples:
   rolecast node --http 127.0.0.1:7480
   # Read the settings from a file
   rolecast node --config node.toml
+  # Before a restart, find out whether it would start with that file
+  rolecast node --config node.toml --check
 
 The node prints the messages sent to its roles, and refuses requests.
 SIGHUP stops it if it runs in a terminal, and otherwise acts like `rolecast reload`.

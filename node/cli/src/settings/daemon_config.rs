@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
-use rolecast_host::{Settings, default_directory, default_socket};
+use rolecast_host::{Settings, create_public, default_directory, default_socket};
 
 use crate::settings::config_file::ConfigFile;
 use crate::settings::config_text::decode;
@@ -103,23 +103,32 @@ impl DaemonConfig {
         names.into_iter().filter(needs_restart).cloned().collect()
     }
 
+    /// Makes the directory of the programs, and keeps it theirs when a link in the path of the file is switched.
+    ///
+    /// If that fails, so does opening the directory, which says why.
+    pub(crate) fn create_directory(&self, directory: &Path) {
+        let _ = create_public(directory);
+        if let Some(alias) = self
+            .alias()
+            .filter(|_| directory == default_directory(&self.first))
+        {
+            let _ = create_public(parent(&alias)).and_then(|()| symlink(directory, &alias));
+        }
+    }
+
     /// The directory of the programs without `state-dir`: the same however the path is spelled, and after a link in it was switched.
     fn usual_directory(&self) -> PathBuf {
-        let real = default_directory(&self.first);
-        let alias = default_directory(&self.spelled);
+        let pinned = self.alias().and_then(|alias| fs::read_link(alias).ok());
+        pinned.unwrap_or_else(|| default_directory(&self.first))
+    }
+
+    /// Where a link to that directory lies, if the path of the file leads through links.
+    fn alias(&self) -> Option<PathBuf> {
         let goes_up = self
             .spelled
             .components()
             .any(|part| part == Component::ParentDir);
-        if alias == real || goes_up {
-            return real;
-        }
-        fs::read_link(&alias).unwrap_or_else(|_| {
-            // If this fails, so does opening the directory itself, which says why.
-            let _ =
-                rolecast_host::create_public(parent(&alias)).and_then(|()| symlink(&real, &alias));
-            real
-        })
+        (self.spelled != self.first && !goes_up).then(|| default_directory(&self.spelled))
     }
 }
 

@@ -70,6 +70,11 @@ impl HttpOptions {
         }
     }
 
+    pub(crate) fn files(&self) -> impl Iterator<Item = &Path> {
+        let files = [&self.token_file, &self.tokens, &self.cert, &self.key];
+        files.into_iter().filter_map(Option::as_deref)
+    }
+
     /// The operator's token, and those with limited rights.
     pub(crate) fn read_tokens(&self) -> Result<(Option<String>, Vec<Token>), Failure> {
         let token = self.token_file.as_deref().map(read_token).transpose()?;
@@ -134,12 +139,21 @@ pub(crate) fn repeated_admin_token(admin: Option<&str>, limited: &[Token]) -> Op
 /// Begins to listen.
 pub(crate) async fn open(settings: &Settings) -> Result<Gateway, Failure> {
     let opened = Gateway::open(settings).await;
-    opened.map_err(|error| match error {
+    opened.map_err(|error| open_failure(&error))
+}
+
+/// Fails as [`open`] would, and changes nothing.
+pub(crate) fn check(settings: &Settings) -> Result<(), Failure> {
+    settings.check().map_err(|error| open_failure(&error))
+}
+
+fn open_failure(error: &OpenError) -> Failure {
+    match error {
         OpenError::Listen { .. } => {
             Failure::failed(format!("{error}; choose another address with --http"))
         }
         _ => Failure::usage(error.to_string()),
-    })
+    }
 }
 
 /// An address as people write it: a port alone is one of this machine.

@@ -412,25 +412,32 @@ impl Settings {
         })
     }
 
-    /// Makes those checks of [`Settings::start`] that need neither the disk nor the network.
-    pub(crate) fn check(self) -> Result<(), Failure> {
-        let builder = seated(self.builder, self.elector);
-        builder.check().map_err(|error| start_failure(&error))
+    /// Fails as [`Settings::start`] would, and changes nothing. It blocks on files.
+    pub(crate) async fn check(self) -> Result<(), Failure> {
+        let checked = self.into_builder().check().await;
+        checked.map_err(|error| start_failure(&error))
     }
 
     /// Starts the node; no other command takes its key as long as the second is kept.
-    pub(crate) async fn start(self) -> Result<(Node, Option<OwnKey>), Failure> {
-        let mut own = take(self.key.as_deref()).await?;
+    pub(crate) async fn start(mut self) -> Result<(Node, Option<OwnKey>), Failure> {
+        let key = self.key.take();
+        let mut own = take(key.as_deref()).await?;
         // Threads that share a node's tasks wake each other for every packet.
-        let builder = self.builder.limits(self.limits).own_thread();
-        let builder = self.store.apply(seated(builder, self.elector));
-        let node = builder.start().await;
+        let node = self.into_builder().own_thread().start().await;
         let node = node.map_err(|error| start_failure(&error))?;
         if own.is_none() {
             // It has just been made.
-            own = take(self.key.as_deref()).await?;
+            own = take(key.as_deref()).await?;
         }
         Ok((node, own))
+    }
+
+    fn into_builder(self) -> NodeBuilder {
+        let builder = self.store.apply(self.builder.limits(self.limits));
+        match self.elector {
+            Some(ElectorNumber { seat, seats }) => builder.elector(seat, seats),
+            None => builder,
+        }
     }
 }
 
@@ -442,13 +449,6 @@ impl From<MeshProfile> for Profile {
             MeshProfile::Local => Profile::Local,
             MeshProfile::Fast => Profile::Fast,
         }
-    }
-}
-
-fn seated(builder: NodeBuilder, elector: Option<ElectorNumber>) -> NodeBuilder {
-    match elector {
-        Some(ElectorNumber { seat, seats }) => builder.elector(seat, seats),
-        None => builder,
     }
 }
 

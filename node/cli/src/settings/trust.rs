@@ -124,6 +124,14 @@ impl Trust {
         }
     }
 
+    pub(crate) fn files(&self) -> Vec<&Path> {
+        match self {
+            Trust::Secret(SecretSource::File(file)) | Trust::Credential(file) => vec![file],
+            Trust::Certificates { ca, cert, key } => vec![ca, cert, key],
+            Trust::Secret(SecretSource::Variable(_)) | Trust::Daemon(_) => Vec::new(),
+        }
+    }
+
     /// Whether a certificate was chosen that the flags do not name: it is the identity of the node that it was configured for.
     pub(crate) fn is_of_another(&self, flags: &TrustFiles) -> bool {
         matches!(self, Trust::Certificates { .. }) && !flags.certificates.is_any()

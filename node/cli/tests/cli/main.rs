@@ -1,5 +1,6 @@
 //! Tests of the `rolecast` command: the real binary in real processes.
 
+mod check;
 mod dev;
 mod ending;
 mod http;

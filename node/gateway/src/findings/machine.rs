@@ -6,7 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use serde_json::Value;
 
 use super::members::{id, is_node, names};
-use super::{Answers, Finding};
+use super::{Answers, Finding, StartVerdict};
 
 /// What a node knows of itself. A command that has just joined knows none of it.
 #[derive(Debug, Default)]
@@ -17,6 +17,7 @@ pub(super) struct Machine {
     pub(super) lost_address: Option<IpAddr>,
     /// Why it does not use what its files hold.
     pub(super) refusals: Vec<String>,
+    pub(super) start: StartVerdict,
     /// As `rolecast programs --json` shows them. Those of other machines have a `host`.
     pub(super) programs: Vec<Value>,
     /// Whether it has run long enough to have dialled every node.
@@ -40,6 +41,13 @@ pub(super) fn lost_address(answers: &Answers) -> Vec<Finding> {
 }
 
 pub(super) fn refused_files(answers: &Answers) -> Vec<Finding> {
+    if let StartVerdict::Fails(why) = &answers.machine.start
+        && answers.machine.refusals.is_empty()
+    {
+        let problem = format!("This node could not start again ({why}).");
+        let remedy = "Do not restart the node until `rolecast node --check` passes.";
+        return vec![Finding::warning("refused-file", problem, remedy)];
+    }
     let describe = |why| {
         let problem =
             format!("This node has refused a changed file ({why}), and goes on with what it had.");

@@ -81,7 +81,7 @@ fn readyz() -> Route {
         )
         .access(Need::NoToken, Scope::Anyone)
         .for_monitoring()
-        .takes([query("restart", Kind::Flag, "Also whether it is safe to restart a node: every seat votes, and every keeper is up to date")])
+        .takes([query("restart", Kind::Flag, "Also whether it is safe to restart a node: every seat votes, every keeper is up to date, and this node could start again")])
         .answers(Success::new(200, "It does"))
 }
 
