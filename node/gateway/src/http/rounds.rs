@@ -66,12 +66,12 @@ mod tests {
             asked.set(asked.get() + 1);
             let began = Instant::now();
             sleep(Duration::from_millis(20)).await;
-            began
+            Some(began)
         };
         let request = async |ms| {
             sleep(Duration::from_millis(ms)).await;
             let arrived = Instant::now();
-            assert!(rounds.answer(ask()).await >= arrived);
+            assert!(rounds.answer(ask()).await >= Some(arrived));
             assert!(arrived.elapsed() < 2 * INTERVAL);
         };
         join_all((0..1_000).map(request)).await;
