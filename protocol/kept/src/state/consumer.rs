@@ -31,7 +31,7 @@ pub(crate) struct Consumer {
     /// The filters of workers that wait for their turn. The messages that match only these stay pending, and are not delivered.
     pub(crate) reserved: Vec<Reserved>,
     /// It gets no message below this position.
-    pub(super) first_position: u64,
+    pub(crate) first_position: u64,
     /// The messages that it has neither finished nor given up.
     pub(crate) pending: Ranges,
     /// Those of them that have had an attempt.
