@@ -26,6 +26,7 @@
 //! | `thread.rs` | that thread, which alone touches the disk |
 //! | `notices.rs` | what that thread logs for operators |
 //! | `pulse.rs` | whether that thread has stalled |
+//! | `meter.rs` | how long it waits for its disk |
 //! | `directory.rs` | its files |
 //! | `delivering.rs` | the leader's task for one consumer |
 
@@ -41,6 +42,7 @@ mod finding;
 mod handle;
 mod info;
 mod keeping;
+mod meter;
 mod notices;
 mod options;
 mod pulse;

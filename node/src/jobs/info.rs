@@ -74,6 +74,10 @@ pub struct KeptQueueInfo {
     pub dead: u64,
     /// The age of the oldest job that has not ended.
     pub oldest: Duration,
+    /// The longest time for which such a job has been due. Unlike `oldest`, it leaves delays out.
+    pub overdue: Duration,
+    /// Whether its consumer is [paused](crate::Kept::pause), so that none of them begins.
+    pub is_paused: bool,
 }
 
 impl QueueInfo {
@@ -112,7 +116,13 @@ pub struct WorkerInfo {
 
 impl Node {
     /// The queues that have a worker, or a job in the memory of a client, by their names.
-    pub(crate) async fn queues_in_memory(&self) -> Vec<QueueInfo> {
+    ///
+    /// It looks at up to `limit` names after `after`, and returns the last of them too if more follow.
+    pub(crate) async fn queues_in_memory(
+        &self,
+        after: &str,
+        limit: usize,
+    ) -> (Vec<QueueInfo>, Option<String>) {
         let mut queues: BTreeMap<RoleName, Parties> = BTreeMap::new();
         for member in self.members().await {
             for role in &member.roles {
@@ -127,9 +137,16 @@ impl Node {
         for backlog in self.core().backlogs().all() {
             queues.entry(backlog.queue.clone()).or_default().own = backlog.summary();
         }
+        queues.retain(|name, _| name.as_str() > after);
+        let count = queues.len().min(limit);
+        let last = queues
+            .keys()
+            .take(count)
+            .next_back()
+            .filter(|_| count < queues.len());
+        let last = last.map(RoleName::to_string);
         let mut asked = FutureSet::new();
-        let count = queues.len();
-        for (name, parties) in queues {
+        for (name, parties) in queues.into_iter().take(count) {
             asked.push(info(self.core(), name, parties));
         }
         let mut infos = Vec::new();
@@ -138,7 +155,7 @@ impl Node {
         }
         let mut infos: Vec<QueueInfo> = infos.into_iter().flatten().collect();
         infos.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        infos
+        (infos, last)
     }
 }
 

@@ -142,10 +142,16 @@ impl Attempts {
         let leader = self.leader.as_deref().unwrap_or(&core.keepers().leader);
         let address = leader.find(core, deadline).await?;
         let within = ANSWERED_WITHIN * (1 << self.unanswered.min(DOUBLINGS_MAX));
+        let delay = leader.delay();
         let within = deadline.min(deadline_in(
-            within + self.wait + core.electors().timing.slack,
+            within + delay + self.wait + core.electors().timing.slack,
         ));
-        let error = match request(core, address, query.clone(), within, self.is_urgent).await {
+        let late_at = deadline_in(ANSWERED_WITHIN);
+        let reply = request(core, address, query.clone(), within, self.is_urgent).await;
+        if !delay.is_zero() && Instant::now() < late_at {
+            leader.on_quick_answer();
+        }
+        let error = match reply {
             Ok(Reply::Elsewhere(_)) => KeptError::unavailable(Trouble::Electing),
             // This node has checked its rights itself.
             Ok(Reply::Refused) if self.needs_upgrade => return Err(KeptError::NeedsUpgrade),

@@ -24,6 +24,8 @@ use crate::runtime::future_set::FutureSet;
 
 /// The timeout of a query for a keeper's status.
 const STATUS_WITHIN: Duration = Duration::from_millis(750);
+/// No leader reports a longer delay.
+const DELAY_MAX: Duration = Duration::from_secs(40);
 const SILENT: &str = "no keeper answers";
 const GONE: &str = "the store that this node has used is gone, and the mesh has another one: start the keepers of the former, or restart this node to use the other";
 
@@ -56,6 +58,8 @@ struct Known {
     address: Option<Address>,
     /// The id of the last store that this node has used.
     store: Option<u64>,
+    /// How much later than usual it may answer, because the disks are slow.
+    delay: Duration,
 }
 
 impl KnownLeader {
@@ -85,6 +89,7 @@ impl KnownLeader {
                     *self.known() = Known {
                         address: Some(leader.address),
                         store: leader.store().or(own),
+                        delay: leader.delay(),
                     };
                     Ok(leader.address)
                 }
@@ -106,13 +111,23 @@ impl KnownLeader {
         self.known().store
     }
 
+    /// How much later than usual the leader may answer.
+    pub(super) fn delay(&self) -> Duration {
+        self.known().delay
+    }
+
+    /// The disks may have recovered. If not, a query times out, and the next search says so.
+    pub(super) fn on_quick_answer(&self) {
+        self.known().delay /= 2;
+    }
+
     /// Stops using a keeper, unless another query has found the next leader already.
     pub(super) fn forget(&self, address: Address) {
         self.known().address.take_if(|known| *known == address);
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        // Both fields are well-formed at every point.
+        // Its fields are well-formed at every point.
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -124,6 +139,11 @@ impl Probe {
 
     fn store(&self) -> Option<u64> {
         self.affiliation()?.store
+    }
+
+    fn delay(&self) -> Duration {
+        let delay = self.status.as_ref().map(|status| status.health.delay());
+        delay.unwrap_or_default().min(DELAY_MAX)
     }
 
     fn is_leader(&self) -> bool {

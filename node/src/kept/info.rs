@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use rolecast_kept::{
-    ConsumerStatus, Format, KeeperStatus, Participation, Query, Recovery, Reply, RoleStatus,
-    Trouble,
+    ConsumerStatus, Format, Health, KeeperStatus, Participation, Query, Recovery, Reply,
+    RoleStatus, Trouble,
 };
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
@@ -21,9 +21,6 @@ use crate::runtime::encode;
 /// How long a recovery waits for all keepers, and how long it may take to write a checkpoint.
 const KEEPERS_WITHIN: Duration = Duration::from_secs(10);
 const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
-
-/// A keeper whose thread has not run for this long does not work.
-const HANGS_AFTER: Duration = Duration::from_secs(3);
 
 /// What a role has on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +42,8 @@ pub struct KeptInfo {
     pub bytes_max: Option<u64>,
     /// The age of the oldest waiting message.
     pub oldest: Option<Duration>,
+    /// The longest time for which a waiting message has been due. Unlike `oldest`, it leaves delays out.
+    pub overdue: Duration,
     /// The position of the next message.
     pub next_position: u64,
     /// The number of keys.
@@ -67,6 +66,8 @@ pub struct ConsumerInfo {
     pub expired: u64,
     /// The age of the oldest waiting message.
     pub oldest: Option<Duration>,
+    /// The longest time for which a waiting message has been due. Unlike `oldest`, it leaves delays out.
+    pub overdue: Duration,
     /// Which messages it takes.
     pub filter: Filter,
     /// How often a message may fail, if that was set.
@@ -119,6 +120,18 @@ pub struct KeeperInfo {
     pub format: Option<u8>,
     /// Whether it [keeps the store](crate::NodeBuilder::store_format) from changing to the latest format.
     pub holds_format_back: bool,
+    /// Of the leader: the size of the last batch of messages that it has refused, for as long as the store has no room for that.
+    pub refused_bytes: Option<u64>,
+    /// How many syncs it has made since it started. Releases up to 0.1.3 report 0 for this and for the fields below.
+    pub syncs: u64,
+    /// How long those have taken together.
+    pub synced: Duration,
+    /// The mean time of its last few syncs.
+    pub recent_sync: Duration,
+    /// For how long it has been waiting for its disk, if that hangs.
+    pub disk_wait: Option<Duration>,
+    /// How often it has seen the leader change since it started.
+    pub leader_changes: u64,
     /// The other keepers that claim its seat.
     pub others: Vec<KeeperInfo>,
 }
@@ -165,7 +178,7 @@ impl Kept {
     /// # Errors
     /// The role is invalid, or the keepers do not answer.
     pub async fn info(&self) -> Result<Option<KeptInfo>, KeptError> {
-        Ok(roles(&self.core, Some(self.role()?)).await?.pop())
+        Ok(roles(&self.core, Some(self.role()?), None, 1).await?.pop())
     }
 }
 
@@ -177,7 +190,22 @@ impl Node {
     /// # Errors
     /// The keepers do not answer within [`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT).
     pub async fn kept_roles(&self) -> Result<Vec<KeptInfo>, KeptError> {
-        roles(&self.core(), None).await
+        roles(&self.core(), None, None, usize::MAX).await
+    }
+
+    /// For a gateway: the first so many of the [roles](Self::kept_roles) after a name.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// As for `kept_roles`.
+    #[doc(hidden)]
+    pub async fn kept_roles_after(
+        &self,
+        after: Option<RoleName>,
+        limit: usize,
+    ) -> Result<Vec<KeptInfo>, KeptError> {
+        roles(&self.core(), None, after, limit).await
     }
 
     /// The keepers that this node knows of at the moment, one for each seat.
@@ -218,10 +246,11 @@ impl Node {
     /// The state of this node's keeper, if it has a [store](crate::NodeBuilder::store).
     #[must_use]
     pub fn own_keeper(&self) -> Option<KeeperInfo> {
-        let mut status = self.core().keepers().own().clone()?;
-        if self.core().keepers().pulse().silence() > HANGS_AFTER {
-            status.is_leader = false;
-            status.trouble = Some(Trouble::Stopped("its disk does not answer".to_owned()));
+        let core = self.core();
+        let mut status = core.keepers().own().clone()?;
+        let pulse = core.keepers().pulse();
+        if pulse.hangs() {
+            pulse.mark_stalled(&mut status);
         }
         Some(KeeperInfo::of(self.id(), status))
     }
@@ -271,18 +300,28 @@ impl Node {
     }
 }
 
-async fn roles(core: &Core, only: Option<RoleName>) -> Result<Vec<KeptInfo>, KeptError> {
+async fn roles(
+    core: &Core,
+    only: Option<RoleName>,
+    after: Option<RoleName>,
+    limit: usize,
+) -> Result<Vec<KeptInfo>, KeptError> {
     let mut all: Vec<KeptInfo> = Vec::new();
     loop {
         let only = only.clone();
-        let after = all.last().map(|last| last.role.clone());
+        let after = all
+            .last()
+            .map(|last| &last.role)
+            .or(after.as_ref())
+            .cloned();
         let Reply::Roles(page, has_more) =
             client::read(core, &Query::Roles { only, after }).await?
         else {
             return Err(KeptError::unexpected());
         };
         all.extend(page.into_iter().map(KeptInfo::new));
-        if !has_more {
+        if !has_more || all.len() >= limit {
+            all.truncate(limit);
             return Ok(all);
         }
     }
@@ -336,6 +375,7 @@ impl KeptInfo {
             bytes: status.bytes,
             bytes_max: status.bytes_max,
             oldest: status.oldest_ms.map(Duration::from_millis),
+            overdue: Duration::from_millis(status.overdue_ms),
             next_position: status.next_position,
             keys: status.keys,
             consumers: status
@@ -359,6 +399,7 @@ impl ConsumerInfo {
             dead: status.dead,
             expired: status.expired,
             oldest: status.oldest_ms.map(Duration::from_millis),
+            overdue: Duration::from_millis(status.overdue_ms),
             filter: filter.unwrap_or_default(),
             attempts: status.settings.attempts,
             is_in_order: status.settings.is_in_order == Some(true),
@@ -371,6 +412,9 @@ impl ConsumerInfo {
 }
 
 impl KeeperInfo {
+    /// A disk whose [recent syncs](Self::recent_sync) take this long is slow.
+    pub const SLOW_SYNC: Duration = Health::SLOW_SYNC;
+
     fn new(probe: Probe) -> Self {
         let Probe { seat, status, .. } = probe;
         let node = probe.address.node;
@@ -391,6 +435,12 @@ impl KeeperInfo {
             has_held_messages: false,
             format: None,
             holds_format_back: false,
+            refused_bytes: None,
+            syncs: 0,
+            synced: Duration::ZERO,
+            recent_sync: Duration::ZERO,
+            disk_wait: None,
+            leader_changes: 0,
             others: Vec::new(),
         };
         status.map_or_else(silent, |status| KeeperInfo::of(node, status))
@@ -411,6 +461,12 @@ impl KeeperInfo {
             has_held_messages: affiliation.is_some_and(|own| own.has_held_messages),
             format: affiliation.map(|own| own.format.number()),
             holds_format_back: affiliation.is_some_and(|own| own.format_max < Format::LATEST),
+            refused_bytes: status.health.refused_bytes,
+            syncs: status.health.syncs,
+            synced: status.health.synced,
+            recent_sync: status.health.recent_sync,
+            disk_wait: status.health.disk_wait,
+            leader_changes: status.health.leader_changes,
             others: Vec::new(),
             seat: status.seat,
             seats: status.seats,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, Order, Release, Reply, Trouble};
+use rolecast_kept::{ConsumerId, KeeperStatus, Order, Query, Release, Reply, Trouble};
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
@@ -17,6 +17,7 @@ use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
 use super::{keeper_channel, keeper_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::encode;
 use crate::runtime::future_set::FutureSet;
 use crate::{Channel, HolderChanges, Inbox, InboxItem};
 
@@ -56,6 +57,8 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             in_flight_bytes: BTreeMap::new(),
             orders: BTreeMap::new(),
             delivery_tasks: JoinSet::new(),
+            status_query: encode(&Query::Status),
+            is_hang_logged: false,
         };
         task.run().await;
         task.stop().await;
@@ -77,6 +80,8 @@ struct KeeperTask {
     /// The channel to each consumer's task.
     orders: BTreeMap<ConsumerId, mpsc::UnboundedSender<Order>>,
     delivery_tasks: JoinSet<()>,
+    status_query: Bytes,
+    is_hang_logged: bool,
 }
 
 impl KeeperTask {
@@ -112,6 +117,7 @@ impl KeeperTask {
                 event = self.events.recv() => self.on_event(event?).await?,
                 count = inbox.next_many(&mut items, ITEMS_MAX) => {
                     (count > 0).then_some(())?;
+                    self.log_hang();
                     items.drain(..).for_each(|item| self.on_item(item));
                 }
                 count = next_many(self.seat_inbox.as_mut(), &mut seat_items) => {
@@ -158,12 +164,39 @@ impl KeeperTask {
         };
         let from = message.origin();
         let input = match message.into_parts() {
+            (query, Some(responder)) if query == self.status_query => match self.held_up_status() {
+                Some(status) => return send_reply(responder, &Reply::Status(status)),
+                None => Input::Query(from, query, responder),
+            },
             (query, Some(responder)) => Input::Query(from, query, responder),
             (packet, None) if self.core.rights_of(from).is_all() => Input::Packet(from, packet),
             _ => return,
         };
         if let Some(Input::Query(_, _, responder)) = self.inputs.offer(input) {
             send_reply(responder, &Reply::Unavailable(Trouble::Busy));
+        }
+    }
+
+    /// The keeper's status, if its disk keeps its thread from answering in time.
+    fn held_up_status(&self) -> Option<KeeperStatus> {
+        let keepers = self.core.keepers();
+        let mut status = keepers.own().clone()?;
+        let pulse = keepers.pulse();
+        if pulse.is_stalled() {
+            pulse.mark_stalled(&mut status);
+        }
+        pulse.is_held_up().then_some(status)
+    }
+
+    /// A thread that hangs cannot say so itself.
+    fn log_hang(&mut self) {
+        let pulse = self.core.keepers().pulse();
+        let cause = pulse.hangs().then(|| pulse.cause());
+        drop(pulse);
+        if !std::mem::replace(&mut self.is_hang_logged, cause.is_some())
+            && let Some(cause) = cause
+        {
+            tracing::warn!(seat = self.seat, "this keeper does not work: {cause}");
         }
     }
 

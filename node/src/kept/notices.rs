@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use rolecast_kept::{Expiry, KeeperStatus, Trouble};
+use rolecast_kept::{Expiry, Health, KeeperStatus, Trouble};
 use rolecast_membership::{RoleName, Time};
 
 /// A trouble is logged once it has lasted this long.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
-/// How often a keeper without room says so.
-const FULL_LOGGED_EVERY: Duration = Duration::from_secs(600);
+/// How often a keeper logs that it is full, refuses messages, or has a slow disk.
+const LOGGED_EVERY: Duration = Duration::from_secs(600);
 /// How often expired messages are logged, and for how many consumers by name.
 const EXPIRIES_LOGGED_EVERY: Duration = Duration::from_secs(60);
 const EXPIRY_LINES_MAX: usize = 20;
@@ -20,6 +20,8 @@ pub(super) struct Notices {
     was_leader: bool,
     had_missing: bool,
     full_logged_at: Option<Time>,
+    refusal_logged_at: Option<Time>,
+    slowness_logged_at: Option<Time>,
     trouble: Option<Lasting>,
     /// The messages that have expired unprocessed since the last line, by role and consumer.
     expired: BTreeMap<(RoleName, Option<String>), u64>,
@@ -50,7 +52,7 @@ impl Notices {
         if !std::mem::replace(&mut self.was_leader, status.is_leader) && status.is_leader {
             tracing::info!(seat, "this node leads the keepers");
         }
-        if status.room_bytes == 0 && take_turn(&mut self.full_logged_at, FULL_LOGGED_EVERY, now) {
+        if status.room_bytes == 0 && take_turn(&mut self.full_logged_at, LOGGED_EVERY, now) {
             tracing::warn!(
                 seat,
                 store = %path.display(),
@@ -63,11 +65,30 @@ impl Notices {
                 "the store lacks intact copies of some messages, and asks the other keepers for them"
             );
         }
+        self.log_health(status, path, now);
         self.log_trouble(status, now);
         if !self.expired.is_empty()
             && take_turn(&mut self.expiries_logged_at, EXPIRIES_LOGGED_EVERY, now)
         {
             self.log_expiries();
+        }
+    }
+
+    fn log_health(&mut self, status: &KeeperStatus, path: &Path, now: Time) {
+        if let Some(bytes) = status.health.refused_bytes
+            && take_turn(&mut self.refusal_logged_at, LOGGED_EVERY, now)
+        {
+            tracing::warn!(
+                bytes,
+                "the store is full, and refuses messages: let consumers catch up, free disk space, or raise `--store-max`"
+            );
+        }
+        let sync = status.health.recent_sync;
+        if sync >= Health::SLOW_SYNC && take_turn(&mut self.slowness_logged_at, LOGGED_EVERY, now) {
+            tracing::warn!(
+                seat = status.seat, store = %path.display(), ?sync,
+                "this keeper's disk is slow: look for other load on it, or for a fault"
+            );
         }
     }
 

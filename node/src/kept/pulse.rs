@@ -2,40 +2,80 @@
 //!
 //! A leader that has stalled may have been replaced, and its successor may have finished the messages that it holds.
 //! So it returns them, and hands them out again only after another commit.
+//! A turn that is no longer than its slow disk has made the recent ones is no stall.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use rolecast_kept::{KeeperStatus, TICK, Trouble};
 use tokio::time::Instant;
+
+use super::meter::Meter;
 
 /// A thread takes a turn four times a second, and the other keepers replace a leader that misses four.
 const STALL: Duration = Duration::from_secs(1);
+/// After a stall of this length, the keeper is not ready, and the log says so.
+const HANG: Duration = Duration::from_secs(3);
 /// How long a thread that resumes may go on reading what was sent before its stall.
 const BACKLOG: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct Pulse {
+    pub(super) meter: Arc<Meter>,
     turned_at: Option<Instant>,
+    /// By how much the longest recent turn has exceeded a tick.
+    slack: Duration,
     /// The end of the last stall, with its backlog.
     steady_from: Option<Instant>,
 }
 
 impl Pulse {
-    pub(super) fn on_turn(&mut self) {
+    pub(super) fn on_turn(&mut self, longest_turn: Duration) {
         let now = Instant::now();
-        if self.silence() > STALL {
+        if self.is_stalled() {
             self.steady_from = Some(now + BACKLOG);
         }
         self.turned_at = Some(now);
-    }
-
-    /// The time since the last turn.
-    pub(super) fn silence(&self) -> Duration {
-        self.turned_at.map_or(Duration::ZERO, |at| at.elapsed())
+        self.slack = longest_turn.saturating_sub(TICK);
     }
 
     /// Whether the thread has not stalled since this time.
     pub(super) fn has_run_since(&self, at: Instant) -> bool {
-        self.silence() <= STALL && self.steady_from <= Some(at)
+        !self.is_stalled() && self.steady_from <= Some(at)
+    }
+
+    /// Whether its disk would make the thread's answer to a query late.
+    pub(super) fn is_held_up(&self) -> bool {
+        !self.slack.is_zero() || self.meter.is_waiting() && self.silence() > TICK
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.silence() > STALL + self.slack
+    }
+
+    pub(super) fn hangs(&self) -> bool {
+        self.silence() > HANG + self.slack
+    }
+
+    /// Corrects the status that the thread has published before its stall.
+    pub(super) fn mark_stalled(&self, status: &mut KeeperStatus) {
+        status.is_leader = false;
+        status.trouble = Some(Trouble::Stopped(self.cause().to_owned()));
+        status.health.disk_wait = self.meter.is_waiting().then(|| self.silence());
+    }
+
+    /// Why the thread has stalled.
+    pub(super) fn cause(&self) -> &'static str {
+        if self.meter.is_waiting() {
+            "its disk does not answer"
+        } else {
+            "its thread does not run"
+        }
+    }
+
+    /// The time since the last turn.
+    fn silence(&self) -> Duration {
+        self.turned_at.map_or(Duration::ZERO, |at| at.elapsed())
     }
 }
 
@@ -47,13 +87,16 @@ mod tests {
     async fn what_was_held_during_a_stall_or_just_after_it_is_stale() {
         let mut pulse = Pulse::default();
         let before = Instant::now();
-        pulse.on_turn();
+        pulse.on_turn(Duration::ZERO);
         assert!(pulse.has_run_since(before));
         tokio::time::advance(2 * STALL).await;
         assert!(!pulse.has_run_since(before), "the thread has not noticed");
-        pulse.on_turn();
+        pulse.on_turn(2 * STALL);
         assert!(!pulse.has_run_since(before) && !pulse.has_run_since(Instant::now()));
         tokio::time::advance(BACKLOG).await;
-        assert!(pulse.has_run_since(Instant::now()) && !pulse.has_run_since(before));
+        let after = Instant::now();
+        assert!(pulse.has_run_since(after) && !pulse.has_run_since(before));
+        tokio::time::advance(2 * STALL).await;
+        assert!(pulse.has_run_since(after), "its disk is known to be slow");
     }
 }

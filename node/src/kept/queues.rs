@@ -46,20 +46,45 @@ impl Node {
     /// # }
     /// ```
     pub async fn queues(&self) -> Vec<QueueInfo> {
+        self.queues_after("", usize::MAX).await.0
+    }
+
+    /// For a gateway: up to `limit` of the [queues](Self::queues) after a name, and the name after which to go on if more may follow.
+    ///
+    /// Cancel safe.
+    #[doc(hidden)]
+    pub async fn queues_after(
+        &self,
+        after: &str,
+        limit: usize,
+    ) -> (Vec<QueueInfo>, Option<String>) {
         let core = self.core();
-        let (in_memory, kept) = tokio::join!(self.queues_in_memory(), kept_queues(&core));
+        let ((in_memory, last), kept) =
+            tokio::join!(self.queues_in_memory(after, limit), kept_queues(&core));
         let by_name = in_memory
             .into_iter()
             .map(|queue| (queue.name.clone(), queue));
         let mut queues: BTreeMap<String, QueueInfo> = by_name.collect();
-        for (name, kept) in kept.unwrap_or_default() {
+        let is_in_page =
+            |name: &str| name > after && last.as_deref().is_none_or(|last| name <= last);
+        for (name, kept) in kept
+            .into_iter()
+            .flatten()
+            .filter(|(name, _)| is_in_page(name))
+        {
             if kept != KeptQueueInfo::default() || queues.contains_key(&name) {
                 let queue = queues.entry(name.clone()).or_default();
                 queue.name = name;
                 queue.kept = Some(kept);
             }
         }
-        queues.into_values().collect()
+        let has_more = queues.len() > limit;
+        let page = Vec::from_iter(queues.into_values().take(limit));
+        let next = page
+            .last()
+            .filter(|_| has_more)
+            .map(|queue| queue.name.clone());
+        (page, next.or(last))
     }
 }
 
@@ -145,6 +170,8 @@ fn info_of(consumer: &ConsumerStatus) -> KeptQueueInfo {
         running: jobs.running,
         dead: consumer.dead,
         oldest: Duration::from_millis(consumer.oldest_ms.unwrap_or(0)),
+        overdue: Duration::from_millis(consumer.overdue_ms),
+        is_paused: consumer.tuning.is_paused == Some(true),
     }
 }
 

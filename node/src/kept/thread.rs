@@ -14,9 +14,9 @@ use bytes::Bytes;
 #[cfg(feature = "simulation")]
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    ANCHOR_FILE, AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Keeper, KeeperStatus,
-    Now, OpenError, Order, Output, Participation, Query, QueryId, Release, Reply, TICK, Trouble,
-    is_scarcity,
+    ANCHOR_FILE, AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Health, Keeper,
+    KeeperStatus, Now, OpenError, Order, Output, Participation, Query, QueryId, Release, Reply,
+    TICK, Trouble, is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
@@ -24,6 +24,7 @@ use rolecast_queue::AttemptId;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::directory::{Directory, Lock};
+use super::meter::{Meter, Metered};
 use super::notices::Notices;
 use crate::Responder;
 use crate::electors::{KeeperNeeds, OwnSeat, Seating};
@@ -54,6 +55,7 @@ pub(crate) struct OpenStore {
     /// Set if space, memory or descriptors were too scarce to open the store. The node runs without its keeper until that is over.
     start_error: Option<io::Error>,
     medium: Medium,
+    meter: Arc<Meter>,
 }
 
 /// Where a store lies.
@@ -155,6 +157,7 @@ impl OpenStore {
             keeper: None,
             start_error: None,
             medium,
+            meter: Arc::default(),
         };
         let time = Time::ZERO;
         match store.reopen(Now { time, wall_ms }) {
@@ -170,11 +173,17 @@ impl OpenStore {
     fn reopen(&mut self, now: Now) -> Result<(), OpenError> {
         self.config.seed = self.config.seed.wrapping_add(1);
         let disk: Box<dyn Disk> = match &self.medium {
-            Medium::Files { .. } => Box::new(Directory::open(self.path.clone())?),
+            Medium::Files { .. } => Box::new(Metered {
+                disk: Directory::open(self.path.clone())?,
+                meter: Arc::clone(&self.meter),
+            }),
             #[cfg(feature = "simulation")]
             Medium::Simulated(disk) => Box::new(disk.clone()),
         };
-        let keeper = Keeper::open(now, self.config, disk)?;
+        let keeper = Keeper::open(now, self.config, disk);
+        // No turn takes as long as this.
+        self.meter.take_syncs();
+        let keeper = keeper?;
         if let Some(damage) = keeper.damage() {
             tracing::error!(
                 store = %self.path.display(), damage,
@@ -244,6 +253,7 @@ pub(super) fn spawn(
 ) -> io::Result<Inputs> {
     let (sender, inputs) = mpsc::channel();
     let waiting_bytes = Arc::new(AtomicUsize::new(0));
+    core.keepers().pulse().meter = Arc::clone(&store.meter);
     let mut thread = KeeperThread {
         store,
         core: core.clone(),
@@ -273,8 +283,9 @@ pub(super) fn spawn(
         waiting_bytes,
     };
     #[cfg(feature = "simulation")]
-    if matches!(thread.store.medium, Medium::Simulated(_)) {
-        core.spawn(thread.run_simulated(Arc::clone(&inputs.arrived)));
+    if let Medium::Simulated(disk) = &thread.store.medium {
+        let disk = disk.clone();
+        core.spawn(thread.run_simulated(disk, Arc::clone(&inputs.arrived)));
         return Ok(inputs);
     }
     let span = tracing::Span::current();
@@ -320,6 +331,7 @@ impl KeeperThread {
                 first => first.ok(),
             };
             self.begin_turn(first);
+            self.flush();
             self.end_turn();
         }
         self.close();
@@ -327,7 +339,8 @@ impl KeeperThread {
 
     /// Takes the same turns as a task of a simulated process. Each sync takes time, so a crash can come before it.
     #[cfg(feature = "simulation")]
-    async fn run_simulated(mut self, arrived: Arc<tokio::sync::Notify>) {
+    async fn run_simulated(mut self, disk: SimDisk, arrived: Arc<tokio::sync::Notify>) {
+        let meter = Arc::clone(&self.store.meter);
         while !self.is_stopping {
             if self.waiting_bytes.load(Ordering::Relaxed) == 0 {
                 // The turn is due after a timeout too.
@@ -337,11 +350,21 @@ impl KeeperThread {
                 Err(mpsc::TryRecvError::Disconnected) => Some(Input::Stop),
                 first => first.ok(),
             };
+            let earlier_syncs = disk.lock().counts.syncs;
             self.begin_turn(first);
             tokio::time::sleep(SIMULATED_SYNC).await;
-            while matches!(&self.store.medium, Medium::Simulated(disk) if disk.lock().is_stalled) {
-                tokio::time::sleep(TICK).await;
+            while disk.lock().is_stalled {
+                meter.simulate(0, tokio::time::sleep(TICK)).await;
             }
+            self.flush();
+            let syncs = disk.lock().counts.syncs - earlier_syncs;
+            let time = disk.lock().sync_time * syncs as u32;
+            let synced = async {
+                if !time.is_zero() {
+                    tokio::time::sleep(time).await;
+                }
+            };
+            meter.simulate(syncs, synced).await;
             self.end_turn();
         }
         self.close();
@@ -382,7 +405,8 @@ impl KeeperThread {
     fn check_presence(&mut self) {
         let keeper = self.store.keeper.as_ref();
         let is_intact = keeper.is_some_and(|keeper| keeper.damage().is_none());
-        let exists = self.store.path.join(ANCHOR_FILE).try_exists();
+        let anchor = self.store.path.join(ANCHOR_FILE);
+        let exists = self.store.meter.read(|| anchor.try_exists());
         self.is_deleted = is_intact && matches!(exists, Ok(false));
     }
 
@@ -412,12 +436,21 @@ impl KeeperThread {
         self.carry_out();
     }
 
-    /// Syncs, and sends the rest.
-    fn end_turn(&mut self) {
+    fn flush(&mut self) {
         if let Some(keeper) = self.working_keeper()
             && let Err(error) = keeper.flush()
         {
             self.fail(&error);
+        }
+    }
+
+    /// Sends what has waited for the sync.
+    fn end_turn(&mut self) {
+        let now = self.now();
+        if let Some(syncs) = self.store.meter.take_syncs()
+            && let Some(keeper) = &mut self.store.keeper
+        {
+            keeper.handle_syncs(now, syncs);
         }
         self.carry_out();
         if self.now().time.since(self.published_at) >= TICK / 4 || !self.stands_for_seat {
@@ -501,7 +534,8 @@ impl KeeperThread {
     }
 
     fn carry_out(&mut self) {
-        self.core.keepers().pulse().on_turn();
+        let longest_turn = self.store.keeper.as_ref().map(Keeper::longest_turn);
+        (self.core.keepers().pulse()).on_turn(longest_turn.unwrap_or_default());
         let mut packets: BTreeMap<NodeId, Vec<u8>> = BTreeMap::new();
         // The task ends only with its node.
         let tell = |event| drop(self.events.send(event));
@@ -594,6 +628,7 @@ impl KeeperThread {
                 missing: 0,
                 commit_index: 0,
                 affiliation: None,
+                health: Health::default(),
             },
         }
     }

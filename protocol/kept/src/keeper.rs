@@ -5,8 +5,9 @@
 //! 1. It hands in all messages and queries that have arrived, so that they share one sync.
 //! 2. It calls [`Keeper::advance`] and carries out the outputs. A leader's entries leave now, and its followers write them while it does.
 //! 3. It calls [`Keeper::flush`], which blocks on the disk, and carries out the outputs. Every other message to a peer leaves only now.
+//! 4. It reports how long the disk has taken, with [`Keeper::handle_syncs`].
 //!
-//! So a keeper whose disk hangs sends no heartbeats, and is replaced.
+//! So a keeper whose disk hangs sends no heartbeats, and is replaced; `pace.rs` tells that from a slow disk.
 //! After any error the keeper has to be dropped: what its disk holds is unknown.
 
 mod admission;
@@ -19,6 +20,7 @@ mod index;
 mod joining;
 mod leading;
 mod leases;
+pub(crate) mod pace;
 pub(crate) mod peers;
 mod purging;
 mod reading;
@@ -46,13 +48,16 @@ use siphasher::sip::SipHasher13;
 use self::attempts::{AttemptEvent, Delivery};
 use self::joining::{Comparing, Latest};
 use self::leading::{Leader, LeaderState};
+use self::pace::Pace;
 use self::peers::Peers;
 use self::transfer::Transfers;
 use crate::canary::planted;
 use crate::command::{ConsumerId, Format};
 use crate::disk::Disk;
 use crate::peer::{Body, Envelope, Relay, format_of};
-use crate::query::{Affiliation, Expiry, KeeperStatus, Participation, Query, Reply, Trouble};
+use crate::query::{
+    Affiliation, Expiry, Health, KeeperStatus, Participation, Query, Reply, Trouble,
+};
 use crate::state::Effect;
 use crate::store::{Group, OpenError, Store};
 
@@ -165,6 +170,10 @@ pub struct Keeper {
     replica_step: u64,
     transfers: Transfers,
     leading: Option<LeaderState>,
+    pace: Pace,
+    /// The configuration and the term of the last leader that it has known.
+    last_leader: Option<(u64, Term)>,
+    leader_changes: u64,
     isolated_ticks: u8,
     /// For how many more ticks it does not campaign.
     abstaining_ticks: u8,
@@ -207,6 +216,9 @@ impl Keeper {
             replica_step: 0,
             transfers: Transfers::default(),
             leading: None,
+            pace: Pace::default(),
+            last_leader: None,
+            leader_changes: 0,
             isolated_ticks: 0,
             abstaining_ticks: 0,
             refusing_since: None,
@@ -263,6 +275,15 @@ impl Keeper {
                 participation: self.participation(),
                 rival: self.rival(),
             }),
+            health: Health {
+                syncs: self.pace.total.count,
+                synced: self.pace.total.time,
+                recent_sync: self.pace.recent_sync(),
+                turn: self.pace.tick.max(self.longest_turn()),
+                disk_wait: None,
+                leader_changes: self.leader_changes,
+                refused_bytes: (self.leading.as_ref()).and_then(|own| Some(own.refusal?.bytes)),
+            },
         }
     }
 
@@ -431,6 +452,9 @@ impl Keeper {
 
     /// Syncs all changes, and releases the messages that depend on them.
     pub fn flush(&mut self) -> io::Result<()> {
+        if self.is_probe_due() && !self.store.is_dirty() {
+            self.store.probe()?;
+        }
         self.store.flush()?;
         self.outputs.extend(self.held.drain(..));
         if let Phase::Voting(replica) = &mut self.phase {
@@ -457,18 +481,38 @@ impl Keeper {
 
 impl Keeper {
     fn tick(&mut self) -> io::Result<()> {
-        self.peers.tick();
+        let is_counted = self.count_tick();
+        self.peers.tick(is_counted);
         self.store.tick();
+        if is_counted {
+            self.tick_replica();
+        } else if let Phase::Voting(replica) = &mut self.phase {
+            replica.tick_without_timers();
+        }
+        self.follow_replica();
+        self.note_leader();
+        if let Some(mut leader) = self.leader() {
+            leader.tick()?;
+        } else {
+            self.store.state.forget_removed();
+        }
+        if is_counted {
+            self.tick_transfers();
+        }
+        self.compare()?;
+        self.report_to_all();
+        self.mark_end_when_idle()
+    }
+
+    fn tick_replica(&mut self) {
         let is_unfit = self.should_leave_the_lead();
         self.abstaining_ticks = if is_unfit {
             ABSTAINING_TICKS
         } else {
             self.abstaining_ticks.saturating_sub(1)
         };
-        let has_refused = self
-            .leading
-            .as_ref()
-            .is_some_and(|leading| leading.has_refused);
+        let leading = self.leading.as_mut();
+        let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.may_make_way));
         if is_unfit && has_refused {
             self.follow_replica();
             self.vote();
@@ -485,16 +529,20 @@ impl Keeper {
                 self.isolated_ticks.saturating_add(1)
             };
         }
-        self.follow_replica();
-        if let Some(mut leader) = self.leader() {
-            leader.tick()?;
-        } else {
-            self.store.state.forget_removed();
+    }
+
+    /// Counts the elections that had a winner. A leader that goes on in the next configuration has won none.
+    fn note_leader(&mut self) {
+        let Phase::Voting(replica) = &self.phase else {
+            return;
+        };
+        let term = replica.terms().term;
+        if replica.has_leader()
+            && let Some((step, last)) = self.last_leader.replace((self.replica_step, term))
+            && (last.voter != term.voter || step == self.replica_step && last != term)
+        {
+            self.leader_changes += 1;
         }
-        self.tick_transfers();
-        self.compare()?;
-        self.report_to_all();
-        self.mark_end_when_idle()
     }
 
     /// Does for a keeper that is killed what [`close`](Self::close) does, without delaying any entry.

@@ -14,6 +14,7 @@
 //! | `keeper/purging.rs` | which messages a purge removes |
 //! | `keeper/rights.rs` | which queries a node may make |
 //! | `keeper/clock.rs` | the store's time, and how it outlasts a leader |
+//! | `keeper/pace.rs` | how timeouts adapt to slow disks |
 //! | `keeper/space.rs` | whose lack of room stops the sends |
 //! | `keeper/admission.rs` | which workers may take a consumer's messages |
 //! | `keeper/index.rs` | which messages could start, and what the others wait for |
@@ -54,6 +55,7 @@ pub use backup::{Backup, BackupError, BackupProgress};
 pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Format, Tuning};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
 pub use keeper::attempts::{AttemptEvent, Delivery};
+pub use keeper::pace::Syncs;
 pub use keeper::peers::Release;
 pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
 pub use lease::{
@@ -66,9 +68,9 @@ pub use message::{
 };
 pub use peer::Envelope;
 pub use query::{
-    Affiliation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, JobCounts, KeeperStatus,
-    Limit, Outcome, Page, Participation, Query, Recovery, Reply, Rival, RoleStatus, Start,
-    StoreOptions, Stored, Trouble,
+    Affiliation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, Health, JobCounts,
+    KeeperStatus, Limit, Outcome, Page, Participation, Query, Recovery, Reply, Rival, RoleStatus,
+    Start, StoreOptions, Stored, Trouble,
 };
 pub use state::{ID_WINDOW, IDS_MAX};
 pub use store::{ANCHOR_FILE, BYTES_MIN, OpenError};

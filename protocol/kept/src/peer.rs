@@ -125,6 +125,8 @@ pub(crate) struct Details {
     pub(crate) has_caught_up: bool,
     /// Whether its node is about to shut down.
     pub(crate) is_leaving: bool,
+    /// See [`Keeper::longest_turn`](crate::Keeper::longest_turn).
+    pub(crate) longest_turn_ms: u16,
 }
 
 /// What a keeper's directory is worth.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
@@ -366,6 +367,9 @@ pub struct RoleStatus {
     /// Its limit for `bytes`. It travels in the supplement of the reply.
     #[serde(skip)]
     pub bytes_max: Option<u64>,
+    /// The longest time for which a waiting message has been due. It travels in the supplement too.
+    #[serde(skip)]
+    pub overdue_ms: u64,
 }
 
 /// One consumer's progress.
@@ -393,6 +397,9 @@ pub struct ConsumerStatus {
     /// Its further settings. They travel in the supplement too.
     #[serde(skip)]
     pub tuning: Tuning,
+    /// The longest time for which a waiting message has been due. It travels in the supplement too.
+    #[serde(skip)]
+    pub overdue_ms: u64,
 }
 
 /// How many of a consumer's unfinished messages are in each phase. The others wait.
@@ -443,6 +450,39 @@ pub struct KeeperStatus {
     /// `None` for a keeper of an earlier release. It travels in the supplement of the reply.
     #[serde(skip)]
     pub affiliation: Option<Affiliation>,
+    /// All zero for a keeper of an earlier release. It travels in the supplement too.
+    #[serde(skip)]
+    pub health: Health,
+}
+
+/// How well a keeper works.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Health {
+    /// The syncs since its store was opened.
+    pub syncs: u64,
+    /// How long those have taken together.
+    pub synced: Duration,
+    /// The mean time of the last few.
+    pub recent_sync: Duration,
+    /// How long a turn may take, of this keeper or of a majority: at least a tick.
+    pub turn: Duration,
+    /// For how long it has been waiting for its disk, if that hangs. Only its driver can tell.
+    pub disk_wait: Option<Duration>,
+    /// How often it has seen the leader change since its store was opened.
+    pub leader_changes: u64,
+    /// Of a leader: the size of the last batch that it has refused, while there is no room for that.
+    pub refused_bytes: Option<u64>,
+}
+
+impl Health {
+    /// A guess: with syncs of this length, a send takes about a second.
+    pub const SLOW_SYNC: Duration = Duration::from_millis(500);
+
+    /// How much longer than usual the leader may take to answer. A query can wait for a turn, a follower's two, and the leader's next.
+    #[must_use]
+    pub fn delay(&self) -> Duration {
+        self.turn.saturating_sub(crate::TICK).saturating_mul(4)
+    }
 }
 
 /// To which store a keeper belongs, and how.

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 use std::{fmt, io};
 
 use rand::rngs::ChaCha8Rng;
@@ -46,6 +47,8 @@ pub struct Directory {
     pub unreadable_file: Option<String>,
     /// Whether syncs hang. Only the driver of a simulated node looks at this.
     pub is_stalled: bool,
+    /// How long each sync takes. Only a driver looks at this.
+    pub sync_time: Duration,
     /// The size of the stores that were moved aside.
     set_aside_bytes: u64,
     /// What was done to it.
@@ -70,6 +73,8 @@ pub struct Counts {
     pub set_aside: u64,
     /// The files that did not fit.
     pub refused: u64,
+    /// The syncs of files and of names.
+    pub syncs: u64,
     /// The syncs that have failed.
     pub failed_syncs: u64,
 }
@@ -103,6 +108,7 @@ impl SimDisk {
             scarcity: None,
             unreadable_file: None,
             is_stalled: false,
+            sync_time: Duration::ZERO,
             set_aside_bytes: 0,
             counts: Counts::default(),
         })))
@@ -277,6 +283,7 @@ impl Disk for SimDisk {
 
     fn create(&mut self, name: &str, bytes: u64) -> io::Result<()> {
         let mut all = self.lock();
+        all.counts.syncs += 1;
         let had_failed = all.fails_after == Some(0) && all.rng.random();
         let mut result = all.begin_change();
         if had_failed {
@@ -336,6 +343,7 @@ impl Disk for SimDisk {
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         let all = &mut *self.lock();
+        all.counts.syncs += 1;
         let result = all.begin_change();
         let inode = all.inode(name)?;
         let file = all.files.get_mut(&inode).expect("it has a name");
@@ -385,6 +393,7 @@ impl Disk for SimDisk {
     fn sync_directory(&mut self) -> io::Result<()> {
         let all = &mut *self.lock();
         all.begin_change()?;
+        all.counts.syncs += 1;
         all.durable_names = all.names.clone();
         all.unsynced_names.clear();
         let names = &all.names;

@@ -299,6 +299,14 @@ impl Store {
         Ok(())
     }
 
+    /// Makes a sync that changes nothing, for the driver to measure.
+    pub(crate) fn probe(&mut self) -> io::Result<()> {
+        if self.damage.is_some() {
+            return Ok(());
+        }
+        self.journal.sync_seal()
+    }
+
     /// Records in the anchor where the log ends. Without that, the loss of its last frames looks as if they were never written.
     pub(crate) fn mark_end(&mut self) -> io::Result<()> {
         if self.damage.is_some() {

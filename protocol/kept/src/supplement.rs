@@ -5,18 +5,19 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::Tuning;
-use crate::query::{Affiliation, JobCounts, Limit, Reply, Stored};
+use crate::query::{Affiliation, Health, JobCounts, Limit, Reply, RoleStatus, Stored};
 
 #[derive(Serialize, Deserialize)]
 enum Supplement {
     /// The true outcomes of a batch.
     Stored(Vec<Stored>),
-    /// Release 0.1.3 lacks the second list, which has an item for each consumer of each role.
+    /// Release 0.1.3 lacks the later lists. The second has an item for each consumer of each role, and the third has the `overdue_ms` of each role and its consumers.
     Roles(
         Vec<RoleDetails>,
         #[serde(deserialize_with = "rolecast_queue::or_default")] Vec<(u64, Tuning)>,
+        #[serde(deserialize_with = "rolecast_queue::or_default")] Vec<u64>,
     ),
-    Status(Option<Affiliation>),
+    Status(Option<Affiliation>, Health),
     Recovery {
         follows_resize: bool,
     },
@@ -61,13 +62,17 @@ impl Reply {
                 });
                 let consumers = roles.iter().flat_map(|role| &role.consumers);
                 let further = consumers.map(|own| (own.discarded, own.tuning));
+                let overdue = roles.iter().flat_map(|role| {
+                    let consumers = role.consumers.iter().map(|own| own.overdue_ms);
+                    [role.overdue_ms].into_iter().chain(consumers)
+                });
                 postcard::to_stdvec(&(
                     self,
-                    Supplement::Roles(details.collect(), further.collect()),
+                    Supplement::Roles(details.collect(), further.collect(), overdue.collect()),
                 ))
             }
             Reply::Status(status) => {
-                postcard::to_stdvec(&(self, Supplement::Status(status.affiliation)))
+                postcard::to_stdvec(&(self, Supplement::Status(status.affiliation, status.health)))
             }
             Reply::Recovery(recovery) => {
                 let follows_resize = recovery.follows_resize;
@@ -84,7 +89,7 @@ impl Reply {
         let (mut reply, rest) = postcard::take_from_bytes(bytes).ok()?;
         match (&mut reply, postcard::from_bytes(rest)) {
             (_, Ok(Supplement::Stored(outcomes))) => reply = Reply::Stored(outcomes),
-            (Reply::Roles(roles, _), Ok(Supplement::Roles(details, further))) => {
+            (Reply::Roles(roles, _), Ok(Supplement::Roles(details, further, overdue))) => {
                 let mut further = further.into_iter();
                 for (role, details) in roles.iter_mut().zip(details) {
                     role.bytes_max = details.bytes_max;
@@ -94,9 +99,12 @@ impl Reply {
                         (consumer.discarded, consumer.tuning) = further.next().unwrap_or_default();
                     }
                 }
+                set_overdue(roles, overdue);
             }
-            (Reply::Status(status), Ok(Supplement::Status(affiliation))) => {
+            (Reply::Roles(roles, _), _) => set_overdue(roles, Vec::new()),
+            (Reply::Status(status), Ok(Supplement::Status(affiliation, health))) => {
                 status.affiliation = affiliation;
+                status.health = health;
             }
             (Reply::Recovery(recovery), Ok(Supplement::Recovery { follows_resize })) => {
                 recovery.follows_resize = follows_resize;
@@ -104,6 +112,22 @@ impl Reply {
             _ => {}
         }
         Some(reply)
+    }
+}
+
+/// An earlier release reports only the age of the oldest message, which says nothing if that one may be scheduled.
+fn set_overdue(roles: &mut [RoleStatus], reported_ms: Vec<u64>) {
+    let mut reported_ms = reported_ms.into_iter();
+    let mut next = |oldest_ms: Option<u64>, is_age_enough: bool| {
+        let estimate = oldest_ms.filter(|_| is_age_enough);
+        reported_ms.next().or(estimate).unwrap_or(0)
+    };
+    for role in roles {
+        let are_all_due = role.consumers.iter().all(|own| own.jobs.scheduled == 0);
+        role.overdue_ms = next(role.oldest_ms, are_all_due);
+        for consumer in &mut role.consumers {
+            consumer.overdue_ms = next(consumer.oldest_ms, consumer.jobs.scheduled == 0);
+        }
     }
 }
 

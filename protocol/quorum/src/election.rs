@@ -194,6 +194,16 @@ impl Election {
         (heartbeat, should_campaign)
     }
 
+    /// The heartbeat to send between two ticks.
+    pub(crate) fn heartbeat(&self, term: Term, commit_index: LogIndex) -> Heartbeat {
+        Heartbeat {
+            term,
+            hears_leader: self.hears_leader(term),
+            has_live_leader: self.has_live_leader,
+            commit_index,
+        }
+    }
+
     /// Whether a follower with this commit index hears the leader of `term`, and keeps up with it.
     pub(crate) fn is_up_to_date(&self, term: Term, commit_index: LogIndex) -> bool {
         // The leader's last heartbeat may have overtaken its entries.

@@ -442,6 +442,22 @@ impl<M: StateMachine> Replica<M> {
         self.advance_timers(random, false);
     }
 
+    /// Sends the heartbeats and the unsent entries of a [`tick`](Self::tick), but advances no timer.
+    pub fn tick_without_timers(&mut self) {
+        let last_index = self.log.last_index();
+        let commit_index = self.log.commit_index();
+        let heartbeat = self.election.heartbeat(self.term, commit_index);
+        self.broadcast(|| Message::Heartbeat(heartbeat));
+        for voter in 0..self.voters {
+            if let RaftRole::Leader(leader) = &self.role
+                && (leader.followers[voter].sent_commit < commit_index
+                    || leader.followers[voter].sent_index < last_index)
+            {
+                self.send_append(voter);
+            }
+        }
+    }
+
     fn advance_timers(&mut self, random: u64, may_campaign: bool) {
         let role_kind = match self.role {
             RaftRole::Follower => RoleKind::Follower,

@@ -5,6 +5,7 @@ mod canaries;
 mod electors;
 mod gateway;
 mod kept;
+mod kept_disks;
 mod kept_jobs;
 mod kept_members;
 mod planted;

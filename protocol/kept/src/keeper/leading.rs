@@ -21,6 +21,7 @@ use super::leases::Reporters;
 use super::peers::Peers;
 use super::reading::Reads;
 use super::scheduler::{Fetched, Scheduler};
+use super::space::Refusal;
 use super::transfer::missing_after;
 use super::{Config, Now, Order, Output, QueryId, store_log};
 use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format};
@@ -55,6 +56,10 @@ pub(super) struct LeaderState {
     is_tidying: bool,
     /// Whether it has refused a batch for lack of room since the last tick.
     pub(super) has_refused: bool,
+    /// The same since the last stretched tick.
+    pub(super) may_make_way: bool,
+    /// The last batch that it has refused, for as long as that would not fit.
+    pub(super) refusal: Option<Refusal>,
     /// The roles whose schedulers and waiting queries have to be looked at.
     pub(super) changed: BTreeSet<RoleName>,
     /// When a message is due next, in the store's time.
@@ -139,6 +144,8 @@ impl LeaderState {
             proposals: BTreeMap::new(),
             is_tidying: false,
             has_refused: false,
+            may_make_way: false,
+            refusal: None,
             changed: BTreeSet::new(),
             due_ms: None,
             schedulers: BTreeMap::new(),
@@ -313,8 +320,7 @@ impl Leader<'_> {
             cost += INDEX_BYTES;
             roles.insert(item.role);
         }
-        if !self.have_peers_room(cost) || !self.store.admit(cost)? {
-            self.state.has_refused = true;
+        if !self.admit(cost)? {
             let items = message::items(&batch.bytes);
             let known: Vec<_> = items
                 .map(|item| self.store.state.original_of(&item))
@@ -528,6 +534,7 @@ impl Leader<'_> {
         self.reconfigure()?;
         self.tidy()?;
         self.state.has_refused = false;
+        self.review_refusal();
         Ok(())
     }
 

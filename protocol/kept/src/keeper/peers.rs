@@ -3,15 +3,17 @@
 //! Several may claim one seat: its member, a retired one, a spare, or that of another store.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 use rolecast_quorum::SEATS_MAX;
 
+use super::TICK;
 use crate::command::Format;
 use crate::peer::{Report, format_of};
 use crate::state::members::{DirectoryId, Members};
 
-/// A keeper that is silent for this many ticks is unreachable.
+/// A keeper that is silent for this many stretched ticks is unreachable.
 const SILENT_TICKS: u16 = 6;
 /// A leader that stops gives up its role before it hands over, so its last messages still count for this many ticks.
 const GONE_TICKS: u8 = 2;
@@ -55,6 +57,8 @@ struct Seat {
     silent_ticks: u16,
     /// The last reading of its wall clock, and when that came. It outlasts the report, so that an isolated leader is not left with its own clock alone.
     wall_clock: Option<(u64, Time)>,
+    /// What its holder has last said of its disk. It outlasts the report too, which a slow disk delays.
+    longest_turn: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +139,13 @@ impl Peers {
         peers.all(|peer| peer.report.is_some() || peer.silent_ticks >= SILENT_TICKS)
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, is_counted: bool) {
+        for seat in &mut self.seats {
+            seat.silent_ticks = seat.silent_ticks.saturating_add(1);
+        }
+        if !is_counted {
+            return;
+        }
         self.nodes.retain(|_, peer| {
             peer.gone_ticks = peer.gone_ticks.map(|ticks| ticks + 1);
             peer.gone_ticks.is_none_or(|ticks| ticks < GONE_TICKS)
@@ -145,9 +155,6 @@ impl Peers {
             if peer.silent_ticks >= SILENT_TICKS {
                 peer.report = None;
             }
-        }
-        for seat in &mut self.seats {
-            seat.silent_ticks = seat.silent_ticks.saturating_add(1);
         }
     }
 
@@ -172,6 +179,8 @@ impl Peers {
             let seat = &mut self.seats[usize::from(seat)];
             seat.silent_ticks = 0;
             seat.wall_clock = Some((report.wall_ms, now));
+            let turn_ms = report.details.map_or(0, |own| own.longest_turn_ms);
+            seat.longest_turn = Duration::from_millis(turn_ms.into());
         }
         before
     }
@@ -276,6 +285,19 @@ impl Peers {
 
     pub(super) fn silent_ticks_in(&self, seat: u8) -> u16 {
         self.seats[usize::from(seat)].silent_ticks
+    }
+
+    pub(super) fn longest_turn_in(&self, seat: u8) -> Duration {
+        let seat = self.seats.get(usize::from(seat));
+        seat.map_or(Duration::ZERO, |seat| seat.longest_turn)
+    }
+
+    /// Whether a seat's holder is unreachable, if its turns take this long.
+    pub(super) fn is_silent_in(&self, seat: u8, turn: Duration) -> bool {
+        let seat = self.seats.get(usize::from(seat));
+        seat.is_none_or(|seat| {
+            TICK * u32::from(seat.silent_ticks) >= turn * u32::from(SILENT_TICKS)
+        })
     }
 
     pub(super) fn knows_clock_in(&self, seat: u8) -> bool {

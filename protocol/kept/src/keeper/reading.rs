@@ -3,7 +3,7 @@
 //! Each waits until a majority has confirmed the leader, so that it sees everything that was confirmed before it was made.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use rolecast_membership::{May, RoleName};
 use rolecast_queue::{JobInfo, JobPhase, JobStatus};
@@ -15,6 +15,7 @@ use crate::command::{ConsumerId, DEFAULT_CONSUMER};
 use crate::query::{DeadLetter, Found, Outcome, Page, Query, Reply, RoleStatus, Trouble};
 use crate::state::SlotId;
 use crate::state::role::{Role, Table};
+use crate::state::slots::Slot;
 
 /// The most queries that wait.
 const WAITING_MAX: usize = 16_384;
@@ -338,8 +339,17 @@ impl Leader<'_> {
                 };
                 let scheduler = self.state.schedulers.get(&id);
                 consumer.jobs = scheduler.map(Scheduler::counts).unwrap_or_default();
+                if consumer.jobs.scheduled < consumer.waiting {
+                    let pending = role.consumers[&consumer.name].pending.ranges();
+                    consumer.overdue_ms = overdue_ms(slots_in(role, pending), now_ms);
+                }
             }
+            let claimed = role.consumers.values().map(|own| own.first_position);
+            let unclaimed = 0..claimed.min().unwrap_or(u64::MAX);
+            let unclaimed_ms = overdue_ms(slots_in(role, std::iter::once(unclaimed)), now_ms);
+            let overdue = consumers.iter().map(|consumer| consumer.overdue_ms);
             RoleStatus {
+                overdue_ms: overdue.fold(unclaimed_ms, u64::max),
                 role: name.clone(),
                 messages: role.messages.count(),
                 waiting,
@@ -354,4 +364,28 @@ impl Leader<'_> {
         let page = page.collect();
         Reply::Roles(page, roles.next().is_some())
     }
+}
+
+/// The messages at these positions.
+fn slots_in(
+    role: &Role,
+    positions: impl Iterator<Item = Range<u64>>,
+) -> impl Iterator<Item = Slot> {
+    let in_range = move |range: Range<u64>| {
+        let slots = role.messages.from(range.start);
+        slots.take_while(move |(position, _)| *position < range.end)
+    };
+    positions.flat_map(in_range).map(|(_, slot)| slot)
+}
+
+/// The longest time for which one of these messages has been due. They come in the order stored, and none is due before it is stored.
+fn overdue_ms(slots: impl Iterator<Item = Slot>, now_ms: u64) -> u64 {
+    let mut first_due_ms = now_ms;
+    for slot in slots {
+        if slot.stored_ms >= first_due_ms {
+            break;
+        }
+        first_due_ms = first_due_ms.min(slot.due_ms);
+    }
+    now_ms - first_due_ms
 }

@@ -4,6 +4,8 @@
 //! A keeper at its limit stops the sends, since all keepers hold the same messages.
 //! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
 
+use std::io;
+
 use rolecast_quorum::SEATS_MAX;
 
 use super::leading::Leader;
@@ -18,6 +20,14 @@ const BOUND_BY_DISK: u64 = 1 << 63;
 const NOT_VOTING: u64 = u64::MAX;
 /// With this much room, a leader can accept any batch.
 const LEADER_ROOM_BYTES: u64 = (PAYLOAD_BYTES_MAX + 2 * BatchBuilder::BYTES_MAX) as u64;
+
+/// A batch for which there was no room.
+#[derive(Clone, Copy)]
+pub(super) struct Refusal {
+    pub(super) bytes: u64,
+    /// The room with which the leader would take it. Under a quota, that is more than it seemed to have.
+    room_bytes: u64,
+}
 
 /// What a voting peer has said.
 struct Room {
@@ -64,8 +74,33 @@ impl Keeper {
 }
 
 impl Leader<'_> {
+    /// Allocates space for a batch; returns false if a keeper lacks the room.
+    pub(super) fn admit(&mut self, bytes: u64) -> io::Result<bool> {
+        let have_peers_room = self.have_peers_room(bytes);
+        if have_peers_room && self.store.admit(bytes)? {
+            self.state.refusal.take_if(|refusal| refusal.bytes <= bytes);
+            return Ok(true);
+        }
+        let room_bytes = if have_peers_room {
+            bytes.max(self.store.room_bytes() + 1)
+        } else {
+            bytes
+        };
+        self.state.refusal = Some(Refusal { bytes, room_bytes });
+        self.state.has_refused = true;
+        self.state.may_make_way = true;
+        Ok(false)
+    }
+
+    /// Forgets a refusal once there is room for its batch.
+    pub(super) fn review_refusal(&mut self) {
+        self.state.refusal = self.state.refusal.filter(|refusal| {
+            self.store.room_bytes() < refusal.room_bytes || !self.have_peers_room(refusal.bytes)
+        });
+    }
+
     /// Whether the other keepers let the log grow by this much.
-    pub(super) fn have_peers_room(&self, bytes: u64) -> bool {
+    fn have_peers_room(&self, bytes: u64) -> bool {
         let until = self.store.log_bytes().saturating_add(bytes);
         let mut with_room = 1;
         let mut is_any_full = false;

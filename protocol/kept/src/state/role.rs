@@ -694,6 +694,7 @@ impl Role {
             jobs: JobCounts::default(),
             discarded: consumer.discarded,
             tuning: consumer.tuning,
+            overdue_ms: 0,
         };
         let consumers = self.consumers.iter();
         consumers.map(|(name, own)| status(name, own)).collect()

@@ -169,6 +169,12 @@ impl Journal {
         self.segments.write(self.end, &seal)
     }
 
+    /// Writes the seal again, and syncs it.
+    pub(super) fn sync_seal(&mut self) -> io::Result<()> {
+        self.seal()?;
+        self.segments.sync(self.end, HEADER_BYTES)
+    }
+
     /// Writes the last frame again and syncs it. After a crash or a failed sync, it may have been read from the cache alone.
     pub(super) fn resync(&mut self, last_frame: u64) -> io::Result<()> {
         let mut frame = vec![0; (self.end - last_frame) as usize];

@@ -1,0 +1,96 @@
+//! How fast the disks are, and how patient the keepers have to be with each other.
+//!
+//! A keeper sends nothing while it syncs. If its peers counted that as silence, slow disks would cause one election after the other.
+//! So each keeper reports how long its disk has held it up lately, and timeouts count in *stretched* ticks: as long as the quickest majority needs for a turn.
+//! A slow leader is still replaced if a majority is quick.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rolecast_membership::Time;
+
+use super::{Keeper, Now, TICK};
+
+/// How many turns with a sync are remembered.
+const RECENT_TURNS: usize = 8;
+/// A disk that takes longer hangs, and is not waited for.
+const TURN_MAX: Duration = Duration::from_secs(10);
+/// How often an idle keeper syncs a slow disk, to notice that it has recovered.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Some syncs, and how long they have taken together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Syncs {
+    /// Their number.
+    pub count: u64,
+    /// Their time, with that of the writes before them.
+    pub time: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Pace {
+    recent: VecDeque<Syncs>,
+    pub(super) total: Syncs,
+    probe_at: Time,
+    /// The length of a stretched tick, as of the last tick.
+    pub(super) tick: Duration,
+    counted_at: Time,
+}
+
+impl Keeper {
+    /// Reports the syncs of the turn that has just ended.
+    pub fn handle_syncs(&mut self, now: Now, syncs: Syncs) {
+        let pace = &mut self.pace;
+        if pace.recent.len() == RECENT_TURNS {
+            pace.recent.pop_front();
+        }
+        pace.recent.push_back(syncs);
+        pace.total.count += syncs.count;
+        pace.total.time += syncs.time;
+        pace.probe_at = if syncs.time > TICK {
+            now.time + PROBE_INTERVAL
+        } else {
+            now.time
+        };
+    }
+
+    /// The longest time for which its disk has held up one of its recent turns, up to ten seconds.
+    #[must_use]
+    pub fn longest_turn(&self) -> Duration {
+        let turns = self.pace.recent.iter().map(|syncs| syncs.time);
+        turns.max().unwrap_or_default().min(TURN_MAX)
+    }
+
+    /// Whether this tick brings timeouts nearer.
+    pub(super) fn count_tick(&mut self) -> bool {
+        let own = (false, self.longest_turn());
+        let others = self.other_seats().map(|seat| {
+            let turn = self.peers.longest_turn_in(seat).min(TURN_MAX);
+            (self.peers.is_silent_in(seat, turn.max(TICK)), turn)
+        });
+        let mut turns = Vec::from_iter(others.chain([own]));
+        turns.sort_unstable();
+        let majority = turns.iter().take(turns.len() / 2 + 1);
+        let pace = &mut self.pace;
+        pace.tick = majority.fold(TICK, |longest, (_, turn)| longest.max(*turn));
+        let is_counted = pace.tick == TICK || self.now.time.since(pace.counted_at) >= pace.tick;
+        if is_counted {
+            pace.counted_at = self.now.time;
+        }
+        is_counted
+    }
+
+    /// Whether it has to sync although nothing has changed.
+    pub(super) fn is_probe_due(&self) -> bool {
+        self.now.time >= self.pace.probe_at && self.longest_turn() > TICK
+    }
+}
+
+impl Pace {
+    /// The mean time of its recent syncs. Those that it has not made yet count as instant, so that a first slow one proves nothing.
+    pub(super) fn recent_sync(&self) -> Duration {
+        let count: u64 = self.recent.iter().map(|syncs| syncs.count).sum();
+        let time: Duration = self.recent.iter().map(|syncs| syncs.time).sum();
+        time / u32::try_from(count.max(RECENT_TURNS as u64)).unwrap_or(u32::MAX)
+    }
+}
