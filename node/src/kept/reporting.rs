@@ -194,6 +194,8 @@ async fn ask(core: &Core, reports: Reports, is_urgent: bool) -> Result<Vec<Verdi
     } else {
         HANDED_IN_WITHIN
     };
+    let delay = attempts.leader.as_ref().map(|leader| leader.delay());
+    let within = within + delay.unwrap_or_default();
     match attempts
         .until(core, &Query::Report(reports), deadline_in(within))
         .await?
