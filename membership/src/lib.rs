@@ -31,9 +31,9 @@ mod wire;
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use links::seeds::SEEDS_MAX;
-pub use membership::Membership;
 pub use membership::own::{Description, RoleRefusal};
 pub use membership::revocations::REVOCATIONS_MAX;
+pub use membership::{MEMBERS_MAX, Membership};
 pub use record::credential::{
     CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
 };
@@ -44,7 +44,7 @@ pub use record::may::{
 };
 pub use record::patterns::INTERNAL_PREFIX;
 pub use record::place::{Place, Placed};
-pub use record::vitals::Vitals;
+pub use record::vitals::{LossHistory, Vitals};
 pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, OLD_ROLES_MAX, RECORD_BYTES_MAX, REVISION,
     ROLE_NAME_BYTES_MAX, ROLES_MAX, Record, RecordError, Registration, RoleName, RoleNameError,

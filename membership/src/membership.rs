@@ -350,6 +350,12 @@ impl Membership {
         self.registry.member(id)
     }
 
+    /// Whether a node is a member, or the limit of members lets it become one.
+    #[must_use]
+    pub fn has_room_for(&self, id: NodeId) -> bool {
+        self.swim.active() < MEMBERS_MAX || self.live_epoch(id).is_some()
+    }
+
     /// Whether a live member is suspect, as [`Member::liveness`] says too.
     #[must_use]
     pub fn is_suspect(&self, id: NodeId) -> bool {
@@ -481,5 +487,5 @@ const FAREWELLS_MAX: usize = 128;
 /// The capacity that the empty output queue may keep.
 const OUTPUTS_ROOM: usize = 64;
 
-/// The most members that are admitted, whatever peers send.
-pub(crate) const MEMBERS_MAX: usize = 8_192;
+/// The most other members that a node admits, whatever peers send.
+pub const MEMBERS_MAX: usize = 8_192;

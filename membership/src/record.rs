@@ -381,7 +381,8 @@ impl Record {
     }
 
     /// The record in its wire format.
-    pub(crate) fn encode(&self) -> Bytes {
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
         self.encode_as(Extent::Whole)
     }
 

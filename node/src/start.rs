@@ -148,7 +148,10 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     let mut record = record(&builder, id, listen);
     if !surroundings.are_simulated() {
         record.secrets = trust.secrets();
-        record.set_vitals(&crate::node::driver::vitals::initial(&trust));
+        record.set_vitals(&crate::node::driver::vitals::initial(
+            &trust,
+            builder.profile,
+        ));
     }
     let revocations = match state.clone() {
         Some(state) => beside_the_runtime(move || state.revocations()).await?,
@@ -189,6 +192,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     };
     let limits = builder.limits.clone();
     let join_state = JoinState::new(is_seedless, seeds.unknown());
+    join_state.set_dialled_seeds(&seeds.addrs(), addr);
     if seeds.have_names() {
         join_state.set_seed_addrs(seeds.addrs().into_iter().collect());
     }

@@ -183,6 +183,9 @@ pub enum DialError {
     /// The connection ended before the link was up.
     #[error("the connection ended: {0}")]
     Closed(String),
+    /// The mesh has as many members as it admits.
+    #[error("its mesh has 8,192 members, which is the limit: stop some, or split the mesh")]
+    MeshFull,
 }
 
 /// Why an incoming connection was refused.

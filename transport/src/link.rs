@@ -103,6 +103,11 @@ pub(crate) struct Frame(pub(crate) Bytes, pub(crate) Bytes);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CloseCode(pub u16);
 
+impl CloseCode {
+    /// The mesh admits no further member. A dial that ends with it fails with [`DialError::MeshFull`](crate::DialError::MeshFull).
+    pub const MESH_FULL: CloseCode = CloseCode(5);
+}
+
 /// The statistics of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -113,6 +118,8 @@ pub struct LinkStats {
     pub bytes_sent: u64,
     /// Bytes of UDP payload received.
     pub bytes_received: u64,
+    /// Packets sent.
+    pub packets_sent: u64,
     /// Sent packets that were declared lost.
     pub packets_lost: u64,
     /// The largest packet that the path is known to carry, in bytes of UDP payload.
@@ -242,6 +249,7 @@ impl Link {
             rtt: stats.path.rtt,
             bytes_sent: stats.udp_tx.bytes,
             bytes_received: stats.udp_rx.bytes,
+            packets_sent: stats.path.sent_packets,
             packets_lost: stats.path.lost_packets,
             mtu: stats.path.current_mtu,
             datagram_bytes_max: self.0.connection.max_datagram_size().unwrap_or(0),

@@ -4,6 +4,7 @@ use quinn::{ConnectionError, ReadError, TransportErrorCode, VarInt, WriteError};
 use rolecast_membership::NodeId;
 
 use crate::event::{DialError, LinkEnd, RefusalReason};
+use crate::link::CloseCode;
 
 /// Why a connection did not become, or is no longer, a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,6 +102,7 @@ impl Problem {
             {
                 DialError::RefusedByPeer(clean(&String::from_utf8_lossy(&close.reason)))
             }
+            _ if self.closed_with() == Some(CloseCode::MESH_FULL.0.into()) => DialError::MeshFull,
             Problem::TimedOut => DialError::TimedOut,
             Problem::NotExpected(found) => DialError::NotExpected { found: *found },
             Problem::SameKey { same_process: true } => DialError::Myself,

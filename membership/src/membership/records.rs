@@ -12,7 +12,6 @@ use crate::dissemination::gossip::NEWS_BYTES_MAX;
 use crate::dissemination::pieces::Source;
 use crate::dissemination::wants::Ask;
 use crate::id::SwimId;
-use crate::membership::MEMBERS_MAX;
 use crate::membership::{Membership, Phase};
 use crate::random::{jitter, sample};
 use crate::swim::tempo::transmissions;
@@ -128,7 +127,7 @@ impl Membership {
         id != self.registry.own().identity.id
             && self.tombs.epoch(id).is_none_or(|epoch| epoch < stamp.epoch)
             && live.is_none_or(|epoch| epoch <= stamp.epoch)
-            && (live.is_some() || self.swim.active() < MEMBERS_MAX)
+            && self.has_room_for(id)
     }
 
     /// Spreads a version of a member's record that was just stored, and reports it.

@@ -1,8 +1,8 @@
 //! What a node tells the operators of its mesh about itself. No protocol depends on it.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::{NodeId, Record, RoleName};
+use crate::{NodeId, Profile, Record, RoleName};
 
 /// The first of a record's [later fields](Record::later_fields).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,35 @@ pub struct Vitals {
     pub https_expires_unix_s: Option<u64>,
     /// The role and the holder for which its multicasts have waited longest, if they have stopped moving.
     pub stuck: Option<(RoleName, NodeId)>,
+    /// Its profile. Release 0.1.3 lacks this field and the next.
+    #[serde(deserialize_with = "or_none")]
+    pub profile: Option<Profile>,
+    /// A peer on the way to which many of its packets are lost.
+    #[serde(deserialize_with = "or_none")]
+    pub lossy: Option<NodeId>,
+}
+
+/// Tells lasting packet loss on one link from a burst, and from the odd lost packet of an idle link.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LossHistory {
+    sent: u64,
+    lost: u64,
+    /// A bit for each of the last eight intervals, set if it has lost a tenth of its packets.
+    intervals: u8,
+    is_lossy: bool,
+}
+
+impl LossHistory {
+    /// Ends an interval, given the link's totals. Returns whether the link is lossy.
+    pub fn review(&mut self, sent: u64, lost: u64) -> bool {
+        let newly_sent = sent.saturating_sub(std::mem::replace(&mut self.sent, sent));
+        let newly_lost = lost.saturating_sub(std::mem::replace(&mut self.lost, lost));
+        let is_bad = newly_lost > 0 && newly_lost >= newly_sent.div_ceil(10);
+        self.intervals = self.intervals << 1 | u8::from(is_bad);
+        let bad_min = if self.is_lossy { 3 } else { 5 };
+        self.is_lossy = self.intervals.count_ones() >= bad_min;
+        self.is_lossy
+    }
 }
 
 impl Record {
@@ -28,5 +57,50 @@ impl Record {
     /// Sets the vitals of this node's own record, which has no later fields besides them.
     pub fn set_vitals(&mut self, vitals: &Vitals) {
         self.later_fields = postcard::to_stdvec(vitals).expect("writing to a Vec cannot fail");
+    }
+}
+
+/// Reads a field that an earlier release leaves out.
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn or_none<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    Ok(Option::deserialize(deserializer).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_vitals_of_release_0_1_3_are_read() {
+        let vitals: Vitals = postcard::from_bytes(&[0, 1, 3, 0, 0, 0]).expect("they are complete");
+        assert_eq!((vitals.version, vitals.profile), ([0, 1, 3], None));
+    }
+
+    #[test]
+    fn only_heavy_and_lasting_loss_makes_a_link_lossy() {
+        let verdicts = |sent: u64, losses: &[u64]| {
+            let mut history = LossHistory::default();
+            let mut lost = 0;
+            let review = |(number, newly_lost): (u64, &u64)| {
+                lost += newly_lost;
+                if history.review(number * sent, lost) {
+                    'x'
+                } else {
+                    '.'
+                }
+            };
+            String::from_iter((1..).zip(losses).map(review))
+        };
+        assert_eq!(
+            verdicts(10, &[3, 2, 0, 3, 1, 4, 0, 0, 0, 0, 0, 0]),
+            ".....xxxxxx."
+        );
+        assert_eq!(verdicts(10, &[9, 9, 0, 0, 1, 0, 0, 0]), "........");
+        assert_eq!(verdicts(1_000, &[50; 8]), "........");
+        assert_eq!(verdicts(0, &[0; 8]), "........");
     }
 }

@@ -73,6 +73,8 @@ pub struct OwnElector {
     pub is_ready: bool,
     /// Why it is not a full member of a working group, and what to do about that.
     pub reason: Option<String>,
+    /// How often it has seen another elector take the lead since it started.
+    pub leader_changes: u64,
 }
 
 /// What an elector does.
@@ -131,6 +133,18 @@ impl Node {
         let theirs_ms: u64 = reply.header(CLOCK_HEADER)?.parse().ok()?;
         let nearest_ms = theirs_ms.min(core.clock().wall_ms()).max(asked_ms);
         i64::try_from(i128::from(theirs_ms) - i128::from(nearest_ms)).ok()
+    }
+
+    /// For a gateway: whether something is wrong if this node is alone.
+    ///
+    /// That is not so if all its seeds are the node itself, or if it is the only elector and no seed refuses it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expects_peers(&self) -> bool {
+        let core = self.core();
+        let is_only_elector = core.electors().watch_own_seat().borrow().seats == 1;
+        let is_refused = self.why_alone().is_some_and(|why| why.lasts());
+        core.has_other_seeds() && (!is_only_elector || is_refused)
     }
 
     /// The elector on this node; `None` if the node is not an elector.

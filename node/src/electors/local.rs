@@ -111,6 +111,7 @@ impl LocalElector {
             state: ElectorState::Waits,
             is_ready: false,
             reason: Some(reason),
+            leader_changes: 0,
         });
     }
 
@@ -156,6 +157,9 @@ pub(super) struct Reporter {
     logged: Option<WaitReason>,
     /// The size of the last group in which the elector voted.
     size: usize,
+    /// The seat of the last leader that had a majority.
+    leader: Option<u8>,
+    leader_changes: u64,
     /// Whether the elector was killed, or stopped while its group worked, and has not voted since.
     pub(super) is_expected_back: bool,
 }
@@ -168,10 +172,19 @@ impl Reporter {
         let current = (wait_reason, is_ready, elector.seat().leader());
         let before = self.published.replace(current);
         if before != Some(current) {
+            if let (None, _, Some(leader)) = current
+                && self
+                    .leader
+                    .replace(leader)
+                    .is_some_and(|last| last != leader)
+            {
+                self.leader_changes += 1;
+            }
             local.lock().own = Some(OwnElector {
                 state: state_of(&elector.status()),
                 is_ready,
                 reason: wait_reason.map(|why| why.to_string()),
+                leader_changes: self.leader_changes,
             });
         }
         if before.is_none_or(|(before, ..)| before != wait_reason) {

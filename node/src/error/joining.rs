@@ -51,6 +51,7 @@ pub(crate) fn lasts(why: &DialError) -> bool {
             | DialError::Version(_)
             | DialError::DuplicateIdentity
             | DialError::Violation(_)
+            | DialError::MeshFull
     )
 }
 

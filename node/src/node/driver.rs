@@ -107,6 +107,8 @@ pub(crate) struct Driver {
     access: Access,
     /// While a window is full: when the driver next looks whether it has moved.
     stuck_review_at: Option<Time>,
+    losses: vitals::Losses,
+    limit_unlogged_until: Time,
     watchers: Vec<Arc<WatchQueue>>,
     counters: Counters,
     work: WorkCount,
@@ -180,6 +182,8 @@ impl Driver {
             dials: Dials::default(),
             access: Access::default(),
             stuck_review_at: None,
+            losses: vitals::Losses::default(),
+            limit_unlogged_until: Time::ZERO,
             watchers: Vec::new(),
             counters,
             work: WorkCount::default(),

@@ -1,6 +1,6 @@
 //! Why a node is alone, as far as it knows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -63,7 +63,9 @@ pub(crate) struct JoinState {
     unknown_seeds: Mutex<Vec<String>>,
     /// The addresses of the seeds, if any of them has a name.
     seed_addrs: Mutex<BTreeSet<SocketAddr>>,
-    /// Whether a member is at one of those addresses.
+    /// The addresses of all seeds, each with whether it is known to be this node's own.
+    dialled_seeds: Mutex<BTreeMap<SocketAddr, bool>>,
+    /// Whether a member is at one of `seed_addrs`.
     has_seed: watch::Sender<bool>,
     pub(crate) dial_status: watch::Sender<DialStatus>,
 }
@@ -78,6 +80,7 @@ impl JoinState {
             started: Instant::now(),
             unknown_seeds: Mutex::new(unknown_seeds),
             seed_addrs: Mutex::default(),
+            dialled_seeds: Mutex::default(),
             has_seed: watch::Sender::new(false),
             dial_status: watch::Sender::default(),
         }
@@ -90,6 +93,31 @@ impl JoinState {
 
     pub(crate) fn set_seed_addrs(&self, addrs: BTreeSet<SocketAddr>) {
         *self.lock_seed_addrs() = addrs;
+    }
+
+    pub(crate) fn set_dialled_seeds(&self, addrs: &[SocketAddr], advertised: SocketAddr) {
+        let mut seeds = self.lock_dialled_seeds();
+        let is_own = |addr: &SocketAddr| *addr == advertised || seeds.get(addr) == Some(&true);
+        let present = addrs.iter().map(|addr| (*addr, is_own(addr))).collect();
+        *seeds = present;
+    }
+
+    /// A dial of this address has reached the node itself.
+    pub(crate) fn note_own_seed(&self, addr: SocketAddr) {
+        if let Some(is_own) = self.lock_dialled_seeds().get_mut(&addr) {
+            *is_own = true;
+        }
+    }
+
+    /// Whether a seed may be another node.
+    pub(crate) fn has_other_seeds(&self) -> bool {
+        let are_all_own = self.lock_dialled_seeds().values().all(|is_own| *is_own);
+        !are_all_own || !self.lock_unknown_seeds().is_empty()
+    }
+
+    fn lock_dialled_seeds(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, bool>> {
+        // The map is well-formed at every point.
+        (self.dialled_seeds.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the addresses of the other members.

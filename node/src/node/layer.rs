@@ -219,6 +219,10 @@ impl Core {
         self.0.join_state.is_joining()
     }
 
+    pub(crate) fn has_other_seeds(&self) -> bool {
+        self.0.join_state.has_other_seeds()
+    }
+
     pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
         self.0.join_state.watch_has_peers()
     }

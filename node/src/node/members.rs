@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_core::Stream;
 use rolecast_membership::{
-    CredentialInfo, Epoch, Liveness, Member, NodeId, Record, RoleName, SecretId, Service,
+    CredentialInfo, Epoch, Liveness, Member, NodeId, Profile, Record, RoleName, SecretId, Service,
 };
 use rolecast_transport::DialError;
 use tokio::sync::oneshot;
@@ -85,6 +85,12 @@ pub struct MemberInfo {
     pub waits_for: Option<StuckHolder>,
     /// The members to which it has no direct link, although it has tried.
     pub unreachable: Vec<NodeId>,
+    /// Its profile; releases up to 0.1.3 do not say.
+    pub profile: Option<Profile>,
+    /// A member on the way to which more than a tenth of its packets have been lost for half a minute.
+    pub loses_packets_to: Option<NodeId>,
+    /// The address at the other end of this node's direct link to it. It can differ from `addr` if the member has dialled.
+    pub link_addr: Option<SocketAddr>,
     /// Whether it answers.
     pub liveness: Liveness,
     /// How this node reaches it.
@@ -142,6 +148,9 @@ impl MemberInfo {
             certificate_expires: vitals.certificate_expires_unix_s.and_then(time),
             https_expires: vitals.https_expires_unix_s.and_then(time),
             waits_for: vitals.stuck.map(|(role, node)| StuckHolder { role, node }),
+            profile: vitals.profile,
+            loses_packets_to: vitals.lossy,
+            link_addr: None,
             unreachable: record.unreachable.iter().copied().collect(),
             takes_service: record.roles.contains_key(&service),
             daemon: record.daemon(),

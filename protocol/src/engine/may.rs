@@ -26,6 +26,12 @@ impl Engine {
         self.change_membership(now, |membership| membership.set_trust(now, secrets, may));
     }
 
+    /// Whether a node is a member, or the limit of members lets it become one.
+    #[must_use]
+    pub fn has_room_for(&self, node: NodeId) -> bool {
+        self.cx.group.membership.has_room_for(node)
+    }
+
     /// Publishes this node's vitals.
     pub fn set_vitals(&mut self, now: Time, vitals: &rolecast_membership::Vitals) {
         self.change_membership(now, |membership| membership.set_vitals(now, vitals));

@@ -1,10 +1,11 @@
 //! Strangers, rubbish, and a member that breaks the protocol.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 
 use bytes::Bytes;
-use rolecast::MeshSecret;
-use rolecast_test_support::{PATIENCE, Process};
+use rolecast::{DialError, Epoch, JoinError, MeshSecret, NodeId};
+use rolecast_membership::{Identity, MEMBERS_MAX, Record};
+use rolecast_test_support::{PATIENCE, Process, until};
 use rolecast_transport::{
     Events, Link, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
@@ -165,4 +166,53 @@ async fn a_member_that_breaks_the_protocol_is_cut_off_and_the_mesh_goes_on() {
     let reply = channel.request("are you well?").await.expect("it answers");
     assert_eq!(reply.payload, "fine");
     asker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_member_too_many_is_told_so() {
+    /// The numbers of the control frame with a frame of the membership, and of the one with records.
+    const MEMBERSHIP: u8 = 2;
+    const RECORDS: u8 = 4;
+    let mut mesh = Mesh::new();
+    // With this profile, the invented members last for long enough.
+    let member = mesh.member(&["node", "--profile", "wan"]);
+    let mut liar = Liar::new(&mesh);
+    let link = liar.dial(&member.addr).await;
+    let record = |number: usize| {
+        let mut id = [0; 32];
+        id[..8].copy_from_slice(&(number as u64).to_be_bytes());
+        let record = Record::new(Identity {
+            id: NodeId::from_bytes(id),
+            epoch: Epoch(1),
+            // An IPv4 socket sends nothing there.
+            addr: (Ipv6Addr::LOCALHOST, 9).into(),
+        });
+        record.encode().to_vec()
+    };
+    for records in Vec::from_iter((0..MEMBERS_MAX).map(record)).chunks(1_024) {
+        let frame = postcard::to_stdvec(&(RECORDS, records)).expect("it can be encoded");
+        let frame = postcard::to_stdvec(&(MEMBERSHIP, frame)).expect("it can be encoded");
+        link.send_frame(StreamKind::Control, frame.into(), Bytes::new());
+    }
+    let joined = |objects: &[serde_json::Value]| {
+        let joined = objects.iter().filter(|o| o["event"] == "joined").count();
+        (joined == MEMBERS_MAX).then_some(())
+    };
+    member.process.wait_for("members", joined);
+
+    let command = mesh.process(&["members"]);
+    command.wait_for_complaint("8,192 members");
+    member.process.wait_for_complaint("8,192 members");
+    let node = mesh.node().await;
+    let is_full = |why| {
+        matches!(
+            why,
+            JoinError::Seed {
+                why: DialError::MeshFull,
+                ..
+            }
+        )
+    };
+    until(async || node.why_alone().is_some_and(is_full)).await;
+    node.shutdown().await;
 }

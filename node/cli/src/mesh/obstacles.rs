@@ -104,6 +104,7 @@ fn is_refusal(why: &DialError) -> bool {
             | DialError::CertificateRefused(_)
             | DialError::Version(_)
             | DialError::Violation(_)
+            | DialError::MeshFull
     )
 }
 
@@ -128,6 +129,7 @@ fn sentence(addr: SocketAddr, why: &DialError) -> Option<String> {
         DialError::Version(why) => format!(
             "the node at {addr} speaks another version of the protocol ({why}): run the same version of rolecast everywhere"
         ),
+        DialError::MeshFull => format!("the node at {addr} refuses this process: {why}"),
         DialError::DuplicateIdentity => format!(
             "a process at {addr} runs with the key of this node: give each a --state-dir of its own"
         ),

@@ -271,6 +271,8 @@ impl Driver {
             Command::FollowAcknowledgements { sequence } => self.flows.follow(sequence),
             Command::Seeds { addrs } => {
                 self.forget_dials();
+                let advertised = self.engine.identity().addr;
+                self.shared.join_state.set_dialled_seeds(&addrs, advertised);
                 self.engine.set_seeds(self.now, addrs);
                 self.note_seeds();
             }

@@ -59,7 +59,19 @@ impl Driver {
                 peer,
                 addr,
                 dialled,
-            } => self.on_link_up(link, peer, addr, dialled),
+            } => {
+                if self.engine.has_room_for(peer) {
+                    self.on_link_up(link, peer, addr, dialled)
+                } else {
+                    self.refuse_beyond_limit(&link);
+                    if !dialled {
+                        return;
+                    }
+                    Input::DialFailed { addr }
+                }
+            }
+            // It was refused, so the engine does not know it.
+            TransportEvent::LinkDown { id, .. } if !self.links.contains_key(&LinkId(id)) => return,
             TransportEvent::LinkDown { id, peer, why } => self.on_link_down(id, peer, &why),
             TransportEvent::DialFailed { addr, why } => self.on_dial_failed(addr, why),
             // Two processes share this node's key. As when they meet through gossip, the one that started later continues.
@@ -96,13 +108,33 @@ impl Driver {
         }
     }
 
+    /// Tells a node that it cannot become a member. Otherwise it would see the whole mesh, and no member would see it.
+    fn refuse_beyond_limit(&mut self, link: &Link) {
+        link.close(
+            CloseCode::MESH_FULL,
+            "the mesh has as many members as it admits",
+        );
+        self.counters.refused.increment(1);
+        if self.now >= self.limit_unlogged_until {
+            self.limit_unlogged_until = self.now + LIMIT_LOGGED_EVERY;
+            tracing::error!(
+                peer = %link.peer(), addr = %link.addr(),
+                "a node is refused, because the mesh has 8,192 members, which is the limit"
+            );
+        }
+    }
+
     fn on_link_down(&mut self, id: u64, peer: NodeId, why: &LinkEnd) -> Input {
         // The transport has logged the peer and the violation.
         if let LinkEnd::Violation(_) = why {
             self.counters.violations.increment(1);
         }
         tracing::debug!(%peer, %why, "a link is gone");
-        self.links.remove(&LinkId(id));
+        if let Some(link) = self.links.remove(&LinkId(id))
+            && matches!(why, LinkEnd::ClosedByPeer { code, .. } if *code == u64::from(CloseCode::MESH_FULL.0))
+        {
+            self.report_dial_failure(link.addr(), DialError::MeshFull);
+        }
         let is_restricted = !self.engine.may(peer).is_all();
         if is_restricted && self.links.values().all(|link| link.peer() != peer) {
             // From here on the peer's record says what it may do.
@@ -123,14 +155,20 @@ impl Driver {
     }
 
     fn on_dial_failed(&mut self, addr: SocketAddr, why: DialError) -> Input {
+        self.report_dial_failure(addr, why);
+        Input::DialFailed { addr }
+    }
+
+    fn report_dial_failure(&mut self, addr: SocketAddr, why: DialError) {
         tracing::debug!(%addr, %why, "a dial failed");
         self.counters.dials_failed.increment(1);
         // A seed list that includes this node is not an error.
-        if why != DialError::Myself {
+        if why == DialError::Myself {
+            self.shared.join_state.note_own_seed(addr);
+        } else {
             self.note_dial_failed(addr, &why);
             self.notify_watchers(&MeshEvent::DialFailed { addr, why });
         }
-        Input::DialFailed { addr }
     }
 
     /// Queues a frame until the transport is flushed.
@@ -217,6 +255,7 @@ impl Driver {
         if self.now.since(check.checked_at) >= interval {
             self.close_stalled();
         }
+        self.review_losses();
     }
 
     /// Closes the links that have measured a pause of both ends as their round trip.
@@ -317,6 +356,8 @@ const IDLE: &str = "neither end needs the link";
 const CLOSE_VIOLATION: CloseCode = CloseCode(2);
 const CLOSE_IDLE: CloseCode = CloseCode(4);
 pub(super) const CLOSE_SEVERED: CloseCode = CloseCode(3);
+/// The shortest time between two log lines about the limit of members.
+const LIMIT_LOGGED_EVERY: Duration = Duration::from_secs(60);
 /// No path is this slow.
 const RTT_MAX: Duration = Duration::from_secs(30);
 const RTT_CHECK_INTERVAL: Duration = Duration::from_secs(5);

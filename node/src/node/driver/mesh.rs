@@ -285,7 +285,14 @@ impl Driver {
         let id = record.identity.id;
         let known = self.engine.other(id).map(|member| member.liveness);
         let liveness = known.unwrap_or(Liveness::Alive);
-        MemberInfo::new(Member { record, liveness }, self.link_state(id))
+        let link = match self.engine.reach(id) {
+            Reach::Direct(link) => self.links.get(&link),
+            _ => None,
+        };
+        MemberInfo {
+            link_addr: link.map(rolecast_transport::Link::addr),
+            ..MemberInfo::new(Member { record, liveness }, self.link_state(id))
+        }
     }
 
     fn link_state(&self, node: NodeId) -> LinkState {
