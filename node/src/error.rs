@@ -205,6 +205,16 @@ pub enum RegisterError {
         "this node has 65,535 workers for the queue already; let each take several jobs at once"
     )]
     TooManyWorkers,
+    /// The electors serve no further process.
+    #[error(
+        "16,384 processes claim locks or send in total order already, which is the electors' limit: let several share a node"
+    )]
+    TooManyClaimants,
+    /// The electors follow no further role for its messages in total order.
+    #[error(
+        "the nodes of this mesh hold 262,144 roles and patterns already, which is the electors' limit: drop some, or subscribe to patterns instead"
+    )]
+    TooManyInMesh,
 }
 
 impl RegisterError {

@@ -18,9 +18,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::elector_role;
-use super::feeds::{Beginning, Feed, Feeds, register_role};
+use super::feeds::{AtLimit, Beginning, Feed, Feeds, register_role};
 use super::orders::{Order, OrderQueue};
-use super::unique::{Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
+use super::unique::{ClaimLimit, Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
 use crate::error::{LEASE_REFUSED, RegisterError};
 use crate::node::layer::{Access, Core};
 use crate::runtime::clock::deadline_in;
@@ -230,12 +230,18 @@ impl Agent {
         }
     }
 
-    /// Fails the sends that a limit of the electors concerns. Claims and holders keep asking, so the log says why they wait.
+    /// Fails the sends, claims and registrations that a limit of the electors concerns.
     fn on_limit(&mut self, now: Time, requester: Requester, limit: Limit) {
-        if limit == Limit::Clients && matches!(requester, Requester::Claimant(LeaseLength::DEFAULT))
-        {
-            let free = self.orders.refuse_waiting();
-            self.core.electors().release_order(free);
+        match (limit, requester) {
+            (Limit::Clients, Requester::Claimant(lease)) => {
+                self.claims.refuse_unregistered(now, lease);
+                if lease == LeaseLength::DEFAULT {
+                    let free = self.orders.refuse_waiting();
+                    self.core.electors().release_order(free);
+                }
+            }
+            (Limit::Listened, Requester::Receiver) => self.feeds.refuse_beginning(),
+            _ => {}
         }
         if now < self.limit_unlogged_until {
             return;
@@ -246,7 +252,7 @@ impl Agent {
                 "the electors serve 16,384 processes already: this one gets no lock and orders no message until another ends"
             ),
             Limit::Listened => tracing::error!(
-                "the nodes of this mesh hold more than 262,144 roles and patterns, which is the electors' limit: this node's messages in total order are late"
+                "the nodes of this mesh hold more than 262,144 roles and patterns, which is the electors' limit: this node takes up no further one, and its messages in total order may be late"
             ),
         }
     }
@@ -570,6 +576,21 @@ impl Claims {
         }
     }
 
+    /// Ends the claims with a length of lease, because the electors register no further client.
+    fn refuse_unregistered(&mut self, now: Time, lease: LeaseLength) {
+        if self.claimant(now, lease).is_registered() {
+            return;
+        }
+        let claims = self.claims.iter().filter(|(_, claim)| claim.lease == lease);
+        for role in Vec::from_iter(claims.map(|(role, _)| role.clone())) {
+            self.claims[&role]
+                .events
+                .note_refusal(ClaimLimit::Claimants);
+            self.release(now, &role);
+        }
+        self.client(now, lease).lease_waiters.clear();
+    }
+
     /// Releases all roles, because the node shuts down.
     fn release_all(&mut self, now: Time) {
         for (role, mut claim) in std::mem::take(&mut self.claims) {
@@ -656,7 +677,7 @@ impl Claims {
             ClientEvent::Refused(role) => {
                 tracing::error!(%role, "the electors refuse this claim, because the mesh has 65,536 already; each lock and each worker of a queue counts");
                 if let Some(claim) = self.claims.remove(&role) {
-                    claim.events.note_refusal();
+                    claim.events.note_refusal(ClaimLimit::Claims);
                 }
             }
             ClientEvent::LongLease(is_lease_accepted) => {
@@ -708,6 +729,7 @@ impl Claims {
                 Filter::new(),
                 Access::Exclusive,
                 FIRST_POSITION_WITHIN,
+                AtLimit::Wait,
             )
             .await;
             Registered {

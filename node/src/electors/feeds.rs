@@ -1,6 +1,6 @@
 //! The inboxes that get messages with a position.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,6 +19,14 @@ use crate::{Filter, Headers, Inbox};
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
+/// What becomes of a registration while the electors follow no further role.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AtLimit {
+    Refuse,
+    /// It goes on, and its ordered messages are late. The owner of a unique role cannot be refused any more.
+    Wait,
+}
+
 /// Registers a role, whose inbox gets every totally ordered message that is sent after this returns.
 ///
 /// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
@@ -29,6 +37,7 @@ pub(super) async fn register_role(
     filter: Filter,
     access: Access,
     begun_within: Duration,
+    at_limit: AtLimit,
 ) -> Result<Inbox, RegisterError> {
     let (begun, begins) = oneshot::channel();
     let agent = &core.electors().agent;
@@ -44,6 +53,7 @@ pub(super) async fn register_role(
         back: replay,
         access,
         held_from,
+        at_limit,
         begun,
     });
     agent.send(begin).map_err(|_| core.closed_reason())?;
@@ -54,7 +64,9 @@ pub(super) async fn register_role(
     if !patience.is_zero() {
         // A sender that sees this holder reaches it from its first message on.
         let deadline = deadline_in(patience);
-        let _ = core.timeout_at(deadline, begins).await;
+        if let Some(Ok(false)) = core.timeout_at(deadline, begins).await {
+            return Err(RegisterError::TooManyInMesh);
+        }
     }
     let inbox = core
         .hold_matching(role.clone(), replay, filter.clone(), access)
@@ -89,8 +101,9 @@ pub(crate) struct Beginning {
     access: Access,
     /// From when on the program may hold the role even if `begun` has not fired.
     held_from: Time,
-    /// Fires when the role's first position is known.
-    begun: oneshot::Sender<()>,
+    at_limit: AtLimit,
+    /// Gets true when the role's first position is known, and false if the electors refuse it.
+    begun: oneshot::Sender<bool>,
 }
 
 /// Stops following a role if its registration fails or is cancelled.
@@ -202,7 +215,7 @@ struct Held {
     /// Messages that arrived before the inbox existed.
     early: VecDeque<Delivery>,
     /// Notified when the role's first position is known.
-    begun: Vec<oneshot::Sender<()>>,
+    begun: Vec<oneshot::Sender<bool>>,
     has_begun: bool,
     /// How many attempts to register the role have begun, and are neither attached nor cancelled.
     attempts: usize,
@@ -231,6 +244,8 @@ impl Held {
 #[derive(Default)]
 pub(super) struct Feeds {
     held: BTreeMap<RoleName, Held>,
+    /// Those whose registrations wait for the electors, and can still be refused.
+    refusable: BTreeSet<RoleName>,
     /// Above this many roles, those without an inbox are removed.
     prune_above: usize,
 }
@@ -246,6 +261,7 @@ impl Feeds {
             back,
             access,
             held_from,
+            at_limit,
             begun,
         } = beginning;
         self.prune(receiver);
@@ -268,11 +284,28 @@ impl Feeds {
             ..Held::default()
         };
         self.held.insert(role.clone(), held);
+        if at_limit == AtLimit::Refuse {
+            self.refusable.insert(role.clone());
+        } else {
+            self.refusable.remove(&role);
+        }
         receiver.begin(now, role, back, held_from);
+    }
+
+    /// Fails the registrations that wait for their first positions, because the electors follow no further role.
+    pub(super) fn refuse_beginning(&mut self) {
+        for role in std::mem::take(&mut self.refusable) {
+            let held = self.held.get_mut(&role).into_iter();
+            for begun in held.flat_map(|held| held.begun.drain(..)) {
+                // The caller may have gone.
+                let _ = begun.send(false);
+            }
+        }
     }
 
     /// Attaches the inbox of a role that was registered.
     pub(super) fn attach(&mut self, role: RoleName, mut feed: Feed) {
+        self.refusable.remove(&role);
         let held = self.held.entry(role).or_default();
         held.attempts = held.attempts.saturating_sub(1);
         for delivery in std::mem::take(&mut held.early) {
@@ -298,6 +331,7 @@ impl Feeds {
     /// Stops following a role that was dropped.
     fn end(&mut self, receiver: &mut Receiver, role: &RoleName) {
         self.held.remove(role);
+        self.refusable.remove(role);
         receiver.end(role);
     }
 
@@ -317,7 +351,7 @@ impl Feeds {
             held.has_begun = true;
             for begun in held.begun.drain(..) {
                 // The caller may have gone.
-                let _ = begun.send(());
+                let _ = begun.send(true);
             }
             return;
         }

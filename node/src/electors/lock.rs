@@ -131,8 +131,7 @@ impl Lock {
                     Some(Ownership::Owner(owner)) => break owner,
                     Some(Ownership::Taken { by, fence }) => LockWait::Taken { by, fence },
                     Some(Ownership::NoQuorum) => LockWait::NoQuorum,
-                    None if claim.is_refused() => return Err(RegisterError::TooManyClaims),
-                    None => return Err(core.closed_reason().into()),
+                    None => return Err(claim.refusal().unwrap_or(core.closed_reason().into())),
                 };
                 place.line.status.send_replace(status);
                 tell(status);

@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::agent::AgentCommand;
-use super::feeds::register_role;
+use super::feeds::{AtLimit, register_role};
 use super::local::{KeeperNeeds, LocalElector, OwnSeat};
 use super::lock::LockLines;
 use super::queries::wait_for_owner;
@@ -125,6 +125,12 @@ impl Consensus for Electors {
         filter: Filter,
         access: Access,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
+        // A daemon has to start at the limit too.
+        let at_limit = if role.as_str().starts_with(INTERNAL_PREFIX) {
+            AtLimit::Wait
+        } else {
+            AtLimit::Refuse
+        };
         Box::pin(register_role(
             core,
             role,
@@ -132,6 +138,7 @@ impl Consensus for Electors {
             filter,
             access,
             FIRST_POSITION_WITHIN,
+            at_limit,
         ))
     }
 

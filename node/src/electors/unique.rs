@@ -229,7 +229,7 @@ pub(super) async fn claim_with(
     let deadline = deadline_in(GRANTED_WITHIN + core.electors().timing.slack);
     match core.timeout_at(deadline, is_lease_accepted).await {
         Some(Ok(false)) => Err(RegisterError::LeaseRefused),
-        _ => Ok(unique),
+        _ => unique.refusal().map_or(Ok(unique), Err),
     }
 }
 
@@ -296,7 +296,7 @@ impl UniqueRole {
         &self.role
     }
 
-    /// Waits for the next change of ownership; `None` if the node is closed, or if the electors have refused the claim because the mesh has 65,536 already.
+    /// Waits for the next change of ownership; `None` if the node is closed, or if the electors have [refused](Self::refusal) the claim.
     ///
     /// Between two calls only the last change is kept.
     /// Cancel safe: nothing is lost when the future is dropped before it resolved.
@@ -311,9 +311,10 @@ impl UniqueRole {
         self.confirm_release().await;
     }
 
-    /// Whether the claim has ended because the electors refused it.
-    pub(super) fn is_refused(&self) -> bool {
-        self.events.lock().is_refused
+    /// Which limit of the electors has ended the claim, if one has.
+    #[must_use]
+    pub fn refusal(&self) -> Option<RegisterError> {
+        self.events.lock().refusal.map(ClaimLimit::error)
     }
 
     pub(super) async fn confirm_release(&self) {
@@ -602,6 +603,22 @@ impl InboxLease for Lease {
     }
 }
 
+/// A limit at which the electors refuse a claim.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ClaimLimit {
+    Claims,
+    Claimants,
+}
+
+impl ClaimLimit {
+    fn error(self) -> RegisterError {
+        match self {
+            ClaimLimit::Claims => RegisterError::TooManyClaims,
+            ClaimLimit::Claimants => RegisterError::TooManyClaimants,
+        }
+    }
+}
+
 /// The ownership changes of one claim. Only the last unseen one is kept.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseEvents {
@@ -612,7 +629,7 @@ pub(crate) struct LeaseEvents {
 struct Pending {
     last: Option<Ownership>,
     is_closed: bool,
-    is_refused: bool,
+    refusal: Option<ClaimLimit>,
     program: Option<Waker>,
 }
 
@@ -623,8 +640,8 @@ impl LeaseEvents {
         drop(before);
     }
 
-    pub(crate) fn note_refusal(&self) {
-        self.lock().is_refused = true;
+    pub(super) fn note_refusal(&self, limit: ClaimLimit) {
+        self.lock().refusal = Some(limit);
     }
 
     /// Ends the stream of changes.

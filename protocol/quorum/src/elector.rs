@@ -660,7 +660,7 @@ impl Elector {
                 (clients >= CLIENTS_MAX).then_some(Limit::Clients)
             }
             Query::Listen(listen) => {
-                let has_room = self.feed.listeners.has_room(listen.names().count());
+                let has_room = self.feed.listeners.has_room(listen);
                 (!has_room).then_some(Limit::Listened)
             }
             _ => None,

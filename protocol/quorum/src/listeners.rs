@@ -17,8 +17,10 @@ use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
-/// The most channels that all waiting clients listen to together.
+/// The most channels that all waiting clients listen to together, for a client to start another.
 const CHANNELS_MAX: usize = 262_144;
+/// The room beyond that for clients that only go on. Between two of their polls, a starting one may have taken their place.
+const RESUMING_MAX: usize = CHANNELS_MAX / 4;
 /// The most channels that one command raises, so that it fits in a packet. The listener's next query raises the others.
 const RAISED_MAX: usize = 1_024;
 
@@ -132,6 +134,14 @@ impl Listen {
     pub fn names(&self) -> impl Iterator<Item = &RoleName> {
         let patterns = self.patterns.iter().map(|(pattern, _)| &pattern.0);
         self.channels.iter().map(|(name, _)| name).chain(patterns)
+    }
+
+    /// Whether it asks where a channel or a pattern begins.
+    fn is_starting(&self) -> bool {
+        let mut since = self.channels.iter().map(|(_, since)| since);
+        let mut cursors = self.patterns.iter().map(|(_, cursor)| cursor);
+        since.any(|since| matches!(since, Since::Back(_)))
+            || cursors.any(|cursor| matches!(cursor, Cursor::Start { .. }))
     }
 
     /// Whether this generation gave all positions that the client names.
@@ -249,9 +259,10 @@ impl Listeners {
         self.waiting.len()
     }
 
-    /// Whether there is room for another listener with this many channels.
-    pub(crate) fn has_room(&self, channels: usize) -> bool {
-        self.channels + channels <= CHANNELS_MAX
+    /// Whether there is room for another listener.
+    pub(crate) fn has_room(&self, listen: &Listen) -> bool {
+        let channels = self.channels + listen.names().count();
+        channels <= CHANNELS_MAX || channels <= CHANNELS_MAX + RESUMING_MAX && !listen.is_starting()
     }
 
     /// Adds a waiting client; returns its earlier query, which this one replaces.

@@ -1,5 +1,6 @@
 //! Unique roles and ordered messages on whole nodes, as programs use them.
 
+mod limits;
 mod operators;
 mod order;
 mod owners;
