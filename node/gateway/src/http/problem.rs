@@ -390,9 +390,11 @@ impl From<RegisterError> for Problem {
                 return Problem::new(StatusCode::CONFLICT, "held", detail);
             }
             RegisterError::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
-            RegisterError::Record(_) | RegisterError::OldMember { .. } => {
-                (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles")
-            }
+            RegisterError::Record(_)
+            | RegisterError::OldMember { .. }
+            | RegisterError::TooManyClaims
+            | RegisterError::TooManyClaimants
+            | RegisterError::TooManyInMesh => (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles"),
             RegisterError::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             RegisterError::LeaseRefused => (StatusCode::CONFLICT, "lease-refused"),
             RegisterError::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
