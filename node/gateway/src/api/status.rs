@@ -69,7 +69,7 @@ impl Api {
         }
         // The first elector of an ordered start is alone until it is ready.
         let is_first = elector.is_some_and(|elector| elector.state == ElectorState::Waits);
-        if is_alone && self.expects_others && !is_first {
+        if is_alone && self.expects_others && self.node.expects_peers() && !is_first {
             let why = self.node.why_alone();
             let why = why.map_or_else(|| "no answer yet".to_owned(), |why| why.to_string());
             return Err(not_ready(format!(
