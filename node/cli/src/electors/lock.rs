@@ -138,8 +138,7 @@ async fn acquire(
                 continue;
             }
         };
-        let ended = "the claim has ended: the node is closed, or the electors have no room for it";
-        match event.ok_or_else(|| Failure::failed(ended))? {
+        match event.ok_or_else(|| Failure::failed(why_ended(&role)))? {
             Ownership::Owner(owner) if owner.is_owner() => return Ok((role, owner)),
             Ownership::Owner(_) => {}
             Ownership::Taken { by, fence } => {
@@ -161,6 +160,11 @@ async fn acquire(
             }
         }
     }
+}
+
+fn why_ended(role: &UniqueRole) -> String {
+    let refusal = role.refusal().map(|refusal| refusal.to_string());
+    refusal.unwrap_or_else(|| "the claim has ended, because the node is closed".to_owned())
 }
 
 fn not_acquired(node: &Node, role: &str, taken_by: Option<NodeId>) -> Failure {

@@ -6,7 +6,7 @@ use clap::Args;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll, StreamExt as _};
 use rolecast::{
-    Inbox, LostReason, Node, NodeId, Ownership, RegisterError, RegisterUnique, RoleName,
+    Inbox, LostReason, Node, NodeId, Ownership, RegisterError, RegisterUnique, RoleName, UniqueRole,
 };
 use rolecast_gateway::describe::lost_reason;
 use serde_json::json;
@@ -52,7 +52,7 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
 /// What becomes of all the roles that a listener wants to own.
 #[derive(Default)]
 pub(crate) struct Claims {
-    events: SelectAll<BoxStream<'static, (RoleName, Ownership)>>,
+    events: SelectAll<BoxStream<'static, (RoleName, Result<Ownership, RegisterError>)>>,
     owned: FuturesUnordered<BoxFuture<'static, (RoleName, u64, LostReason)>>,
 }
 
@@ -67,6 +67,7 @@ enum What {
     Lost { fence: u64, reason: LostReason },
     Taken { by: NodeId, fence: u64 },
     NoQuorum,
+    Refused(RegisterError),
 }
 
 impl Claims {
@@ -81,7 +82,14 @@ impl Claims {
             let unique = lease.claim(node, role.as_str()).await;
             let unique = unique.map_err(|error| Failure::failed(error.to_string()))?;
             let role = role.clone();
-            let events = unique.map(move |event| (role.clone(), event));
+            let events = futures_util::stream::unfold(Some(unique), async |unique| {
+                let mut unique: UniqueRole = unique?;
+                Some(match unique.next().await {
+                    Some(event) => (Ok(event), Some(unique)),
+                    None => (Err(unique.refusal()?), None),
+                })
+            });
+            let events = events.map(move |event| (role.clone(), event));
             claims.events.push(events.boxed());
         }
         Ok(claims)
@@ -99,7 +107,7 @@ impl Claims {
             else => return None,
         };
         let (what, inbox) = match event {
-            Ownership::Owner(owner) => {
+            Ok(Ownership::Owner(owner)) => {
                 let fence = owner.fence();
                 let lost = owner.lost();
                 let role = role.clone();
@@ -107,8 +115,9 @@ impl Claims {
                 self.owned.push(lost.boxed());
                 (What::Owner { fence }, Some(owner.inbox()))
             }
-            Ownership::Taken { by, fence } => (What::Taken { by, fence }, None),
-            Ownership::NoQuorum => (What::NoQuorum, None),
+            Ok(Ownership::Taken { by, fence }) => (What::Taken { by, fence }, None),
+            Ok(Ownership::NoQuorum) => (What::NoQuorum, None),
+            Err(refusal) => (What::Refused(refusal), None),
         };
         Some((Turn { role, what }, inbox))
     }
@@ -119,12 +128,12 @@ impl Turn {
     pub(crate) fn fence(&self) -> (&RoleName, Option<u64>) {
         let fence = match self.what {
             What::Owner { fence } => Some(fence),
-            What::Lost { .. } | What::Taken { .. } | What::NoQuorum => None,
+            What::Lost { .. } | What::Taken { .. } | What::NoQuorum | What::Refused(_) => None,
         };
         (&self.role, fence)
     }
 
-    /// Adds a line about it.
+    /// Adds a line about it, or fails if the electors have refused the claim.
     pub(crate) fn write(&self, lines: &mut ArrivalLines) -> Result<(), Failure> {
         let role = &self.role;
         let (event, style, details, sentence) = match &self.what {
@@ -148,6 +157,11 @@ impl Turn {
                     "{NAME}{by}{NAME:#} owns {NAME}{role}{NAME:#}, with fence {fence}; this node waits for its turn"
                 ),
             ),
+            What::Refused(refusal) => {
+                return Err(Failure::failed(format!(
+                    "{role} cannot be claimed: {refusal}"
+                )));
+            }
             What::NoQuorum => (
                 "no-quorum",
                 WARNING,
