@@ -6,6 +6,7 @@ use clap::Args;
 use rolecast::JobInfo;
 use rolecast_gateway::describe;
 
+use super::queues::pause_notice;
 use crate::mesh::obstacles::refusal;
 use crate::mesh::session::visit;
 use crate::mesh::view::{View, find_mesh};
@@ -43,7 +44,12 @@ pub(crate) fn run(args: &JobsArgs, output: &Output) -> Result<(), Failure> {
             found = find_mesh(&mut view, seeds, args.wait) => found.map(drop)?,
             refusal = refusal(node, seeds.len()) => return Err(refusal),
         }
-        let jobs = node.queue(&args.queue).jobs().await;
+        let queue = node.queue(&args.queue);
+        let (jobs, queues) = tokio::join!(queue.jobs(), node.queues());
+        let info = queues.iter().find(|queue| queue.name == args.queue);
+        if let Some(notice) = info.and_then(pause_notice) {
+            output.warn(notice);
+        }
         let jobs = jobs.map_err(|error| Failure::failed(error.to_string()))?;
         let kept = jobs.iter().filter(|job| job.ticket.is_some());
         if kept.count() >= LISTED_MAX {

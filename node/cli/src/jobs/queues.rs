@@ -151,6 +151,9 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
                 "{BAD}{name}: dead letters: {dead}; `rolecast kept dead` lists them{BAD:#}"
             );
         }
+        if let Some(notice) = pause_notice(queue) {
+            let _ = writeln!(text, "{BAD}{notice}{BAD:#}");
+        }
         if queue.workers.is_empty() && queue.all_waiting() + queue.all_retrying() > 0 {
             let _ = writeln!(
                 text,
@@ -170,10 +173,24 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
     text
 }
 
-/// The age of a kept job includes its delay, so it counts only while kept jobs wait.
+/// Says that a queue's consumer is paused, if it is.
+pub(super) fn pause_notice(queue: &QueueInfo) -> Option<String> {
+    queue.kept.filter(|kept| kept.is_paused)?;
+    let named = queue.name.strip_prefix("rolecast:kept:");
+    let words = match named.and_then(|names| names.split_once(':')) {
+        Some((consumer, role)) => format!("{} {consumer}", human::shell_word(role)),
+        None => human::shell_word(&queue.name),
+    };
+    Some(human::text(&format!(
+        "{}: paused, so no kept job begins until `rolecast kept resume {words}`",
+        queue.name
+    )))
+}
+
+/// A kept job that has been due for long may be running or retrying, so it counts only while kept jobs wait.
 fn oldest(queue: &QueueInfo) -> Duration {
     let kept = queue.kept.filter(|kept| kept.waiting > 0);
-    queue.oldest.max(kept.unwrap_or_default().oldest)
+    queue.oldest.max(kept.unwrap_or_default().overdue)
 }
 
 /// The time between two looks.

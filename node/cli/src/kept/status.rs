@@ -195,7 +195,18 @@ fn state_of(keeper: &KeeperInfo) -> Cell {
             ),
             WARNING,
         ),
+        None if keeper.refused_bytes.is_some() => Cell::styled(
+            format!("{part}, and refuses messages, because the store is full"),
+            BAD,
+        ),
         None if keeper.room_bytes == 0 => Cell::styled(format!("{part}, and is full"), BAD),
+        None if keeper.recent_sync >= KeeperInfo::SLOW_SYNC => {
+            let sync = show_duration(keeper.recent_sync);
+            Cell::styled(
+                format!("{part}, and its disk takes {sync} for a sync"),
+                WARNING,
+            )
+        }
         None => Cell::styled(part, GOOD),
     }
 }
