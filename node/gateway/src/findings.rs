@@ -3,7 +3,9 @@
 //! An [`Examiner`] asks the mesh, and the rules are pure functions of the answers.
 //! Their thresholds are those of the alert rules in `contrib`, where those have one.
 
+mod addresses;
 mod claims;
+mod limits;
 mod machine;
 mod members;
 mod seats;
@@ -12,6 +14,8 @@ mod work;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{OptionFuture, join_all};
@@ -27,7 +31,7 @@ pub use self::start_check::{StartCheck, StartVerdict};
 use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
 use crate::describe::kept::{Keeper, KeptRole};
-use crate::describe::mesh::{Elector, Member};
+use crate::describe::mesh::{Elector, Member, is_internal};
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
 use crate::history::{Attempts, History, Seats};
@@ -92,6 +96,10 @@ pub struct Report {
 struct Answers {
     now_ms: u64,
     members: Vec<Member>,
+    /// The nodes that have a link to this one, and at whose advertised addresses nothing answers.
+    undialable: Vec<NodeId>,
+    /// How many roles and patterns all members hold, without the library's own.
+    held_roles: usize,
     electors: Vec<Elector>,
     /// For each elector that has said it: its seat, and by how many milliseconds its clock is ahead.
     clocks: Vec<(u8, i64)>,
@@ -183,8 +191,13 @@ impl Examiner {
         );
         let seats = answers.electors.iter().map(|elector| elector.seat);
         let clock = async |seat| Some((seat, node.elector_clock_ahead_ms(seat).await?));
-        let (clocks, kept) =
-            tokio::join!(join_all(seats.map(clock)), self.ask_kept(&answers.keepers));
+        let (clocks, kept, undialable) = tokio::join!(
+            join_all(seats.map(clock)),
+            self.ask_kept(&answers.keepers),
+            addresses::undialable(&answers.members)
+        );
+        answers.undialable = undialable;
+        answers.held_roles = self.count_held_roles().await;
         answers.clocks = clocks.into_iter().flatten().collect();
         answers.kept = kept;
         self.history.sample(&queues);
@@ -252,6 +265,17 @@ impl Examiner {
         }
     }
 
+    async fn count_held_roles(&self) -> usize {
+        let count = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&count);
+        let members = self.node.members_with(move |_, role| {
+            counted.fetch_add(usize::from(!is_internal(role)), Ordering::Relaxed);
+            false
+        });
+        members.await;
+        count.load(Ordering::Relaxed)
+    }
+
     async fn ask_kept(&self, keepers: &[Keeper]) -> Vec<KeptRole> {
         if keepers.iter().any(|keeper| keeper.state == "leads")
             && let Ok(Ok(roles)) = timeout(ROLES_WITHIN, self.node.kept_roles()).await
@@ -267,7 +291,9 @@ impl Examiner {
         let refusals = self.refusals.iter().filter_map(|why| why.borrow().clone());
         let refusals = Vec::from_iter(self.node.trust_refusal().into_iter().chain(refusals));
         Machine {
-            is_alone: self.expects_others && !members.iter().any(is_other_node),
+            is_alone: self.expects_others
+                && self.node.expects_peers()
+                && !members.iter().any(is_other_node),
             lost_address: (self.had_address && machine::is_foreign(ip)).then_some(ip),
             refusals,
             start,
@@ -308,8 +334,7 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
     found.extend(seats::absent_keepers(answers));
     found.extend(claims::two_stores(answers));
     found.extend(claims::seats_claimed_twice(answers));
-    let mut full = seats::full_disks(answers);
-    full.retain(|finding| finding.severity == Severity::Critical);
+    let full = seats::without_room(answers);
     // If most keepers are full, nothing is stored anyway, and restarts are the way to raise `store-max`.
     if 2 * full.len() < answers.keepers.len() {
         found.extend(full);
@@ -325,6 +350,9 @@ fn findings_of(answers: &Answers) -> Vec<Finding> {
         machine::refused_files,
         machine::cut_links,
         machine::failing_programs,
+        machine::waiting_programs,
+        addresses::wrongly_advertised,
+        limits::nearly_reached,
         seats::absent_electors,
         seats::absent_keepers,
         claims::two_stores,
@@ -333,13 +361,17 @@ fn findings_of(answers: &Answers) -> Vec<Finding> {
         claims::spare_seats,
         seats::held_back_format,
         seats::full_disks,
+        seats::slow_disks,
         seats::wrong_clocks,
         members::silent,
+        members::packet_loss,
         members::stuck_holders,
         members::expiring,
         members::expired,
         members::rotation,
         members::versions,
+        members::profiles,
+        work::paused,
         work::without_worker,
         work::without_consumer,
         work::failing_jobs,

@@ -132,6 +132,14 @@ pub(crate) async fn text(
     members::add(&mut writer, &node.members().await, &expired);
     let lost = history.lost_seats();
     add_electors(&mut writer, &node.electors().await, counters, lost.elector);
+    let changes = node
+        .own_elector()
+        .map(|own| (vec![], own.leader_changes as f64));
+    writer.add(
+        "rolecast_electors_leader_changes_total",
+        Kind::Counter,
+        changes,
+    );
     kept::add(&mut writer, node, counters, lost.keeper).await;
     let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
@@ -326,6 +334,15 @@ fn help(name: &str) -> &'static str {
         "program_state" => "1, with the program's state as a label.",
         "elector_state" => "1 if the seat's elector votes, 0 if it does not or is gone.",
         "electors_leader" => "1 if the electors have a leader.",
+        "electors_leader_changes_total" => "Changes of leader that this node's elector has seen.",
+        "keeper_leader_changes_total" => "Changes of leader that the keeper has seen.",
+        "keeper_syncs_total" => "Syncs of the keeper's disk.",
+        "keeper_sync_seconds_total" => "The time of those syncs, with the writes before them.",
+        "keeper_recent_sync_seconds" => "The mean time of the keeper's last few syncs.",
+        "keeper_disk_wait_seconds" => "How long the keeper has been waiting for a disk that hangs.",
+        "keepers_refusing" => "1 while the store has no room for a message that it has refused.",
+        "packet_loss" => "1 while more than a tenth of the packets between two members are lost.",
+        "kept_overdue_seconds" => "The longest time for which a waiting message has been due.",
         "keeper_state" => "1 if the seat's keeper works, 0 if it waits or is gone.",
         "keepers_leader" => "1 if the keepers have a leader.",
         "keeper_disk_bytes" => "The size of the keeper's files.",

@@ -26,11 +26,12 @@ use crate::terminal::style::{BAD, DIM, WARNING};
 /// A member that this command has not reached after so long is unreachable.
 const LINK_PATIENCE: Duration = Duration::from_secs(2);
 /// The findings that rest on a late answer. A process that has just joined may have no route yet, so it looks again.
-const SILENCES: [&str; 5] = [
+const SILENCES: [&str; 6] = [
     "no-elector-leader",
     "no-keeper-leader",
     "elector-down",
     "keeper-down",
+    "disk-hangs",
     "no-dispatcher",
 ];
 const PROGRAMS_WITHIN: Duration = Duration::from_secs(2);
@@ -175,7 +176,7 @@ fn show_finding(finding: &Finding, output: &Output) -> Result<(), Failure> {
 
 const EXAMPLES: &str = "Examples:
   # Check the electors, keepers, disks, clocks, versions, secrets, certificates,
-  # members, queues, holders and programs
+  # members, addresses, packet loss, limits, queues, holders and programs
   rolecast doctor
   # Print only what is critical
   rolecast doctor --json | jq -r 'select(.severity == \"critical\") | .problem'

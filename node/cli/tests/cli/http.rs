@@ -2,6 +2,7 @@
 
 mod addressing;
 mod batches;
+mod findings;
 mod holders;
 mod kept;
 mod names;

@@ -47,9 +47,12 @@ pub(super) enum End {
 }
 
 impl Api {
-    pub(super) async fn queues(&self, _: Call<'_>) -> Answer {
-        let queues = self.node.queues().await.iter().map(Queue::from).collect();
-        Ok(object(&Queues { queues }))
+    pub(super) async fn queues(&self, call: Call<'_>) -> Answer {
+        let (after, limit) = call.query.page()?;
+        let after = after.as_ref().map_or("", |name| name.as_str());
+        let (queues, next) = self.node.queues_after(after, limit).await;
+        let queues = queues.iter().map(Queue::from).collect();
+        Ok(object(&Queues { queues, next }))
     }
 
     pub(super) async fn queue(&self, call: Call<'_>) -> Answer {

@@ -32,6 +32,8 @@ pub(crate) struct Queue {
     pub(crate) scheduled: u64,
     /// Its kept jobs; null if the keepers know no such queue, or do not answer.
     pub(crate) kept: Option<KeptCounts>,
+    /// Whether its consumer is paused, so that no kept job begins.
+    pub(crate) paused: bool,
     /// Whether no dispatcher has answered, so that the workers' counts are unknown.
     pub(crate) partial: bool,
     /// How long the oldest job has waited.
@@ -58,6 +60,8 @@ pub(crate) struct KeptCounts {
     pub(crate) dead: u64,
     /// The age of the oldest job that has not ended.
     pub(crate) oldest_ms: u64,
+    /// The longest time for which such a job has been due.
+    pub(crate) overdue_ms: u64,
 }
 
 /// A worker of a queue.
@@ -73,10 +77,13 @@ pub(crate) struct QueueWorker {
     pub(crate) last_failure: Option<String>,
 }
 
-/// All queues.
+/// All queues, or a page of them.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Queues {
     pub(crate) queues: Vec<Queue>,
+    /// `after` of the next page, if there may be one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next: Option<String>,
 }
 
 /// How far a job has come.
@@ -218,6 +225,7 @@ impl From<&QueueInfo> for Queue {
             running: kept.running,
             dead: kept.dead,
             oldest_ms: ms(kept.oldest),
+            overdue_ms: ms(kept.overdue),
         });
         Queue {
             event: "queue",
@@ -231,6 +239,7 @@ impl From<&QueueInfo> for Queue {
             all_retrying: queue.all_retrying(),
             scheduled: queue.kept.map_or(0, |kept| kept.scheduled),
             kept,
+            paused: queue.kept.is_some_and(|kept| kept.is_paused),
             partial: queue.is_partial,
             oldest_ms: ms(queue.oldest),
             rate: rate(queue),

@@ -61,6 +61,9 @@ pub(crate) struct Retried {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct KeptRoles {
     pub(crate) kept: Vec<KeptRole>,
+    /// `after` of the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next: Option<String>,
 }
 
 /// A stored message.
@@ -157,6 +160,12 @@ pub(crate) struct Keeper {
     pub(crate) format: Option<u8>,
     /// Whether it keeps the store from changing to the latest format.
     pub(crate) holds_format_back: bool,
+    /// Of the leader: the size of the last batch that it has refused, while the store has no room for that.
+    pub(crate) refused_bytes: Option<u64>,
+    /// The mean time of its last few syncs.
+    pub(crate) sync_ms: u64,
+    /// For how long it has been waiting for its disk, if that hangs.
+    pub(crate) disk_wait_ms: Option<u64>,
     /// The other keepers that claim its seat.
     pub(crate) others: Vec<OtherKeeper>,
 }
@@ -305,6 +314,9 @@ impl From<&KeeperInfo> for Keeper {
             store: keeper.store.map(store_id),
             format: keeper.format,
             holds_format_back: keeper.holds_format_back,
+            refused_bytes: keeper.refused_bytes,
+            sync_ms: ms(keeper.recent_sync),
+            disk_wait_ms: keeper.disk_wait.map(ms),
             others: (keeper.others.iter())
                 .map(|other| Keeper::from(other).as_claimant())
                 .collect(),

@@ -1,11 +1,12 @@
 //! Members, roles, electors, credentials and programs.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
-    CredentialInfo, ElectorInfo, LinkState, MemberInfo, NodeId, OwnerInfo, Revocation, Right,
-    RoleName, VisitorToken,
+    CredentialInfo, ElectorInfo, LinkState, MemberInfo, NodeId, OwnerInfo, Profile, Revocation,
+    Right, RoleName, VisitorToken,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -71,6 +72,15 @@ pub(crate) struct Member {
     /// The members to which it has no direct link.
     #[serde(skip)]
     pub(crate) unreachable: Vec<NodeId>,
+    /// Its profile of failure detection; absent for releases up to 0.1.3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) profile: Option<&'static str>,
+    /// A member on the way to which more than a tenth of its packets are lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) loses_packets_to: Option<Hex>,
+    /// The other end of this node's direct link to it.
+    #[serde(skip)]
+    pub(crate) link_addr: Option<SocketAddr>,
     /// Whether it answers.
     #[schemars(extend("enum" = ["alive", "suspect"]))]
     pub(crate) state: &'static str,
@@ -394,6 +404,14 @@ impl From<&MemberInfo> for Member {
             certificate_expires_unix_ms: member.certificate_expires.map(since_1970_ms),
             https_expires_unix_ms: member.https_expires.map(since_1970_ms),
             unreachable: member.unreachable.clone(),
+            profile: member.profile.map(|profile| match profile {
+                Profile::Lan => "lan",
+                Profile::Wan => "wan",
+                Profile::Local => "local",
+                Profile::Fast => "fast",
+            }),
+            loses_packets_to: member.loses_packets_to.map(Hex),
+            link_addr: member.link_addr,
             waits_for: member.waits_for.as_ref().map(|stuck| StuckHolder {
                 role: stuck.role.as_str().to_owned(),
                 node: Hex(stuck.node),

@@ -68,20 +68,19 @@ pub(super) fn cut_links(answers: &Answers) -> Vec<Finding> {
         "This node reaches {} only through other nodes.",
         names(answers, &relayed)
     );
-    let remedy = "Check whether UDP passes between the two machines, in both directions.";
+    let remedy = "Check whether UDP passes between the two machines, in both directions, and whether each node's `advertise` is right.";
     vec![Finding::warning("cut-link", problem, remedy).at(relayed)]
 }
 
 pub(super) fn failing_programs(answers: &Answers) -> Vec<Finding> {
     let describe = |program: &Value| {
         let name = program["program"].as_str().unwrap_or_default();
-        let host = program["host"].as_str().map(|host| format!(" on {host}"));
         let reason = program["last_exit"]["reason"]
             .as_str()
             .map(|reason| format!(": {reason}"));
         let problem = format!(
             "The program {name}{} keeps failing{}.",
-            host.unwrap_or_default(),
+            on_host(program),
             reason.unwrap_or_default()
         );
         let remedy = "Read its output with `rolecast logs`, and revert it if its version is new.";
@@ -92,6 +91,33 @@ pub(super) fn failing_programs(answers: &Answers) -> Vec<Finding> {
         .filter(|program| program["state"] == "failing")
         .map(describe)
         .collect()
+}
+
+/// While another program of its machine is starting, a wait may be only that of an ordered start.
+pub(super) fn waiting_programs(answers: &Answers) -> Vec<Finding> {
+    let programs = &answers.machine.programs;
+    let is_stuck = |program: &&Value| {
+        let is_under_way = |other: &Value| {
+            other["host"] == program["host"]
+                && matches!(other["state"].as_str(), Some("starting" | "replacing"))
+        };
+        program["state"] == "waiting" && !programs.iter().any(is_under_way)
+    };
+    let describe = |program: &Value| {
+        let name = program["program"].as_str().unwrap_or_default();
+        let problem = format!(
+            "The program {name}{} does not start, because a program in its `after` is not ready.",
+            on_host(program)
+        );
+        let remedy = "Start or repair that one; `rolecast programs` shows the state of each.";
+        Finding::critical("program-waiting", problem, remedy).about(name)
+    };
+    programs.iter().filter(is_stuck).map(describe).collect()
+}
+
+fn on_host(program: &Value) -> String {
+    let host = program["host"].as_str().map(|host| format!(" on {host}"));
+    host.unwrap_or_default()
 }
 
 /// Whether no interface of this machine has the address. Any other error, such as a lack of descriptors, says nothing about that.

@@ -28,7 +28,7 @@ pub(super) fn silent(answers: &Answers) -> Vec<Finding> {
     let mut found = Vec::new();
     if !unreachable.is_empty() {
         let problem = format!("This node cannot reach {}.", names(answers, &unreachable));
-        let remedy = "Check the machines, and whether UDP passes between them.";
+        let remedy = "Check the machines, whether UDP passes between them, and whether each node's `advertise` is right.";
         found.push(Finding::critical("unreachable", problem, remedy).at(unreachable));
     }
     if !suspect.is_empty() {
@@ -37,6 +37,26 @@ pub(super) fn silent(answers: &Answers) -> Vec<Finding> {
         found.push(Finding::warning("suspect", problem, remedy).at(suspect));
     }
     found
+}
+
+pub(super) fn packet_loss(answers: &Answers) -> Vec<Finding> {
+    let mut senders = BTreeMap::<_, Vec<_>>::new();
+    for member in &answers.members {
+        if let Some(peer) = member.loses_packets_to {
+            senders.entry(peer.0).or_default().push(id(member));
+        }
+    }
+    let describe = |(peer, senders): (NodeId, Vec<NodeId>)| {
+        let problem = format!(
+            "More than a tenth of the packets from {} to {} are lost, so calls are slow or time out.",
+            names(answers, &senders),
+            names(answers, &[peer])
+        );
+        let remedy =
+            "Check the network between them, and the receiver's load and `net.core.rmem_max`.";
+        Finding::warning("packet-loss", problem, remedy).at([peer].into_iter().chain(senders))
+    };
+    senders.into_iter().map(describe).collect()
 }
 
 pub(super) fn stuck_holders(answers: &Answers) -> Vec<Finding> {
@@ -155,6 +175,24 @@ pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
     );
     let remedy = "Finish the upgrade one node at a time, or roll it back. Once all keepers have run a later release together, each keeper needs that release.";
     vec![Finding::warning("versions", problem, remedy)]
+}
+
+pub(super) fn profiles(answers: &Answers) -> Vec<Finding> {
+    let nodes = answers.members.iter();
+    let nodes = nodes.filter(|member| is_node(member) && member.profile.is_some());
+    let groups = groups(nodes, |member| {
+        member.profile.unwrap_or_default().to_owned()
+    });
+    if groups.len() <= 1 {
+        return Vec::new();
+    }
+    let problem = format!(
+        "The nodes have different profiles, so some may be declared failed while they run: {}.",
+        list(answers, &groups)
+    );
+    let remedy =
+        "Set the same `profile` on all nodes, and restart those that change one at a time.";
+    vec![Finding::warning("profiles", problem, remedy)]
 }
 
 /// Whether it is neither an attached process nor a command.

@@ -1,15 +1,20 @@
 //! The rules for electors and keepers.
 
-use rolecast::NodeId;
+use rolecast::{KeeperInfo, NodeId};
 
 use super::claims::two_stores;
 use super::members::id;
 use super::{Answers, Finding, duration, number_of};
 use crate::describe::kept::Keeper;
 use crate::describe::mesh::Elector;
+use crate::describe::ms;
 
 /// A guess: clocks that are synchronised differ by far less.
 const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
+/// A send takes up to four syncs, and its default timeout is five seconds.
+const FAILING_SYNC_MS: u64 = 1_000;
+const DISK: &str =
+    "Look for other load on that disk, for a throttled volume, or for a fault in the kernel's log.";
 const MISSING: &str = "Start its node. If that runs, check whether UDP passes to it. Restart no other one until then.";
 const SILENT: &str = "Look for an overloaded or paused machine, or one that UDP does not reach. Restart no other one until it answers.";
 const RUNS: &str = "Its node runs, so remove the cause that it names, or read its log. Restart no other one until then.";
@@ -110,6 +115,13 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
                 state: "silent", ..
             }) => ("keeper-down", "does not answer".to_owned(), SILENT),
             Some(Keeper {
+                disk_wait_ms: Some(wait_ms),
+                ..
+            }) => {
+                let what = format!("has waited {} for its disk", duration(*wait_ms));
+                ("disk-hangs", what, DISK)
+            }
+            Some(Keeper {
                 reason: Some(reason),
                 ..
             }) => ("keeper-down", format!("does not work: {reason}"), RUNS),
@@ -120,6 +132,8 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
                 let what = format!("has no intact copy of {}", number_of(*missing, "message"));
                 ("keeper-behind", what, CATCH_UP)
             }
+            // Its disk explains the lag.
+            Some(keeper) if is_slow(keeper) => continue,
             Some(keeper) if is_one_store && keeper.commit_index < answers.earlier_commit_index => {
                 ("keeper-behind", "is behind the leader".to_owned(), CATCH_UP)
             }
@@ -151,25 +165,73 @@ pub(super) fn held_back_format(answers: &Answers) -> Vec<Finding> {
 }
 
 pub(super) fn full_disks(answers: &Answers) -> Vec<Finding> {
-    let answering = answers
-        .keepers
-        .iter()
-        .filter(|keeper| keeper.seats > 0 && keeper.standing != "retired");
-    let is_short = |keeper: &&Keeper| keeper.room_bytes < keeper.bytes.div_ceil(4);
+    let refused_bytes = answering(answers).find_map(|keeper| keeper.refused_bytes);
+    // A keeper whose store is not open reports no bytes, and no room.
+    let is_in_the_way =
+        |keeper: &Keeper| keeper.bytes > 0 && Some(keeper.room_bytes) < refused_bytes;
+    // Under a quota, a leader has less room than its file system reports.
+    let is_explained = answering(answers).any(is_in_the_way);
     let describe = |keeper: &Keeper| {
-        let is_full = keeper.room_bytes == 0;
-        let how = if is_full {
-            "full"
+        let is_refusing = is_in_the_way(keeper) || !is_explained && keeper.refused_bytes.is_some();
+        let is_member = keeper.standing == "member";
+        Some(if is_refusing && is_member {
+            full_disk(keeper, "full, so kept messages are refused").critical_if(true)
+        } else if keeper.room_bytes == 0 && keeper.bytes > 0 {
+            full_disk(keeper, "full").critical_if(is_member)
+        } else if keeper.room_bytes < keeper.bytes.div_ceil(4) {
+            full_disk(keeper, "more than 80 % full")
         } else {
-            "more than 80 % full"
-        };
-        let problem = format!("The store of keeper {} is {how}.", keeper.seat);
-        let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`.";
-        let stops_sends = is_full && keeper.standing == "member";
-        let finding = Finding::warning("store-full", problem, remedy).critical_if(stops_sends);
+            return None;
+        })
+    };
+    answering(answers).filter_map(describe).collect()
+}
+
+/// The members that have no room for any message.
+pub(super) fn without_room(answers: &Answers) -> Vec<Finding> {
+    let full = answering(answers)
+        .filter(|keeper| keeper.standing == "member" && keeper.room_bytes == 0 && keeper.bytes > 0);
+    full.map(|keeper| full_disk(keeper, "full")).collect()
+}
+
+fn full_disk(keeper: &Keeper, how: &str) -> Finding {
+    let problem = format!("The store of keeper {} is {how}.", keeper.seat);
+    let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`.";
+    let finding = Finding::warning("store-full", problem, remedy);
+    finding.about(&keeper.seat).at([keeper.node.0])
+}
+
+pub(super) fn slow_disks(answers: &Answers) -> Vec<Finding> {
+    let is_quick_enough =
+        |keeper: &&Keeper| keeper.reason.is_none() && keeper.sync_ms < FAILING_SYNC_MS;
+    let quick = answering(answers).filter(is_quick_enough).count();
+    let describe = |keeper: &Keeper| {
+        let is_needed = keeper.sync_ms >= FAILING_SYNC_MS && 2 * quick <= usize::from(keeper.seats);
+        let problem = format!(
+            "The disk of keeper {} takes {:.1} s for a sync{}.",
+            keeper.seat,
+            keeper.sync_ms as f64 / 1_000.0,
+            if is_needed {
+                ", so kept messages are slow, and sends may time out"
+            } else {
+                ""
+            }
+        );
+        let finding = Finding::warning("slow-disk", problem, DISK).critical_if(is_needed);
         finding.about(&keeper.seat).at([keeper.node.0])
     };
-    answering.filter(is_short).map(describe).collect()
+    let slow = answering(answers).filter(|keeper| is_slow(keeper) && keeper.disk_wait_ms.is_none());
+    slow.map(describe).collect()
+}
+
+fn is_slow(keeper: &Keeper) -> bool {
+    keeper.sync_ms >= ms(KeeperInfo::SLOW_SYNC)
+}
+
+/// The keepers that have answered, and are not retired.
+fn answering(answers: &Answers) -> impl Iterator<Item = &Keeper> {
+    let keepers = answers.keepers.iter();
+    keepers.filter(|keeper| keeper.seats > 0 && keeper.standing != "retired")
 }
 
 pub(super) fn wrong_clocks(answers: &Answers) -> Vec<Finding> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rolecast::QueueInfo;
+use rolecast::{KeptQueueInfo, QueueInfo};
 use serde_json::json;
 
 use super::*;
@@ -39,6 +39,9 @@ fn member(seat: u8) -> Member {
         https_expires_unix_ms: None,
         waits_for: None,
         unreachable: Vec::new(),
+        profile: Some("lan"),
+        loses_packets_to: None,
+        link_addr: Some(([10, 0, 0, seat], 7400).into()),
         state: "alive",
         link: "direct",
         rtt_ms: None,
@@ -78,6 +81,9 @@ fn healthy() -> Answers {
         store: Some("aa".to_owned()),
         format: Some(3),
         holds_format_back: false,
+        refused_bytes: None,
+        sync_ms: 499,
+        disk_wait_ms: None,
         others: Vec::new(),
     };
     let kept = KeptRole {
@@ -464,4 +470,154 @@ fn jobs_fail_if_few_of_them_succeed() {
         };
         check(change, expected);
     }
+}
+
+#[test]
+fn a_refusal_names_the_keepers_that_lack_the_room() {
+    let refusing = |seat| {
+        format!("Critical: The store of keeper {seat} is full, so kept messages are refused.")
+    };
+    check(
+        |mesh| {
+            mesh.keepers[0].refused_bytes = Some(20);
+            mesh.keepers[2].room_bytes = 19;
+            assert_eq!(obstacle_in(mesh), None, "restarts raise `store-max`");
+        },
+        &[&refusing(3)],
+    );
+    check(
+        |mesh| mesh.keepers[0].refused_bytes = Some(20),
+        &[&refusing(1)],
+    );
+}
+
+#[test]
+fn slow_and_hanging_disks() {
+    check(
+        |mesh| {
+            mesh.keepers[1].sync_ms = 2_000;
+            mesh.keepers[1].commit_index = 49;
+        },
+        &["Warning: The disk of keeper 2 takes 2.0 s for a sync."],
+    );
+    check(
+        |mesh| {
+            mesh.keepers[1].sync_ms = 2_000;
+            mesh.keepers[2].disk_wait_ms = Some(9_000);
+            mesh.keepers[2].reason = Some("its disk does not answer".to_owned());
+            assert!(obstacle_in(mesh).is_some());
+        },
+        &[
+            "Critical: The disk of keeper 2 takes 2.0 s for a sync, so kept messages are slow, and sends may time out.",
+            "Warning: Keeper 3 of 3 has waited 9 seconds for its disk.",
+        ],
+    );
+}
+
+#[test]
+fn addresses_profiles_and_packet_loss() {
+    let advertise =
+        |mesh: &mut Answers, addr: &str| mesh.members[1].identity.addr = addr.to_owned();
+    check(|mesh| advertise(mesh, "192.0.2.1:7400"), &[]);
+    check(
+        |mesh| {
+            advertise(mesh, "192.0.2.1:7400");
+            mesh.undialable.push(node(2).0);
+        },
+        &["Warning: Node 0202020202 at 10.0.0.2 advertises 192.0.2.1:7400, where nothing answers."],
+    );
+    check(
+        |mesh| advertise(mesh, "10.0.0.1:7400"),
+        &[
+            "Warning: Node 0202020202 at 10.0.0.2 advertises 10.0.0.1:7400, which is another node's address.",
+        ],
+    );
+    check(
+        |mesh| advertise(mesh, "127.0.0.1:7400"),
+        &[
+            "Warning: Node 0202020202 at 10.0.0.2 advertises 127.0.0.1:7400, which only its own machine reaches.",
+        ],
+    );
+    check(
+        |mesh| {
+            mesh.members[1].profile = None;
+            mesh.members[2].profile = Some("wan");
+        },
+        &[
+            "Warning: The nodes have different profiles, so some may be declared failed while they run: lan on 0101010101 at 10.0.0.1:7400; wan on 0303030303 at 10.0.0.3:7400.",
+        ],
+    );
+    check(
+        |mesh| mesh.members[0].loses_packets_to = Some(node(3)),
+        &[
+            "Warning: More than a tenth of the packets from 0101010101 at 10.0.0.1:7400 to 0303030303 at 10.0.0.3:7400 are lost, so calls are slow or time out.",
+        ],
+    );
+}
+
+#[test]
+fn a_program_waits_in_vain_if_no_other_one_is_starting() {
+    let programs = |other| {
+        let program = |name, state| json!({ "program": name, "state": state });
+        move |mesh: &mut Answers| {
+            mesh.machine.programs = vec![program("db", other), program("web", "waiting")]
+        }
+    };
+    check(programs("starting"), &[]);
+    check(
+        programs("stopped"),
+        &[
+            "Critical: The program web does not start, because a program in its `after` is not ready.",
+        ],
+    );
+}
+
+#[test]
+fn kept_jobs_are_late_from_when_they_are_due_unless_they_are_paused() {
+    let waiting = |overdue_ms, is_paused| {
+        let mut kept = KeptQueueInfo::default();
+        kept.waiting = 2;
+        kept.scheduled = 1;
+        kept.oldest = Duration::from_millis(168 * HOUR_MS);
+        kept.overdue = Duration::from_millis(overdue_ms);
+        kept.is_paused = is_paused;
+        let mut info = QueueInfo::default();
+        info.name = "mail".to_owned();
+        info.kept = Some(kept);
+        let mut queue = Queue::from(&info);
+        queue.workers.push(QueueWorker {
+            node: node(1),
+            running: 1,
+            done: 0,
+            failed: 0,
+            last_failure: None,
+        });
+        |mesh: &mut Answers| mesh.queues[0] = queue
+    };
+    check(waiting(1_000, false), &[]);
+    check(
+        waiting(3 * HOUR_MS, false),
+        &["Warning: The oldest job in mail has waited for 3 hours."],
+    );
+    check(
+        waiting(3 * HOUR_MS, true),
+        &["Warning: The queue mail is paused, and holds back 2 kept jobs."],
+    );
+}
+
+#[test]
+fn limits() {
+    check(|mesh| mesh.electors[0].claims = 58_000, &[]);
+    check(
+        |mesh| {
+            mesh.electors[0].claims = 60_000;
+            mesh.held_roles = 262_144;
+            mesh.kept[0].keys = 100_000;
+        },
+        &[
+            "Critical: The limit of 262144 roles and patterns that nodes hold is reached, so further ones are refused.",
+            "Critical: The limit of 100000 keys of orders is reached, so further ones are refused.",
+            "Warning: There are 60000 claims of locks, and the limit is 65536.",
+        ],
+    );
 }

@@ -13,6 +13,20 @@ const FAILURES_MIN: u64 = 5;
 /// How much of a job's error a finding quotes.
 const ERROR_CHARS_MAX: usize = 160;
 
+pub(super) fn paused(answers: &Answers) -> Vec<Finding> {
+    let describe = |queue: &Queue| {
+        let jobs = Some(held_back(queue)).filter(|jobs| *jobs > 0)?;
+        let problem = format!(
+            "The queue {} is paused, and holds back {}.",
+            name(queue),
+            number_of(jobs, "kept job")
+        );
+        let remedy = "Run `rolecast kept resume` before they expire.";
+        Some(Finding::warning("paused", problem, remedy).about(&queue.queue))
+    };
+    answers.queues.iter().filter_map(describe).collect()
+}
+
 pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
     let mut queues = Vec::from_iter(answers.queues.iter().filter(|queue| lacks_worker(queue)));
     queues.sort_by_key(|queue| Reverse(due(queue)));
@@ -146,7 +160,13 @@ pub(super) fn dead_letters(answers: &Answers) -> Vec<Finding> {
 }
 
 fn due(queue: &Queue) -> u64 {
-    queue.all_waiting + queue.all_retrying
+    (queue.all_waiting + queue.all_retrying).saturating_sub(held_back(queue))
+}
+
+/// The jobs that no worker would get, because their consumer is paused.
+fn held_back(queue: &Queue) -> u64 {
+    let kept = queue.kept.as_ref().filter(|_| queue.paused);
+    kept.map_or(0, |kept| kept.waiting + kept.retrying)
 }
 
 fn lacks_worker(queue: &Queue) -> bool {
@@ -155,11 +175,14 @@ fn lacks_worker(queue: &Queue) -> bool {
 
 /// How long the oldest job has waited, if that is too long.
 fn overdue_ms(queue: &Queue) -> Option<u64> {
-    // The keepers know only the age of the oldest unfinished job, which says nothing if that one may be scheduled or retrying.
-    let kept = queue.kept.as_ref().filter(|kept| kept.waiting > 0);
+    let kept = queue
+        .kept
+        .as_ref()
+        .filter(|kept| kept.waiting > 0 && !queue.paused);
     match kept {
-        Some(kept) if kept.scheduled + kept.retrying > 0 => None,
-        Some(kept) => Some(kept.oldest_ms).filter(|ms| *ms > KEPT_BACKLOG_MS),
+        // The job that has been due for longest may be one that waits for its retry.
+        Some(kept) if kept.retrying > 0 => None,
+        Some(kept) => Some(kept.overdue_ms).filter(|ms| *ms > KEPT_BACKLOG_MS),
         None => Some(queue.oldest_ms).filter(|ms| *ms > BACKLOG_MS),
     }
 }

@@ -86,6 +86,16 @@ impl Query {
         self.text(name).map(number).transpose()
     }
 
+    /// The name after which a page of a list begins, and its greatest length. By default it is the whole list.
+    pub(crate) fn page(&self) -> Result<(Option<rolecast::RoleName>, usize), Problem> {
+        let name = |text: &str| rolecast::RoleName::new(text).map_err(|error| error.to_string());
+        let limit = self.number::<std::num::NonZeroUsize>("limit")?;
+        Ok((
+            self.parsed("after", name)?,
+            limit.map_or(usize::MAX, usize::from),
+        ))
+    }
+
     /// Parses a value with a function that returns an error message.
     pub(crate) fn parsed<T>(
         &self,

@@ -22,6 +22,7 @@ pub(super) async fn add(
 ) {
     let keepers = node.keepers().await;
     add_keepers(writer, &keepers, counters, has_lost_one);
+    add_each_keeper(writer, &keepers);
     if keepers.iter().any(|keeper| keeper.is_leader)
         && let Ok(Ok(roles)) = timeout(ROLES_WITHIN, node.kept_roles()).await
     {
@@ -53,21 +54,50 @@ fn add_keepers(
     writer.add("rolecast_keeper_state", Kind::Gauge, states);
     let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
     writer.add("rolecast_keepers_leader", Kind::Gauge, leader);
-    let mut add = |name, value: fn(&KeeperInfo) -> u64| {
-        let row = |keeper: &KeeperInfo| {
-            (
-                vec![("seat", keeper.seat.to_string())],
-                value(keeper) as f64,
-            )
-        };
+    let is_refusing = keepers.iter().any(|keeper| keeper.refused_bytes.is_some());
+    let refusing = leads.then(|| (vec![], f64::from(is_refusing)));
+    writer.add("rolecast_keepers_refusing", Kind::Gauge, refusing);
+}
+
+/// Adds what each keeper says of itself.
+fn add_each_keeper(writer: &mut MetricWriter<'_, impl Display>, keepers: &[KeeperInfo]) {
+    let mut add = |name, kind, value: fn(&KeeperInfo) -> f64| {
+        let row = |keeper: &KeeperInfo| (vec![("seat", keeper.seat.to_string())], value(keeper));
         let answering = keepers.iter().filter(|keeper| keeper.seats > 0);
-        writer.add(name, Kind::Gauge, answering.map(row));
+        writer.add(name, kind, answering.map(row));
     };
-    add("rolecast_keeper_disk_bytes", |keeper| keeper.bytes);
-    add("rolecast_keeper_limit_bytes", |keeper| keeper.bytes_max);
-    add("rolecast_keeper_room_bytes", |keeper| keeper.room_bytes);
-    add("rolecast_keeper_missing", |keeper| keeper.missing);
-    add("rolecast_keeper_commit_index", |keeper| keeper.commit_index);
+    add("rolecast_keeper_disk_bytes", Kind::Gauge, |own| {
+        own.bytes as f64
+    });
+    add("rolecast_keeper_limit_bytes", Kind::Gauge, |own| {
+        own.bytes_max as f64
+    });
+    add("rolecast_keeper_room_bytes", Kind::Gauge, |own| {
+        own.room_bytes as f64
+    });
+    add("rolecast_keeper_missing", Kind::Gauge, |own| {
+        own.missing as f64
+    });
+    add("rolecast_keeper_commit_index", Kind::Gauge, |own| {
+        own.commit_index as f64
+    });
+    add("rolecast_keeper_syncs_total", Kind::Counter, |own| {
+        own.syncs as f64
+    });
+    add("rolecast_keeper_sync_seconds_total", Kind::Counter, |own| {
+        own.synced.as_secs_f64()
+    });
+    add("rolecast_keeper_recent_sync_seconds", Kind::Gauge, |own| {
+        own.recent_sync.as_secs_f64()
+    });
+    add("rolecast_keeper_disk_wait_seconds", Kind::Gauge, |own| {
+        seconds(own.disk_wait)
+    });
+    add(
+        "rolecast_keeper_leader_changes_total",
+        Kind::Counter,
+        |own| own.leader_changes as f64,
+    );
 }
 
 fn add_roles(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {
@@ -79,6 +109,9 @@ fn add_roles(writer: &mut MetricWriter<'_, impl Display>, roles: &[KeptInfo]) {
     add("rolecast_kept_waiting", |kept| kept.waiting as f64);
     add("rolecast_kept_bytes", |kept| kept.bytes as f64);
     add("rolecast_kept_oldest_seconds", |kept| seconds(kept.oldest));
+    add("rolecast_kept_overdue_seconds", |kept| {
+        kept.overdue.as_secs_f64()
+    });
     add("rolecast_kept_dead", |kept| kept.dead as f64);
     let limits = roles.iter().filter_map(|kept| {
         Some((

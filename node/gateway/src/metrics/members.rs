@@ -43,6 +43,15 @@ pub(super) fn add(
     });
     writer.add("rolecast_stuck_holder", Kind::Gauge, rows);
 
+    let lossy = members.iter().filter_map(|member| {
+        let to = member.loses_packets_to?;
+        Some((
+            vec![("from", member.id.to_string()), ("to", to.to_string())],
+            1.0,
+        ))
+    });
+    writer.add("rolecast_packet_loss", Kind::Gauge, lossy);
+
     let now = SystemTime::now();
     let mut expiries = expiries(members);
     // The alert must not end when the client is shut out.

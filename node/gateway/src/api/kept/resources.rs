@@ -47,15 +47,23 @@ impl Api {
 
     pub(crate) async fn list_kept(&self, call: Call<'_>) -> Answer {
         let _caller = self.admit_kept(&call)?;
+        let (after, limit) = call.query.page()?;
         let list = async {
-            match call.query.text("role") {
-                Some(role) => Ok(Vec::from_iter(self.node.kept(role).info().await?)),
-                None => self.node.kept_roles().await,
-            }
+            let Some(role) = call.query.text("role") else {
+                return self
+                    .node
+                    .kept_roles_after(after, limit.saturating_add(1))
+                    .await;
+            };
+            let info = self.node.kept(role).info().await?;
+            Ok(Vec::from_iter(
+                info.filter(|info| Some(&info.role) > after.as_ref()),
+            ))
         };
         let roles = self.ask_keepers(PATIENCE, list).await?;
-        let kept = roles.iter().map(KeptRole::from).collect();
-        Ok(object(&KeptRoles { kept }))
+        let kept = roles.iter().take(limit).map(KeptRole::from).collect();
+        let next = (roles.len() > limit).then(|| roles[limit - 1].role.to_string());
+        Ok(object(&KeptRoles { kept, next }))
     }
 
     pub(crate) async fn keepers(&self, call: Call<'_>) -> Answer {

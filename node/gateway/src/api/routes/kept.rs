@@ -2,7 +2,7 @@
 
 use rolecast::Right;
 
-use super::parameters::KEPT_ROLE;
+use super::parameters::{BY_NAME, KEPT_ROLE};
 use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, path, query};
 use crate::describe::kept::{
     Consumer, DeadLetters, Keepers, KeptMessage, KeptMessages, KeptRole, KeptRoles, Purged,
@@ -41,6 +41,7 @@ fn kept_roles() -> Route {
             Kind::QUEUE,
             "Only this role, also if its name is `keepers` or `recover`",
         )])
+        .takes(BY_NAME)
         .answers(Success::new(200, "The roles").json::<KeptRoles>())
         .fails(&[504])
 }

@@ -72,6 +72,19 @@ pub(super) const TIMEOUT: Parameter = query(
     "How long it may take; by default 30",
 )
 .example("5");
+/// What selects a page of a list that is sorted by names.
+pub(super) const BY_NAME: [Parameter; 2] = [
+    query(
+        "limit",
+        Kind::Integer(1, u64::MAX),
+        "At most this many, in the order of their names; by default all",
+    ),
+    query(
+        "after",
+        Kind::QUEUE,
+        "Only those whose names come after this one: `next` of the page before",
+    ),
+];
 /// The HTTP headers that set the headers of a payload.
 pub(super) const MESSAGE_FIELDS: [Parameter; 3] = [
     field("Rolecast-Headers", Kind::Text, "Headers for the receiver, form-encoded. A single one can also be set as `Rolecast-Header-NAME: VALUE`, in UTF-8. A repeated name, more than 32 headers or more than 8 KiB get status 400").example("region=eu-west&city=Z%C3%BCrich"),

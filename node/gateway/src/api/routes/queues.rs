@@ -3,8 +3,8 @@
 use rolecast::Right;
 
 use super::parameters::{
-    DELAY, GROUP, ID, IDEMPOTENCY_KEY, JOB, KEEP, MESSAGE_FIELDS, MESSAGE_KEY, PAYLOAD_FIELDS,
-    QUEUE, REPLACE, TICKET,
+    BY_NAME, DELAY, GROUP, ID, IDEMPOTENCY_KEY, JOB, KEEP, MESSAGE_FIELDS, MESSAGE_KEY,
+    PAYLOAD_FIELDS, QUEUE, REPLACE, TICKET,
 };
 use crate::api::batches::{EndResults, JobEnds};
 use crate::api::queues::End;
@@ -40,7 +40,8 @@ fn queues() -> Route {
     Route::get("/v1/queues", |api, call| Box::pin(api.queues(call)))
         .named("queues", "How all queues are")
         .access(Need::Operator, Scope::Anyone)
-        .answers(Success::new(200, "All queues that have workers").json::<Queues>())
+        .takes(BY_NAME)
+        .answers(Success::new(200, "The queues that have workers or jobs").json::<Queues>())
 }
 
 fn queue() -> Route {

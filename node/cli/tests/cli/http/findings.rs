@@ -1,0 +1,146 @@
+//! The incidents that one machine can stage in a moment: `doctor` names each, and nothing else. `tests/manual/incidents.py` has the others.
+
+use std::net::UdpSocket;
+
+use rolecast_test_support::eventually;
+use serde_json::Value;
+
+use super::Served;
+use crate::place::{Place, spawn};
+
+const KEEPER: [&str; 6] = ["--elector", "1/1", "--store", "store", "--store-max", "4M"];
+
+/// Waits until there are exactly these findings, each written as its severity, its kind and its subject.
+#[track_caller]
+fn expect(served: &Served, expected: &[&str]) {
+    let describe = |finding: &Value| {
+        let words = ["severity", "kind", "subject"].map(|key| finding[key].as_str().unwrap());
+        words.join(" ").trim().to_owned()
+    };
+    eventually(&format!("the findings {expected:?}"), || {
+        let findings = served.json("v1/findings");
+        let found = Vec::from_iter(
+            findings["findings"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(describe),
+        );
+        eprintln!("{findings}");
+        found == expected
+    });
+}
+
+fn start_keeper(place: &Place) -> Served {
+    let served = Served::start(place, &KEEPER);
+    eventually("the store works", || {
+        served.get("v1/kept", &[]).status == 200
+    });
+    served
+}
+
+/// An address at which nothing answers.
+fn silent() -> (UdpSocket, String) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let addr = socket.local_addr().unwrap().to_string();
+    (socket, addr)
+}
+
+#[test]
+fn a_store_that_refuses_messages_is_critical_until_it_has_room() {
+    let place = Place::new();
+    let served = start_keeper(&place);
+    place.write("scan", &"x".repeat(900_000));
+    let scan = format!("@{}", place.path("scan").display());
+    eventually("a refusal", || {
+        let sent = served.get("v1/roles/scans/messages?keep=1h", &["--data-binary", &scan]);
+        sent.status == 507
+    });
+    assert!(served.figure("rolecast_keeper_room_bytes") > 0.0);
+    expect(&served, &["critical store-full 1"]);
+    assert!(served.figure("rolecast_keepers_refusing") > 0.0);
+    assert!(served.figure("rolecast_keeper_sync_seconds_total") > 0.0);
+    served.post("v1/kept/scans/purge", "");
+    expect(&served, &[]);
+}
+
+#[test]
+fn scheduled_jobs_are_no_problem_and_paused_ones_are_named() {
+    let place = Place::new();
+    let served = start_keeper(&place);
+    let submit = "v1/queues/mail/jobs?keep=30d&wait=0";
+    served.post(&format!("{submit}&delay=7d"), "next week");
+    expect(&served, &[]);
+    assert!(served.figure("rolecast_kept_oldest_seconds") > 0.0);
+    assert!(served.figure("rolecast_kept_overdue_seconds") <= 0.0);
+
+    served.post(submit, "now");
+    expect(&served, &["critical no-worker mail"]);
+    assert!(served.figure("rolecast_kept_overdue_seconds") > 0.0);
+    served.post("v1/kept/mail/consumers/default/pause", "");
+    expect(&served, &["warning paused mail"]);
+    assert_eq!(served.json("v1/queues/mail")["paused"], true);
+    let seed = served.addr();
+    let notice = "until `rolecast kept resume mail`";
+    assert!(place.visit(&seed, &["queues"]).stdout.contains(notice));
+    assert!(
+        place
+            .visit(&seed, &["jobs", "mail"])
+            .stderr
+            .contains(notice)
+    );
+}
+
+#[test]
+fn a_single_machine_is_healthy_whatever_its_seeds() {
+    let place = Place::new();
+    let (_socket, nobody) = silent();
+    let elector = Served::start(&place, &["--elector", "1/1", "--seed", &nobody]);
+    expect(&elector, &[]);
+    eventually("it is ready", || {
+        elector.get("readyz?restart=true", &[]).status == 200
+    });
+
+    let lost = Served::start(&place, &["--seed", &nobody]);
+    expect(&lost, &["critical alone"]);
+
+    // The same address, written in two ways.
+    let own = lost.addr();
+    drop(lost);
+    let seed = own.replace("127.0.0.1", "localhost");
+    let node = place.start(&[
+        "node",
+        "--listen",
+        &own,
+        "--http",
+        "127.0.0.1:0",
+        "--seed",
+        &seed,
+    ]);
+    let url = node.event("started")["http"].as_str().unwrap().to_owned();
+    let single = Served { node, url };
+    expect(&single, &[]);
+    assert_eq!(single.get("readyz", &[]).status, 200);
+}
+
+#[test]
+fn a_wrong_advertise_is_named() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let seed = served.addr();
+    let (_socket, nobody) = silent();
+    let wrong = Served::start(&place, &["--seed", &seed, "--advertise", &nobody]);
+    expect(&served, &["warning advertise"]);
+    drop(wrong);
+    expect(&served, &[]);
+}
+
+#[test]
+fn mixed_profiles_are_named() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let mut node = place.command(&["node", "--listen", "127.0.0.1:0", "--profile", "wan"]);
+    node.args(["--secret-file", "mesh.secret", "--seed", &served.addr()]);
+    let _node = spawn(node);
+    expect(&served, &["warning profiles"]);
+}

@@ -1,0 +1,99 @@
+//! The rule for the fixed limits of a mesh and of its store, at which further calls are refused.
+
+use super::{Answers, Finding};
+use crate::describe::mesh::Elector;
+
+/// One limit, and how much of it is in use.
+struct Limit {
+    subject: String,
+    /// What is counted, in the plural.
+    things: String,
+    used: u64,
+    max: u64,
+    remedy: &'static str,
+}
+
+pub(super) fn nearly_reached(answers: &Answers) -> Vec<Finding> {
+    let describe = |limit: Limit| {
+        let Limit {
+            things, used, max, ..
+        } = &limit;
+        let is_reached = used >= max;
+        let problem = if is_reached {
+            format!("The limit of {max} {things} is reached, so further ones are refused.")
+        } else {
+            format!("There are {used} {things}, and the limit is {max}.")
+        };
+        let finding = Finding::warning("limit", problem, limit.remedy);
+        finding.critical_if(is_reached).about(&limit.subject)
+    };
+    let all = of_mesh(answers).into_iter().chain(of_roles(answers));
+    all.filter(|limit| limit.used > limit.max - limit.max / 10)
+        .map(describe)
+        .collect()
+}
+
+fn of_mesh(answers: &Answers) -> [Limit; 5] {
+    let limit = |subject: &str, things: &str, used: usize, max, remedy| Limit {
+        subject: subject.to_owned(),
+        things: things.to_owned(),
+        used: used as u64,
+        max,
+        remedy,
+    };
+    let at_electors =
+        |count: fn(&Elector) -> usize| answers.electors.iter().map(count).max().unwrap_or(0);
+    let held = if answers.electors.is_empty() {
+        0
+    } else {
+        answers.held_roles
+    };
+    let has_messages = answers.kept.iter().filter(|role| role.messages > 0);
+    [
+        limit(
+            "members",
+            "members",
+            answers.members.len(),
+            8_192,
+            "Stop some, or split the mesh.",
+        ),
+        limit(
+            "claims",
+            "claims of locks",
+            at_electors(|elector| elector.claims),
+            65_536,
+            "Look for locks that are never released with `rolecast owners`. Each queue counts too, on each node that works on it.",
+        ),
+        limit(
+            "claimants",
+            "processes that use the electors",
+            at_electors(|elector| elector.clients),
+            16_384,
+            "Let several programs share a node, or use fewer lengths of leases.",
+        ),
+        limit(
+            "roles",
+            "roles and patterns that nodes hold",
+            held,
+            262_144,
+            "Drop some, or subscribe to patterns instead. `rolecast members` shows who holds them.",
+        ),
+        limit(
+            "kept roles",
+            "roles with kept messages",
+            has_messages.count(),
+            10_000,
+            "Purge some with `rolecast kept purge`, and remove their consumers.",
+        ),
+    ]
+}
+
+fn of_roles(answers: &Answers) -> impl Iterator<Item = Limit> {
+    answers.kept.iter().map(|role| Limit {
+        subject: role.role.clone(),
+        things: format!("keys of {}", role.role),
+        used: role.keys,
+        max: 100_000,
+        remedy: "Purge some with `rolecast kept purge`, or shorten their time to live.",
+    })
+}
