@@ -31,6 +31,14 @@ groups:
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}.
 
+      - alert: RolecastStoreFull
+        expr: max by (job) (rolecast_keepers_refusing) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The store is full, and refuses kept messages.
+
       # The rules above take the best view of the mesh, which hides a node that is cut off from it.
       - alert: RolecastNodeCutOff
         expr: |
@@ -69,6 +77,22 @@ groups:
           severity: warning
         annotations:
           summary: Keeper {{ $labels.seat }} stays behind the others.
+
+      - alert: RolecastSlowDisk
+        expr: max by (job, seat) (rolecast_keeper_recent_sync_seconds >= 0.5 or rolecast_keeper_disk_wait_seconds > 0)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of keeper {{ $labels.seat }} is slow, or hangs.
+
+      - alert: RolecastPacketLoss
+        expr: max by (job, to) (rolecast_packet_loss) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: More than a tenth of the packets to {{ $labels.to }} are lost.
 
       - alert: RolecastKeptSendsFailing
         expr: increase(rolecast_kept_sends_failed_total[5m]) > 0
@@ -119,14 +143,13 @@ groups:
         annotations:
           summary: The role {{ $labels.role }} has used over 80 % of its limit.
 
-      # The delay of a delayed message counts towards its age.
       - alert: RolecastKeptBacklog
-        expr: max by (job, role) (rolecast_kept_oldest_seconds) > 3600
+        expr: max by (job, role) (rolecast_kept_overdue_seconds) > 3600
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: A kept message for {{ $labels.role }} has waited for more than an hour.
+          summary: A kept message for {{ $labels.role }} has been due for more than an hour.
 
       # Without a worker, no job starts, so that case does not wait for the jobs to grow old.
       - alert: RolecastQueueBacklog
@@ -148,6 +171,18 @@ groups:
           severity: warning
         annotations:
           summary: The program {{ $labels.program }} on {{ $labels.instance }} keeps failing.
+
+      # A program that waits for another one, or takes minutes to fail, restarts too seldom for the rule above.
+      - alert: RolecastProgramNotReady
+        expr: |
+          rolecast_program_ready == 0
+            and on (instance, program) rolecast_program_state{state=~"waiting|starting|failing"}
+            unless on (instance, program) increase(rolecast_program_restarts_total[15m]) > 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The program {{ $labels.program }} on {{ $labels.instance }} does not start.
 
       - alert: RolecastMessagesLost
         expr: increase(rolecast_gaps_total[15m]) > 0

@@ -14,7 +14,7 @@ tests:
     input_series:
       - { series: 'up{job="other", instance="z"}', values: 0x60 }
       - { series: 'rolecast_keeper_missing{job="rolecast", instance="b", seat="1"}', values: 0 0 0 0 900 400 0x60 }
-      - { series: 'rolecast_kept_oldest_seconds{job="rolecast", instance="b", role="orders"}', values: 0+60x50 0x10 }
+      - { series: 'rolecast_kept_overdue_seconds{job="rolecast", instance="b", role="orders"}', values: 0+60x50 0x10 }
       - { series: 'rolecast_queue_oldest_seconds{job="rolecast", instance="b", queue="resize"}', values: 0+60x7 0x60 }
       - { series: 'rolecast_gaps_total{job="rolecast", instance="b"}', values: 7x60 }
       - { series: 'rolecast_violations_total{job="rolecast", instance="b"}', values: 0x60 }

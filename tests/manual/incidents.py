@@ -10,13 +10,14 @@ ROLECAST_THOROUGH adds the incidents of the alerts that take longer to fire, and
 import json
 import os
 import re
+import signal
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -154,6 +155,30 @@ def dropping(machine: Machine, match: str) -> Iterator[None]:
     }}'""")
     yield
     machine.run("nft delete table ip lossy")
+
+
+@contextmanager
+def delaying_syncs(machine: Machine, seconds: int) -> Iterator[None]:
+    """Holds up each sync of the keeper's thread."""
+    comm = machine.run("grep -l rolecast-store /proc/$(</run/node.pid)/task/*/comm")
+    inject = f"-e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={seconds}s"
+    thread = Path(comm.strip()).parent
+    strace = machine.spawn(f"strace -q -o /dev/null {inject} -p {thread.name}")
+    retry(lambda: "TracerPid:\t0" not in (thread / "status").read_text())
+    yield
+    strace.send_signal(signal.SIGKILL)
+    strace.wait()
+
+
+@contextmanager
+def configured(machine: Machine, line: str) -> Iterator[None]:
+    """Restarts a node with a further line in its configuration, and again without it."""
+    before = machine.config.read_text()
+    machine.config.write_text(f"{line}\n{before}")
+    machine.run("systemctl restart rolecast")
+    yield
+    machine.config.write_text(before)
+    machine.run("systemctl restart rolecast")
 
 
 def issue_certificate(machine: Machine, days: int) -> None:
@@ -339,10 +364,94 @@ def store_is_full(machines: list[Machine]) -> None:
     refusal = post_until_refused(machines[1], "scans", "keep=1h", 500_000)
     assert "full" in refusal, refusal
     incident.expect(
-        alerts=["KeptSendsFailing", *["StoreAlmostFull"] * 3],
+        alerts=["StoreFull", "KeptSendsFailing", *["StoreAlmostFull"] * 3],
         findings=["store-full 1", "store-full 2", "store-full 3"],
     )
+    assert any("refuses messages" in machine.log.read_text() for machine in machines)
     machines[1].run("rolecast kept purge scans")
+
+
+def disks_are_slow(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    with ExitStack() as stack:
+        for machine in machines:
+            stack.enter_context(delaying_syncs(machine, seconds=2))
+        for _ in range(6):
+            machines[0].run("rolecast send orders slow --keep 1h --timeout 60s")
+        incident.expect(alerts=["SlowDisk"] * 3, findings=[f"slow-disk {n}" for n in (1, 2, 3)])
+        assert all("disk is slow" in machine.log.read_text() for machine in machines)
+
+
+def disk_hangs(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    with delaying_syncs(machines[2], seconds=1000):
+        machines[0].run("rolecast send orders stored --keep 1h --timeout 60s")
+        incident.expect(alerts=["SlowDisk", "KeeperDown"], findings=["disk-hangs 3"])
+        retry(lambda: "its disk does not answer" in machines[2].log.read_text())
+        assert machines[0].status(STRICT) == 503
+
+
+def packets_are_lost(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    with dropping(machines[2], "numgen random mod 4 == 0"):
+        retry(lambda: "packet-loss" in machines[0].get("v1/findings"))
+        incident.expect(alerts=["PacketLoss"], findings=["packet-loss"])
+
+
+def advertise_is_wrong(machines: list[Machine]) -> None:
+    """The same address is right once the machine has it, although its packets come from another."""
+    incident = Incident(machines)
+    with configured(machines[2], 'advertise = "10.0.0.33:7400"'):
+        # No metric shows it.
+        incident.expect(alerts=[], findings=["advertise"])
+        machines[2].run("ip address add 10.0.0.33/24 dev eth0")
+        scrape_healthy(machines)
+
+
+def profiles_differ(machines: list[Machine]) -> None:
+    incident = Incident(machines)
+    with configured(machines[2], 'profile = "wan"'):
+        incident.expect(alerts=[], findings=["profiles"])
+
+
+def program_never_starts(machines: list[Machine]) -> None:
+    machine = machines[0]
+    program = '[program.{}]\ncommand = ["sleep", "1000"]\n'
+    machine.config.write_text(machine.config.read_text() + program.format("db"))
+    machine.run("systemctl reload rolecast")
+    retry(lambda: machine.run("rolecast stop db; echo stopped"))
+    incident = Incident(machines)
+    machine.run("systemctl stop rolecast")
+    waiting = program.format("web") + 'after = ["db"]\n'
+    machine.config.write_text(machine.config.read_text() + waiting)
+    machine.start()
+    incident.expect(alerts=["ProgramNotReady"], findings=["program-waiting web"], minutes=7)
+    machine.run("rolecast start db")
+
+
+def consumer_is_paused(machines: list[Machine]) -> None:
+    """Neither a job for next week nor a pause that holds nothing back is an incident."""
+    submit = "rolecast submit letters --text x --keep 30d --no-wait"
+    machines[1].run(f"{submit} --delay 7d; rolecast kept pause letters")
+    incident = Incident(machines)
+    with machines[1].running("rolecast work letters --with true"):
+        machines[1].run(submit)
+        incident.expect(alerts=[], findings=["paused letters"])
+        machines[1].run("rolecast kept resume letters")
+        scrape_healthy(machines)
+
+
+def single_machine_is_healthy(machines: list[Machine]) -> None:
+    """With the seeds of three machines, and without a seat but with a seed that is itself."""
+    machine = machines[0]
+    for change in (
+        "s|1/3|1/1|",
+        '/^(elector|store)/d; s/^seeds.*/seeds = ["10.0.0.1:7400", "127.0.0.1:7400"]/',
+    ):
+        machine.run(f"sed -i -E '{change}' /etc/rolecast/node.toml")
+        machine.start()
+        scrape_healthy([machine])
+        machine.run("systemctl stop rolecast")
 
 
 def stopped_node_reaches_nobody(machines: list[Machine]) -> None:
@@ -480,6 +589,8 @@ def kept_message_grows_old(machines: list[Machine]) -> None:
     """Starts the nodes again with clocks that are two hours ahead."""
     incident = Incident(machines)
     machines[0].run("rolecast send letters unread --keep 7d")
+    # This one is not late.
+    machines[0].run("rolecast submit remind --text x --keep 30d --delay 7d --no-wait")
     for machine in machines:
         machine.run("systemctl stop rolecast")
     for machine in machines:
@@ -599,6 +710,17 @@ NETWORKS: dict[str, list[Step]] = {
         store_is_full,
         all_is_well_again,
     ],
+    "disks": [start, disks_are_slow, disk_hangs, all_is_well_again],
+    "mistakes": [
+        start,
+        advertise_is_wrong,
+        profiles_differ,
+        consumer_is_paused,
+        program_never_starts,
+        packets_are_lost,
+        all_is_well_again,
+    ],
+    "single": [single_machine_is_healthy],
     "firewall": [start, stopped_node_reaches_nobody, receiver_misses_messages],
     "kills": [start, killed_node_reaches_nobody, power_is_cut],
     "machine": [
