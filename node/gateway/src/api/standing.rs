@@ -23,7 +23,8 @@ impl Api {
         loop {
             // One look at the members covers all the events that have come so far.
             while let Some(Some(_)) = events.next().now_or_never() {}
-            let is_cut_off = self.is_alone_among(&self.node.members_with(|_, _| false).await);
+            let members = self.node.members_with(|_, _| false).await;
+            let is_cut_off = self.is_alone_among(&members) && self.node.expects_peers();
             self.standing.send_if_modified(|standing| {
                 std::mem::replace(&mut standing.is_cut_off, is_cut_off) != is_cut_off
             });
