@@ -171,7 +171,7 @@ impl Instance {
                 GuardianStatus::Running => return false,
                 GuardianStatus::Started(main) => self.run.process = Some(main),
                 GuardianStatus::NotStarted(why) => {
-                    self.on_not_started(now, program, why, processes)
+                    self.on_not_started(now, program, why, processes);
                 }
                 GuardianStatus::GuardianExited if self.is_launching() => {
                     let why = "its guardian process has ended at once".to_owned();

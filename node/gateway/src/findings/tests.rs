@@ -560,7 +560,7 @@ fn a_program_waits_in_vain_if_no_other_one_is_starting() {
     let programs = |other| {
         let program = |name, state| json!({ "program": name, "state": state });
         move |mesh: &mut Answers| {
-            mesh.machine.programs = vec![program("db", other), program("web", "waiting")]
+            mesh.machine.programs = vec![program("db", other), program("web", "waiting")];
         }
     };
     check(programs("starting"), &[]);

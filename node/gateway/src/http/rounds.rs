@@ -85,7 +85,7 @@ mod tests {
         for _ in 0..100 {
             let ask = async {
                 asked.set(asked.get() + 1);
-                pending().await
+                pending::<()>().await;
             };
             let answer = timeout(Duration::from_millis(10), rounds.answer(ask)).await;
             assert!(answer.is_err());

@@ -127,7 +127,7 @@ impl Server {
                 .retain(|_, upload| upload.last_piece_at.elapsed() < EXPIRY);
             match self.handle(from, &payload).await {
                 Ok(Outcome::Forward(request, file)) => {
-                    forward(&self.inputs, request, file, responder).await
+                    forward(&self.inputs, request, file, responder).await;
                 }
                 Ok(Outcome::Respond(response)) => respond(responder, &Ok(response)),
                 Err(why) => respond(responder, &Err(why)),
