@@ -28,7 +28,7 @@ mod swim;
 mod time;
 mod wire;
 
-pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
+pub use api::{Config, Event, Input, Liveness, Member, Output};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use links::seeds::SEEDS_MAX;
 pub use membership::own::{Description, RoleRefusal};
@@ -51,4 +51,4 @@ pub use record::{
     Service, UNREACHABLE_MAX,
 };
 pub use simulation::schedule::{Due, Schedule};
-pub use time::Time;
+pub use time::{Profile, Time};

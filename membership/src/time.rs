@@ -6,6 +6,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// How patient failure detection is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Profile {
+    /// Nodes in one data centre: a crash is known in seconds.
+    #[default]
+    Lan,
+    /// Nodes far apart: a crash is known in a quarter of a minute or more.
+    Wan,
+    /// Nodes on one machine, as in the demo and in tests: a crash is known in about three seconds.
+    Local,
+    /// A few nodes close to each other, where a crash is to be known in two seconds: it costs five times the traffic of `Lan`, and a node that is slow for a second may be declared down.
+    Fast,
+}
+
 /// A point in time, in microseconds since an origin that the driver chose.
 ///
 /// The pure crates never read a clock: the driver passes the time in.
