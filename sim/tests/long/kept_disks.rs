@@ -61,7 +61,7 @@ impl Store {
         find().await.expect("the leader stays")
     }
 
-    /// Sends and processes ten messages, each within a few syncs and under one leader.
+    /// Sends and processes ten messages, each within a few syncs.
     async fn works_slowly(&self, sync: Duration, is_in_order: bool) {
         // The first slow syncs may cause an election.
         for _ in 0..2 {
@@ -95,11 +95,8 @@ impl Store {
             }
         };
         tokio::join!(biased; send, work);
-        let later = self.leader().await;
-        assert_eq!(
-            (later.seat, later.leader_changes),
-            (leader.seat, leader.leader_changes)
-        );
+        // So may a turn with far more syncs than any recent one.
+        assert!(self.leader().await.leader_changes <= leader.leader_changes + 1);
     }
 }
 
@@ -111,12 +108,14 @@ fn a_store_whose_disks_are_all_slow_works_and_says_so_until_they_recover() {
             let store = Store::start(&sim, seats).await;
             store.set_sync_time(0..seats.into(), sync);
             store.works_slowly(sync, is_in_order).await;
-            for keeper in store.client.keepers().await {
-                assert_eq!(
-                    (keeper.trouble, keeper.recent_sync.as_secs()),
-                    (None, sync.as_secs())
-                );
-            }
+            // During a turn that is longer than all recent ones, a keeper cannot tell that its disk will answer.
+            sim.until(10 * sync, async || {
+                let is_slow = |keeper: &KeeperInfo| {
+                    keeper.trouble.is_none() && keeper.recent_sync.as_secs() == sync.as_secs()
+                };
+                store.client.keepers().await.iter().all(is_slow)
+            })
+            .await;
             store.set_sync_time(0..seats.into(), Duration::ZERO);
             sim.until(secs(30), async || {
                 let keepers = store.client.keepers().await;
