@@ -194,11 +194,9 @@ async fn one_member_too_many_is_told_so() {
         let frame = postcard::to_stdvec(&(MEMBERSHIP, frame)).expect("it can be encoded");
         link.send_frame(StreamKind::Control, frame.into(), Bytes::new());
     }
-    let joined = |objects: &[serde_json::Value]| {
-        let joined = objects.iter().filter(|o| o["event"] == "joined").count();
-        (joined == MEMBERS_MAX).then_some(())
-    };
-    member.process.wait_for("members", joined);
+    // The node closes the link for this, once it has read all before.
+    link.send_frame(StreamKind::Control, Bytes::new(), Bytes::new());
+    liar.wait_until_closed().await;
 
     let command = mesh.process(&["members"]);
     command.wait_for_complaint("8,192 members");
