@@ -77,9 +77,6 @@ RETAINED = [
     Retention(_HTTP_WORKERS, _DAEMONS, {SERIES: 8}, seconds=60),
     # Each of the two Rust senders keeps its last 1,536 flows open (docs/guarantees.md).
     Retention(("names.*", "subscriptions.*"), RUST, {MEMORY: 4500e-6}, count_max=2 * 1536),
-    # A reader over HTTP can resume within its last 16 MiB of events (docs/http.md).
-    # Each daemon has a reader that gets three tenths of the names; 62,000 events take 39 MB.
-    Retention(("names.*",), _DAEMONS, {MEMORY: 0.3 * 630e-6}, count_max=62_000 / 0.3),
     # A member leaves a tombstone for a day, and its last epoch in tables of limited size.
     Retention(("members.*",), _NODES, {MEMORY: 500e-6}, count_max=16_384),
 ]
