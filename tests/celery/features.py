@@ -6,6 +6,7 @@ from collections.abc import Callable
 from threading import Thread
 from typing import Any
 from unittest import TestCase
+from unittest.mock import patch
 
 from celery import chain, chord, group
 from celery.exceptions import BackendStoreError, ChordError, TaskRevokedError
@@ -54,6 +55,36 @@ def waiting_callers_are_told(it: Deployment) -> None:
     finally:
         vars(result.backend).pop("get", None)
     assert (value, seen) == ("complete", ["PROGRESS", "SUCCESS"])
+
+
+def a_sender_that_waits_again_reads_nothing(it: Deployment) -> None:
+    add = it.task("add", 1, 2)
+    assert result_of(add.delay()) == 3
+    backend, reads = it.app.backend, list[bytes]()
+    read = backend.get
+
+    def counted(key: bytes) -> Any:
+        reads.append(key)
+        return read(key)
+
+    with patch.object(backend, "get", counted):
+        first, second = add.delay(), add.delay()
+        assert [result.get(PATIENCE_S, interval=PATIENCE_S) for result in (second, first)] == [3, 3]
+    assert reads == []
+
+    # What was published about a task must not outlast its result.
+    forgotten = it.task("echo", "former").delay()
+    eventually(lambda: make_app(it.url).AsyncResult(forgotten.id).ready(), "the former result")
+    assert result_of(add.delay()) == 3
+    forgotten.forget()
+    with raises(CeleryTimeoutError, "timed out"):
+        forgotten.get(timeout=0.05)
+
+    # A state that is not published is found before the timeout.
+    unpublished = add.apply_async(countdown=3600)
+    make_app(it.url).backend.mark_as_done(unpublished.id, 17)
+    assert unpublished.get(timeout=0.05, interval=PATIENCE_S) == 17
+    it.app.control.purge()
 
 
 def countdowns_and_retries(it: Deployment) -> None:
@@ -193,6 +224,7 @@ def a_worker_dies(it: Deployment) -> None:
 TESTS: list[Callable[[Deployment], None]] = [
     results,
     waiting_callers_are_told,
+    a_sender_that_waits_again_reads_nothing,
     countdowns_and_retries,
     prefetching_and_priorities,
     revoking,

@@ -86,7 +86,12 @@ class Backend(KeyValueStoreBackend):
 
     def delete(self, key: bytes) -> None:
         """Replace a value by an empty one that expires at once."""
+        self._subscriptions.followed.pop(key.decode(), None)
         self._store(self._shard(key), key.decode(), b"", 1)
+
+    def on_task_call(self, producer: Any, task_id: str) -> None:
+        """Listen for the states of a task that is about to be sent."""
+        self._subscriptions.follow(self._sender_role(), self.get_key_for_task(task_id).decode())
 
     def store_result(
         self,
@@ -266,13 +271,22 @@ class Backend(KeyValueStoreBackend):
         interval: float,
         on_interval: Callable[[], object] | None,
     ) -> Iterator[tuple[str, bytes]]:
-        role = self._location.role("sender", self.app.thread_oid)
+        role = self._sender_role()
         if not self._subscriptions.has(role):
             yield from self._read(keys)
         if not keys:
             return
         with self._subscriptions.borrow(role) as published:
-            poll_at, interval_at = 0.0, time.monotonic() + interval
+            poll_at, interval_at = until, time.monotonic() + interval
+            for key in list(keys):
+                task = self._subscriptions.followed.pop(key, None)
+                if task is None or task.state == b"":
+                    poll_at = 0.0
+                    continue
+                # Sending a task stands for the first poll. Not every state is published.
+                poll_at = min(poll_at, task.sent_at + interval)
+                if task.state:
+                    yield key, task.state
             while keys:
                 now = time.monotonic()
                 if now >= poll_at:
@@ -297,6 +311,7 @@ class Backend(KeyValueStoreBackend):
         self, published: Events, keys: Collection[str], timeout: float
     ) -> Iterator[tuple[str, bytes]]:
         message = published.take(timeout)
+        self._subscriptions.note(message)
         if isinstance(message, Message) and (key := message.headers.get("key", "")) in keys:
             yield from [(key, message.payload)] if message.payload else self._read([key])
 
@@ -351,6 +366,9 @@ class Backend(KeyValueStoreBackend):
         except RolecastError as error:
             raise BackendError(f"{key.decode()} cannot be read: {error}") from error
         return kept.payload if kept and kept.payload else None
+
+    def _sender_role(self) -> str:
+        return self._location.role("sender", self.app.thread_oid)
 
     def _shard(self, key: bytes) -> str:
         return self._location.role("results", zlib.crc32(key) % _SHARDS)

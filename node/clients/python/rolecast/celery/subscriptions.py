@@ -1,22 +1,39 @@
-"""Subscriptions that outlast one wait for a result, because the whole mesh hears of each new role."""
+"""The subscriptions on which a sender hears the states of its tasks.
+
+They outlast one wait for a result, because the whole mesh hears of each new role. A task that is
+sent meanwhile has all its states published to a subscription that is in effect, which saves a read.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import threading
+import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 
-from .. import Events, Mesh
+from .. import Events, Mesh, Message, RolecastError
 
 # An unused subscription collects messages for one to two such periods. This is a guess.
 _SWEEP_EVERY_S = 10.0
+
+
+@dataclass
+class Followed:
+    """A task that was sent while its sender was subscribed."""
+
+    sent_at: float
+    state: bytes | None = None
+    """The latest one that was published. It is empty if it has to be read from the store."""
 
 
 class Subscriptions:
     """The subscriptions that nobody reads. Threads may share it: each step is atomic."""
 
     def __init__(self, mesh: Mesh) -> None:
+        self.followed: dict[str, Followed] = {}
+        """By their keys. Any entry may be dropped, because the store has the state too."""
         self._mesh = mesh
         self._idle: dict[str, Events] = {}
         self._used: set[str] = set()
@@ -25,21 +42,36 @@ class Subscriptions:
 
     def has(self, role: str) -> bool:
         """Say whether `borrow` is likely to cost nothing."""
-        return role in self._idle
-
-    @contextlib.contextmanager
-    def borrow(self, role: str) -> Iterator[Events]:
-        """Give the messages to a role from now on."""
         # A forked child that resumed an inherited stream would take it from its parent.
         if self._pid != os.getpid():
-            self._pid, self._idle = os.getpid(), {}
-        events = self._idle.pop(role, None) or self._mesh.events(role, release=True)
+            self._pid, self._idle, self.followed = os.getpid(), {}, {}
+        return role in self._idle
+
+    def follow(self, role: str, key: str) -> None:
+        """Note a task that is about to be sent, if there is a subscription for its states."""
+        self.followed.pop(key, None)
+        if self.has(role) and (events := self._idle.pop(role, None)):
+            with contextlib.suppress(RolecastError), self._lent(role, events):
+                self.followed[key] = Followed(time.monotonic())
+
+    def borrow(self, role: str) -> contextlib.AbstractContextManager[Events]:
+        """Give the messages to a role from now on."""
+        self._used.add(role)
+        events = self._idle.pop(role, None) if self.has(role) else None
+        return self._lent(role, events or self._mesh.events(role, release=True))
+
+    def note(self, event: object) -> None:
+        """Remember a published state, if its task is followed."""
+        if isinstance(event, Message) and (task := self.followed.get(event.headers.get("key", ""))):
+            task.state = event.payload
+
+    @contextlib.contextmanager
+    def _lent(self, role: str, events: Events) -> Iterator[Events]:
         try:
-            while events.take(0) is not None:
-                pass
+            while (event := events.take(0)) is not None:
+                self.note(event)
             yield events
         finally:
-            self._used.add(role)
             if self._idle.setdefault(role, events) is not events:
                 events.close()
             # A forked child has lost the timer's thread.
@@ -53,9 +85,12 @@ class Subscriptions:
 
     def _sweep(self) -> None:
         self._sweeper = None
+        for key, task in self.followed.copy().items():
+            if task.sent_at < time.monotonic() - _SWEEP_EVERY_S:
+                self.followed.pop(key, None)
         used, self._used = self._used, set()
         for role in set(self._idle) - used:
             if (events := self._idle.pop(role, None)) is not None:
                 events.close()
-        if self._idle and self._sweeper is None:
+        if (self._idle or self.followed) and self._sweeper is None:
             self._sweep_later()
