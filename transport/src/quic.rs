@@ -251,7 +251,7 @@ pub(crate) fn enlarge_buffers(socket: &UdpSocket) -> io::Result<()> {
         tracing::info!(
             bytes = given,
             wanted = SOCKET_BUFFER,
-            "the UDP receive buffer is small, bursts may be lost and sent again; raise net.core.rmem_max and wmem_max"
+            "the UDP receive buffer is small, bursts may be lost and sent again; raise {BUFFER_LIMITS}"
         );
     }
     Ok(())
@@ -263,20 +263,31 @@ fn enlarge_buffers_to(bytes: usize, socket: &UdpSocket) -> io::Result<()> {
     let socket = SockRef::from(socket);
     // The operator may have set a default above the system's limit, so a scratch socket shows what a request would yield.
     let trial = socket2::Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
-    trial.set_recv_buffer_size(bytes)?;
+    let accepted = largest_accepted(bytes, |bytes| trial.set_recv_buffer_size(bytes))?;
     if trial.recv_buffer_size()? > socket.recv_buffer_size()? {
-        socket.set_recv_buffer_size(bytes)?;
+        socket.set_recv_buffer_size(accepted)?;
     }
-    trial.set_send_buffer_size(bytes)?;
+    let accepted = largest_accepted(bytes, |bytes| trial.set_send_buffer_size(bytes))?;
     if trial.send_buffer_size()? > socket.send_buffer_size()? {
-        socket.set_send_buffer_size(bytes)?;
+        socket.set_send_buffer_size(accepted)?;
     }
     Ok(())
+}
+
+/// Halves a buffer's size until `set` accepts it. Linux caps a size above its limit, but macOS may refuse it.
+fn largest_accepted(mut bytes: usize, set: impl Fn(usize) -> io::Result<()>) -> io::Result<usize> {
+    loop {
+        match set(bytes) {
+            Err(_) if bytes / 2 >= usize::from(PACKET_BYTES_MAX) => bytes /= 2,
+            outcome => return outcome.map(|()| bytes),
+        }
+    }
 }
 
 /// The largest packet, in bytes of UDP payload: ten of them fill what one GSO send takes (65,507 bytes), and QUIC sends at most ten at once.
 ///
 /// Loopback carries it from the start; jumbo frames and, after discovery, whatever a network carries go up to it.
+/// It is below the 9,216 bytes that macOS allows a datagram by default.
 pub(crate) const PACKET_BYTES_MAX: u16 = 6500;
 /// The largest packet that every network carries (RFC 9000, section 14).
 pub(crate) const PACKET_BYTES_SAFE: u16 = 1200;
@@ -290,6 +301,12 @@ const CONNECTION_WINDOW: u32 = 3 * STREAM_WINDOW + (1 << 20);
 const DATAGRAM_BUFFER: usize = 256 << 10;
 /// What a socket should hold: the stock 208 KiB lose packets on loopback.
 const SOCKET_BUFFER: usize = 4 << 20;
+/// The kernel's settings that limit a socket's buffers.
+const BUFFER_LIMITS: &str = if cfg!(target_os = "macos") {
+    "kern.ipc.maxsockbuf"
+} else {
+    "net.core.rmem_max and wmem_max"
+};
 /// Connections whose first packet has arrived and that have not been looked at.
 const INCOMING_MAX: usize = 1024;
 /// Bytes kept for one of them.
@@ -302,6 +319,23 @@ const ID_BYTES: usize = 8;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refused_size_is_halved_while_it_holds_a_packet() {
+        let with_limit = |limit: usize| {
+            let set = |bytes| {
+                if bytes <= limit {
+                    Ok(())
+                } else {
+                    Err(io::Error::other("no buffer space"))
+                }
+            };
+            largest_accepted(4 << 20, set).ok()
+        };
+        assert_eq!(with_limit(8 << 20), Some(4 << 20));
+        assert_eq!(with_limit(3_700_000), Some(2 << 20));
+        assert_eq!(with_limit(5_000), None);
+    }
 
     #[test]
     fn buffers_become_larger_and_never_smaller() {
