@@ -87,7 +87,11 @@ pub const WORK_PERIOD: Duration = Duration::from_secs(1);
 pub const SOCKET_VARIABLE: &str = "ROLECAST_ATTACH";
 
 /// The socket of a daemon that runs as root.
-pub const SYSTEM_SOCKET: &str = "/run/rolecast/host.sock";
+pub const SYSTEM_SOCKET: &str = if cfg!(target_os = "macos") {
+    "/var/run/rolecast/host.sock"
+} else {
+    "/run/rolecast/host.sock"
+};
 
 /// The socket of a daemon that runs as the user of this session.
 #[must_use]

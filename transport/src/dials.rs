@@ -34,6 +34,10 @@ struct Inner {
 #[derive(Debug)]
 struct InProgress {
     /// Reports, once, that the system has no route to the address.
+    #[cfg_attr(
+        not(any(target_os = "linux", target_os = "android", test)),
+        expect(dead_code, reason = "quinn's sockets do not tell")
+    )]
     no_route: Option<oneshot::Sender<String>>,
     from_fresh_port: bool,
 }
@@ -96,6 +100,7 @@ impl Dials {
     }
 
     /// The system has no route to this address.
+    #[cfg(any(target_os = "linux", target_os = "android", test))]
     pub(crate) fn on_no_route(&self, addr: SocketAddr, error: &std::io::Error) {
         // On a socket for both IP versions, IPv4 addresses are written as IPv6 ones.
         let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
