@@ -165,7 +165,7 @@ impl Agent {
         loop {
             let wakes = [self.claims.poll_timeout(), self.receiver.poll_timeout()];
             let wake = match wakes.into_iter().flatten().min() {
-                Some(time) => self.core.clock().instant_with_sleep(time),
+                Some(time) => self.core.clock().next_look(time),
                 None => Instant::now() + IDLE,
             };
             tokio::select! {

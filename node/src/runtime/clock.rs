@@ -67,6 +67,18 @@ impl Clock {
         self.instant(Time::ZERO + awake)
     }
 
+    /// When a task that waits for the end of a lease looks at the clock next.
+    ///
+    /// Timers stand still during sleep. A Mac sleeps often, so there the task looks early, and reports a loss soon after waking.
+    pub(crate) fn next_look(&self, time: Time) -> Instant {
+        let due = self.instant_with_sleep(time);
+        if cfg!(target_vendor = "apple") && self.own.is_none() {
+            due.min(deadline_in(LOOK_INTERVAL))
+        } else {
+            due
+        }
+    }
+
     /// How long the machine has slept since the node was started.
     fn slept(&self) -> Duration {
         match self.own {
@@ -111,11 +123,18 @@ impl fmt::Debug for Clock {
 }
 
 /// How long the machine has slept since it was started.
-#[cfg(any(target_os = "linux", target_os = "android"))]
+#[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 fn slept() -> Duration {
+    use nix::libc;
     use nix::time::{ClockId, clock_gettime};
-    let awake = clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from);
-    let all = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from);
+
+    #[cfg(not(target_vendor = "apple"))]
+    let [awake, all] = [libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME];
+    // Apple's `CLOCK_MONOTONIC` counts sleep too, but its rate is adjusted, so the difference would drift.
+    #[cfg(target_vendor = "apple")]
+    let [awake, all] = [libc::CLOCK_UPTIME_RAW, libc::CLOCK_MONOTONIC_RAW];
+    let awake = clock_gettime(ClockId::from_raw(awake)).map(Duration::from);
+    let all = clock_gettime(ClockId::from_raw(all)).map(Duration::from);
     match (all, awake) {
         (Ok(all), Ok(awake)) => all.saturating_sub(awake),
         _ => Duration::ZERO,
@@ -123,7 +142,7 @@ fn slept() -> Duration {
 }
 
 /// Other systems do not report the time spent suspended.
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
+#[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 fn slept() -> Duration {
     Duration::ZERO
 }
@@ -141,5 +160,7 @@ pub(crate) fn wall_clock_ms() -> u64 {
     })
 }
 
+/// As often as the Python and the TypeScript client look at their clocks.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// Ten years, which does not overflow the runtime's clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
