@@ -7,14 +7,17 @@ However long the answer was delayed, the lease therefore ends here before it end
 
 from __future__ import annotations
 
+import sys
 import time
 
-_BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)
+# On macOS, `time.monotonic` stands still during sleep, and the raw clock does not.
+_CLOCK_NAME = "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
+_CLOCK: int | None = getattr(time, _CLOCK_NAME, None)
 
 
 def now() -> float:
     """Read a clock that, where the system has one, also runs while the machine is suspended."""
-    return time.monotonic() if _BOOTTIME is None else time.clock_gettime(_BOOTTIME)
+    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
 class Lease:

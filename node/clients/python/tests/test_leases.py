@@ -1,11 +1,14 @@
 """Unique roles against a node whose answers come late, or not at all."""
 
+import builtins
+import inspect
 import threading
 import time
+import unittest
 from dataclasses import dataclass, field
 from unittest import mock
 
-from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped
+from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped, lease
 
 from .clients import ClientCase, in_thread, next_of
 from .harness import PATIENCE_S, eventually
@@ -155,3 +158,28 @@ class Leases(ClientCase):
 
 class AioLeases(Leases):
     is_aio = True
+
+
+class Sleep(unittest.TestCase):
+    def test_a_lease_expires_while_the_machine_sleeps(self):
+        for platform, clock in [("linux", "CLOCK_BOOTTIME"), ("darwin", "CLOCK_MONOTONIC_RAW")]:
+            # Only the clock that counts sleep on this platform advances.
+            seconds = {1: 0.0}
+            clocks = mock.Mock(**{clock: 1}, monotonic=lambda: 0.0, clock_gettime=seconds.get)
+            imports = {"time": clocks, "sys": mock.Mock(platform=platform)}
+            module = load_with(lease, imports)
+            owned = module["Lease"](7, module["now"]() + 2)
+            self.assertFalse(owned.lost, platform)
+            seconds[1] += 60
+            self.assertTrue(owned.lost, platform)
+
+
+def load_with(module, imports):
+    """Run a copy of a module that gets these imports, which other threads must not see."""
+
+    def load(name, *args):
+        return imports.get(name) or builtins.__import__(name, *args)
+
+    names = {"__builtins__": {**vars(builtins), "__import__": load}, "__name__": "copy"}
+    exec(inspect.getsource(module), names)
+    return names
