@@ -16,6 +16,7 @@ use crate::program::Supervised;
 use crate::settings::Settings;
 use crate::socket::Peer;
 use crate::store::Run;
+use crate::system;
 
 /// What the daemon tells the processes that attach.
 #[derive(Debug)]
@@ -113,6 +114,7 @@ impl Admissions {
     ) -> Result<Admitted, String> {
         let lineage = match peer.acts_for.clone() {
             Some(mark) => Lineage::marked(mark),
+            None if !system::current().can_supervise() => Lineage::default(),
             None => Lineage::of(peer.pid).map_err(|error| {
                 format!("the daemon cannot tell which program it belongs to: {error}")
             })?,

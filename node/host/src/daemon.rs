@@ -46,6 +46,7 @@ use crate::remote::serve::Server;
 use crate::settings::Settings;
 use crate::socket::{self, Peer};
 use crate::store::{Store, create_public};
+use crate::system;
 use crate::tenants::Tenants;
 
 /// A daemon that has locked its directory and bound its socket, and is not running yet.
@@ -187,6 +188,7 @@ impl Daemon {
     /// The directory, the socket or a configured user cannot be used.
     pub fn check(settings: &Settings) -> Result<Vec<String>, String> {
         let directory = &settings.directory;
+        settings.check_system()?;
         users_of(settings)?;
         check_directory(directory).map_err(|error| unwritable(directory, &error))?;
         socket::check(&settings.socket)?;
@@ -214,6 +216,7 @@ impl Daemon {
     pub async fn open(settings: Settings) -> Result<(Self, TcpListener), String> {
         let directory = &settings.directory;
         let shown = settings.directory.display();
+        settings.check_system()?;
         let users = users_of(&settings)?;
         // A user who could open the file could lock it.
         let create = |()| {
@@ -245,7 +248,9 @@ impl Daemon {
             }
         }
         let children = signal(SignalKind::child()).map_err(|error| error.to_string())?;
-        nix::sys::prctl::set_child_subreaper(true).map_err(|error| error.to_string())?;
+        system::current()
+            .adopt_orphans()
+            .map_err(|error| error.to_string())?;
         let listener = socket::bind(&settings.socket).await?;
         let inputs = mpsc::channel(INPUTS_MAX);
         let (tenants, gateway) = Tenants::open(directory, inputs.0.clone()).map_err(|error| {

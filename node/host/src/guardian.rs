@@ -2,12 +2,12 @@
 //!
 //! The caller cannot promise that by itself, since it may be killed or stopped, and `PDEATHSIG` reaches only one child.
 //! So a small *guardian* process stands between the two. It is this same executable, which calls [`run_if_asked`] first.
-//! The guardian is a subreaper, so no descendant escapes by forking twice or starting a session.
+//! On Linux, the guardian is a subreaper, so no descendant escapes by forking twice or starting a session.
 //! It has a process group of its own, so that signals to the caller's group do not reach it.
 //!
 //! This file is the caller's side, `watch.rs` the guardian's, and `tree.rs` finds the processes.
 //! `service.rs` has both sides for the daemon's programs, which outlive their caller, with `log.rs` and `cgroup.rs`.
-//! Only Linux has subreapers; elsewhere the guardian ends the command alone.
+//! What differs on other systems is in [`system`].
 
 pub(crate) mod cgroup;
 pub(crate) mod log;
@@ -24,13 +24,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
-use nix::sys::signal::{Signal, killpg};
+use nix::sys::signal::Signal;
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{Pid, getpgrp};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
 pub use self::watch::run_if_asked;
+use crate::system::{self, GuardedCommand};
 
 /// The first arguments with which this executable becomes a guardian, or the command that one has started.
 const AS_GUARDIAN: &str = "--as-guardian";
@@ -48,6 +49,7 @@ impl Deadline {
     pub fn now() -> Self {
         #[cfg(target_os = "linux")]
         let clock = ClockId::CLOCK_BOOTTIME;
+        // On macOS, this one counts sleep.
         #[cfg(not(target_os = "linux"))]
         let clock = ClockId::CLOCK_MONOTONIC;
         Deadline(clock_gettime(clock).map_or(Duration::ZERO, Duration::from))
@@ -97,7 +99,7 @@ impl Instruction {
 /// How a guardian treats its command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// The command shares the caller's process group, and gets SIGTERM before SIGKILL.
+    /// The command shares the caller's terminal, and gets SIGTERM before SIGKILL.
     Foreground,
     /// The command has a group of its own and an input that the guardian holds open. It is killed without warning.
     Filter(Leftovers),
@@ -152,7 +154,7 @@ pub struct Guarded {
     guardian: Child,
     instructions: PipeWriter,
     report: PipeReader,
-    mode: Mode,
+    has_own_group: bool,
 }
 
 /// The standard input of a filter.
@@ -160,7 +162,7 @@ pub struct Guarded {
 pub struct Input(pub pipe::Sender);
 
 impl Guarded {
-    /// Starts a command in the caller's process group, so that it shares the terminal; must be called inside a tokio runtime.
+    /// Starts a command that shares the caller's terminal; must be called inside a tokio runtime.
     ///
     /// `prepare` sets its environment, directory and standard streams.
     /// If the caller dies or drops this, the tree gets SIGTERM, and SIGKILL two seconds later or at the deadline.
@@ -216,13 +218,15 @@ impl Guarded {
         fcntl(&report, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         instructions.write_all(Instruction::Until(deadline).line().as_bytes())?;
 
-        let mut command = Command::new(own_executable()?);
+        let system = system::current();
+        let has_own_group = mode != Mode::Foreground || !system.shares_process_group();
+        let mut command = Command::new(system.own_executable()?);
         prepare(&mut command);
         let numbers = [
             their_instructions.as_raw_fd(),
             their_report.as_raw_fd(),
             input.as_ref().map_or(-1, AsRawFd::as_raw_fd),
-            getpgrp().as_raw(),
+            if has_own_group { 0 } else { getpgrp().as_raw() },
         ];
         command.arg0("guardian").arg(AS_GUARDIAN).process_group(0);
         command
@@ -240,7 +244,7 @@ impl Guarded {
             guardian: guardian?,
             instructions,
             report,
-            mode,
+            has_own_group,
         })
     }
 
@@ -276,7 +280,7 @@ impl Guarded {
         self.run_until(Deadline::now());
         if let Some(id) = self.guardian.id() {
             let guardian = Pid::from_raw(id.cast_signed());
-            tree::kill_at_once(guardian);
+            system::current().kill_below(guardian);
             // A guardian that has ended has nothing left to do.
             let _ = nix::sys::signal::kill(guardian, Signal::SIGCONT);
         }
@@ -293,16 +297,18 @@ impl Guarded {
     /// Cancel safe.
     ///
     /// # Errors
-    /// The guardian was killed. The command has died with it, and so has the group of a filter; other descendants may still run: see [`adopt_orphans`].
+    /// The guardian was killed. The command has been killed too, and so has the group of a filter; other descendants may still run: see [`adopt_orphans`].
     pub async fn wait(&mut self) -> io::Result<Ending> {
         let status = self.guardian.wait().await?;
         let mut report = [0; 64];
         let length = self.report.read(&mut report).unwrap_or(0);
         let report = String::from_utf8_lossy(&report[..length]);
         let (command, report) = report.split_once('\n').unwrap_or(("", &report));
-        if let (Mode::Filter(_), Ok(group), "") = (self.mode, command.parse(), report) {
-            // The group may already be gone.
-            let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
+        if let (Ok(pid), "") = (command.parse(), report) {
+            system::current().kill_unguarded(GuardedCommand {
+                pid: Pid::from_raw(pid),
+                has_own_group: self.has_own_group,
+            });
         }
         let exited = report.split_once(' ').and_then(|(raw, left_behind)| {
             Some(Ending::Exited {
@@ -322,21 +328,13 @@ impl Guarded {
 
 /// Makes this process inherit the orphans of a killed guardian, for [`kill_descendants`].
 pub fn adopt_orphans() {
-    tree::become_subreaper();
+    // Without it, those orphans are not found.
+    let _ = system::current().adopt_orphans();
 }
 
 /// Kills every descendant of this process, and returns when none runs.
 pub fn kill_descendants() {
     while tree::signal_descendants(Pid::this(), Signal::SIGKILL) > 0 {
         std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
-/// This executable, also after an upgrade has replaced its file.
-fn own_executable() -> io::Result<OsString> {
-    if cfg!(target_os = "linux") {
-        Ok(OsStr::new("/proc/self/exe").to_owned())
-    } else {
-        Ok(std::env::current_exe()?.into())
     }
 }

@@ -10,6 +10,7 @@
 //! | `checks` | health checks |
 //! | `process` | which processes belong to an instance, and how they are signalled |
 //! | [`guardian`] | runs a command, so that none of its processes escapes |
+//! | [`system`] | what only Linux has, and its replacement on other systems |
 //! | `tenants` | instances that work over HTTP: their tokens, and the nodes that act for them |
 //! | `versions` | copies of deployed files and data |
 //! | `background` | work that may wait for a disk, on threads of its own |
@@ -36,6 +37,7 @@ mod scale;
 mod settings;
 mod socket;
 mod store;
+pub mod system;
 mod tenants;
 mod versions;
 

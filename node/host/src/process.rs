@@ -23,12 +23,11 @@ use crate::guardian::service::{Purpose, Service};
 use crate::guardian::tree::{Process, ProcessTable, Stat, command_line};
 use crate::settings::Limits;
 use crate::store::Run;
+use crate::system;
 
 /// The variable with an instance's mark.
 pub(crate) const MARK_VARIABLE: &str = "ROLECAST_RUN";
 const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"];
-/// Enough open files; the kernel refuses an unlimited value.
-const FILES_MAX: u64 = 1 << 20;
 /// Bounds the walk up the process tree.
 const ANCESTORS_MAX: usize = 1_024;
 /// A guess: `systemctl` answers within milliseconds, unless the machine is overloaded.
@@ -39,8 +38,9 @@ static FILES: OnceLock<u64> = OnceLock::new();
 
 /// Raises this process's limit of open files as far as it may. Programs get the limit that it had before, since `select` fails beyond 1,024.
 pub fn raise_file_limit() {
+    let files_max = system::current().files_max();
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
-        && setrlimit(Resource::RLIMIT_NOFILE, hard.min(FILES_MAX).max(soft), hard).is_ok()
+        && setrlimit(Resource::RLIMIT_NOFILE, hard.min(files_max).max(soft), hard).is_ok()
     {
         FILES.get_or_init(|| soft);
     }

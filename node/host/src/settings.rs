@@ -32,6 +32,18 @@ pub struct Settings {
     pub stops_programs: bool,
 }
 
+impl Settings {
+    /// Refuses programs on a system that cannot supervise them.
+    pub(crate) fn check_system(&self) -> Result<(), String> {
+        match self.programs.keys().next() {
+            Some(name) if !crate::system::current().can_supervise() => Err(format!(
+                "supervising programs needs Linux: remove [program.{name}] from the configuration, and start that program yourself"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// A `[program.NAME]` of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

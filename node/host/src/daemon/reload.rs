@@ -62,6 +62,7 @@ impl Configuration {
                 "`attach` and `state-dir` change only with a restart of the daemon".to_owned(),
             );
         }
+        settings.check_system()?;
         let users = users_of(settings)?;
         let mut opened = BTreeMap::new();
         for (name, program) in &settings.programs {

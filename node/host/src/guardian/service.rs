@@ -23,9 +23,10 @@ use nix::unistd::{self, Pid, User, geteuid, getppid};
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::cgroup;
 use super::log::Log;
 use super::tree::{self, Process, ProcessTable};
-use super::{cgroup, own_executable};
+use crate::system;
 
 /// The first argument with which this executable becomes such a guardian.
 pub(super) const AS_SERVICE: &str = "--as-service";
@@ -111,7 +112,7 @@ impl Service {
     pub(crate) fn start(&self, label: &[String]) -> Result<GuardianHandle, String> {
         let spawn = || -> io::Result<_> {
             let (reports, theirs) = io::pipe()?;
-            let mut command = Command::new(own_executable()?);
+            let mut command = Command::new(system::current().own_executable()?);
             command.arg0("guardian").arg(AS_SERVICE).args(label);
             for variable in WITHHELD_VARIABLES {
                 command.env_remove(variable);
@@ -258,10 +259,7 @@ fn report(report: &Report) {
 /// Leaves the daemon's session, and passes on neither its descriptors nor the signals that it ignores.
 fn detach() {
     let _ = unistd::setsid();
-    // `pkill rolecast` and `killall rolecast` spare a process of another name.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::prctl::set_name(c"guardian");
-    tree::become_subreaper();
+    system::current().become_guardian();
     let open = fs::read_dir("/proc/self/fd")
         .into_iter()
         .flatten()
@@ -437,15 +435,11 @@ fn as_user<T>(user: Option<&User>, spawn: impl FnOnce() -> Result<T, String>) ->
     let Some(user) = user else {
         return spawn();
     };
-    let root = geteuid();
-    let name = std::ffi::CString::new(user.name.clone()).unwrap_or_default();
-    unistd::initgroups(&name, user.gid)
-        .and_then(|()| unistd::setgid(user.gid))
-        .and_then(|()| unistd::setresuid(user.uid, user.uid, root))
+    system::current()
+        .become_user(user)
         .map_err(|error| format!("it cannot run as the user {}: {error}", user.name))?;
     let spawned = spawn();
-    // The saved id allows it.
-    let _ = unistd::setresuid(root, root, root);
+    system::current().become_root();
     spawned
 }
 

@@ -151,23 +151,10 @@ pub(crate) fn command_line(pid: i32) -> Vec<String> {
     line.split_terminator('\0').map(str::to_owned).collect()
 }
 
-/// Makes this process the parent of every descendant whose own parent ends.
-pub(super) fn become_subreaper() {
-    // Linux has supported it since 3.4.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::prctl::set_child_subreaper(true);
-}
-
-/// Kills the descendants, having stopped them all first: a process that outlived the writer of its pipe would read a clean end.
-pub(super) fn kill_at_once(root: Pid) -> usize {
-    signal_descendants(root, Signal::SIGSTOP);
-    signal_descendants(root, Signal::SIGKILL)
-}
-
 /// Signals every descendant that has not ended; returns how many that reached.
 ///
 /// A process that forks meanwhile may be missed, so a caller that kills repeats this until it returns 0.
-pub(super) fn signal_descendants(root: Pid, signal: Signal) -> usize {
+pub(crate) fn signal_descendants(root: Pid, signal: Signal) -> usize {
     let descendants = ProcessTable::read().descendants(root.as_raw()).into_iter();
     let running = descendants.filter(|stat| !stat.has_ended);
     running

@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, close, getppid};
@@ -15,9 +16,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{
-    AS_COMMAND, AS_GUARDIAN, Deadline, Instruction, Leftovers, Mode, own_executable, tree,
-};
+use super::{AS_COMMAND, AS_GUARDIAN, Deadline, Instruction, Leftovers, Mode};
+use crate::system::{self, CommandTree, GuardedCommand};
 
 /// The report, after a line with the command's id, for a command that was ended by its deadline. Any other report is a raw wait status, and how many processes were left behind.
 pub(super) const EXPIRED: &str = "expired";
@@ -70,9 +70,7 @@ pub fn run_if_asked() -> Option<ExitCode> {
 
 /// Becomes the command, which dies with its guardian.
 fn exec(guardian: Pid, args: &[OsString]) -> ExitCode {
-    // Without it, only a guardian that is killed leaves the command running.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+    system::current().die_with_parent();
     let Some((program, arguments)) = args.split_first().filter(|_| getppid() == guardian) else {
         return ExitCode::FAILURE;
     };
@@ -97,6 +95,8 @@ fn print_error(message: std::fmt::Arguments<'_>) {
 fn inherit(descriptor: i32, writes: bool) -> io::Result<File> {
     let path = format!("/dev/fd/{descriptor}");
     let file = File::options().read(!writes).write(writes).open(path)?;
+    // macOS duplicates the descriptor, and ignores `O_CLOEXEC`; see fd(4).
+    fcntl(&file, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
     close(descriptor)?;
     Ok(file)
 }
@@ -110,7 +110,8 @@ struct Pipes {
     input: i32,
 }
 
-fn guard(pipes: Pipes, callers_group: i32, mode: Mode, args: &[OsString]) -> io::Result<()> {
+/// `group` is the process group that the command joins, or 0 for one of its own.
+fn guard(pipes: Pipes, group: i32, mode: Mode, args: &[OsString]) -> io::Result<()> {
     let Pipes {
         instructions,
         report,
@@ -119,27 +120,22 @@ fn guard(pipes: Pipes, callers_group: i32, mode: Mode, args: &[OsString]) -> io:
     let mut input = (input >= 0).then(|| inherit(input, true)).transpose()?;
     let instructions = inherit(instructions, false)?;
     let mut report = inherit(report, true)?;
-    // `pkill rolecast` and `killall rolecast` spare a process of another name.
-    #[cfg(target_os = "linux")]
-    let _ = nix::sys::prctl::set_name(c"guardian");
-    tree::become_subreaper();
+    system::current().become_guardian();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let start = || {
-        let mut command = Command::new(own_executable()?);
+        let mut command = Command::new(system::current().own_executable()?);
         command
             .args([AS_COMMAND, &Pid::this().to_string()])
             .args(args);
-        let group = if mode == Mode::Foreground {
-            callers_group
-        } else {
-            0
-        };
         let id = command.process_group(group).spawn()?.id();
         // The caller may have gone.
         let _ = writeln!(report, "{id}");
-        Ok(Pid::from_raw(id.cast_signed()))
+        Ok(GuardedCommand {
+            pid: Pid::from_raw(id.cast_signed()),
+            has_own_group: group == 0,
+        })
     };
     let outcome = runtime.block_on(watch(instructions, &mut input, mode, start));
     // The input stays open for as long as anything may read it.
@@ -153,6 +149,7 @@ fn guard(pipes: Pipes, callers_group: i32, mode: Mode, args: &[OsString]) -> io:
 struct GuardedTree {
     mode: Mode,
     command: Pid,
+    processes: Box<dyn CommandTree>,
     /// The raw wait status of the command, once it has ended.
     status: Option<i32>,
     /// When the descendants that outlive the command are asked to end.
@@ -169,7 +166,7 @@ async fn watch(
     instructions: File,
     input: &mut Option<File>,
     mode: Mode,
-    start: impl FnOnce() -> io::Result<Pid>,
+    start: impl FnOnce() -> io::Result<GuardedCommand>,
 ) -> io::Result<String> {
     let mut instructions = BufReader::new(pipe::Receiver::from_file(instructions)?).lines();
     let first = instructions.next_line().await?;
@@ -191,7 +188,8 @@ async fn watch(
     }
     let mut guarded = GuardedTree {
         mode,
-        command,
+        command: command.pid,
+        processes: system::current().guard(command),
         status: None,
         lingers_until: None,
         left_behind: 0,
@@ -233,6 +231,7 @@ impl GuardedTree {
             let (child, status) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
                 Ok(WaitStatus::Exited(child, code)) => (child, code << 8),
                 Ok(WaitStatus::Signaled(child, signal, _)) => (child, signal as i32),
+                Err(Errno::ECHILD) if self.processes.has_orphans() => break,
                 Err(Errno::ECHILD) => return false,
                 // A real-time signal has ended a child, which `nix` cannot name.
                 Err(Errno::EINVAL) if kill(self.command, None).is_err() => {
@@ -266,8 +265,8 @@ impl GuardedTree {
     }
 
     /// Returns how many processes that reached.
-    fn signal_tree(&self, signal: Signal) -> usize {
-        let reached = tree::signal_descendants(Pid::this(), signal);
+    fn signal_tree(&mut self, signal: Signal) -> usize {
+        let reached = self.processes.signal(signal);
         if reached == 0 {
             self.signal_command(signal);
         }
@@ -288,7 +287,7 @@ impl GuardedTree {
             let _ = killpg(self.command, Signal::SIGSTOP);
         }
         self.kill_at = Some(Deadline::now());
-        self.left_behind = tree::kill_at_once(Pid::this());
+        self.left_behind = self.processes.kill_at_once();
     }
 
     /// Stops the tree if that is due; returns how long to wait before the next check.
