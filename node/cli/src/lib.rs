@@ -46,6 +46,9 @@ pub fn main() -> ExitCode {
         Err((failure, output)) => return output.fail(&failure),
     };
     let output = Output::new(cli.json);
+    if let Err(why) = rolecast_host::system::init() {
+        return output.fail(&Failure::usage(why));
+    }
     if matches!(cli.command, Command::Node(_) | Command::Dev(_)) {
         output::never_wait();
     }

@@ -1,6 +1,7 @@
 //! What a process has used, and what time it is.
 
 use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -23,11 +24,13 @@ impl Usage {
         let times = [usage.user_time(), usage.system_time()];
         let cpu_us = times
             .iter()
-            .map(|time| time.tv_sec().unsigned_abs() * 1_000_000 + time.tv_usec().unsigned_abs())
+            .map(|time| time.num_microseconds().unsigned_abs())
             .sum();
+        // macOS counts bytes.
+        let units_per_kb = if cfg!(target_os = "macos") { 1_024 } else { 1 };
         Ok(Usage {
             cpu_us,
-            peak_rss_kb: usage.max_rss().unsigned_abs(),
+            peak_rss_kb: usage.max_rss().unsigned_abs() / units_per_kb,
         })
     }
 
@@ -85,7 +88,7 @@ pub(crate) fn open_sockets() -> u64 {
 /// `CLOCK_MONOTONIC` in nanoseconds, which all processes of a machine share.
 #[inline]
 pub(crate) fn now_ns() -> u64 {
-    let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("every Linux has this clock");
+    let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("Linux and macOS have this clock");
     time.tv_sec().unsigned_abs() * 1_000_000_000 + time.tv_nsec().unsigned_abs()
 }
 

@@ -1,12 +1,14 @@
 //! `rolecast lock`: runs a command while this node is the only owner of a role.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use clap::Args;
 use nix::sys::signal::Signal;
+use nix::unistd::{getpgrp, tcgetpgrp};
 use rolecast::{Inbox, LostReason, Node, NodeId, Owner, Ownership, RoleName, UniqueRole};
 use rolecast_gateway::describe::lost_reason;
 use rolecast_host::guardian::{self, Deadline, Ending, Guarded};
@@ -269,12 +271,8 @@ fn conclude(
 
 /// Whether this is a Ctrl-C, which the terminal has sent to the command too.
 fn came_from_terminal(signal: Signal) -> bool {
-    let is_foreground = || {
-        let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-        Some(fields.get(2)? == fields.get(5)?)
-    };
-    signal == Signal::SIGINT && is_foreground() == Some(true)
+    let is_foreground = |terminal| tcgetpgrp(terminal) == Ok(getpgrp());
+    signal == Signal::SIGINT && File::open("/dev/tty").is_ok_and(is_foreground)
 }
 
 fn exit_with(status: ExitStatus) -> Result<(), Failure> {

@@ -453,8 +453,8 @@ impl From<MeshProfile> for Profile {
 }
 
 fn host_name() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    name.ok().map(|name| name.trim().to_owned())
+    let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
+    Some(name.trim().to_owned())
 }
 
 fn listen_at(

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use rolecast_host::system;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -131,14 +132,9 @@ pub(crate) fn claim_hangup() -> bool {
 /// How long a command that was asked to end waits for messages in flight.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
 
-/// Whether the process was started with a signal ignored, as Linux says of it.
+/// Whether the process was started with a signal ignored.
 fn is_ignored(signal: SignalKind) -> Option<bool> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let ignored = status
-        .lines()
-        .find_map(|line| line.strip_prefix("SigIgn:"))?;
-    let ignored = u64::from_str_radix(ignored.trim(), 16).ok()?;
-    Some(ignored & (1 << (signal.as_raw_value() - 1)) != 0)
+    system::current().is_ignored(signal.as_raw_value().try_into().ok()?)
 }
 
 /// Every command ends sooner, unless it is blocked on an output that is not read, or on a disk.

@@ -2,15 +2,12 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write};
-use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use rolecast_host::system;
 use serde::Serialize;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 
 use crate::terminal::failure::Failure;
 use crate::terminal::spool::{STDERR, STDOUT};
@@ -133,32 +130,13 @@ impl Output {
 
     /// Resolves when the standard output is a pipe whose reader is gone.
     pub(crate) async fn closed(&self) -> Failure {
-        let stdout = io::stdout().as_fd().try_clone_to_owned();
-        #[expect(
-            deprecated,
-            reason = "its successor is unsafe, for types that do not own their descriptor"
-        )]
-        let watched = stdout.and_then(|stdout| AsyncFd::with_interest(stdout, Interest::ERROR));
-        // A file cannot be watched, and has no reader to lose.
-        while let Ok(watched) = &watched
-            && let Ok(mut ready) = watched.ready(Interest::ERROR).await
-        {
-            match self.check_read() {
-                Ok(()) => ready.clear_ready(),
-                Err(failure) => return failure,
-            }
-        }
-        std::future::pending().await
+        system::current().output_closed().await;
+        Failure::OutputClosed
     }
 
     /// Fails if the standard output is a pipe whose reader is gone.
     pub(crate) fn check_read(&self) -> Result<(), Failure> {
-        let stdout = io::stdout();
-        let mut pipe = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
-        // What cannot be asked is taken for read: the next write says more.
-        let asked = poll(&mut pipe, PollTimeout::ZERO);
-        let closed = |events: PollFlags| events.contains(PollFlags::POLLERR);
-        if asked.is_ok() && pipe[0].revents().is_some_and(closed) {
+        if system::current().is_output_closed() {
             Err(Failure::OutputClosed)
         } else {
             Ok(())
