@@ -471,7 +471,7 @@ def compile_rust(directory: Path) -> Path:
     return binary
 
 
-def run_inside(name: str, binary: str) -> None:
+def run_inside(name: str, binary: str, is_posix: bool) -> None:
     """Runs one test in its namespaces."""
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
     BIN.mkdir()
@@ -482,6 +482,8 @@ def run_inside(name: str, binary: str) -> None:
     with Lab() as lab:
         # The examples use the default socket.
         del lab.env["ROLECAST_ATTACH"]
+        if is_posix:
+            lab.env["ROLECAST_SYSTEM"] = "posix"
         try:
             reader = Reader(lab, section(*TESTS[test]))
             test(reader)
@@ -492,7 +494,7 @@ def run_inside(name: str, binary: str) -> None:
             raise
 
 
-def run_isolated(name: str, binary: str) -> None:
+def run_isolated(name: str, binary: str, flags: list[str]) -> None:
     if why := why_not_here():
         raise Skip(why)
     # The caller's ROLECAST_*, XDG_* and proxy variables must not reach the examples.
@@ -517,7 +519,7 @@ def run_isolated(name: str, binary: str) -> None:
                 env["PATH"] += f":{Path(path).parent}"
             run(ROOT / ".ci/tools", "typescript", within=None)
         lab.env = env
-        inside = isolated(sys.executable, os.path.abspath(__file__), binary, name)
+        inside = isolated(sys.executable, os.path.abspath(__file__), binary, name, *flags)
         test = lab.start(*inside, name=name)
         assert test.wait(within=5 * PATIENCE_S) == 0, test.output()
 
@@ -538,19 +540,23 @@ def main() -> int:
     parser.add_argument("rolecast", type=os.path.abspath, help="the command to test")
     parser.add_argument("only", nargs="?", default="", help="a part of a test's name")
     parser.add_argument("--no-rust", action="store_true", help="do not run cargo or rustc")
+    parser.add_argument("--posix", action="store_true", help="use the command's code for macOS")
     args = parser.parse_args()
     if is_isolated():
-        run_inside(args.only, args.rolecast)
+        run_inside(args.only, args.rolecast, args.posix)
         return 0
 
     if untested := blocks_without_a_test():
         sys.exit(f"FAILED: no test runs {', '.join(map(str, untested))}")
+    flags = ["--posix"] if args.posix else []
+    # Only Linux supervises programs.
+    left_out = {readme_rust: args.no_rust, deploy: args.posix}
     tests = {
-        test.__name__: partial(run_isolated, test.__name__, args.rolecast)
+        test.__name__: partial(run_isolated, test.__name__, args.rolecast, flags)
         for test in TESTS
-        if args.only in test.__name__ and not (args.no_rust and test is readme_rust)
+        if args.only in test.__name__ and not left_out.get(test)
     }
-    return run_tests(tests, at_once=3, again=[sys.argv[0], args.rolecast])
+    return run_tests(tests, at_once=3, again=[sys.argv[0], *flags, args.rolecast])
 
 
 if __name__ == "__main__":

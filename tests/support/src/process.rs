@@ -12,7 +12,6 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
@@ -74,9 +73,18 @@ pub fn tool(program: &str, arguments: &[impl AsRef<OsStr>]) -> Result<String, St
 /// Whether a process runs. A zombie does not.
 #[must_use]
 pub fn is_running(pid: u64) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, state)| !state.starts_with('Z'))
+    state_of(pid).is_some_and(|state| state != 'Z')
+}
+
+/// The letter with which `ps` shows the state of a process, if that exists.
+fn state_of(pid: u64) -> Option<char> {
+    if cfg!(target_os = "linux") {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.rsplit_once(") ")?.1.chars().next()
+    } else {
+        let state = tool("ps", &["-o", "stat=", "-p", &pid.to_string()]).ok()?;
+        state.trim().chars().next()
+    }
 }
 
 /// Starting and ending.
@@ -145,9 +153,23 @@ impl Process {
         let _ = kill(self.pid(), signal);
         if signal == Signal::SIGSTOP {
             // Its threads run on until one of them is scheduled to take the signal.
-            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
-            waitid(Id::Pid(self.pid()), flags).expect("a child can be waited for");
+            self.await_stop();
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn await_stop(&self) {
+        use nix::sys::wait::{Id, WaitPidFlag, waitid};
+
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(self.pid()), flags).expect("a child can be waited for");
+    }
+
+    /// `nix` has no `waitid` here.
+    #[cfg(not(target_os = "linux"))]
+    fn await_stop(&self) {
+        let has_stopped = || matches!(state_of(self.child.id().into()), None | Some('T' | 'Z'));
+        crate::eventually("the process stops", has_stopped);
     }
 
     /// Kills the process, as a crash would, and reads what it had written.

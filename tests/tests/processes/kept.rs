@@ -9,7 +9,7 @@ use std::time::Instant;
 use std::{fs, thread};
 
 use nix::sys::signal::Signal;
-use rolecast_test_support::{PATIENCE, Process, tool};
+use rolecast_test_support::{PATIENCE, Process};
 use serde_json::Value;
 
 use crate::mesh::{Member, Mesh};
@@ -135,7 +135,7 @@ fn a_keeper_goes_on_when_its_process_has_no_descriptor_left() {
     let is_free = |number: &u32| fs::read_link(format!("/proc/{pid}/fd/{number}")).is_err();
     let limit = (0..).find(is_free).expect("it has few files");
     let limit = [format!("--pid={pid}"), format!("--nofile={limit}")];
-    tool("prlimit", &limit).expect("util-linux is installed");
+    rolecast_test_support::tool("prlimit", &limit).expect("util-linux is installed");
     // That takes some twenty new files.
     let mut sender = mesh.process(&["send", "orders", "--keep", "1d"]);
     let line = [vec![b'x'; 100_000], vec![b'\n']].concat();

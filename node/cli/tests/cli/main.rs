@@ -10,6 +10,7 @@ mod machine;
 mod mesh;
 mod names;
 mod place;
+mod posix;
 mod pub_sub;
 mod queues;
 mod raw;

@@ -88,6 +88,11 @@ impl Place {
     }
 }
 
+/// Whether the command finds every orphan of the processes that it guards, which the code for macOS does not.
+pub(crate) fn adopts_orphans() -> bool {
+    cfg!(target_os = "linux") && std::env::var("ROLECAST_SYSTEM").as_deref() != Ok("posix")
+}
+
 /// Starts a command that goes on, and logs only errors.
 pub(crate) fn spawn(command: Command) -> Process {
     spawn_with(command, Stdio::null())

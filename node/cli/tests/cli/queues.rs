@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rolecast_test_support::{Process, eventually, is_running};
 use serde_json::Value;
 
-use crate::place::Place;
+use crate::place::{Place, adopts_orphans};
 
 /// Starts a worker of the queue `q`.
 fn start_worker(place: &Place, seed: &str, args: &[&str]) -> Process {
@@ -42,13 +42,15 @@ fn a_command_is_killed_with_its_worker_before_its_input_ends() {
 fn nothing_of_a_command_outlives_its_job() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
-    let script = r#"setsid sleep 1000 & echo $! >> pids
+    let setsid = if adopts_orphans() { "setsid" } else { "" };
+    let script = r#"sleep 1000 & echo $! >> pids
         case "$(cat)" in
             slow) wait ;;
             bad) printf 'first\nno photo' >&2; exit 65 ;;
             endless) yes ;;
             *) echo done ;;
         esac"#;
+    let script = &*format!("{setsid} {script}");
     let limits = ["--time-limit", "2s", "--reject-code", "64,65"];
     let worker = start_worker(&place, &seed, &[&["--with", script], &limits[..]].concat());
     for (args, said) in [

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rolecast_test_support::{Ended, Process, eventually, eventually_some, is_running, run};
 
-use crate::place::{Place, spawn};
+use crate::place::{Place, adopts_orphans, spawn};
 
 /// A mesh whose one elector has a state directory.
 struct Locks {
@@ -46,8 +46,13 @@ impl Locks {
 
     /// Starts a command with a descendant that has left its session and ignores SIGTERM; gives the ids of the guardian and of that descendant.
     fn start_tree(&self, args: &[&str]) -> (Process, Pid, u64) {
-        let script = r#"(setsid sh -c 'trap "" TERM; echo $0 $$; while :; do sleep 1; done' $PPID &); sleep 600"#;
-        let lock = spawn(self.command(args, script));
+        let start = r#"setsid sh -c 'trap "" TERM; echo $0 $$; while :; do sleep 1; done' $PPID &"#;
+        let script = if adopts_orphans() {
+            format!("({start}); sleep 600")
+        } else {
+            format!("{start} sleep 600")
+        };
+        let lock = spawn(self.command(args, &script));
         let line = lock.line();
         let (guardian, descendant) = line.split_once(' ').unwrap();
         (
@@ -169,12 +174,14 @@ fn signals_a_full_pipe_and_processes_left_behind_are_handled_as_a_shell_user_exp
     std::io::copy(&mut lock.take_stderr(), &mut std::io::sink()).unwrap();
     assert_eq!(lock.wait(), Some(0));
 
-    let left = locks.run(&["left"], "(sleep 0.2; echo late) & sleep 600 &");
-    assert_eq!((left.code, &*left.stdout), (Some(0), "late\n"), "{left:?}");
-    assert!(
-        left.stderr.contains("before 1 of its descendants"),
-        "{left:?}"
-    );
+    if adopts_orphans() || std::fs::File::open("/dev/tty").is_err() {
+        let left = locks.run(&["left"], "(sleep 0.2; echo late) & sleep 600 &");
+        assert_eq!((left.code, &*left.stdout), (Some(0), "late\n"), "{left:?}");
+        // An orphan that has ended is counted until process 1 reaps it.
+        let count = if adopts_orphans() { "before 1" } else { "" };
+        let warning = format!("{count} of its descendants");
+        assert!(left.stderr.contains(&warning), "{left:?}");
+    }
     let mut interrupted = Process::start(locks.command(&["int"], "kill -INT $$; kill -9 $$"));
     let status = eventually_some("it ends", || interrupted.status());
     assert_eq!(status.signal(), Some(2), "{status}");
