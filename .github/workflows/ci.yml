@@ -38,3 +38,14 @@ jobs:
       - name: let the cache read what root has built
         if: always()
         run: sudo chown -R "$USER" . ~/.cargo
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo run --locked -- demo
+      # The other tests use tools and files that only Linux has.
+      - run: 'cargo test --locked -p rolecast-cli --test cli posix::'

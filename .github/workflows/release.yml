@@ -26,6 +26,24 @@ jobs:
           name: command-${{ matrix.runner }}
           path: dist/
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@1.95.0
+      - name: install the GNU tools that the script uses
+        run: |
+          brew install bash coreutils findutils gnu-tar
+          for tools in coreutils findutils gnu-tar; do
+            echo "$(brew --prefix "$tools")/libexec/gnubin" >>"$GITHUB_PATH"
+          done
+      - run: '"$(brew --prefix)/bin/bash" .ci/release command "$GITHUB_REF_NAME"'
+      - uses: actions/upload-artifact@v4
+        with:
+          name: command-macos
+          path: dist/
+
   packages:
     strategy:
       matrix:
@@ -49,7 +67,7 @@ jobs:
           path: dist/
 
   publish:
-    needs: [command, packages]
+    needs: [command, macos, packages]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
