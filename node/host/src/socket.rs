@@ -119,12 +119,13 @@ pub(crate) async fn serve(
     let mut by_user: BTreeMap<u32, Arc<()>> = BTreeMap::new();
     loop {
         let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
-        let accepted = listener.accept().await;
-        let Ok((credentials, stream)) =
-            accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?, stream)))
-        else {
+        let Ok((stream, _)) = listener.accept().await else {
             // Most likely there are no file descriptors left.
             sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        // macOS does not tell who a client was that has gone.
+        let Ok(credentials) = stream.peer_cred() else {
             continue;
         };
         by_process.retain(|_, count| Arc::strong_count(count) > 1);
