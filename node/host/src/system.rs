@@ -93,6 +93,12 @@ pub trait CommandTree {
     /// Whether any of them is left although the guardian has no child.
     fn has_orphans(&mut self) -> bool;
 
+    /// Finds those that the end of their parents would hide, as a signal to the command may cause it.
+    fn remember(&mut self);
+
+    /// Does the same from time to time, if the command has no process group that holds them together.
+    fn remember_if_due(&mut self);
+
     /// Signals all of them; returns how many that reached.
     fn signal(&mut self, signal: Signal) -> usize;
 

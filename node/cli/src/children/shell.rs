@@ -59,6 +59,19 @@ pub(crate) enum FilterError {
     Cancelled,
     #[error("could not be run: {0}")]
     Broken(std::io::Error),
+    /// Without Linux's `/proc`, a process starts its guardians by the path of its executable.
+    #[error("cannot be run, because the executable of this `rolecast` was removed: restart it")]
+    NoGuardian,
+}
+
+impl FilterError {
+    fn of_start(error: std::io::Error) -> Self {
+        // The guardian itself reports a command that is not found.
+        match error.kind() {
+            std::io::ErrorKind::NotFound => FilterError::NoGuardian,
+            _ => FilterError::Broken(error),
+        }
+    }
 }
 
 fn output_bytes_max() -> usize {
@@ -94,7 +107,7 @@ impl Filter<'_> {
             })
         };
         let started = orphans::spawn(start, |(command, _)| command.id());
-        let ((mut command, mut input), _awaited) = started.map_err(FilterError::Broken)?;
+        let ((mut command, mut input), _awaited) = started.map_err(FilterError::of_start)?;
         let (stdout, stderr) = command.take_output();
         let mut output = Vec::new();
         let status = {

@@ -84,6 +84,8 @@ struct Worked {
     /// How many bytes its result has, or why it failed.
     result: Result<usize, String>,
     is_rejected: bool,
+    /// Whether it went back to its queue, because this worker can start no commands.
+    lacks_guardian: bool,
 }
 
 /// Works until it is interrupted, and then finishes what it has.
@@ -175,9 +177,10 @@ async fn work(
     output: &Output,
 ) -> Result<(), Failure> {
     let (lines, mut shown) = show_in_thread(args, output).map_err(no_thread)?;
-    let mut running = JoinSet::new();
+    let mut running = JoinSet::<Worked>::new();
     let mut is_shown = None;
     let mut ends = false;
+    let mut lacks_guardian = false;
     let mut number = 0;
     loop {
         tokio::select! {
@@ -188,6 +191,12 @@ async fn work(
             }
             Some(worked) = running.join_next() => {
                 if let Ok(worked) = worked {
+                    // Every further job would fail too, until all are dead letters.
+                    if worked.lacks_guardian {
+                        lacks_guardian = true;
+                        ends = true;
+                        jobs.stop();
+                    }
                     // Jobs do not wait for an output that is not read.
                     let _ = lines.try_send(worked);
                 }
@@ -212,6 +221,10 @@ async fn work(
     log.flush().await;
     if is_shown.is_none() {
         is_shown = timeout(SHOWN_WITHIN, shown).await.ok();
+    }
+    if lacks_guardian {
+        let problem = FilterError::NoGuardian;
+        return Err(Failure::failed(format!("the command {problem}")));
     }
     is_shown.and_then(Result::ok).map_or(Ok(()), Err)
 }
@@ -302,6 +315,7 @@ async fn run_job(
             .is_some_and(|code| args.reject_codes.contains(&code)),
         outcome => matches!(outcome, Err(FilterError::TooLarge)),
     };
+    let lacks_guardian = matches!(outcome, Err(FilterError::NoGuardian));
     let overdue = args
         .time_limit
         .filter(|_| job.time_left() == Some(Duration::ZERO));
@@ -312,6 +326,10 @@ async fn run_job(
     let mut result = outcome.clone().map(|result| result.len());
     let sent = match outcome {
         Ok(result) => job.done(result).await,
+        Err(_) if lacks_guardian => {
+            job.give_back();
+            Ok(())
+        }
         Err(_) if is_given_up => {
             job.interrupt();
             Ok(())
@@ -334,6 +352,7 @@ async fn run_job(
         bytes,
         result,
         is_rejected,
+        lacks_guardian,
     }
 }
 
@@ -397,6 +416,7 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
         bytes,
         result,
         is_rejected,
+        ..
     } = worked;
     if output.is_json() {
         return output.object(&json!({

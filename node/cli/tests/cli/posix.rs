@@ -2,6 +2,7 @@
 //!
 //! These tests also run on macOS, which has neither `/proc` nor `setsid`.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::process::Command;
 
@@ -117,25 +118,67 @@ fn the_processes_of_a_lock_end_with_it() {
     }
 }
 
-/// The options of `script` are those of util-linux.
+#[test]
+fn a_worker_whose_executable_is_gone_leaves_its_job_to_another() {
+    let dev = Dev::start();
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let executable = folder.path().join("rolecast");
+    let original = command(&dev.place, &[]);
+    fs::hard_link(original.get_program(), &executable).unwrap();
+    let mut linked = beside(&original, &executable);
+    linked.args(["work", "shout", "--with", "tr a-z A-Z"]);
+    let mut worker = spawn(linked);
+    assert_eq!(dev.run(&["submit", "shout", "--text", "a"]).stdout, "A");
+
+    fs::remove_file(executable).unwrap();
+    let mut client = dev.spawn(&["submit", "shout", "--attempts", "1", "--text", "b"]);
+    assert_eq!(worker.wait(), Some(1));
+    let _successor = dev.spawn(&["work", "shout", "--with", "cat"]);
+    assert_eq!(client.wait(), Some(0));
+}
+
+/// Another program, with the variables and the directory of a command.
+fn beside(command: &Command, program: impl AsRef<OsStr>) -> Command {
+    let mut other = Command::new(program);
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => other.env(name, value),
+            None => other.env_remove(name),
+        };
+    }
+    other.current_dir(command.get_current_dir().unwrap());
+    other
+}
+
+/// Runs a shell's command line with a terminal. The options of `script` are those of util-linux.
+#[cfg(target_os = "linux")]
+fn in_terminal(dev: &Dev, line: &str) -> Process {
+    let rolecast = command(&dev.place, &[]);
+    let mut script = beside(&rolecast, "script");
+    script.args(["--quiet", "--return", "--command", line, "/dev/null"]);
+    script.env("ROLECAST", rolecast.get_program());
+    script.env("SHELL", "/bin/sh");
+    Process::start(script)
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_lock_in_a_terminal_outlasts_the_children_of_a_shell_that_a_signal_has_ended() {
+    let dev = Dev::start();
+    let script = r#"trap "" HUP; sleep 600 & echo $! > pid; kill $LOCK; wait"#;
+    let lock = format!(r#"LOCK=$$ exec "$ROLECAST" lock a --lease 30s -- sh -c '{script}'"#);
+    let mut terminal = in_terminal(&dev, &lock);
+    let _keyboard = terminal.take_stdin();
+    terminal.wait();
+    assert!(!is_running(dev.pid()));
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn the_command_of_a_lock_reads_from_the_terminal() {
     let dev = Dev::start();
     let lock = r#"exec "$ROLECAST" lock a --lease 30s -- sh -c 'head -n 1 /dev/tty > got'"#;
-    let mut script = Command::new("script");
-    script.args(["--quiet", "--return", "--command", lock, "/dev/null"]);
-    let rolecast = command(&dev.place, &[]);
-    for (name, value) in rolecast.get_envs() {
-        match value {
-            Some(value) => script.env(name, value),
-            None => script.env_remove(name),
-        };
-    }
-    script.env("ROLECAST", rolecast.get_program());
-    script.env("SHELL", "/bin/sh");
-    script.current_dir(dev.place.path(""));
-    let mut terminal = Process::start(script);
+    let mut terminal = in_terminal(&dev, lock);
     let mut keyboard = terminal.take_stdin();
     std::io::Write::write_all(&mut keyboard, b"typed\n").unwrap();
     assert_eq!(terminal.wait(), Some(0));

@@ -24,6 +24,8 @@ pub(super) const EXPIRED: &str = "expired";
 
 /// The tree gets SIGTERM this long before its deadline.
 const TERM_LEAD: Duration = Duration::from_millis(100);
+/// No search for descendants begins so shortly before the deadline. This is a guess.
+const SEARCH_LEAD: Duration = Duration::from_millis(400);
 /// A tree whose command or caller has ended has this long between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(2);
 /// The descendants of a command that has ended have this long to finish, as `tee >(gzip >file)` needs.
@@ -199,13 +201,20 @@ async fn watch(
     };
     let mut has_caller = true;
     while guarded.reap() {
+        // A search must not delay the end of a lease.
+        if guarded.kill_at.is_none() && Deadline::now().plus(SEARCH_LEAD) < guarded.deadline {
+            guarded.processes.remember_if_due();
+        }
         let pause = guarded.enforce(Deadline::now());
         tokio::select! {
             biased;
             line = instructions.next_line(), if has_caller => match line {
                 Ok(Some(line)) => match Instruction::parse(&line) {
                     Some(Instruction::Until(deadline)) => guarded.deadline = deadline,
-                    Some(Instruction::Signal(signal)) => guarded.signal_command(signal),
+                    Some(Instruction::Signal(signal)) => {
+                        guarded.processes.remember();
+                        guarded.signal_command(signal);
+                    }
                     Some(Instruction::EndInput) => *input = None,
                     None => {}
                 },

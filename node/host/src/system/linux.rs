@@ -132,6 +132,10 @@ impl CommandTree for Descendants {
         false
     }
 
+    fn remember(&mut self) {}
+
+    fn remember_if_due(&mut self) {}
+
     fn signal(&mut self, signal: Signal) -> usize {
         tree::signal_descendants(self.0, signal)
     }

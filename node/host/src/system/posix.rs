@@ -4,12 +4,12 @@
 //! So a command gets a process group of its own, unless it needs its caller's terminal, and `ps` finds the descendants outside that group.
 //! A process escapes if it is outside the group and its parent has ended before the guardian looks.
 
-use std::collections::BTreeSet;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -28,8 +28,10 @@ pub(super) struct Posix;
 struct FoundTree {
     /// The command's own process group, while that has members.
     group: Option<Pid>,
-    /// The processes that were found and still exist. A signal to their parents would otherwise hide them.
-    known: BTreeSet<Pid>,
+    /// The processes that were found and still exist, each after the one that led to it. The end of their parents would otherwise hide them.
+    known: Vec<Pid>,
+    /// When they are next looked for, if the command has no group of its own.
+    search_at: Option<Instant>,
     killed_at: Option<Instant>,
 }
 
@@ -123,23 +125,32 @@ impl CommandTree for FoundTree {
         !is_over && (self.group.is_some() || !self.known.is_empty())
     }
 
+    fn remember(&mut self) {
+        self.forget_ended();
+        self.add_relatives(&list_processes());
+    }
+
+    fn remember_if_due(&mut self) {
+        // Ctrl-C reaches the command without warning, and a shell that dies of it leaves its background commands behind.
+        if self.search_at.is_some_and(|at| at <= Instant::now()) {
+            self.remember();
+            self.search_at = Some(Instant::now() + SEARCH_INTERVAL);
+        }
+    }
+
     fn signal(&mut self, signal: Signal) -> usize {
         if signal == Signal::SIGKILL {
             return self.kill_at_once();
         }
-        self.add_relatives(&list_processes());
-        self.send(signal)
+        self.freeze();
+        let reached = self.send(signal);
+        self.send(Signal::SIGCONT);
+        reached
     }
 
     fn kill_at_once(&mut self) -> usize {
         if self.killed_at.is_none() {
-            // A stopped process neither acts nor forks while `ps` runs.
-            for _ in 0..SEARCHES_MAX {
-                self.send(Signal::SIGSTOP);
-                if !self.add_relatives(&list_processes()) {
-                    break;
-                }
-            }
+            self.freeze();
             self.killed_at = Some(Instant::now());
         }
         self.send(Signal::SIGKILL)
@@ -150,8 +161,19 @@ impl FoundTree {
     fn new(command: GuardedCommand) -> Self {
         FoundTree {
             group: command.has_own_group.then_some(command.pid),
-            known: BTreeSet::from([command.pid]),
+            known: vec![command.pid],
+            search_at: (!command.has_own_group).then(|| Instant::now() + SEARCH_INTERVAL / 4),
             killed_at: None,
+        }
+    }
+
+    /// Stops the whole tree. A stopped process neither acts nor forks while `ps` runs.
+    fn freeze(&mut self) {
+        for _ in 0..SEARCHES_MAX {
+            self.send(Signal::SIGSTOP);
+            if !self.add_relatives(&list_processes()) {
+                break;
+            }
         }
     }
 
@@ -159,7 +181,7 @@ impl FoundTree {
     fn add_relatives(&mut self, processes: &[Listed]) -> bool {
         let mut has_grown = false;
         while let Some(found) = processes.iter().find(|listed| self.is_new_relative(listed)) {
-            self.known.insert(found.pid);
+            self.known.push(found.pid);
             has_grown = true;
         }
         has_grown
@@ -182,14 +204,15 @@ impl FoundTree {
     /// Signals each process once; returns how many are known.
     fn send(&mut self, signal: Signal) -> usize {
         self.forget_ended();
+        // Children go first: the kernel continues a stopped process group when its last parent dies.
         // Any of them may end meanwhile.
-        if let Some(group) = self.group {
-            let _ = killpg(group, signal);
-        }
-        for &pid in &self.known {
+        for &pid in self.known.iter().rev() {
             if self.group.is_none() || getpgid(Some(pid)).ok() != self.group {
                 let _ = kill(pid, signal);
             }
+        }
+        if let Some(group) = self.group {
+            let _ = killpg(group, signal);
         }
         self.known.len()
     }
@@ -212,6 +235,12 @@ fn list_processes() -> Vec<Listed> {
     let mut ps = utility("/bin/ps");
     ps.args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]);
     let lines = ps.output().map(|output| output.stdout).unwrap_or_default();
+    if lines.is_empty() {
+        static WARNED: Once = Once::new();
+        let warning = "/bin/ps cannot be run, so some of the command's descendants may outlive it";
+        // The standard error may be closed.
+        WARNED.call_once(|| drop(writeln!(io::stderr(), "warning: {warning}")));
+    }
     let lines = String::from_utf8_lossy(&lines);
     lines.lines().filter_map(Listed::parse).collect()
 }
@@ -225,6 +254,8 @@ fn utility(path: &str) -> Command {
 
 /// A guess: soon enough for a pipeline in a terminal to end without a noticeable delay.
 const OUTPUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A guess, at which `ps` takes a few percent of a core.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long killed orphans are awaited. They exist until process 1 reaps them, which in a container it may never do.
 const REAPED_WITHIN: Duration = Duration::from_secs(1);
 /// Bounds the search in a tree that keeps growing, because its processes may not be stopped.
@@ -252,7 +283,7 @@ mod tests {
     fn descendants_are_found_by_parent_and_group_and_the_callers_group_is_spared() {
         for (has_own_group, ps, expected) in [
             (true, "30 20 30, 31 1 30, 32 1 32", &[30, 31][..]),
-            (true, "25 31 25, 26 1 25, 31 1 30", &[25, 26, 30, 31]),
+            (true, "25 31 25, 26 1 25, 31 1 30", &[30, 31, 25, 26]),
             (
                 false,
                 "30 20 10, 31 30 10, 32 31 32, 33 1 10",
