@@ -141,6 +141,7 @@ class BaseJob(Readable):
 
     has_ended = False
     _is_lost = False
+    _has_shown_loss = False
     _needs_heartbeats = True
     _parts_read = 0
 
@@ -174,7 +175,8 @@ class BaseJob(Readable):
         The job was cancelled, its client has gone, or another worker may have it.
         """
         self._check_clock()
-        return self._is_lost
+        self._has_shown_loss = is_lost = self._is_lost
+        return is_lost
 
     @is_lost.setter
     def is_lost(self, is_lost: bool) -> None:
@@ -262,6 +264,16 @@ class BaseJob(Readable):
         # A reason may quote a file name that is not UTF-8.
         encoded = reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
         return self._end(how, Body(encoded))
+
+    def _is_unfinished(self, result: Returned) -> bool:
+        """Say whether its function has returned because it saw the loss.
+
+        After the machine has slept, the node may still accept a result, and would count it as done.
+        """
+        return result is None and self._has_shown_loss
+
+    def _end_unfinished(self) -> Steps[None]:
+        return self._give_reason("failed", "its function has stopped, because the job was lost")
 
     def _encode(self, result: Returned) -> Body | Steps[None]:
         """Encode what its function returned, or give the steps that end it without that."""

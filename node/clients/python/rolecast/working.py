@@ -107,7 +107,8 @@ class Worker:
                         raise
                     self._caller.run(job._fail(error))
                 else:
-                    body = job._encode(result)
+                    is_unfinished = job._is_unfinished(result)
+                    body = job._end_unfinished() if is_unfinished else job._encode(result)
                     self._caller.run(job._send_result(body) if isinstance(body, Body) else body)
 
 

@@ -118,6 +118,21 @@ class Jobs(NodeCase):
                 self.assertTrue(kept.is_lost)
             kept.done()
 
+    def test_a_function_that_returns_because_its_job_is_lost_has_not_done_it(self):
+        self.node.on(WORK, Feed(job(1)))
+        self.accept(1)
+
+        def resize(lost):
+            self.mesh.drain()
+            with mock.patch("rolecast.jobs.now", return_value=lease.now() + 3600):
+                self.assertTrue(lost.is_lost)
+
+        with self.assertLogs("rolecast"):
+            self.mesh.work("resize", resize)
+        self.assertEqual(self.ended(1, "done"), [])
+        (reason,) = self.ended(1, "failed")
+        self.assertIn(b"lost", reason)
+
     def test_a_result_waits_for_its_node_also_while_the_worker_drains(self):
         for number, end in enumerate([lambda _: "x", lambda job: job.done("x")]):
             mesh = Mesh(self.node.url, patience=0)

@@ -110,7 +110,8 @@ export class Job extends Received {
    * has passed, or no heartbeat has succeeded for `alive`. It checks the clock.
    */
   get lost(): boolean {
-    return this.#attempt.lease.checkLost();
+    this.#attempt.hasShownLoss = this.#attempt.lease.checkLost();
+    return this.#attempt.hasShownLoss;
   }
 
   /** For a schedule's job: the time for which it was scheduled, which is the same in every attempt. */
@@ -122,6 +123,7 @@ export class Job extends Received {
 
   /** Aborts when the job is `lost`. Pass it to the calls that the handler makes. */
   get signal(): AbortSignal {
+    this.#attempt.hasShownSignal = true;
     return this.#attempt.lease.signal;
   }
 
@@ -177,6 +179,9 @@ export class Attempt {
   /** For how long a heartbeat keeps the job. */
   readonly #aliveMs: number;
   #heartbeats: AbortController | undefined;
+  /** Whether the handler has read `lost` as true, and whether it has the signal. */
+  hasShownLoss = false;
+  hasShownSignal = false;
   #ending: Promise<boolean> | undefined;
   #isStopped = false;
   #partsRead = 0;
@@ -204,6 +209,11 @@ export class Attempt {
     this.lease.watch();
     void this.#keepAlive(this.#heartbeats.signal);
     return true;
+  }
+
+  /** Whether the handler may have learned that the job is lost. */
+  get isKnownLost(): boolean {
+    return this.hasShownLoss || (this.hasShownSignal && this.lease.checkLost());
   }
 
   /** Whether its end has been sent or is on its way. */

@@ -364,6 +364,11 @@ export class Worker implements Drainable {
     }
     if (attempt.hasEnded) await attempt.awaitEnd();
     if (attempt.hasEnded) return;
+    if (result === undefined && attempt.isKnownLost) {
+      // After the machine has slept, the node may still accept a result, and would count it as done.
+      await attempt.job.fail("its handler has stopped, because the job was lost");
+      return;
+    }
     const finished = this.#finish(attempt.job, result);
     if (!attempt.hasShortResult) return finished;
     this.#finishing++;

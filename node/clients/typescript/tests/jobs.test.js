@@ -23,6 +23,20 @@ test("a kept job whose result cannot be encoded is done", async (t) => {
   assert.equal(await endOf(t, () => ({ id: 17n })), "done: ");
 });
 
+for (const [how, isLost] of [
+  ["lost", (job) => job.lost],
+  ["signal", (job) => job.signal.aborted],
+]) {
+  test(`a handler that returns after a sleep because of ${how} has not done its job`, async (t) => {
+    const end = await endOf(t, (job) => {
+      const woken = Date.now() + 3_600_000;
+      t.mock.method(Date, "now", () => woken);
+      assert.ok(isLost(job));
+    });
+    assert.match(end, /^failed: its handler has stopped/);
+  });
+}
+
 test("the reason of a failure has its causes, even if they form a cycle", async (t) => {
   const refusal = new Error("ECONNREFUSED");
   refusal.cause = new Error("fetch failed", { cause: new AggregateError([refusal]) });

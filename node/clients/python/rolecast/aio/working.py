@@ -151,7 +151,10 @@ class Worker:
                 self._tasks[job].add_done_callback(asyncio.Task.exception)
                 raise
         else:
-            self._feed.finish(job, result)
+            if job._is_unfinished(result):
+                self._feed.end(job, job._end_unfinished())
+            else:
+                self._feed.finish(job, result)
         finally:
             self._tasks.pop(job, None)
 
