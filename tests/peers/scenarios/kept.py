@@ -5,13 +5,14 @@ import statistics
 import time
 from collections.abc import Iterator
 
-from harness import Failure
+from harness import Failure, Json
 from options import Options
 from report import Figure, Systems
 from systems import Nats, nats_version, per_second, run_bench, run_clients
 from trial import Trial
 
 SIZE = 100
+AT_ONCE = 64
 # The names of the cases, by the number of messages in flight.
 CASES = {inflight: f"{SIZE} B, {inflight} in flight" for inflight in (1, 256)}
 
@@ -20,7 +21,8 @@ def systems(options: Options) -> Systems:
     """One sender stores messages of 100 B on three replicas, all on the disk of TMPDIR.
 
     Nothing is read meanwhile. Rolecast always syncs before it confirms a message.
-    `drained_per_s` is how fast a consumer processes Rolecast's messages afterwards.
+    `drained_per_s` is how fast a consumer processes the messages afterwards, 64 at a time.
+    JetStream's is a durable pull consumer that acks each message.
     """
     return {
         "rolecast": measure_rolecast,
@@ -34,7 +36,9 @@ def measure_rolecast(lab: Trial) -> Iterator[Figure]:
     for inflight, case in CASES.items():
         # A full run leaves the count to the benchmark.
         count = {"count": max(100, 10 * inflight)} if lab.options.is_quick else {}
-        result = run_bench(lab, "kept", size=SIZE, inflight=inflight, dir=lab.folder, **count)
+        result = run_bench(
+            lab, "kept", size=SIZE, inflight=inflight, at_once=AT_ONCE, dir=lab.folder, **count
+        )
         yield Figure(case, "per_s", result["confirmed_per_s"])
         yield Figure(case, "p50_us", result["p50_us"])
         yield Figure(case, "drained_per_s", result["drained_per_s"])
@@ -49,12 +53,13 @@ def measure_syncing_jetstream(lab: Trial) -> Iterator[Figure]:
 
 def measure_jetstream(lab: Trial, setting: str = "") -> Iterator[Figure]:
     nats = Nats(lab, 3, jetstream=setting)
-    leader = nats.create_stream("log", "file")
     for inflight, case in CASES.items():
+        stream = f"log{inflight}"
+        leader = nats.create_stream(stream, "file")
         sender = nats.start_client(
             "send",
             leader,
-            stream="log",
+            stream=stream,
             size=SIZE,
             inflight=inflight,
             warm=lab.options.scaled(max(50, inflight)),
@@ -65,6 +70,24 @@ def measure_jetstream(lab: Trial, setting: str = "") -> Iterator[Figure]:
         sender.kill()
         yield Figure(case, "per_s", per_second(result))
         yield Figure(case, "p50_us", result["p50_us"])
+        yield Figure(case, "drained_per_s", drain_stream(nats, stream))
+
+
+def drain_stream(nats: Nats, stream: str) -> float:
+    def has_all_acks(info: Json) -> bool:
+        return not info["num_pending"] and not info["num_ack_pending"]
+
+    config = {"durable_name": "drain", "ack_policy": "explicit"}
+    consumer = {"stream_name": stream, "config": config}
+    info = nats.call_api(f"CONSUMER.DURABLE.CREATE.{stream}.drain", consumer)
+    leader = int(info["cluster"]["leader"].removeprefix("n"))
+    count = info["num_pending"]
+    reader = nats.start_client("drain", leader, stream=stream, count=count, at_once=AT_ONCE)
+    reader.expect("ready")
+    [result] = run_clients([reader])
+    reader.kill()
+    nats.call_api(f"CONSUMER.INFO.{stream}.drain", is_expected=has_all_acks)
+    return per_second(result)
 
 
 def measure_disk(lab: Trial) -> Iterator[Figure]:

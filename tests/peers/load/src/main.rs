@@ -1,4 +1,5 @@
-//! The peers' side of `tests/peers/run`: one single-threaded process for each client, worker, sender and reader, as in `rolecast bench`.
+//! The peers' side of `tests/peers/run`: one process for each client, worker, sender and reader, as in `rolecast bench`.
+//! Each has a single thread, unless `threads=N` asks for worker threads.
 //!
 //! `layers-load PART key=value ..` prints `ready` when it is warm, begins at the next line of its standard input, and prints one JSON object.
 //! It ends when its standard input does.
@@ -14,10 +15,12 @@ use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
+use tokio::runtime::Builder;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 type Orders = UnboundedReceiver<String>;
 
 struct Args(HashMap<String, String>);
@@ -502,6 +505,95 @@ async fn work(args: &Args) -> Result {
     Ok(())
 }
 
+/// Sends requests from a task for each that is in flight, as a program with several threads does.
+async fn request(args: &Args, orders: &mut Orders) -> Result {
+    let client = nats(args).await?;
+    let size = args.number("size") as usize;
+    println!("ready");
+    orders.recv().await;
+    let began_ns = now_ns();
+    let until_ns = began_ns + args.number("ms") * 1_000_000;
+    let caller = async move |client: Client| -> Result<Vec<u64>> {
+        let mut times = Vec::new();
+        while now_ns() < until_ns {
+            let number = times.len() as u64;
+            let request = payload(size, number, now_ns());
+            let reply = client.request("jobs", request).await?;
+            let (answered, stamp_ns) = opened(&reply.payload, size)?;
+            if answered != number {
+                return Err("a reply came to another request".into());
+            }
+            times.push(now_ns() - stamp_ns);
+        }
+        Ok(times)
+    };
+    let callers: JoinSet<_> = (0..args.number("inflight"))
+        .map(|_| {
+            let client = client.clone();
+            async move { caller(client).await }
+        })
+        .collect();
+    let mut times = Vec::new();
+    for own in callers.join_all().await {
+        times.extend(own?);
+    }
+    report(times.len() as u64, began_ns, times);
+    Ok(())
+}
+
+/// Answers those requests, in a task.
+async fn reply(args: &Args) -> Result {
+    let client = nats(args).await?;
+    let mut requests = client.subscribe("jobs").await?;
+    await_server(&client).await?;
+    println!("ready");
+    tokio::spawn(async move {
+        while let Some(request) = requests.next().await {
+            let sender = request.reply.ok_or("a request wants no reply")?;
+            client.publish(sender, request.payload).await?;
+        }
+        Ok(())
+    })
+    .await?
+}
+
+/// Takes `count` messages from a stream's pull consumer `drain`, so many at once, and acks each.
+async fn drain(args: &Args, orders: &mut Orders) -> Result {
+    let count = args.number("count");
+    let at_once = args.number("at-once");
+    let client = nats(args).await?;
+    let stream = args.text("stream");
+    let next = Subject::from(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.drain"));
+    let inbox = Subject::from(client.new_inbox());
+    let mut messages = client.subscribe(inbox.clone()).await?;
+    println!("ready");
+    orders.recv().await;
+    let began_ns = now_ns();
+    let mut asked = 0;
+    for left in (0..count).rev() {
+        if asked <= at_once / 2 {
+            let batch = format!(r#"{{"batch":{}}}"#, at_once - asked);
+            client
+                .publish_with_reply(next.clone(), inbox.clone(), batch.into())
+                .await?;
+            asked = at_once;
+        }
+        let message = messages.next().await.ok_or("the connection was closed")?;
+        let ack = message
+            .reply
+            .ok_or_else(|| format!("no message: {:?}", message.description))?;
+        if left > 0 {
+            client.publish(ack, Bytes::new()).await?;
+        } else {
+            // The server answers when it has handled this ack, and so the earlier ones.
+            client.request(ack, Bytes::new()).await?;
+        }
+        asked -= 1;
+    }
+    report(count, began_ns, Vec::new());
+    Ok(())
+}
+
 /// Returns when the server has read all that was sent before.
 async fn await_server(client: &Client) -> Result {
     let inbox = client.new_inbox();
@@ -667,6 +759,9 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
     match part {
         "ask" => ask(args, orders).await?,
         "work" => work(args).await?,
+        "request" => request(args, orders).await?,
+        "reply" => reply(args).await?,
+        "drain" => drain(args, orders).await?,
         "send" => send(args, orders).await?,
         "read" => read(args, orders).await?,
         "idle" => {
@@ -694,14 +789,16 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
                 }
             }
         }
-        _ => return Err("usage: layers-load ask|work|send|read|idle|api key=value ..".into()),
+        _ => {
+            let parts = "ask|work|request|reply|send|drain|read|idle|api";
+            return Err(format!("usage: layers-load {parts} key=value ..").into());
+        }
     }
     // The script reads this process's clock before it ends it.
     std::future::pending().await
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() {
+fn main() -> Result {
     let mut words = std::env::args().skip(1);
     let part = words.next().unwrap_or_default();
     let args = Args(
@@ -720,8 +817,12 @@ async fn main() {
             .for_each(|line| drop(order.send(line)));
         std::process::exit(0);
     });
-    if let Err(error) = run(&part, &args, &mut orders).await {
-        eprintln!("{error}");
-        std::process::exit(1);
-    }
+    let runtime = match args.number("threads") as usize {
+        0 => Builder::new_current_thread().enable_all().build()?,
+        threads => Builder::new_multi_thread()
+            .worker_threads(threads)
+            .enable_all()
+            .build()?,
+    };
+    runtime.block_on(run(&part, &args, &mut orders))
 }
