@@ -550,7 +550,7 @@ def main() -> int:
         sys.exit(f"FAILED: no test runs {', '.join(map(str, untested))}")
     flags = ["--posix"] if args.posix else []
     # Only Linux supervises programs.
-    left_out = {readme_rust: args.no_rust, deploy: args.posix}
+    left_out: dict[object, bool] = {readme_rust: args.no_rust, deploy: args.posix}
     tests = {
         test.__name__: partial(run_isolated, test.__name__, args.rolecast, flags)
         for test in TESTS
