@@ -429,6 +429,13 @@ impl Shared {
         ShutdownGuard(Arc::clone(self))
     }
 
+    /// Forgets a guard that was dropped.
+    pub(crate) fn release_shutdown(&self) {
+        self.lifecycle
+            .shutdown_guards
+            .fetch_sub(1, Ordering::AcqRel);
+    }
+
     /// Whether no task delays the shutdown.
     pub(crate) fn is_shutdown_unblocked(&self) -> bool {
         self.lifecycle.shutdown_guards.load(Ordering::Acquire) == 0
@@ -615,12 +622,9 @@ pub(crate) struct ShutdownGuard(Arc<Shared>);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0
-            .lifecycle
-            .shutdown_guards
-            .fetch_sub(1, Ordering::AcqRel);
+        // The driver counts it when it has handled what this task queued before, such as an acknowledgement.
         // A closed node waits for nothing.
-        let _ = self.0.submit(Command::Review);
+        let _ = self.0.submit(Command::ReleaseShutdown);
     }
 }
 

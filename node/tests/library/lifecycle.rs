@@ -1,10 +1,12 @@
 //! How nodes come, go and come again.
 
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use rolecast::{
-    ClosedReason, InboxItem, Limits, LinkState, MemberInfo, MeshEvent, MeshSecret, NotSent,
-    RegisterError, SendError, Unknown, WaitError,
+    ClosedReason, DeferredAck, InboxItem, Limits, LinkState, MemberInfo, MeshEvent, MeshSecret,
+    NotSent, RegisterError, Relayed, SendError, Unknown, WaitError,
 };
 use rolecast_test_support::{PATIENCE, tool, within};
 
@@ -573,6 +575,43 @@ async fn a_shutdown_accepts_the_results_of_the_events_that_it_hands_out() {
         }
         assert!(1 < handled && acknowledged <= handled, "{handled}");
         reading.abort();
+    })
+    .await;
+}
+
+/// Drops an acknowledgement in the middle of the driver's turn that wakes it, as another thread may.
+struct AckOnWake(Mutex<Option<DeferredAck>>);
+
+impl Wake for AckOnWake {
+    fn wake(self: Arc<Self>) {
+        drop(self.0.lock().unwrap().take());
+    }
+}
+
+#[tokio::test]
+async fn an_acknowledgement_for_which_a_shutdown_has_waited_is_sent() {
+    within(async {
+        let nodes = mesh(2).await;
+        let sender = &nodes[0];
+        let holder = &nodes[1];
+        let role = "news".parse().unwrap();
+        let mut news = holder.relay(&role, Relayed::Multicasts).await.unwrap();
+        sender.wait_for("news", 1).await.unwrap();
+        let receipt = sender.channel("news").multicast("last").await.unwrap();
+        message(&mut news).await;
+        let mut ack = news.take_ack().unwrap();
+        ack.delay_shutdown();
+
+        let waker = Waker::from(Arc::new(AckOnWake(Mutex::new(Some(ack)))));
+        let mut question = Box::pin(holder.members());
+        let wake_it = async {
+            // By then the shutdown waits for nothing but the acknowledgement.
+            tokio::time::sleep(Duration::from_millis(600)).await;
+            let mut cx = Context::from_waker(&waker);
+            assert!(question.as_mut().poll(&mut cx).is_pending());
+        };
+        tokio::join!(holder.shutdown_within(PATIENCE), wake_it);
+        assert_eq!(receipt.acked().await.unwrap().acknowledged, 1);
     })
     .await;
 }

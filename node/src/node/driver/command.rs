@@ -159,6 +159,8 @@ pub(crate) enum Command {
     RefuseWaiting,
     /// Something has changed that the driver looks at in every turn, such as the work that a shutdown waits for.
     Review,
+    /// A task has stopped delaying the shutdown.
+    ReleaseShutdown,
     /// A message was published to nobody, or sent to a pattern.
     Unheard { role: RoleName },
     /// A subscription has skipped a message for its length.
@@ -301,6 +303,7 @@ impl Driver {
             Command::Sever { peer } => self.sever(peer),
             Command::RefuseWaiting => self.refuse_waiting(),
             Command::Review => {}
+            Command::ReleaseShutdown => self.shared.release_shutdown(),
             Command::Unheard { role } => self.engine.note_unheard(self.now, &role),
             Command::CountSkip => self.counters.skips.increment(1),
             Command::Shutdown { reason, patience } => {
