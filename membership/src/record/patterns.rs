@@ -46,18 +46,42 @@ impl RoleName {
 
     /// The entries of `map` whose keys are patterns that cover this role or pattern, widest first.
     ///
-    /// This takes one lookup for each character of the name, however many patterns there are.
+    /// This takes at most one lookup for each character of the name, however many patterns there are, and mostly two or three in all.
     pub fn patterns_in<'a, V>(
         &self,
         map: &'a BTreeMap<RoleName, V>,
     ) -> impl Iterator<Item = (&'a RoleName, &'a V)> {
-        let name = self.as_str().split([' ', '*']).next();
-        let name = name.filter(|_| !map.is_empty() && !self.is_internal());
+        let may_match = !map.is_empty() && !self.is_internal();
+        let name = if may_match { self.as_str() } else { "" };
+        let end = name.bytes().position(|byte| matches!(byte, b' ' | b'*'));
+        let name = &name[..end.unwrap_or(name.len())];
+        // Unless the name has a character below the star, its wider patterns sort first.
+        // The key that follows one pattern then shows which of the next ones cannot exist.
+        let are_sorted = name.bytes().all(|byte| byte > b'*');
         let mut pattern = String::new();
-        name.unwrap_or_default().chars().filter_map(move |next| {
-            pattern.pop();
-            pattern.extend([next, '*']);
-            map.get_key_value(pattern.as_str())
+        let mut prefix_bytes = 1;
+        std::iter::from_fn(move || {
+            loop {
+                let end = (prefix_bytes..=name.len()).find(|end| name.is_char_boundary(*end))?;
+                pattern.clear();
+                pattern.reserve(name.len() + 1);
+                pattern.push_str(&name[..end]);
+                pattern.push('*');
+                prefix_bytes = end + 1;
+                let from = (Bound::Included(pattern.as_str()), Bound::Unbounded);
+                let next = map.range::<str, _>(from).next();
+                if next.is_some_and(|(key, _)| key.as_str() == pattern) {
+                    return next;
+                }
+                if are_sorted {
+                    let pairs = next?.0.as_str().bytes().zip(name.bytes());
+                    let shared = pairs.take_while(|(left, right)| left == right).count();
+                    if shared < end {
+                        return None;
+                    }
+                    prefix_bytes = prefix_bytes.max(shared);
+                }
+            }
         })
     }
 
@@ -204,6 +228,19 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_patterns_of_a_name_are_those_with_its_prefixes(
+            keys in prop::collection::vec("[aéè#]{1,3}[*]?", 0..30),
+            sought in "[aéè#]{1,4}",
+        ) {
+            let map = BTreeMap::from_iter(keys.iter().map(|key| (name(key), ())));
+            let sought = name(&sought);
+            let mut expected = Vec::from_iter(map.keys().filter(|key| key.matches(&sought)));
+            expected.sort_by_key(|key| key.as_str().len());
+            let found = Vec::from_iter(sought.patterns_in(&map).map(|(key, ())| key));
+            prop_assert_eq!(found, expected);
+        }
+
         /// The model gives a role the version since which some registration has matched it without a break.
         #[test]
         fn a_role_keeps_its_registration_while_anything_matches_it(

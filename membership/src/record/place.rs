@@ -234,13 +234,13 @@ impl RoleName {
     /// Whether it is scoped to a place.
     #[must_use]
     pub fn is_narrowed(&self) -> bool {
-        self.as_str().contains(' ')
+        self.split_scope().is_some()
     }
 
     /// The role without its scope, which is the one that a node takes up.
     #[must_use]
     pub fn base(&self) -> RoleName {
-        match self.as_str().split_once(' ') {
+        match self.split_scope() {
             Some((base, _)) => RoleName::unchecked(base),
             None => self.clone(),
         }
@@ -249,9 +249,15 @@ impl RoleName {
     /// The place that it is scoped to.
     #[must_use]
     pub fn place(&self) -> Place {
-        let place = self.as_str().split_once(' ').map(|(_, place)| place);
+        let place = self.split_scope().map(|(_, place)| place);
         let place = place.map(|place| Place::parse(place).expect("the name was checked"));
         place.unwrap_or_default()
+    }
+
+    /// The base and the scope of a scoped role. Most names need no search, because a scope ends with a bracket.
+    fn split_scope(&self) -> Option<(&str, &str)> {
+        let name = self.as_str();
+        name.ends_with(']').then(|| name.split_once(' '))?
     }
 
     /// Whether this role is `base`, or `base` with a scope.
