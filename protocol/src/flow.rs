@@ -1,13 +1,14 @@
 //! The state and rules of one flow that both its origin and its members keep.
 //!
 //! The sender and the receiver embed these types in their flows, and `repair` and `ordering` work on them there.
-//! Nothing here sends a frame or knows of other flows.
+//! Nothing here sends a frame, and only `table` knows of more than one flow.
 
 pub(crate) mod dissemination;
 pub(crate) mod kept;
 pub(crate) mod progress;
 pub(crate) mod retained;
 pub(crate) mod safety;
+pub(crate) mod table;
 pub(crate) mod timer;
 
 use std::sync::Arc;

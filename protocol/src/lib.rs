@@ -21,6 +21,7 @@ mod receiver;
 mod repair;
 mod runs;
 mod sender;
+mod small_map;
 #[cfg(test)]
 mod traces;
 mod vec_map;
@@ -49,6 +50,7 @@ pub use crate::engine::absent::SEND_NOTED_FOR;
 pub use crate::engine::view::Incarnation;
 pub use crate::engine::view::Usage;
 pub use crate::flow::LARGE_OPEN_MAX;
+pub use crate::flow::table::FlowTable;
 pub use crate::group::Holder;
 pub use crate::link::express::EXPRESS_PAYLOAD_MAX;
 pub use crate::runs::SeqRuns;

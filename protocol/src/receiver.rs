@@ -31,6 +31,7 @@ use crate::flow::dissemination::{self, Audience};
 use crate::flow::progress::{Progress, RoundRobin};
 use crate::flow::retained::Retained;
 use crate::flow::safety::Safety;
+use crate::flow::table::FlowsByOrigin;
 use crate::flow::timer::Pace;
 use crate::receiver::acknowledge::DueAcks;
 use crate::receiver::arrived::{Early, Untaken};
@@ -48,7 +49,7 @@ use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Span};
 /// The state of all flows that this node receives.
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
-    pub(crate) flows: BTreeMap<FlowKey, FlowIn>,
+    pub(crate) flows: FlowsByOrigin<FlowIn>,
     pub(crate) forgotten: Forgotten,
     /// Large payloads that have ended.
     pub(crate) finished: Finished,

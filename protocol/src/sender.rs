@@ -26,6 +26,7 @@ use crate::due::Due;
 use crate::flow::progress::RoundRobin;
 use crate::flow::retained::Retained;
 use crate::flow::safety::Safety;
+use crate::flow::table::FlowTable;
 use crate::group::Holder;
 use crate::sender::closing::Closing;
 use crate::sender::history::History;
@@ -41,7 +42,7 @@ use crate::wire::dest_set::DestSet;
 /// The state of all flows that this node sends.
 #[derive(Debug, Default)]
 pub(crate) struct Sender {
-    pub(crate) flows: BTreeMap<FlowId, Box<FlowOut>>,
+    pub(crate) flows: FlowTable<FlowOut>,
     by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
     ids: FlowIds,
     pub(crate) closing: Closing,
@@ -182,15 +183,17 @@ impl FlowOut {
     fn set_holders(&mut self, holders: &[Holder]) -> Vec<LostMember> {
         let forgotten = self.forget_evicted(holders);
         let holders = holders.iter().filter(|holder| !self.is_evicted(holder));
-        let holders: BTreeSet<Holder> = holders.copied().collect();
+        let mut holders = Vec::from_iter(holders.copied());
+        holders.sort_unstable();
         let is_same = self.members.active().map(|(holder, _)| holder).eq(&holders);
         if forgotten.is_none() && is_same {
             return Vec::new();
         }
         self.on_set_changed();
         let mut lost = forgotten.unwrap_or_default();
-        let leaves =
-            |holder: &Holder, member: &Progress| member.is_active() && !holders.contains(holder);
+        let leaves = |holder: &Holder, member: &Progress| {
+            member.is_active() && holders.binary_search(holder).is_err()
+        };
         let left = self.members.remove_if(leaves);
         for holder in &holders {
             if !self.members.get(holder).is_some_and(Progress::is_active) {

@@ -246,6 +246,9 @@ impl FanOut {
 
     /// Where an inbox begins in the latest lineage that this key continues. It skips the entries of the other inboxes, which may be thousands.
     fn late_start(&mut self, inbox: InboxId, key: FlowKey) -> Option<&mut LateStart> {
+        if self.starts.is_empty() {
+            return None;
+        }
         let (first, last) = Lineage::since(key, Epoch(0)).into_inner();
         let mut end = Bound::Included(last);
         loop {

@@ -265,14 +265,18 @@ impl Engine {
 
     /// The flows that this node sends, without those of large payloads.
     pub fn flows_sent(&self) -> impl Iterator<Item = FlowId> {
-        let flows = self.sender.flows.range(..FlowId::LARGE_FIRST);
-        flows.map(|(&id, _)| id)
+        self.sender.flows.ordinary().map(|(id, _)| id)
     }
 
     /// The flows of which this node keeps anything, in any of its tables, without those of large payloads.
     pub fn flows_known(&self) -> impl Iterator<Item = (Origin, FlowId)> {
         let sessions = self.cx.links.sessions().flat_map(Session::announced_flows);
-        let keys = self.receiver.flows.keys().copied().chain(sessions);
+        let keys = self
+            .receiver
+            .flows
+            .values()
+            .map(|flow| flow.key)
+            .chain(sessions);
         let keys = keys.filter(|key| !key.flow.is_large());
         keys.map(|key| (key.origin(), key.flow))
     }

@@ -115,6 +115,13 @@ impl Retained {
         self.handover = Handover::default();
     }
 
+    /// Notes a batch that every member has, like all messages before it.
+    pub(crate) fn pass_over(&mut self, now: Time, last: u64) {
+        // The timer also tells whether batches are streaming in, which delays acknowledgements.
+        self.timer.on_batch(now);
+        self.raise_agreed(last);
+    }
+
     /// Drops the oldest batches until at most `bytes_max` remain.
     pub(crate) fn shrink_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max

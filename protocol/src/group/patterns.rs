@@ -2,6 +2,7 @@
 //!
 //! Calls go to holders only, and never look at patterns.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, Registration, RoleName};
@@ -26,7 +27,7 @@ impl Group {
     pub(crate) fn receivers_of(&self, role: &RoleName) -> Vec<Holder> {
         let mut holders = self.holders_of(role);
         // No pattern matches this role, and every node lists its holders whenever a member joins or leaves.
-        if *role == RoleName::everyone() {
+        if role.as_str() == "*" {
             return holders;
         }
         let base = role.base();
@@ -41,18 +42,20 @@ impl Group {
                 holder.registration = registration(holder.node).unwrap_or(holder.registration);
             }
         }
-        let mut subscribers: BTreeMap<NodeId, Epoch> = BTreeMap::new();
-        for (_, nodes) in role.patterns_in(&self.subscribers) {
-            for (&node, &(epoch, _)) in nodes.iter() {
-                // While a record replaces that of an earlier incarnation, the tables have entries of both.
-                let newest = subscribers.entry(node).or_insert(epoch);
-                *newest = epoch.max(*newest);
-            }
-        }
+        let patterns = role.patterns_in(&self.subscribers);
+        let subscribers = patterns.flat_map(|(_, nodes)| nodes.iter());
+        let mut subscribers = Vec::from_iter(subscribers.map(|(&node, &(epoch, _))| (node, epoch)));
+        // While a record replaces that of an earlier incarnation, the tables have entries of both.
+        subscribers.sort_unstable_by_key(|&(node, epoch)| (node, Reverse(epoch)));
+        subscribers.dedup_by_key(|(node, _)| *node);
         if subscribers.is_empty() || role.is_pattern() {
             return holders;
         }
-        holders.retain(|holder| !subscribers.contains_key(&holder.node));
+        holders.retain(|holder| {
+            subscribers
+                .binary_search_by_key(&holder.node, |(node, _)| *node)
+                .is_err()
+        });
         holders.extend(subscribers.into_iter().filter_map(|(node, epoch)| {
             Some(Holder {
                 node,

@@ -74,3 +74,19 @@ fn a_session_of_more_frames_than_there_can_be_costs_the_link() {
     let outputs = linked.hear(StreamKind::Data, batch_frame(key(FlowId(1)), 1, &batch));
     assert!(outputs.is_empty(), "{outputs:?}");
 }
+
+#[test]
+fn a_batch_is_retained_only_if_a_third_node_may_miss_it() {
+    for (other, is_retained) in [(id(2), false), (id(3), true)] {
+        let mut linked = Linked::new(Limits::default());
+        let mut set = linked.set(FlowId(1), Dissemination::Digest);
+        let mut member = set.members[0].clone();
+        member.node = other;
+        set.members.push(member);
+        assert_eq!(linked.announce(&set), None);
+        let batch = Batch::single(Bytes::from_static(b"mail"), None);
+        let outputs = linked.hear(StreamKind::Data, batch_frame(set.key, 1, &batch));
+        assert_eq!(super::deliveries(&outputs), 1);
+        assert_eq!(linked.engine.usage().retained_bytes_max > 0, is_retained);
+    }
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::FlowId;
+use crate::api::{FlowId, Origin};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::context::fan_out::SharedFlow;
@@ -342,18 +342,11 @@ impl Receiver {
 
     /// Repeats the acknowledgements of a peer's frames and flows over a link that has just come up.
     pub(crate) fn repeat_acks(&mut self, cx: &mut Context, origin: NodeId, epoch: Epoch) {
-        let first = FlowKey {
-            origin,
-            epoch,
-            flow: FlowId(0),
-        };
-        let last = FlowKey {
-            origin,
-            epoch,
-            flow: FlowId(u32::MAX),
-        };
         let mut acks = Vec::new();
-        let flows = self.flows.range_mut(first..=last).map(|(_, flow)| flow);
+        let flows = self.flows.values_of(Origin {
+            node: origin,
+            epoch,
+        });
         let own_epoch = cx.me.epoch;
         for flow in flows.filter(|flow| flow.own_epoch() == own_epoch) {
             flow.report_skips(cx, 0);

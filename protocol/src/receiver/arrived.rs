@@ -3,13 +3,14 @@
 //! `Early` buffers the batches that arrived out of order or are held back.
 //! `Untaken` tracks the batches that were delivered and that the application has not taken yet.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use rolecast_membership::Time;
 
 use crate::api::mode::Order;
 use crate::canary::planted;
 use crate::receiver::{Arrival, FlowIn, Ready};
+use crate::small_map::SmallMap;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::digest::Span;
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
@@ -268,7 +269,7 @@ pub(crate) struct EarlyBatch {
 /// In an unordered flow it also has the ranges that were delivered ahead of the watermark.
 #[derive(Debug, Default)]
 pub(crate) struct Early {
-    batches: BTreeMap<u64, EarlyBatch>,
+    batches: SmallMap<u64, EarlyBatch>,
     /// The size of the batches that have not been delivered.
     bytes: usize,
 }

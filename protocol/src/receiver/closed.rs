@@ -1,6 +1,6 @@
 //! Forgetting the flows that their origins have closed; `sender::closing` describes when they do.
 
-use crate::api::{FlowId, Origin};
+use crate::api::Origin;
 use crate::context::Context;
 use crate::receiver::Receiver;
 use crate::wire::FlowKey;
@@ -14,13 +14,13 @@ impl Receiver {
     }
 
     pub(crate) fn on_closed(&mut self, cx: &mut Context, origin: Origin, closed: ClosedFlows) {
-        let [first, end] = [FlowId(0), FlowId::LARGE_FIRST].map(|flow| FlowKey {
-            origin: origin.node,
-            epoch: origin.epoch,
-            flow,
-        });
-        let known = self.flows.range(first..end).map(|(&key, _)| key);
-        for key in Vec::from_iter(known.filter(|key| closed.contains(key.flow))) {
+        let known = self.flows.ids_of(origin);
+        for flow in Vec::from_iter(known.filter(|id| closed.contains(*id))) {
+            let key = FlowKey {
+                origin: origin.node,
+                epoch: origin.epoch,
+                flow,
+            };
             let flow = self.flows.remove(&key).expect("it was just found");
             self.admission.on_forgotten(flow.announcer);
             match flow.shared().filter(|shared| shared.born < key.epoch) {

@@ -7,20 +7,21 @@
 //! If the origin dies before it learns that such a member is alive, only the members that received the same messages know what was undelivered to it.
 //! So these members remember the addressees.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
 
 use crate::flow::KnownDestSet;
+use crate::small_map::SmallMap;
 use crate::wire::dest_set::DestSet;
 
 /// The destination sets of one flow, by version.
 #[derive(Debug, Default)]
 pub(crate) struct DestSets {
-    by_version: BTreeMap<u32, KnownDestSet>,
+    by_version: SmallMap<u32, KnownDestSet>,
     /// For each version, the last message received with it, if any.
-    last_of: BTreeMap<u32, u64>,
+    last_of: SmallMap<u32, u64>,
     former: FormerSets,
     bytes: usize,
     /// The latest version that was forwarded together with a batch.
@@ -52,8 +53,8 @@ impl DestSets {
     /// Records that a batch of this version has arrived that ends with message `last`.
     pub(crate) fn on_batch(&mut self, version: u32, last: u64) {
         if self.by_version.contains_key(&version) {
-            let known = self.last_of.entry(version).or_default();
-            *known = last.max(*known);
+            let before = self.last_of.get(&version).copied().unwrap_or(0);
+            self.last_of.insert(version, last.max(before));
         }
     }
 
@@ -110,7 +111,9 @@ impl DestSets {
     }
 
     pub(super) fn oldest_version(&self) -> Option<u32> {
-        self.by_version.keys().next().copied()
+        self.by_version
+            .first_key_value()
+            .map(|(&version, _)| version)
     }
 
     pub(crate) fn newest(&self) -> Option<&KnownDestSet> {
@@ -119,7 +122,7 @@ impl DestSets {
 
     /// All current versions, newest first.
     pub(crate) fn all(&self) -> impl Iterator<Item = &KnownDestSet> {
-        self.by_version.values().rev()
+        self.by_version.iter().rev().map(|(_, known)| known)
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -199,11 +199,10 @@ impl Receiver {
     ///
     /// A series of short payloads thus retains no more than may be in flight, although members seldom exchange digests about them.
     pub(super) fn release_larges_before(&mut self, key: FlowKey, oldest: FlowId) {
-        let first = FlowId::large(0).expect("it is the first of them");
-        let [first, oldest] = [first, oldest].map(|flow| FlowKey { flow, ..key });
-        let before = (first < oldest).then(|| self.flows.range_mut(first..oldest));
-        let before = before.into_iter().flatten().rev().map(|(_, flow)| flow);
-        for flow in before.take_while(|flow| !flow.retained.is_empty()) {
+        let before = self
+            .flows
+            .range_mut(key.origin(), FlowId::LARGE_FIRST..oldest);
+        for flow in before.rev().take_while(|flow| !flow.retained.is_empty()) {
             flow.retained.raise_agreed(flow.watermark());
         }
     }

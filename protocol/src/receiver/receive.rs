@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
+use crate::api::Origin;
 use crate::api::mode::Mode;
-use crate::api::{FlowId, Origin};
 use crate::context::Context;
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, Audience};
@@ -81,20 +81,7 @@ impl Receiver {
 
     /// The states of one flow in the origin's incarnations from `born` to `latest`.
     fn in_incarnations(&self, born: Epoch, latest: FlowKey) -> impl Iterator<Item = &FlowIn> + '_ {
-        let mut next = Some(born);
-        // Jumps from one incarnation to the next, since each may have many flows.
-        std::iter::from_fn(move || {
-            let first = FlowKey {
-                epoch: next?,
-                flow: FlowId(0),
-                ..latest
-            };
-            let mut known = (first <= latest).then(|| self.flows.range(first..=latest))?;
-            let epoch = known.next()?.0.epoch;
-            next = epoch.0.checked_add(1).map(Epoch);
-            Some(self.flows.get(&FlowKey { epoch, ..latest }))
-        })
-        .flatten()
+        self.flows.in_epochs(latest, born..=latest.epoch)
     }
 
     /// The highest watermark of one flow in the origin's incarnations from `born` to `latest`.

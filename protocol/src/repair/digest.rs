@@ -97,7 +97,11 @@ impl Repair {
         let window = cx.limits.flow_window_bytes + cx.limits.batch_bytes_max();
         let bytes_max = RETAINED_WINDOWS * window;
         if let Some(flow) = receiver.flows.get_mut(&key) {
-            flow.retained.keep(now, batch, bytes_max);
+            if is_stable_on_arrival(cx, flow, &batch) {
+                flow.retained.pass_over(now, batch.last);
+            } else {
+                flow.retained.keep(now, batch, bytes_max);
+            }
             // The sender of an isolated or k-safe message is waiting for its acknowledgement.
             if flow.retained.timer.is_streaming(now) && flow.mode.k_safe <= 1 {
                 receiver.acks.postpone(now, key.origin);
@@ -192,6 +196,20 @@ impl Repair {
             self.schedule_digest(receiver, key);
         }
     }
+}
+
+/// Whether all members have the flow up to this batch, because this node is the only one besides the origin and delivers it at once.
+fn is_stable_on_arrival(cx: &Context, flow: &FlowIn, batch: &RetainedBatch) -> bool {
+    let has_it = |member: &DestMember| member.node == cx.me.id || member.node == flow.key.origin;
+    let set = &batch.known.set;
+    set.members.iter().all(has_it)
+&& set.evicted.is_empty()
+&& set.version == flow.newest_version()
+&& batch.first == flow.held() + 1
+&& flow.retained.is_empty()
+// These hold batches back.
+&& flow.safety.is_none()
+&& flow.large.is_none()
 }
 
 /// The anti-entropy timer of a flow, whether this node sends or receives it.

@@ -1,7 +1,7 @@
 //! Missing messages of flows whose origin is dead: waiting for them, giving them up, and finally forgetting the flow.
 
 use bytes::Bytes;
-use rolecast_membership::{Identity, NodeId, Time};
+use rolecast_membership::{Epoch, Identity, NodeId, Time};
 
 use crate::context::{Context, TICK};
 use crate::flow::KnownDestSet;
@@ -104,10 +104,8 @@ fn concerned_by<'a>(
 ) -> Option<Concerned<'a>> {
     let key = flow.key;
     let upto = flow.addressed_upto();
-    let sets = receiver.flows.range(key..);
-    let sets = sets.take_while(|(other, _)| other.origin == key.origin);
-    let sets = sets.filter(|(other, _)| other.flow == key.flow);
-    let sets = sets.filter_map(|(_, other)| other.newest_dest_set());
+    let later = receiver.flows.in_epochs(key, key.epoch..=Epoch(u64::MAX));
+    let sets = later.filter_map(FlowIn::newest_dest_set);
     let known = sets
         .filter(|known| known.set.first_epoch <= key.epoch)
         .last()?;

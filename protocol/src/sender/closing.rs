@@ -145,7 +145,7 @@ impl Sender {
         let id = self.ids.take(|id| self.flows.contains_key(&id));
         let mut flow = FlowOut::new(id, key.0.clone(), mode, cx.me.id, cx.me.epoch);
         flow.set_slow_policy(slow);
-        self.flows.insert(id, Box::new(flow));
+        self.flows.insert(id, flow);
         self.by_role.insert(key, id);
         self.closing.opened += 1;
         self.mark_used(id);
@@ -237,11 +237,11 @@ impl Sender {
     }
 
     fn closable(&mut self, cx: &Context, now: Time, kept: usize) -> Vec<FlowId> {
-        let flows = self.flows.range(..FlowId::LARGE_FIRST);
-        let mut by_use = Vec::from_iter(flows.map(|(&id, flow)| (flow.used, id)));
+        let flows = self.flows.ordinary();
+        let mut by_use = Vec::from_iter(flows.map(|(id, flow)| (flow.used, id)));
         by_use.sort_unstable();
         by_use.truncate(by_use.len().saturating_sub(kept));
-        let larges = self.flows.range(FlowId::LARGE_FIRST..);
+        let larges = self.flows.large();
         let parents = larges.filter_map(|(_, flow)| Some(flow.large.as_ref()?.parent));
         let parents: Vec<FlowId> = parents.collect();
         let old = self.closing.old_receivers(cx);
@@ -320,7 +320,7 @@ impl Sender {
     }
 
     fn closed_frame(&self) -> Bytes {
-        let open = self.flows.range(..FlowId::LARGE_FIRST).map(|(&id, _)| id);
+        let open = self.flows.ordinary().map(|(id, _)| id);
         encode_head(&DataHead::Closed(self.ids.closed(open)))
     }
 }

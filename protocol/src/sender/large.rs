@@ -83,8 +83,7 @@ impl Sender {
 
     /// The large payloads in flight, oldest first.
     pub(crate) fn larges(&self) -> impl Iterator<Item = FlowId> + '_ {
-        let first = FlowId::LARGE_FIRST;
-        self.flows.range(first..).map(|(&id, _)| id)
+        self.flows.large().map(|(id, _)| id)
     }
 
     /// The large payloads in flight that `parent` announced.
@@ -164,7 +163,7 @@ impl Sender {
             is_only_observed,
             oldest,
         });
-        self.flows.insert(id, Box::new(flow));
+        self.flows.insert(id, flow);
         if length.is_some_and(|length| cx.is_too_large(length)) {
             self.refuse_own(cx, id);
         }

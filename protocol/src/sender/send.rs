@@ -429,7 +429,7 @@ impl Sender {
     /// Restarts every flow in this node's current incarnation.
     pub(crate) fn renew_flows(&mut self, cx: &mut Context) {
         self.forget_closed();
-        for id in self.flows.keys().copied().collect::<Vec<_>>() {
+        for id in self.flows.keys().collect::<Vec<_>>() {
             let me = cx.me.id;
             let epoch = cx.me.epoch;
             let flow = self.flows.get_mut(&id).expect("it is there");
@@ -485,7 +485,7 @@ impl Sender {
 
     /// Stops waiting for overdue final acknowledgements, and reports the unacknowledged messages as lost.
     pub(crate) fn end_leaving(&mut self, cx: &mut Context, now: Time) {
-        for id in self.flows.keys().copied().collect::<Vec<_>>() {
+        for id in self.flows.keys().collect::<Vec<_>>() {
             self.end_leaving_of(cx, id, Some(now));
         }
     }

@@ -108,7 +108,8 @@ impl Sender {
         let Some(at) = flow.final_watermark_at() else {
             return;
         };
-        if at > now {
+        // A single member is told nothing, so its flow needs no timer.
+        if at > now && flow.member_count() > 1 {
             if flow.set_watermark_scheduled(true) {
                 self.watermark_timers.add(at, id);
             }
@@ -129,7 +130,7 @@ impl Sender {
                 && flow.registration_of(node).is_some()
                 && flow.stability() < flow.next - 1
         };
-        self.flows.values().any(|flow| is_unstable(flow))
+        self.flows.values().any(is_unstable)
     }
 
     /// Checks the flows whose bursts may have ended by `now`.

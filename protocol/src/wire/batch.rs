@@ -453,7 +453,8 @@ impl BatchBuilder {
     pub fn push(&mut self, payload: &[u8], call: Option<CallId>) {
         if self.count == 0 {
             // One allocation instead of a series of ever larger ones.
-            self.body.reserve(self.expected);
+            self.body
+                .reserve(self.expected.max(payload.len() + PREFIX_BYTES_MAX));
         }
         write_prefix(payload.len(), call, |byte| {
             self.body.extend_from_slice(&[byte]);

@@ -9,7 +9,13 @@ type Layers = &'static [&'static [&'static [&'static str]]];
 
 /// The layers of `protocol/src`, lowest first, as in ARCHITECTURE.md.
 const ENGINE: Layers = &[
-    &[&["canary"], &["due"], &["runs"], &["vec_map"]],
+    &[
+        &["canary"],
+        &["due"],
+        &["runs"],
+        &["small_map"],
+        &["vec_map"],
+    ],
     &[&["api", "wire"]],
     &[&["flow"], &["group"]],
     &[&["link", "context"]],
