@@ -17,6 +17,9 @@ use tokio::time::{Sleep, sleep_until};
 /// Only keep-alives, the idle timeout and late retransmissions are so far ahead.
 const DISTANT: Duration = Duration::from_secs(2);
 
+/// Twice QUIC's delay of acknowledgements, which bounds the steps of a busy link's timer.
+const BUSY_STEP_MAX: Duration = Duration::from_millis(50);
+
 /// Tokio's runtime, with such timers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CoarseTimers {
@@ -62,6 +65,19 @@ impl Runtime for CoarseTimers {
     }
 }
 
+/// Sets a timer's deadline, so that an idle thread does not wake at the former one.
+///
+/// When a timer is put off, tokio leaves it in place and moves it only when it was due.
+/// That suits the small steps of a busy node, whose thread is awake anyway.
+#[inline]
+pub fn move_timer(mut timer: Pin<&mut Sleep>, deadline: tokio::time::Instant) {
+    if deadline.saturating_duration_since(timer.deadline()) > BUSY_STEP_MAX {
+        timer.set(sleep_until(deadline));
+    } else {
+        timer.reset(deadline);
+    }
+}
+
 #[derive(Debug)]
 struct Timer {
     sleep: Pin<Box<Sleep>>,
@@ -71,7 +87,7 @@ struct Timer {
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         let at = self.of.round(self.of.now(), at);
-        self.sleep.as_mut().reset(at.into());
+        move_timer(self.sleep.as_mut(), at.into());
     }
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

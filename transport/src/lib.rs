@@ -50,6 +50,7 @@ mod writer;
 mod tests;
 
 pub use authority::Authority;
+pub use coarse_timers::move_timer;
 pub use config::{BindError, Limits, Socket, TransportConfig};
 pub use counters::Counters;
 pub use credential::Credential;
