@@ -24,7 +24,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -43,6 +43,7 @@ use crate::findings::{Examiner, STOPPING_ROLE, StartCheck};
 use crate::history::History;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
+use crate::metrics::rates;
 use crate::streams::readers::ROLES_MAX;
 
 /// How many requests may wait for a job's result, a reply or a receipt; more are refused.
@@ -339,10 +340,19 @@ impl Gateway {
             api: Arc::new(api),
             sessions: Arc::default(),
             tenants,
+            connected: Arc::default(),
         };
         let drain = shared.clone();
         let serving = async move {
             let pruning = async {
+                // Many daemons never have a client, and until one comes there is nothing to prune.
+                shared.api.sample_rates();
+                while timeout(rates::INTERVAL, shared.connected.notified())
+                    .await
+                    .is_err()
+                {
+                    shared.api.sample_rates();
+                }
                 let mut ticks = interval(PRUNE_INTERVAL);
                 loop {
                     ticks.tick().await;
@@ -406,6 +416,7 @@ impl Listener {
         slot: OwnedSemaphorePermit,
         is_beyond_limit: bool,
     ) {
+        shared.connected.notify_one();
         // Small responses must not wait for Nagle's algorithm.
         let _ = stream.set_nodelay(true);
         // It fails only if the client has gone already.
@@ -468,6 +479,8 @@ pub struct Drain {
     sessions: Arc<transports::Sessions>,
     api: Arc<Api>,
     tenants: Option<Arc<Tenants>>,
+    /// Notified of each connection.
+    connected: Arc<Notify>,
 }
 
 impl Drain {

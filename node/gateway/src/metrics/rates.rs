@@ -13,7 +13,7 @@ use super::Losses;
 use super::recorder::GLOBAL;
 use crate::describe::{ms, unix_ms};
 
-const INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLES_MAX: usize = 720;
 
 /// The rates in each interval of the last hour.
@@ -87,7 +87,7 @@ impl Rates {
 
 impl History {
     fn record(&mut self, now: Instant, read: impl FnOnce() -> Totals) {
-        // It is called once a second, a little early or late.
+        // Its caller's timer may be a little early or late.
         let is_early = |at: Instant| now - at + Duration::from_millis(500) < INTERVAL;
         if self.last.is_some_and(|(at, _)| is_early(at)) {
             return;

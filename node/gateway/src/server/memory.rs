@@ -38,6 +38,7 @@ impl InMemory {
     /// Serves one connection until it ends.
     pub async fn accept(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        self.drain().connected.notify_one();
         let connection = Connection {
             client: address,
             server: address,
