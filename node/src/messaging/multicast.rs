@@ -374,14 +374,15 @@ pub(crate) async fn take_turn<'a>(
     Ok((turn, deadline))
 }
 
-/// Reserves room without waiting, if the outbox is open and has some, no earlier sender waits, and the role has enough holders.
+/// Reserves room without waiting, if the outbox takes messages and has some, no earlier sender waits, and the role has enough holders.
 #[inline(always)]
 fn try_reserve<'a>(
     shared: &Shared,
     outbox: &'a Outbox,
     bytes: usize,
 ) -> Option<SemaphorePermit<'a>> {
-    if !outbox.is_open() || !outbox.line.is_empty() || check_holders(shared, outbox).is_err() {
+    let takes_messages = outbox.is_open() || opening::may_defer(shared, outbox);
+    if !takes_messages || !outbox.line.is_empty() || check_holders(shared, outbox).is_err() {
         return None;
     }
     outbox.try_reserve(bytes)

@@ -52,7 +52,7 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Engine, Event, Input, LinkId, Output};
-use rolecast_transport::{Events, Link, Transport, TransportEvent};
+use rolecast_transport::{Events, Link, Transport, TransportEvent, move_timer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
 use tracing::Instrument as _;
@@ -100,6 +100,10 @@ pub(crate) struct Driver {
     downloads: Downloads,
     flows: Flows,
     blocked: Blocked,
+    /// Whether this turn has opened a flow for a sender that waited for it.
+    awaits_first_message: bool,
+    /// Since when such turns have put off the flush of the links.
+    unflushed_since: Option<Time>,
     uploads: Uploads,
     calls: Calls,
     incarnations: IncarnationWatches,
@@ -176,6 +180,8 @@ impl Driver {
             downloads: Downloads::default(),
             flows: Flows::default(),
             blocked: Blocked::default(),
+            awaits_first_message: false,
+            unflushed_since: None,
             uploads: Uploads::default(),
             calls,
             incarnations: IncarnationWatches::default(),
@@ -244,14 +250,30 @@ impl Driver {
             if ready.work.is_empty()
                 && let Some(reason) = self.finished()
             {
+                self.flush();
                 self.stop(reason).await;
                 return;
+            }
+            if std::mem::take(&mut self.awaits_first_message) {
+                self.yield_to_sender().await;
+                continue;
             }
             turns_without_yield += 1;
             if was_busy || turns_without_yield == TURNS_WITHOUT_YIELD_MAX {
                 turns_without_yield = 0;
                 tokio::task::yield_now().await;
             }
+        }
+    }
+
+    /// Lets a sender that waited for its flow run before the links are flushed, and leaves the flush to the next turn if it has sent.
+    ///
+    /// A sender that goes from one unused role to the next waits before each message, which would otherwise have a packet of its own.
+    async fn yield_to_sender(&mut self) {
+        let since = *self.unflushed_since.get_or_insert(self.now);
+        tokio::task::yield_now().await;
+        if !self.shared.has_work() || self.clock.now().since(since) >= UNFLUSHED_FOR_MAX {
+            self.flush();
         }
     }
 
@@ -276,6 +298,12 @@ impl Driver {
         wanted: Instant,
         ready: &mut Ready,
     ) -> Poll<()> {
+        if self.unflushed_since.is_some() {
+            // A poll for events would flush the links.
+            self.shared.take_more_work(&mut ready.work);
+            ready.due = false;
+            return Poll::Ready(());
+        }
         // This also runs the links' readers (`read_link` in the transport), in this task.
         let has_events = match self
             .events
@@ -292,7 +320,7 @@ impl Driver {
         // While there is work, a timer that fires too early costs less than resetting it. Before sleeping, a spurious wake-up would cost more.
         let sleeps = !has_events && !work;
         if sleeps && !sleep.is_elapsed() && sleep.deadline() < wanted {
-            sleep.as_mut().reset(wanted);
+            move_timer(sleep.as_mut(), wanted);
         }
         ready.due = sleep.poll(cx).is_ready() || self.clock.was_set();
         if has_events || work || ready.due {
@@ -369,12 +397,19 @@ impl Driver {
         self.plan_stuck_review();
         self.note_acknowledged();
         self.invite_replies();
-        if let Some(transport) = &self.transport {
-            transport.flush();
+        if !self.awaits_first_message {
+            self.flush();
         }
         self.counters
             .messages_relayed
             .absolute(self.engine.relayed());
+    }
+
+    fn flush(&mut self) {
+        self.unflushed_since = None;
+        if let Some(transport) = &self.transport {
+            transport.flush();
+        }
     }
 
     fn on_output(&mut self, output: Output) {
@@ -530,6 +565,8 @@ const COMMANDS_MAX: usize = 32;
 const BUSY_MIN: usize = 8;
 /// The driver yields after this many consecutive turns in any case.
 const TURNS_WITHOUT_YIELD_MAX: usize = 16;
+/// How long frames may wait for the first messages of further flows. A guess: time for a few dozen of them.
+const UNFLUSHED_FOR_MAX: Duration = Duration::from_micros(500);
 /// A node that wakes this late is close to being declared down.
 const STALL_WARNING_MIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when nothing has a deadline.

@@ -5,6 +5,7 @@ mod checker;
 mod credentials;
 mod goldens;
 mod incarnations;
+mod names;
 mod overload;
 mod partitions;
 mod patterns;

@@ -43,21 +43,27 @@ impl Openings {
 
     /// Now and then a sender waits anyway, so that it cannot fill thousands of outboxes before the driver runs.
     fn defer(&self) -> bool {
-        let count = self.deferred.fetch_add(1, Ordering::Relaxed) + 1;
-        self.can_defer() && !count.is_multiple_of(DEFERRED_MAX)
+        self.can_defer() && self.deferred.fetch_add(1, Ordering::Relaxed) < DEFERRED_MAX
     }
 }
 
 /// Waits until messages may enter an outbox that has no open flow, or it is known that the role has no holder.
 pub(super) async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
     check_allowed(shared, outbox)?;
-    let is_idle = || matches!(outbox.stage(), Stage::Idle);
-    if outbox.role.holders() == Some(0) || is_idle() && shared.openings.defer() {
+    if outbox.role.holders() == Some(0) || may_defer(shared, outbox) {
         return Ok(());
     }
     let closed = |_| Err(NotSent::Closed(shared.closed_reason()));
     ask_driver(shared, outbox)?.await.unwrap_or_else(closed)?;
     outbox.check()
+}
+
+/// Whether a message may enter an outbox whose flow has ended. An earlier sender has checked its settings.
+#[inline(never)]
+pub(super) fn may_defer(shared: &Shared, outbox: &Outbox) -> bool {
+    matches!(outbox.stage(), Stage::Idle)
+        && shared.restrictions.check_sending(&outbox.role.name).is_ok()
+        && shared.openings.defer()
 }
 
 /// Asks the driver to open the flow without waiting for it.
@@ -80,11 +86,12 @@ fn ask_driver(
     shared: &Shared,
     outbox: &Arc<Outbox>,
 ) -> Result<oneshot::Receiver<Result<(), NotSent>>, NotSent> {
+    shared.openings.deferred.store(0, Ordering::Relaxed);
     let (done, opened) = oneshot::channel();
     let outbox = Arc::clone(outbox);
     shared.submit(Command::Open { outbox, done })?;
     Ok(opened)
 }
 
-/// One of so many sends to outboxes without a flow waits for the driver.
+/// After so many sends to outboxes without a flow, the next one waits for the driver.
 const DEFERRED_MAX: usize = 256;

@@ -316,8 +316,9 @@ impl Outbox {
     pub(crate) fn take(&self, into: &mut VecDeque<OutboxEntry>) {
         let mut buffered = self.lock();
         buffered.scheduled = false;
-        buffered.seal();
         into.append(&mut buffered.entries);
+        // An outbox that never has more than one batch thus allocates no queue.
+        into.extend(buffered.take_batch());
     }
 
     /// Releases the room of messages that the engine has taken.
@@ -361,6 +362,9 @@ impl Outbox {
         self.open.store(false, Ordering::Release);
         buffered.stage = Stage::Idle;
         buffered.sequence = None;
+        // A program may keep a channel for each of its users, and these would keep their last batches in memory.
+        buffered.builder = BatchBuilder::new();
+        buffered.entries = VecDeque::new();
         buffered.last = 0;
         true
     }
@@ -441,13 +445,16 @@ impl Drop for LargeWaiter<'_> {
 impl Buffered {
     /// Closes the batch that is being built.
     fn seal(&mut self) {
-        if let Some(batch) = self.builder.take() {
-            let cost = std::mem::take(&mut self.builder_cost);
-            self.entries.push_back(OutboxEntry {
-                content: Content::Batch(batch),
-                cost,
-            });
+        if let Some(entry) = self.take_batch() {
+            self.entries.push_back(entry);
         }
+    }
+
+    fn take_batch(&mut self) -> Option<OutboxEntry> {
+        Some(OutboxEntry {
+            content: Content::Batch(self.builder.take()?),
+            cost: std::mem::take(&mut self.builder_cost),
+        })
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use rolecast_membership::{NodeId, RoleName, Time};
-use rolecast_protocol::{Accepted, Batch, Engine, FlowId, MulticastError, Seq};
+use rolecast_protocol::{Accepted, Batch, Engine, FlowId, FlowTable, MulticastError, Seq};
 
 use super::Driver;
 use crate::error::NotSent;
@@ -18,7 +18,7 @@ use crate::node::simulation::Sight;
 /// The flows that are open.
 #[derive(Default)]
 pub(super) struct Flows {
-    flows: BTreeMap<FlowId, Flow>,
+    flows: FlowTable<Flow>,
     /// Flows for which the engine has no room.
     full: BTreeSet<FlowId>,
     /// When each of these was first seen full by [`Flows::full_for_longest`].
@@ -27,6 +27,8 @@ pub(super) struct Flows {
     writable: BTreeSet<FlowId>,
     /// Sequences for which the program follows each holder's acknowledgements.
     followed: Vec<Arc<Sequence>>,
+    /// An empty queue for the next flow that has entries.
+    spare: VecDeque<OutboxEntry>,
 }
 
 struct Flow {
@@ -169,7 +171,11 @@ impl Flows {
             self.full_since.remove(&id);
             flow.outbox.set_slowest(None);
         }
-        flow.entries.pop_front()
+        let entry = flow.entries.pop_front();
+        if entry.is_none() {
+            self.spare = std::mem::take(&mut flow.entries);
+        }
+        entry
     }
 
     pub(super) fn has_full(&self) -> bool {
@@ -282,6 +288,10 @@ impl Driver {
         };
         // A full flow leaves the rest in the outbox, whose bound holds the senders back.
         if !self.flows.full.contains(&id) {
+            // All flows use one queue in turn, and only a full one keeps it.
+            if flow.entries.is_empty() {
+                flow.entries = std::mem::take(&mut self.flows.spare);
+            }
             outbox.take(&mut flow.entries);
             self.send_entries(id);
         }

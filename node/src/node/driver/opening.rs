@@ -75,6 +75,7 @@ impl Driver {
         done: oneshot::Sender<Result<(), NotSent>>,
     ) {
         self.refresh_holders(&outbox.role);
+        self.awaits_first_message = outbox.role.holders() != Some(0);
         let done = Some(done);
         self.open_or_block(Waiter { outbox, done });
     }

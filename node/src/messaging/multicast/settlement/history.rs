@@ -242,6 +242,9 @@ impl History {
     /// Records the next destination set, and forgets the oldest ones above the bound.
     fn remember_sent(&mut self, sent: DestinationSet) {
         self.node_ids += sent.cost();
+        // Most flows have one set, and a queue would begin with room for four.
+        self.sent
+            .reserve_exact(usize::from(self.sent.capacity() == 0));
         self.sent.push_back(sent);
         while self.node_ids > NODE_IDS_MAX
             && let [oldest, next, ..] = self.sent.make_contiguous()
