@@ -57,7 +57,8 @@ const ROLE_PREFIX: &str = "rolecast:elector:";
 
 /// The role of the elector in this seat.
 pub(crate) fn elector_role(seat: u8) -> RoleName {
-    RoleName::new(&format!("{ROLE_PREFIX}{seat}")).expect("it is made of letters and digits")
+    RoleName::new(&format!("{ROLE_PREFIX}{seat}"))
+        .expect("the prefix and a seat form a valid role name")
 }
 
 /// The seat of the elector that holds this role.

@@ -143,7 +143,7 @@ impl Group {
         } else {
             let mut own = self.register(now, role, 0, filter)?;
             let first = self.inboxes.get_mut(&own.inbox);
-            first.expect("it was just added").kind = InboxKind::Subscription {
+            first.expect("`register` has added the inbox").kind = InboxKind::Subscription {
                 predates_fan_out: !self.fans_out,
             };
             own.calls = self.add_inbox(now, role, Filter::new(), InboxKind::Calls);

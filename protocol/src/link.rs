@@ -334,7 +334,10 @@ impl Links {
             self.remove_link(replaced);
         }
         self.by_link.insert(id, node);
-        let peer = self.by_node.get_mut(&node).expect("it was just there");
+        let peer = self
+            .by_node
+            .get_mut(&node)
+            .expect("removing a link keeps its peer");
         if peer.is_routed() {
             let hello = None;
             let since = now;

@@ -368,7 +368,8 @@ pub(crate) fn encode_head(head: &DataHead) -> Bytes {
         None => {
             let head = encode(head);
             let mut length = [0; VARINT_BYTES_MAX];
-            let length = postcard::to_slice(&head.len(), &mut length).expect("it has room");
+            let length = postcard::to_slice(&head.len(), &mut length)
+                .expect("a length fits `VARINT_BYTES_MAX`");
             [&*length, &head].concat().into()
         }
     }
@@ -520,7 +521,7 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
         Ok(bytes) => Bytes::copy_from_slice(bytes),
         // The value does not fit into the stack buffer.
         Err(_) => postcard::to_extend(value, Vec::with_capacity(2 * STACK_BUFFER_BYTES))
-            .expect("these types always encode")
+            .expect("postcard can encode every wire type")
             .into(),
     }
 }

@@ -107,7 +107,9 @@ impl Authority {
         let mut params = authority_params(&pair);
         params.not_after = until.into();
         params.serial_number = None;
-        params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("it is ASCII"))];
+        params.subject_alt_names = vec![SanType::URI(
+            uri.try_into().expect("a credential's URI is ASCII"),
+        )];
         let signed = params.signed_by(&pair, &self.issuer);
         signed
             .expect("fixed parameters and an Ed25519 key always make a certificate")
@@ -133,7 +135,8 @@ impl Authority {
         if let Some(entries) = may.entries() {
             let entries: Vec<&str> = entries.iter().map(AsRef::as_ref).collect();
             let uri = MAY_URI.to_owned() + &HEXLOWER.encode(entries.join(" ").as_bytes());
-            params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("it is ASCII"))];
+            params.subject_alt_names =
+                vec![SanType::URI(uri.try_into().expect("a hex URI is ASCII"))];
         }
         let certificate = self.sign(&PublicKey(key), params);
         let id = node_id_of(&certificate).expect("a certificate made here can be read here");

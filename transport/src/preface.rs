@@ -80,7 +80,7 @@ fn decode_head(head: [u8; HEAD]) -> Result<(u16, usize), Problem> {
 fn decode_body(minor: u16, body: &[u8]) -> Preface {
     let word = |index: usize| {
         let bytes = body[index * 8..index * 8 + 8].try_into();
-        u64::from_le_bytes(bytes.expect("the length was checked"))
+        u64::from_le_bytes(bytes.expect("the slice has eight bytes"))
     };
     Preface {
         minor,

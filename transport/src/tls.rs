@@ -140,7 +140,7 @@ pub(crate) fn check_own_chain(trust: &Trust, now: UnixTime) -> Result<(), TrustE
     NodeVerifier::new(trust)
         .verify_client_cert(own, intermediates, now)
         .map_err(refused)?;
-    let name = ServerName::try_from(SERVER_NAME).expect("the name is a valid one");
+    let name = ServerName::try_from(SERVER_NAME).expect("`SERVER_NAME` is a valid DNS name");
     NodeVerifier::new(trust)
         .verify_server_cert(own, intermediates, &name, &[], now)
         .map_err(refused)?;

@@ -105,7 +105,7 @@ impl Peers {
             (Some(_), None) => {
                 let place = self.linked.iter().position(|other| *other == id);
                 self.linked
-                    .swap_remove(place.expect("it was put in as it was linked"));
+                    .swap_remove(place.expect("every linked peer is listed in `linked`"));
             }
             _ => {}
         }

@@ -107,7 +107,8 @@ impl Tempo {
             probe_period: self.probe_period,
             probe_rtt: self.probe_rtt,
             num_indirect_probes: count(3),
-            max_transmissions: NonZeroU8::new(transmissions(size)).expect("at least six"),
+            max_transmissions: NonZeroU8::new(transmissions(size))
+                .expect("an update has at least six transmissions"),
             // The `suspicion` module decides which of these timers run, and when.
             suspect_to_down_after: self.patience(size).least,
             // `foca`'s timers for this are never run; they become tombstones instead.
@@ -153,7 +154,7 @@ fn log2(size: usize) -> u8 {
 }
 
 const fn count(number: usize) -> NonZeroUsize {
-    NonZeroUsize::new(number).expect("a constant above zero")
+    NonZeroUsize::new(number).expect("foca's counts are constants above zero")
 }
 
 #[cfg(test)]

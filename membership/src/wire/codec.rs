@@ -163,7 +163,7 @@ pub(crate) fn packet_of(
     let mut bytes = Vec::with_capacity(200);
     PacketCodec
         .encode_header(&header, &mut bytes)
-        .expect("a vector has room");
+        .expect("writing to a Vec cannot fail");
     if !updates.is_empty() {
         put_updates(&mut bytes, updates);
     }
@@ -171,11 +171,11 @@ pub(crate) fn packet_of(
 }
 
 fn put_updates(bytes: &mut Vec<u8>, updates: &[Member<SwimId>]) {
-    bytes.put_u16(u16::try_from(updates.len()).expect("so many fit into a packet"));
+    bytes.put_u16(u16::try_from(updates.len()).expect("a packet has under 65,536 updates"));
     for update in updates {
         PacketCodec
             .encode_member(update, &mut *bytes)
-            .expect("a vector has room");
+            .expect("writing to a Vec cannot fail");
     }
 }
 

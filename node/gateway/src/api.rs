@@ -429,7 +429,7 @@ pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
 
 /// Names the node from which a response's payload comes.
 fn from_node(mut response: Response<Body>, node: NodeId) -> Response<Body> {
-    let node = HeaderValue::try_from(node.to_hex()).expect("it has hexadecimal digits");
+    let node = HeaderValue::try_from(node.to_hex()).expect("hex digits are valid in a header");
     response.headers_mut().insert(NODE, node);
     response
 }
@@ -458,7 +458,7 @@ pub(crate) fn object(object: &impl Serialize) -> Response<Body> {
 
 /// As [`object`], but without sorting the members, which is several times faster.
 fn unsorted_object(object: &impl Serialize) -> Response<Body> {
-    let mut text = serde_json::to_vec(object).expect("its maps have string keys");
+    let mut text = serde_json::to_vec(object).expect("a response's maps have string keys");
     text.push(b'\n');
     with_type("application/json", text)
 }

@@ -170,7 +170,7 @@ fn add(object: &mut Value, more: &impl Serialize) {
 
 /// A value whose objects have their members in alphabetical order.
 pub(crate) fn value(value: &impl Serialize) -> Value {
-    serde_json::to_value(value).expect("its maps have string keys")
+    serde_json::to_value(value).expect("the API's maps have string keys")
 }
 
 pub(crate) fn ms(time: Duration) -> u64 {

@@ -210,7 +210,7 @@ impl Supervised {
             program: self.name.clone(),
             state: self.state,
             instances,
-            ready: u32::try_from(ready.count()).expect("instances are few"),
+            ready: u32::try_from(ready.count()).expect("a program's instances fit a u32"),
             version: self.committed().release.current().number,
             since_ms: self.state_since_ms,
             restarts: self.restarts,

@@ -297,7 +297,9 @@ impl PlaceInLine {
 impl Drop for PlaceInLine {
     fn drop(&mut self) {
         let mut lines = self.core.electors().lock_lines.lock();
-        let line = lines.get_mut(&self.name).expect("this place is in it");
+        let line = lines
+            .get_mut(&self.name)
+            .expect("a lock's line outlives the tasks in it");
         line.length -= 1;
         if line.length == 0 {
             lines.remove(&self.name);

@@ -133,7 +133,8 @@ pub(super) struct GroupSize {
 
 /// The role of the nodes that claim a seat.
 pub(crate) fn claim_role(seat: u8) -> RoleName {
-    RoleName::new(&format!("{CLAIM_PREFIX}{seat}")).expect("it is made of letters and digits")
+    RoleName::new(&format!("{CLAIM_PREFIX}{seat}"))
+        .expect("the prefix and a seat form a valid role name")
 }
 
 /// The nodes that claim a seat. Those of release 0.1.3 and earlier do not say so.

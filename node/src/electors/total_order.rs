@@ -324,7 +324,9 @@ impl Future for OrderedMulticasting<'_> {
                 position.map(|position| OrderedReceipt { position })
             }
             Progress::Boxed(sending) => ready!(sending.as_mut().poll(cx)),
-            Progress::New(_) | Progress::Over => unreachable!("it is polled until it resolves"),
+            Progress::New(_) | Progress::Over => {
+                unreachable!("an ordered multicast was polled after it resolved")
+            }
         };
         self.progress = Progress::Over;
         Poll::Ready(result)

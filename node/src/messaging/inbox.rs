@@ -541,7 +541,7 @@ impl Inbox {
             return;
         };
         let count = limit.min(current.messages.len().saturating_sub(1));
-        let messages = (0..count).map(|_| current.next().expect("the batch has so many"));
+        let messages = (0..count).map(|_| current.next().expect("`count` is within the batch"));
         into.extend(messages.map(InboxItem::Message));
     }
 

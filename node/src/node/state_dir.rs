@@ -98,7 +98,7 @@ impl StateDir {
 
     /// Stores the epoch of the current incarnation, unless a later one was stored meanwhile.
     pub(crate) fn store_epoch(&self, epoch: Epoch) -> io::Result<()> {
-        let mut written = self.written.lock().expect("nothing panics while it writes");
+        let mut written = self.written.lock().expect("writing the epoch never panics");
         if epoch > *written {
             let text = format!("{epoch}\n");
             match self.write(EPOCH_FILE, &text) {
@@ -137,7 +137,7 @@ impl StateDir {
         let mut written = self
             .revocations_written
             .lock()
-            .expect("nothing panics while it writes");
+            .expect("writing the revocations never panics");
         if version > *written {
             let lines = entries
                 .iter()

@@ -78,7 +78,8 @@ impl Encoding {
         static NONE: Headers = Headers::new();
         static JSON: LazyLock<Headers> = LazyLock::new(|| {
             let mut headers = Headers::new();
-            (headers.insert(CONTENT_TYPE, "application/json")).expect("it is a valid header");
+            (headers.insert(CONTENT_TYPE, "application/json"))
+                .expect("JSON's content type is a valid header");
             headers
         });
         if self == Encoding::Postcard {

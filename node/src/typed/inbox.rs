@@ -293,7 +293,10 @@ impl<T: DeserializeOwned> Stream for TypedInbox<T> {
                     self.inbox.gather_ahead(cx);
                     return Poll::Pending;
                 };
-                let large = self.large.take().expect("it was just found");
+                let large = self
+                    .large
+                    .take()
+                    .expect("the large message was polled above");
                 return Poll::Ready(Some(large.into_item(gathered, self.encoding)));
             }
             return Poll::Ready(match ready!(Pin::new(&mut self.inbox).poll_next(cx)) {

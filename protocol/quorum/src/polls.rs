@@ -105,7 +105,7 @@ impl Polls {
     fn move_recent(&mut self, now: Time) {
         let large = self.fixed..self.polls.len();
         let size = |index: &usize| self.polls[*index].names.len();
-        let count = u8::try_from(large.len()).expect("the slots bound their number");
+        let count = u8::try_from(large.len()).expect("each poll has a slot, which is a u8");
         let index = match large.min_by_key(size) {
             Some(index) if size(&index) < LARGE_FULL || count == LARGE_POLLS_MAX => index,
             _ => {

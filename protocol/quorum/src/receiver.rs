@@ -170,7 +170,10 @@ impl Receiver {
         self.subscriber.handle_timeout(now);
         let mut quiet = Vec::new();
         for channel in self.polls.names(BUSY) {
-            let progress = self.channels.get_mut(channel).expect("it has a poll");
+            let progress = self
+                .channels
+                .get_mut(channel)
+                .expect("polls name only subscribed channels");
             let is_long_ago = |at: &mut Time| now.since(*at) >= QUIET_AFTER;
             if progress.last_message_at.take_if(is_long_ago).is_some() {
                 quiet.push(channel.clone());
@@ -301,7 +304,10 @@ impl Receiver {
     /// Records how far the reply to a poll has covered its channels. A channel that was added or resumed has replaced the query.
     fn note_complete(&mut self, slot: u8, number: u64) {
         for channel in self.polls.names_in_slot(slot) {
-            let progress = self.channels.get_mut(channel).expect("it has a poll");
+            let progress = self
+                .channels
+                .get_mut(channel)
+                .expect("polls name only subscribed channels");
             if !progress.is_full {
                 progress.complete_below = Some(number);
             }

@@ -316,7 +316,9 @@ impl Context {
             next = run.last + 1;
             let bytes = run.batch.cost_bytes();
             let buffer = self.buffers.0.get_mut(&inbox);
-            buffer.expect("the hole was in it").bytes += bytes;
+            buffer
+                .expect("the hole came from this inbox's buffer")
+                .bytes += bytes;
             let kind = TicketKind::Buffered { inbox, bytes };
             let messages = Delivery::Messages {
                 origin,

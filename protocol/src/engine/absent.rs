@@ -93,7 +93,7 @@ impl Absent {
         let known = before.map_or(known, |absence| absence.known.min(known));
         if self.members.len() >= MEMBERS_MAX {
             let oldest = self.members.iter().min_by_key(|(_, absence)| absence.since);
-            let oldest = *oldest.expect("there are many").0;
+            let oldest = *oldest.expect("a full table has an oldest member").0;
             self.members.remove(&oldest);
         }
         self.members.entry(node).or_insert(Absence {

@@ -159,7 +159,10 @@ impl Engine {
                 repair::fetch::on_gone(cx, sender, receiver, ordering, now, node, &gone);
             }
             Control::Stopping { epoch } => {
-                let peer = cx.links.get_mut(node).expect("a frame came from it");
+                let peer = cx
+                    .links
+                    .get_mut(node)
+                    .expect("only known peers send frames");
                 peer.stopping = Some(epoch);
                 let before = decode_before_stop(frame).filter(|before| before.to == cx.me.epoch);
                 if let Some(before) = before {
@@ -842,7 +845,8 @@ impl Engine {
         for (from, quarantined) in self.receiver.admission.quarantined.take_known(knows) {
             let (frames, missed) = quarantined.into_parts();
             for (stream, frame) in frames {
-                let (head, body) = decode_with_headers(&frame).expect("it was read before");
+                let (head, body) = decode_with_headers(&frame)
+                    .expect("the frame was decoded before its quarantine");
                 if let Err(what) = self.on_head(now, from, stream, head, body, &frame) {
                     self.cx
                         .link_layer()

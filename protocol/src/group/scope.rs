@@ -68,7 +68,7 @@ impl Group {
     /// The roles that have holders and whose names start with `prefix`.
     fn roles_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RoleName> {
         let begin = move |role: &&RoleName| role.as_str().starts_with(prefix);
-        let first = RoleName::new(prefix).expect("a pattern was checked");
+        let first = RoleName::new(prefix).expect("a valid pattern's prefix is a valid name");
         self.holders
             .range(first..)
             .map(|(role, _)| role)

@@ -127,7 +127,7 @@ impl BulkWindow {
             return;
         };
         let fits = self.bytes as u128 * in_time.as_micros() / took.min(before).as_micros();
-        let fits = usize::try_from(fits).expect("it is less than before");
+        let fits = usize::try_from(fits).expect("a late round only shrinks the window");
         self.bytes = fits.max(WINDOW_BYTES_MIN);
     }
 }

@@ -290,7 +290,10 @@ impl Links {
         let unused: Vec<NodeId> = unused.map(|(node, _)| node).collect();
         let gone = &mut self.gone;
         for node in unused {
-            let peer = self.by_node.remove(&node).expect("it was just there");
+            let peer = self
+                .by_node
+                .remove(&node)
+                .expect("every awake peer is in `by_node`");
             self.awake_peers.remove(&node);
             if let Some(dead_epoch) = peer.dead_epoch {
                 let present = peer.member_since;

@@ -94,7 +94,10 @@ impl Links {
     ) -> Vec<NodeId> {
         let mut awaited = Vec::new();
         for &node in &self.awake_peers {
-            let peer = self.by_node.get_mut(&node).expect("it is a peer");
+            let peer = self
+                .by_node
+                .get_mut(&node)
+                .expect("every awake peer is in `by_node`");
             if peer.dial.addr == Some(addr) && peer.direct().is_none() && !peer.is_dormant() {
                 awaited.extend(peer.is_idle_closed().then_some(node));
                 peer.unlinked_since.get_or_insert(now);

@@ -183,7 +183,10 @@ impl LinkLayer<'_> {
             self.event(Event::Membership(Box::new(MembershipEvent::Superseded(by))));
             return Ok(false);
         }
-        let peer = self.links.get_mut(node).expect("a frame came from it");
+        let peer = self
+            .links
+            .get_mut(node)
+            .expect("only known peers send frames");
         if !peer.admit_hello(now) {
             return Err("a hello over and over");
         }

@@ -82,7 +82,7 @@ impl Exit<'_> {
     /// Sends an envelope, and returns its size on the link.
     pub(crate) fn send(&mut self, envelope: &Envelope) -> usize {
         let stream_kind = envelope.stream();
-        let stream = StreamName::of(stream_kind).expect("what is relayed is no control");
+        let stream = StreamName::of(stream_kind).expect("envelopes never use the control stream");
         let packing = self.packing.as_deref_mut();
         let (head, body) = match (packing, &envelope.head.what) {
             (Some(packing), Relayed::Frame(frame)) if envelope.head.next().is_some() => {

@@ -590,7 +590,8 @@ impl Links {
         }
         let first = self.link_to_relay(next).ok_or(RelayError::NoLink)?;
         self.on_busy(next);
-        let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
+        let stream =
+            StreamName::of(envelope.stream()).expect("envelopes never use the control stream");
         let link = self.by_node.get_mut(&next).and_then(|peer| {
             peer.has_relayed = true;
             peer.link.as_mut()
@@ -618,7 +619,8 @@ impl Links {
             return;
         };
         let envelope = route.wrap(incarnation, stream_kind, frame, Bytes::new());
-        let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
+        let stream =
+            StreamName::of(envelope.stream()).expect("envelopes never use the control stream");
         // Without a link or room the frame is dropped. The destination notices the gap and reports it.
         if let Some(first) = first
             && first.waiting[stream as usize] < room

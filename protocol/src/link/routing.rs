@@ -150,7 +150,7 @@ impl Routes<'_> {
             let before = before.filter(|&node| self.map.works(self.avoided, node, last));
             // Among routes of equal length, take the relay with the greatest weight for these two ends.
             let heaviest = before.max_by_key(|&node| (weight(me, to, node), node));
-            hops.push(heaviest.expect("it was reached from there"));
+            hops.push(heaviest.expect("the search reached this hop from a nearer relay"));
         }
         hops.push(me);
         hops.reverse();
@@ -161,7 +161,9 @@ impl Routes<'_> {
 /// The weight of a relay between two ends (rendezvous hashing, as for sticky calls). It is as random as the node ids, and the same in both directions.
 fn weight(one: NodeId, other: NodeId, between: NodeId) -> u64 {
     let word = |node: NodeId| {
-        let bytes = node.as_bytes()[..8].try_into().expect("eight bytes");
+        let bytes = node.as_bytes()[..8]
+            .try_into()
+            .expect("the slice has eight bytes");
         u64::from_le_bytes(bytes)
     };
     let ends = word(one) ^ word(other);

@@ -287,7 +287,7 @@ impl Links {
             stream,
             carrier,
         } = source;
-        let peer = self.get_mut(node).expect("a frame came from it");
+        let peer = self.get_mut(node).expect("only known peers send frames");
         if peer.session.is_none() {
             return Ok(None);
         }
@@ -307,7 +307,10 @@ impl Links {
         if count == 0 {
             return Ok(None);
         }
-        let session = peer.session.as_mut().expect("it was just there");
+        let session = peer
+            .session
+            .as_mut()
+            .expect("the session was checked above");
         let epoch = session.peer_epoch;
         let received = session.stream_mut(stream);
         if received.received() + count > FRAME_NUMBER_MAX {

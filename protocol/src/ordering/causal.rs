@@ -138,7 +138,10 @@ impl Ordering {
             }
             return false;
         }
-        let flow = receiver.flows.get_mut(&key).expect("it was just found");
+        let flow = receiver
+            .flows
+            .get_mut(&key)
+            .expect("checking dependencies removes no flow");
         flow.allow(last);
         true
     }
@@ -385,7 +388,10 @@ pub(crate) fn next_dependencies(
     given.retain(|&(key, upto)| {
         flow.has_named_dependency(key, upto) || concerns_members(cx, receiver, flow, key)
     });
-    let flow = sender.flows.get_mut(&id).expect("it was just found");
+    let flow = sender
+        .flows
+        .get_mut(&id)
+        .expect("collecting dependencies removes no flow");
     flow.depend_on(given)
 }
 

@@ -125,7 +125,10 @@ impl Receiver {
             return;
         }
         for &key in &closed {
-            let flow = self.flows.get_mut(&key).expect("it was just found");
+            let flow = self
+                .flows
+                .get_mut(&key)
+                .expect("the caller took the keys from `flows`");
             flow.close_inbox();
             if let Some(large) = &mut flow.large
                 && large.stage == Stage::Open

@@ -199,7 +199,7 @@ impl Quarantine {
         for (incarnation, from) in &overdue {
             let held = self.incarnations.get_mut(incarnation);
             let held = held.and_then(|held| held.remove(from));
-            self.count_out(&[(*from, held.expect("it was just found"))]);
+            self.count_out(&[(*from, held.expect("overdue frames are still quarantined"))]);
         }
         self.incarnations.retain(|_, held| !held.is_empty());
         overdue

@@ -18,7 +18,7 @@ impl Receiver {
         flow.skips.insert(span.first, span.last);
         // The two oldest runs become one: a false report is better than a missing one.
         if let Some((first, _)) = flow.skips.pop_excess(SKIPS_MAX) {
-            let (next, _) = flow.skips.runs().next().expect("there are many");
+            let (next, _) = flow.skips.runs().next().expect("`SKIPS_MAX` runs remain");
             flow.skips.insert(first, next);
         }
     }

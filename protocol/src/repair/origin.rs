@@ -116,7 +116,10 @@ pub(super) fn put_own_digests_of(
     });
     let behind: Vec<(NodeId, u64)> = behind.map(|(node, _, start)| (node, start)).collect();
     let own = behind.partition_point(|&(node, _)| node < cx.me.id);
-    let flow = sender.flows.get_mut(&key.flow).expect("it is due");
+    let flow = sender
+        .flows
+        .get_mut(&key.flow)
+        .expect("the flow was read above");
     let upto = flow.next() - 1;
     let stability = flow.stability();
     let version = flow.version();

@@ -19,7 +19,10 @@ impl FlowOut {
             self.announcement = Some(encode_head(&head));
         }
         let encoded = self.announcement.clone();
-        (self.version, encoded.expect("it was just made"))
+        (
+            self.version,
+            encoded.expect("the announcement was cached above"),
+        )
     }
 
     /// Retains a batch that was just numbered, for the members that do not get it directly.
@@ -50,7 +53,7 @@ impl FlowOut {
         if self.set.is_none() {
             self.set = Some(self.describe(key).into());
         }
-        self.set.clone().expect("it was just made")
+        self.set.clone().expect("the set was cached above")
     }
 
     pub(crate) fn describe(&self, key: FlowKey) -> DestSet {
@@ -100,7 +103,7 @@ impl FlowOut {
                 self.sources.clear();
             }
             for &(key, _) in given.iter().take(SOURCES_MAX) {
-                let source = u32::try_from(self.sources.len()).expect("sources are few");
+                let source = u32::try_from(self.sources.len()).expect("`SOURCES_MAX` fits a u32");
                 self.sources.entry(key).or_insert((source, 0));
             }
             self.on_set_changed();

@@ -200,7 +200,7 @@ impl Sender {
             return;
         }
         self.refresh_flow(cx, id);
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self.flows.get_mut(&id).expect("a refresh keeps the flow");
         let start = Seq(flow.next());
         let (version, announcement) = flow.announcement(key);
         cx.event(Event::Readmitted {
@@ -230,7 +230,7 @@ impl Sender {
             return;
         };
         self.refresh_flow(cx, id);
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self.flows.get_mut(&id).expect("a refresh keeps the flow");
         let start = flow
             .mark_first_delivery(node)
             .map_or(flow.next(), |(start, _)| start);
@@ -339,7 +339,10 @@ impl Sender {
             cx.push(to, &head, Bytes::new(), Cargo::Plain);
             return;
         }
-        let flow = self.flows.get_mut(&id).expect("it is open");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("only open flows leave messages out");
         flow.delivered_own = last;
         if let Some(inbox) = flow.outlet(cx) {
             cx.report_superseded(&inbox, cx.own_key(id), first, last);

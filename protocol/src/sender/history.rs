@@ -115,7 +115,7 @@ impl FlowOut {
 impl Sender {
     /// Replays earlier messages to the members that have just joined and ask for them.
     pub(super) fn replay_to_newcomers(&mut self, cx: &mut Context, id: FlowId) {
-        let flow = self.flows.get_mut(&id).expect("it is open");
+        let flow = self.flows.get_mut(&id).expect("only open flows replay");
         let newcomers = flow.take_newcomers();
         if newcomers.is_empty() {
             return;

@@ -49,7 +49,7 @@ impl FlowIds {
     }
 
     fn next(&self) -> u32 {
-        u32::try_from((self.count + 1) % u64::from(CIRCLE)).expect("the circle fits")
+        u32::try_from((self.count + 1) % u64::from(CIRCLE)).expect("`CIRCLE` is a u32")
     }
 }
 

@@ -173,11 +173,12 @@ impl RelayHead {
         let mut end = [0; END_BYTES_MAX];
         let start = postcard::to_slice(&(RELAY_TAG, self.hops.len()), &mut start);
         let end = postcard::to_slice(&(self.at, self.incarnation, &self.what), &mut end);
-        let start = start.expect("it has room");
-        let end = end.expect("it has room");
+        let start = start.expect("the tag and the hop count are two varints");
+        let end = end.expect("the fields after the hops fit `END_BYTES_MAX`");
         let head_bytes = start.len() + self.hops.len() * ID_BYTES + end.len();
         let mut length = [0; VARINT_BYTES_MAX];
-        let length = postcard::to_slice(&head_bytes, &mut length).expect("it has room");
+        let length =
+            postcard::to_slice(&head_bytes, &mut length).expect("a length fits `VARINT_BYTES_MAX`");
         let mut bytes = Vec::with_capacity(length.len() + head_bytes + inner.len());
         bytes.extend_from_slice(length);
         bytes.extend_from_slice(start);

@@ -41,8 +41,9 @@ impl Process {
             .kill_on_drop(true)
             .spawn()
             .map_err(|error| Failure::failed(format!("a process cannot be started: {error}")))?;
-        let orders = child.stdin.take().expect("it is piped");
-        let words = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let orders = child.stdin.take().expect("the child's stdin is piped");
+        let words =
+            BufReader::new(child.stdout.take().expect("the child's stdout is piped")).lines();
         let mut process = Process {
             child,
             orders,
@@ -54,7 +55,7 @@ impl Process {
 
     /// Gives an order.
     pub(crate) async fn order(&mut self, order: &Order) -> Result<(), Failure> {
-        let mut line = serde_json::to_vec(order).expect("orders can be written");
+        let mut line = serde_json::to_vec(order).expect("an `Order` is plain JSON data");
         line.push(b'\n');
         let given = self.orders.write_all(&line).await;
         given.map_err(|error| Failure::failed(format!("a process has ended too early: {error}")))

@@ -79,7 +79,7 @@ pub(crate) struct Desk {
 impl Desk {
     /// Tells the coordinator something.
     pub(crate) fn say(&self, word: &Word) -> Result<(), Failure> {
-        let line = serde_json::to_string(word).expect("words can be written");
+        let line = serde_json::to_string(word).expect("a `Word` is plain JSON data");
         let mut stdout = io::stdout().lock();
         writeln!(stdout, "{line}")
             .and_then(|()| stdout.flush())

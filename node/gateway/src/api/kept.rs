@@ -98,6 +98,9 @@ pub(crate) fn add_fields(fields: &mut HeaderMap, position: u64, id: &str, key: O
 pub(crate) fn add_text_field(fields: &mut HeaderMap, name: &'static str, text: Option<&str>) {
     if let Some(text) = text {
         let value = HeaderValue::try_from(utf8_percent_encode(text, UNSAFE_IN_FIELD).to_string());
-        fields.insert(name, value.expect("it is printable ASCII"));
+        fields.insert(
+            name,
+            value.expect("percent-encoded text is printable ASCII"),
+        );
     }
 }

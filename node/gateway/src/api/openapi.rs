@@ -32,7 +32,7 @@ impl Serialize for Written<'_> {
 
 /// The document of the node at this URL, which may be relative.
 pub(super) fn text(server: &str) -> String {
-    serde_json::to_string(&Written(&document(server))).expect("its keys are texts") + "\n"
+    serde_json::to_string(&Written(&document(server))).expect("a JSON value has string keys") + "\n"
 }
 
 fn document(server: &str) -> Value {

@@ -16,13 +16,15 @@ use crate::http::body::Body;
 static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
     let (_, rest) = INDEX
         .split_once("<script>")
-        .expect("it has an inline script");
-    let (inline, _) = rest.split_once("</script>").expect("the script ends");
+        .expect("the embedded page has an inline script");
+    let (inline, _) = rest
+        .split_once("</script>")
+        .expect("the embedded page closes its script tag");
     let hash = BASE64.encode(digest(&SHA256, inline.as_bytes()).as_ref());
     let policy = format!(
         "default-src 'none'; script-src 'self' 'sha256-{hash}'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     );
-    HeaderValue::try_from(policy).expect("it is ASCII")
+    HeaderValue::try_from(policy).expect("the policy and its Base64 hash are ASCII")
 });
 
 const INDEX: &str = include_str!("../../page/index.html");

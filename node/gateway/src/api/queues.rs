@@ -333,7 +333,7 @@ fn part_response(part: Part) -> Response<Body> {
     );
     kept::add_text_field(&mut fields, "rolecast-part", part.name());
     let origin = HeaderValue::try_from(part.origin().to_hex());
-    fields.insert(NODE, origin.expect("it has hexadecimal digits"));
+    fields.insert(NODE, origin.expect("hex digits are valid in a header"));
     let chunks = stream::try_unfold(part, |mut part| async move {
         Ok(part.chunk().await?.map(|chunk| (chunk, part)))
     });

@@ -223,7 +223,7 @@ impl Api {
         let mut response = unfinished(number, &status);
         // It is relative, so that it also holds under a proxy's path.
         let location = HeaderValue::try_from(format!("../../tickets/{number}"));
-        let location = location.expect("it is plain text");
+        let location = location.expect("a path with a ticket's number is ASCII");
         response.headers_mut().insert(LOCATION, location);
         Ok(response)
     }

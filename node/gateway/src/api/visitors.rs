@@ -136,7 +136,7 @@ impl Drop for Admitted {
         let own = counts
             .by_token
             .get_mut(&self.token)
-            .expect("it counts this stream");
+            .expect("a token has a count while one of its streams is open");
         *own -= 1;
         if *own == 0 {
             counts.by_token.remove(&self.token);

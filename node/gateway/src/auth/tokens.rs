@@ -71,5 +71,5 @@ impl Tokens {
 
 fn hash(bytes: &[u8]) -> Hash {
     let hash = digest(&SHA256, bytes);
-    hash.as_ref().try_into().expect("it has 32 bytes")
+    hash.as_ref().try_into().expect("SHA-256 yields 32 bytes")
 }

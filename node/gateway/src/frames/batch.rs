@@ -25,7 +25,8 @@ impl Batch {
 
     /// Adds an item, which has to state the length of its payload.
     pub(crate) fn push(&mut self, item: &impl Serialize, payload: &[u8]) {
-        serde_json::to_writer(self.begin_item(payload), item).expect("its maps have string keys");
+        serde_json::to_writer(self.begin_item(payload), item)
+            .expect("an item's maps have string keys");
     }
 
     /// The same for an item that the caller writes into the result.

@@ -74,7 +74,7 @@ pub(crate) fn to_fields(headers: &Headers, fields: &mut HeaderMap) {
     let mut set = |name: &str, value: &str| {
         let name = HeaderName::try_from(name).expect("a header's name is a token");
         let value = HeaderValue::from_bytes(value.as_bytes());
-        fields.insert(name, value.expect("it has no control characters"));
+        fields.insert(name, value.expect("`Headers` rejects control characters"));
     };
     let mut padded = Vec::new();
     for (name, value) in headers {

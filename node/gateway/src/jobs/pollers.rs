@@ -83,12 +83,17 @@ pub(crate) struct Offer(Option<(Job, RunningGuard)>);
 
 impl Offer {
     pub(crate) fn job(&self) -> &Job {
-        let (job, _) = self.0.as_ref().expect("it is not taken yet");
+        let (job, _) = self
+            .0
+            .as_ref()
+            .expect("only `accept` and `drop` take the job");
         job
     }
 
     pub(crate) fn accept(mut self) -> (Job, RunningGuard) {
-        self.0.take().expect("it is taken once")
+        self.0
+            .take()
+            .expect("only `accept` and `drop` take the job")
     }
 }
 

@@ -300,7 +300,8 @@ fn is_navigation(parts: &Parts) -> bool {
 fn redirect_below(path: &str) -> Response<Body> {
     let mut response = no_content();
     *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
-    let location = HeaderValue::try_from(format!("{path}/")).expect("it is the path of a URL");
+    let location =
+        HeaderValue::try_from(format!("{path}/")).expect("a URL's path is valid in a header");
     response.headers_mut().insert(LOCATION, location);
     response
 }

@@ -101,7 +101,7 @@ impl Certificate {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("ring has them")
+            .expect("ring supports the default TLS versions")
             .with_no_client_auth()
             .with_cert_resolver(self.clone());
         TlsAcceptor::from(Arc::new(config))

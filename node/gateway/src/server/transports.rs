@@ -174,7 +174,7 @@ impl Sessions {
     fn stream(self: &Arc<Self>, outbox: &Arc<Outbox>) -> (Transport, Response<Body>) {
         let (posts, messages) = mpsc::channel(1);
         let key = format!("{:x}{:x}{:x}", next_id(), next_id(), next_id());
-        let key = HeaderValue::try_from(key).expect("it has hexadecimal digits");
+        let key = HeaderValue::try_from(key).expect("hex digits are valid in a header");
         let response = Response::builder()
             .header(KEY, key.clone())
             .header(CONTENT_TYPE, "application/vnd.rolecast.frames")
@@ -195,7 +195,7 @@ impl Sessions {
         });
         let response = response
             .body(pieces(frames))
-            .expect("its headers are valid");
+            .expect("the stream's headers are constants or hex digits");
         (Transport::Http { messages, ended }, response)
     }
 
@@ -247,7 +247,7 @@ fn upgrade(parts: &mut Parts) -> Result<(Transport, Response<Body>), Problem> {
         .header(SEC_WEBSOCKET_ACCEPT, accept);
     let response = response
         .body(body::full(""))
-        .expect("its headers are valid");
+        .expect("the upgrade's headers are constants or Base64");
     Ok((Transport::WebSocket(upgrade), response))
 }
 

@@ -119,7 +119,7 @@ impl Backlog {
     /// Adds a multicast or a notice for all readers that want it.
     pub(crate) fn push(&mut self, event: Event) {
         let entry = self.next_entry(event);
-        let event = entry.event().expect("it is new");
+        let event = entry.event().expect("a new entry has not been erased");
         let mut key = 0;
         while let Some((&found, log)) = self.logs.range(key..).next() {
             key = found + 1;
@@ -164,9 +164,15 @@ impl Backlog {
         if !self.readership.are_holders {
             return;
         }
-        let reader = self.readers.get_mut(&id.reader).expect("it is known");
+        let reader = self
+            .readers
+            .get_mut(&id.reader)
+            .expect("the hub has checked the id's reader");
         reader.resumable = reader.resumable.max(reader.position().min(id.number + 1));
-        let log = self.logs.get_mut(&reader.log).expect("it has a reader");
+        let log = self
+            .logs
+            .get_mut(&reader.log)
+            .expect("a log outlives its readers");
         while log.first() < reader.resumable && log.pop().is_some() {}
     }
 
@@ -189,8 +195,11 @@ impl Backlog {
         if next >= self.logs[&log].end() {
             self.note_skips(log, self.last_serial + 1);
         }
-        let reader = self.readers.get_mut(&cursor.reader).expect("it is current");
-        let log = self.logs.get_mut(&log).expect("it has a reader");
+        let reader = self
+            .readers
+            .get_mut(&cursor.reader)
+            .expect("`is_current` has found the reader");
+        let log = self.logs.get_mut(&log).expect("a log outlives its readers");
         if next < log.end() {
             let capacity = log.bytes_since(next).min(CHUNK_BYTES) * 9 / 8;
             let mut writer = EventWriter::new(format, reader.tag, cursor.reader, capacity);
@@ -348,7 +357,7 @@ impl Backlog {
 
     /// Tells the readers of a log how many events it has left out since its last entry, if any.
     fn note_skips(&mut self, key: u64, serial: u64) {
-        let log = self.logs.get_mut(&key).expect("it is known");
+        let log = self.logs.get_mut(&key).expect("a log outlives its readers");
         if let skipped @ 1.. = std::mem::take(&mut log.skipped) {
             let notice = Event::notice(skipped_event(Some(skipped)));
             log.push(Entry::new(notice, serial, &self.memory));
@@ -366,7 +375,7 @@ impl Backlog {
     }
 
     fn log_mut(&mut self, key: u64) -> &mut EventLog {
-        self.logs.get_mut(&key).expect("it is known")
+        self.logs.get_mut(&key).expect("a log outlives its readers")
     }
 }
 

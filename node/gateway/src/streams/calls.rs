@@ -214,7 +214,7 @@ impl ReaderCalls {
         while let Some(first) = self.taken.front()
             && (first.number < progress.oldest || (progress.confirms && self.handled > 0))
         {
-            let first = self.taken.pop_front().expect("it was just found");
+            let first = self.taken.pop_front().expect("`front` has found a call");
             match (self.handled.checked_sub(1), first.call) {
                 (Some(handled), _) => self.handled = handled,
                 (None, TakenCall::Message(message)) => lost.push(repeat(*message)),

@@ -140,7 +140,7 @@ impl Event {
             .windows(EMPTY_PAYLOAD.len())
             .rposition(|own| own == EMPTY_PAYLOAD);
         let inlined = Inlined {
-            member: member.expect("it has an empty payload") as u32,
+            member: member.expect("the caller's lines contain `EMPTY_PAYLOAD`") as u32,
             payload: lines.len() as u32,
         };
         Event {
@@ -311,7 +311,7 @@ pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     for piece in ["event: ", name, "\ndata: "] {
         text.extend_from_slice(piece.as_bytes());
     }
-    serde_json::to_writer(&mut text, data).expect("its maps have string keys");
+    serde_json::to_writer(&mut text, data).expect("an event's maps have string keys");
     text.extend_from_slice(b"\n\n");
     escape_line_ends(&mut text, 0);
     // A log counts the length of an event, so the rest of the buffer must not stay.
@@ -334,7 +334,12 @@ pub(super) fn escape_line_ends(json: &mut Vec<u8>, from: usize) {
 /// Formats an event whose data has its name in `event`.
 pub(crate) fn named_event(data: &impl serde::Serialize) -> Bytes {
     let data = describe::value(data);
-    event(data["event"].as_str().expect("it has a name"), &data)
+    event(
+        data["event"]
+            .as_str()
+            .expect("the data of a named event has an `event` field"),
+        &data,
+    )
 }
 
 pub(crate) fn skipped_event(events: Option<u64>) -> Bytes {

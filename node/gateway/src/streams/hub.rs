@@ -252,10 +252,11 @@ impl Hub {
             .programs
             .values_mut()
             .next()
-            .expect("it has a claimant");
+            .expect("a claimant's program lasts as long as its claim");
         program.multicasts = Some(multicasts);
         let own = program.calls.values_mut().next();
-        own.expect("it has a claimant").attach(calls);
+        own.expect("a claimant takes calls from the moment it joins")
+            .attach(calls);
         state.wake();
     }
 
@@ -358,7 +359,9 @@ impl Hub {
         first: Bytes,
         reading: Reading<'_>,
     ) -> Events {
-        let program = state.program_of(cursor.reader).expect("it is known");
+        let program = state
+            .program_of(cursor.reader)
+            .expect("a reader joins its program before it connects");
         if let Some(calls) = program.calls.get_mut(&cursor.reader) {
             calls.exchange = reading.exchange.cloned();
             calls.has_chosen_name = reading.has_chosen_name && program.backlog.is_named();
@@ -384,7 +387,9 @@ impl Hub {
 
     fn leave(&self, state: &mut State, reader: u64, releases: bool) {
         let now = Instant::now();
-        let program = state.program_of(reader).expect("it is known");
+        let program = state
+            .program_of(reader)
+            .expect("the caller has found the reader under this lock");
         program.backlog.leave(now, reader);
         program.advance(reader);
         if let Some(calls) = program.calls.get_mut(&reader) {
@@ -432,8 +437,14 @@ impl Hub {
 
     /// Forgets a reader that has left, and with the last one its program.
     fn remove(&self, state: &mut State, reader: u64) {
-        let number = state.readers.remove(&reader).expect("it is known");
-        let program = state.programs.get_mut(&number).expect("it has a reader");
+        let number = state
+            .readers
+            .remove(&reader)
+            .expect("the caller has found the reader under this lock");
+        let program = state
+            .programs
+            .get_mut(&number)
+            .expect("a program outlives its readers");
         program.put_back_unconfirmed(reader);
         program.calls.remove(&reader);
         let is_last = program.backlog.reader_count() == 1 && program.joiners == 0;
@@ -494,7 +505,9 @@ impl Joiner {
         }
         let reader = state.next_number();
         state.readers.insert(reader, self.program);
-        let program = state.program_of(reader).expect("it was just added");
+        let program = state
+            .program_of(reader)
+            .expect("a program outlives its joiners");
         if multicasts.is_some() {
             program.multicasts = multicasts;
         }
@@ -529,7 +542,7 @@ impl Drop for Joiner {
         let program = state
             .programs
             .get_mut(&self.program)
-            .expect("this keeps it");
+            .expect("a program outlives its joiners");
         program.joiners -= 1;
         if program.joiners == 0 && program.backlog.is_empty() {
             state.programs.remove(&self.program);

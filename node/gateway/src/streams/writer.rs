@@ -192,7 +192,7 @@ impl<'a> Pieces<'a> {
 /// The lines of an event from the start of its JSON on.
 fn data_of(lines: &[u8]) -> &[u8] {
     let start = lines.iter().position(|byte| *byte == b'{');
-    &lines[start.expect("its data is an object")..]
+    &lines[start.expect("an event's data is a JSON object")..]
 }
 
 /// Several times faster than `write!`.

@@ -107,7 +107,7 @@ impl<'a> RequestAll<'a> {
             for_mesh: !outbox.role.name.as_str().starts_with(INTERNAL_PREFIX),
         };
         let (turn, deadline) = take_turn(shared, outbox, waits).await?;
-        let deadline = deadline.expect("it has a timeout");
+        let deadline = deadline.expect("`take_turn` returns a deadline when given a timeout");
         let bytes = payload.bytes.len();
         let question = Question {
             payload,

@@ -159,7 +159,10 @@ impl LargeMessage {
 impl SkipReport {
     /// Reports the skip.
     pub fn send(&self) {
-        let flow = self.source.flow().expect("it is of a multicast");
+        let flow = self
+            .source
+            .flow()
+            .expect("only multicasts have skip reports");
         if self.source.is_in_receipts {
             (self.source.shared()).skip(self.source.origin(), flow, self.seq);
         }

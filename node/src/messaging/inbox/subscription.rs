@@ -415,7 +415,10 @@ impl Subscription {
     /// Gathers the next payload and those behind it. Otherwise two holders that begin with different ones would wait for each other.
     fn poll_large(&mut self, cx: &mut Context<'_>) -> Poll<Item> {
         let bytes_max = self.bytes_max as u64;
-        let large = self.large.as_ref().expect("its caller has checked");
+        let large = self
+            .large
+            .as_ref()
+            .expect("`poll_large` runs only with a large message");
         let is_pending = large.poll_whole(cx, bytes_max).is_pending();
         self.inbox.reader.set_awaits_payload(is_pending);
         if is_pending {
@@ -433,7 +436,10 @@ impl Subscription {
             }
             return Poll::Pending;
         }
-        let large = self.large.take().expect("it was just found");
+        let large = self
+            .large
+            .take()
+            .expect("`poll_large` runs only with a large message");
         self.inbox.reader.gather_next(self.bytes_max);
         let origin = large.origin();
         Poll::Ready(large.into_whole().map_err(|error| self.lose(origin, error)))

@@ -107,7 +107,7 @@ impl Canvas {
     }
 
     fn element(&mut self, element: impl Display) {
-        writeln!(self.body, "{element}").expect("a string takes everything");
+        writeln!(self.body, "{element}").expect("writing to a String cannot fail");
     }
 }
 

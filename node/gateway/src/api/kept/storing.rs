@@ -268,7 +268,7 @@ impl Api {
             "../../tickets/{}",
             utf8_percent_encode(ticket.id(), NON_ALPHANUMERIC)
         );
-        let location = HeaderValue::try_from(location).expect("it is plain text");
+        let location = HeaderValue::try_from(location).expect("the ticket's id is percent-encoded");
         response.headers_mut().insert(LOCATION, location);
         Ok(response)
     }

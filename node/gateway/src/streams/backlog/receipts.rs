@@ -65,7 +65,10 @@ impl Backlog {
 
     /// Records that a reader has handled all events up to this one.
     pub(crate) fn confirm(&mut self, id: EventId) {
-        let reader = self.readers.get_mut(&id.reader).expect("it is known");
+        let reader = self
+            .readers
+            .get_mut(&id.reader)
+            .expect("the hub has checked the id's reader");
         if let Some(unconfirmed) = &mut reader.unconfirmed {
             *unconfirmed = (id.number + 1).max(*unconfirmed);
         }

@@ -47,7 +47,10 @@ impl Backlog {
     /// Connects a reader again, after the event with this id. Its former connection ends.
     pub(crate) fn resume(&mut self, id: EventId, confirms: bool) -> Cursor {
         let cursor = self.rewind(id);
-        let reader = self.readers.get_mut(&id.reader).expect("it is known");
+        let reader = self
+            .readers
+            .get_mut(&id.reader)
+            .expect("the hub has checked the id's reader");
         reader.unconfirmed = confirms.then(|| reader.position());
         self.absences.remove(&id.reader);
         self.review(id.reader);
@@ -57,10 +60,16 @@ impl Backlog {
 
     /// Records that a reader has got nothing after this event, and ends its connection.
     pub(crate) fn rewind(&mut self, id: EventId) -> Cursor {
-        let reader = self.readers.get_mut(&id.reader).expect("it is known");
+        let reader = self
+            .readers
+            .get_mut(&id.reader)
+            .expect("the hub has checked the id's reader");
         reader.connection += 1;
         reader.next = reader.resumable.max(id.number + 1);
-        let log = self.logs.get_mut(&reader.log).expect("it has a reader");
+        let log = self
+            .logs
+            .get_mut(&reader.log)
+            .expect("a log outlives its readers");
         log.wake_reader(id.reader);
         Cursor {
             reader: id.reader,
@@ -128,12 +137,16 @@ impl Backlog {
             };
         }
         self.absences.remove(&number);
-        let key = self.readers.remove(&number).expect("it is known").log;
+        let key = self
+            .readers
+            .remove(&number)
+            .expect("the hub removes a reader only once")
+            .log;
         self.review(number);
         let log = self.log_mut(key);
         log.readers.remove(&number);
         if log.readers.is_empty() {
-            let log = self.logs.remove(&key).expect("it is known");
+            let log = self.logs.remove(&key).expect("`log_mut` has found the log");
             self.shared_logs.remove(&log.selection);
             if was_owed {
                 self.owe_again(&log.selection);
@@ -264,7 +277,10 @@ impl Backlog {
             for excluded in self.unhandled(other).filter(is_excluded) {
                 excluded.event.report_skip();
             }
-            let absence = self.absences.get_mut(&other).expect("it is away");
+            let absence = self
+                .absences
+                .get_mut(&other)
+                .expect("the reader was listed from `absences`");
             absence.is_owed = false;
             absence.is_vacant &= filled != Some(other);
             self.review(other);
@@ -277,7 +293,10 @@ impl Backlog {
         let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
         let owed = owed.map(|(other, _)| *other);
         for other in Vec::from_iter(owed.filter(|other| self.can_stand_in(number, *other))) {
-            let absence = self.absences.get_mut(&other).expect("it is away");
+            let absence = self
+                .absences
+                .get_mut(&other)
+                .expect("the reader was listed from `absences`");
             absence.is_owed = false;
             absence.is_vacant &= !self.readership.is_named;
             self.review(other);
@@ -299,7 +318,10 @@ impl Backlog {
             };
             if !is_covered {
                 let end = self.log_of(number).end();
-                let absence = self.absences.get_mut(&number).expect("it is away");
+                let absence = self
+                    .absences
+                    .get_mut(&number)
+                    .expect("the reader was listed from `absences`");
                 absence.is_owed = true;
                 absence.owed_from = if absence.is_vacant { 0 } else { end };
                 absence.window_bytes = 0;

@@ -75,7 +75,9 @@ impl Hub {
         }
         let programs = state.programs.values_mut();
         for reader in Vec::from_iter(programs.flat_map(|own| own.backlog.take_overrun())) {
-            let program = state.program_of(reader).expect("it is away");
+            let program = state
+                .program_of(reader)
+                .expect("an overrun reader stays until this pass removes it");
             if matches!(self.audience, Audience::Claimant(_)) {
                 program.backlog.stop_waiting_for(reader);
             } else {
@@ -109,8 +111,14 @@ impl Hub {
         let mut taken = 0;
         let mut first_waiting = None;
         while let Some((place @ (_, reader), number)) = turns.pop_first() {
-            let program = state.programs.get_mut(&number).expect("it has a reader");
-            let calls = program.calls.get_mut(&reader).expect("it takes calls");
+            let program = state
+                .programs
+                .get_mut(&number)
+                .expect("no program ends while calls are handed out");
+            let calls = program
+                .calls
+                .get_mut(&reader)
+                .expect("only readers that take calls get a turn");
             let Some(subscription) = &mut calls.subscription else {
                 continue;
             };
@@ -126,7 +134,10 @@ impl Hub {
             turns.extend(better.map(|_| (place, number)));
             let (reader, number) = better.unwrap_or((reader, number));
             let turn = state.next_number();
-            let program = state.programs.get_mut(&number).expect("it has a reader");
+            let program = state
+                .programs
+                .get_mut(&number)
+                .expect("no program ends while calls are handed out");
             // A multicast may have arrived just before the call.
             let hub = self;
             has_more |= Pump {
@@ -135,7 +146,10 @@ impl Hub {
                 program,
             }
             .take_multicasts(cx);
-            let calls = program.calls.get_mut(&reader).expect("it takes calls");
+            let calls = program
+                .calls
+                .get_mut(&reader)
+                .expect("only readers that take calls get a turn");
             calls.give(call, &mut program.backlog, &self.arrivals, turn);
             let turn = calls.review(&program.backlog, cx.waker());
             let turn = turn.filter(|_| calls.has_slot(cx.waker()));
@@ -204,7 +218,11 @@ impl Pump<'_> {
                 backlog.close();
             }
             notice => {
-                let inbox = self.program.multicasts.as_ref().expect("it has yielded");
+                let inbox = self
+                    .program
+                    .multicasts
+                    .as_ref()
+                    .expect("the notice came from the program's subscription");
                 if let Some(event) = notice_event(inbox.item_role(), notice) {
                     backlog.push(event);
                 }
