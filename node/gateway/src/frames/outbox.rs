@@ -60,6 +60,7 @@ impl Outbox {
         if state.is_closed {
             return;
         }
+        // Frames that are already waiting keep their deadline, and this one leaves with them.
         if state.frames.is_empty() {
             state.due_at = Some(Instant::now() + UNHURRIED_FOR);
             self.filled.notify_one();
@@ -131,6 +132,7 @@ impl Outbox {
     }
 
     fn take(&self, state: &mut State) -> Bytes {
+        // Fewer bytes need no ping yet: they leave room in the window for a frame of any length.
         if state.unpinged_bytes >= CONTENT_BYTES_MAX && !state.is_closed {
             let bytes = std::mem::take(&mut state.unpinged_bytes);
             state.pings.push_back(bytes);
@@ -147,6 +149,7 @@ impl Outbox {
         }
         let bytes = frame.content.len().max(1);
         let permit = self.window.acquire_many(bytes as u32).await;
+        // The permits return in `on_pong`, when the client has read the frame.
         permit.expect("the window is never closed").forget();
         self.append(frame, bytes);
     }

@@ -52,6 +52,7 @@ impl Turn {
         poll_fn(|cx| {
             let waiting = &mut turns.lock().waiting;
             let before = waiting.range::<Place, _>(..place).next_back();
+            // Keys sort by name first, so a predecessor with another name is in another line.
             if before.is_none_or(|((name, _), _)| *name != place.0) {
                 return Poll::Ready(());
             }

@@ -203,7 +203,9 @@ impl Calls<'_> {
         let outbox = self.caller.session.outbox;
         loop {
             let next = async {
+                // A client that does not read its responses must not be able to queue more of them.
                 outbox.has_room().await;
+                // The calls are exempt from tokio's budget, and buffered frames need no I/O, so the task has to yield here.
                 consume_budget().await;
                 if message.is_empty() {
                     inputs.next().await
@@ -272,6 +274,7 @@ impl Calls<'_> {
             }
             Kind::Cancel => self.remove(id),
             Kind::Ping => outbox.push(&Frame::new(Kind::Pong, id, "")),
+            // Id 0 marks a heartbeat, which answers no ping and must not open the window.
             Kind::Pong if id == 0 => {}
             Kind::Pong => outbox.on_pong(),
             kind @ (Kind::Hello | Kind::Response | Kind::Batch | Kind::Close) => {
@@ -426,9 +429,11 @@ impl Caller<'_> {
         {
             Ok(_memory) => {
                 send_response(&exchange, response).await;
+                // A call that is cancelled while its response waits never gets here, so its jobs do not count as handed over.
                 handoffs.into_iter().for_each(Handoff::confirm);
             }
             Err(problem) => {
+                // The call has already run, so the client must not take this error for a refusal.
                 drop(response);
                 send_response(&exchange, problem.may_have_arrived(true).response()).await;
             }
@@ -485,6 +490,7 @@ async fn send_response(Exchange { id, outbox, .. }: &Exchange, response: Respons
     loop {
         let piece = match body.frame().await {
             Some(Ok(frame)) => Some(frame.into_data().unwrap_or_default()),
+            // The head may already have left with its status, so only a cancellation can report the failure.
             Some(Err(_)) => return outbox.push(&Frame::new(Kind::Cancel, *id, "")),
             None => None,
         };

@@ -120,6 +120,7 @@ impl Backlog {
     pub(crate) fn push(&mut self, event: Event) {
         let entry = self.next_entry(event);
         let event = entry.event().expect("a new entry has not been erased");
+        // The body needs all of `self`, so the loop cannot hold an iterator over the logs.
         let mut key = 0;
         while let Some((&found, log)) = self.logs.range(key..).next() {
             key = found + 1;
@@ -153,6 +154,7 @@ impl Backlog {
         });
         entry.is_repeat = is_repeat;
         let key = self.readers[&reader].log;
+        // A call is never skipped, so it enters even a full log. `ReaderCalls::review` holds back further ones.
         self.make_room(key);
         self.append(key, entry);
         self.logs[&key].end() - 1
@@ -192,6 +194,7 @@ impl Backlog {
             return Poll::Ready(None);
         }
         let Reader { log, next, .. } = self.readers[&cursor.reader];
+        // Skips are usually reported before the next event, but that event may never come.
         if next >= self.logs[&log].end() {
             self.note_skips(log, self.last_serial + 1);
         }
@@ -206,6 +209,7 @@ impl Backlog {
             if let missed @ 1.. = log.first().saturating_sub(next) {
                 self.skipped += missed;
                 reader.next = log.first();
+                // The notice has the id of the last missed event, so a reader that resumes from it is not told twice.
                 writer.write(log.first() - 1, &skipped_event(Some(missed)));
             }
             for (number, entry) in log.since(next) {
@@ -215,6 +219,7 @@ impl Backlog {
                 writer.write_entry(number, entry);
                 reader.next = number + 1;
             }
+            // Erased calls write nothing, so there may be no chunk although the reader has advanced.
             if writer.len() > 0 {
                 return Poll::Ready(Some(writer.finish()));
             }
@@ -295,6 +300,7 @@ impl Backlog {
     pub(crate) fn trim(&mut self, bytes_max: usize, which: Trimmed) {
         let mut limit = self.logs.values().map(EventLog::bytes).max().unwrap_or(0);
         while limit > 0 && self.bytes() > bytes_max {
+            // Logs share events, so dropping an entry may free little. Lower the limit in steps, and measure again.
             limit = limit / 4 * 3;
             for key in Vec::from_iter(self.logs.keys().copied()) {
                 let needed = match which {

@@ -145,6 +145,7 @@ impl ReaderCalls {
         (!self.is_full).then_some(Turn {
             hangs,
             lags: lag_bytes >= AHEAD_BYTES_MAX,
+            // An open request is usually unconfirmed too, so a sum would count it twice.
             busy_for: pace
                 .saturating_mul(u32::try_from(requests.max(unconfirmed)).unwrap_or(u32::MAX)),
             last_turn: self.last_turn,
@@ -194,6 +195,7 @@ impl ReaderCalls {
         }
         let progress = backlog.progress(self.reader);
         let written = std::mem::replace(&mut self.unsent, progress.unsent)..progress.unsent;
+        // Such a program may await its own send before it reads, so delivery cannot wait for its confirmation.
         if progress.confirms && !self.has_chosen_name {
             let first = self
                 .taken
@@ -203,6 +205,7 @@ impl ReaderCalls {
                 .take_while(|taken| taken.number < written.end)
                 .for_each(Taken::confirm);
         }
+        // A reader that does not confirm also moves past events that were dropped unread. Those are not delivered.
         while let Some(next) = self.taken.get_mut(self.handled)
             && next.number < progress.unhandled
             && (next.number >= progress.oldest || progress.confirms)
@@ -211,12 +214,14 @@ impl ReaderCalls {
             self.handled += 1;
         }
         let mut lost = Vec::new();
+        // A call that was only written can still be handed back, so it stays as long as its event.
         while let Some(first) = self.taken.front()
             && (first.number < progress.oldest || (progress.confirms && self.handled > 0))
         {
             let first = self.taken.pop_front().expect("`front` has found a call");
             match (self.handled.checked_sub(1), first.call) {
                 (Some(handled), _) => self.handled = handled,
+                // The log has dropped the event before the reader handled it, so the message is offered again.
                 (None, TakenCall::Message(message)) => lost.push(repeat(*message)),
                 (None, TakenCall::Request(_)) => {}
             }

@@ -148,6 +148,7 @@ impl Claims {
             claim.show_in(reading);
             return Ok(events);
         }
+        // Refuse early if possible. The table cannot stay locked across the wait, so it is checked again below.
         drop(self.admit()?);
         let number = next_id();
         let hub = Hub::new(
@@ -160,6 +161,7 @@ impl Claims {
         // The first claimant learns from the response why the role cannot be claimed.
         tokio::select! {
             biased;
+            // A finished future must not be polled again, so `run` gets the guard in a new one.
             locked = &mut locking => locking = ready(Ok(locked?)).boxed(),
             _ = queued => {}
         }
@@ -195,6 +197,7 @@ impl Claims {
         }
         state.expires_at = claim.options.expiry();
         let remaining = state.lock.as_deref().map(LockGuard::remaining);
+        // The program's lease must end before the node's own, and before the claim expires.
         let valid = remaining.unwrap_or_default().min(claim.options.lease);
         let fence = state.lock.as_deref().map(LockGuard::fence);
         let fence = fence.filter(|_| !valid.is_zero());
@@ -283,6 +286,7 @@ impl Claims {
         let asked = self.node.lock(hub.role.as_str()).lease(options.lease);
         let hub = Arc::clone(hub);
         let tell = move |wait| {
+            // Dropping the sender resolves `queued`.
             lock(&queuing).take();
             let notice = match wait {
                 LockWait::Queued => return,
@@ -354,6 +358,7 @@ impl Claims {
         let lost = owned.lost();
         let fence = owned.fence();
         lock(&claim.state).lock = Some(Arc::clone(&owned));
+        // The reader must learn its fence before it gets the first message as the owner.
         announce(&claim.hub, NoticeKind::Owner { fence });
         claim.hub.attach(owned, multicasts, calls);
         Ok(lost.await)
@@ -400,6 +405,7 @@ impl Claim {
             tokio::select! {
                 biased;
                 changed = self.hub.pump(status) => status = changed,
+                // A renewal may have moved the deadline meanwhile, so a renewed claim checks it again.
                 () = ends => if !self.options.is_renewed {
                     return;
                 },

@@ -204,6 +204,7 @@ impl Hub {
         // A call whose event is dropped before it counts as handled would be repeated.
         program.advance(id.reader);
         program.backlog.forget_handled(id);
+        // Dropping the events lets the reader's calls among them be forgotten too.
         program.advance(id.reader);
         state.wake();
         true
@@ -228,6 +229,7 @@ impl Hub {
     /// Ends the readers that have not reconnected in time.
     pub(crate) fn expire(&self, now: Instant) {
         let mut state = self.state();
+        // A claim has its own deadline, and its reader lasts as long as the claim.
         if !matches!(self.audience, Audience::Claimant(_)) {
             self.remove_absent(&mut state, |since| now >= since + RECONNECT_GRACE);
         }
@@ -374,6 +376,7 @@ impl Hub {
             format: reading.format(),
             releases: reading.releases,
         };
+        // The client protocol has heartbeats for the whole connection, so its streams need no keep-alive.
         if connection.format == Format::Batches {
             let rest = stream::poll_fn(move |cx| connection.poll_next(cx));
             return stream::iter([first]).chain(rest).boxed();
@@ -447,6 +450,7 @@ impl Hub {
             .expect("a program outlives its readers");
         program.put_back_unconfirmed(reader);
         program.calls.remove(&reader);
+        // A reader that is about to join may be relying on the program's subscription.
         let is_last = program.backlog.reader_count() == 1 && program.joiners == 0;
         program.backlog.remove(reader, is_last);
         self.count_losses_of(program);
@@ -459,6 +463,7 @@ impl Hub {
 
     /// Forgets the readers of the logs that have been unread for longest, beyond the limit.
     fn make_room(&self, state: &mut State) {
+        // Every unread log has an absent reader, so this cheap test usually saves the scan.
         if state.readers.len() - state.connected_readers() <= UNREAD_LOGS_MAX {
             return;
         }
@@ -512,6 +517,7 @@ impl Joiner {
             program.multicasts = multicasts;
         }
         let tag = match hub.audience {
+            // A claimant that resumes sends only an event id, by whose tag its claim is found.
             Audience::Claimant(claim) => claim,
             _ => next_id(),
         };
@@ -521,6 +527,7 @@ impl Joiner {
             cursor,
             reading.format(),
             greeting,
+            // A new reader with a last id has failed to resume, so it may have missed any number of events.
             reading.last_id.is_some(),
         );
         for predecessor in succeeded {
@@ -619,6 +626,7 @@ impl Connection {
         let was_full = program.calls.get(&reader).is_some_and(ReaderCalls::is_full);
         let next = program.backlog.read(self.cursor, self.format, cx.waker());
         program.advance(reader);
+        // The pump does not poll for a full reader's calls, so it has to be told of the room.
         if was_full && next.is_ready() {
             state.wake();
         }
@@ -631,6 +639,7 @@ impl Drop for Connection {
         let reader = self.cursor.reader;
         let mut state = self.hub.state();
         let program = state.program_of(reader);
+        // A reader that has resumed or handed back its events is no longer served by this connection.
         let Some(program) = program.filter(|own| own.backlog.is_current(self.cursor)) else {
             return;
         };

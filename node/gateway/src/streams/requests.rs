@@ -84,6 +84,7 @@ impl Load {
         Workload {
             hangs: hangs || (is_stalled && state.unanswered_count > 0),
             requests: state.open.len(),
+            // A reader that is stuck has no new measurement, so the time without progress counts as its pace.
             pace: state.pace.max(stalled_for).max(PACE_MIN),
         }
     }
@@ -176,6 +177,7 @@ impl Requests {
 
     /// Fails the requests of a reader that has gone.
     pub(crate) fn fail_all_of(&self, load: &Load) {
+        // `remove` takes the same lock, so the loop runs over a copy.
         let open = lock(&load.0).open.clone();
         open.into_iter()
             .for_each(|number| drop(self.remove(number)));
@@ -197,6 +199,7 @@ impl Requests {
         };
         let mut tables = lock(&self.0);
         let mut state = lock(&load.0);
+        // A reader that has answered anything else meanwhile is alive, and has only ignored this request.
         if state.replies == replies {
             state.unanswered_count = state.unanswered_count.saturating_add(1);
             if let Some((earlier, _)) = state.unanswered.replace((number, Instant::now())) {

@@ -52,6 +52,7 @@ impl Receipts {
 impl Backlog {
     /// Sends an acknowledgement as soon as the program has all events so far.
     pub(crate) fn acknowledge(&mut self, mut ack: DeferredAck) {
+        // If no reader is awaited, the ack is dropped here, which sends it.
         if !self.receipts.awaited.is_empty() {
             ack.delay_shutdown();
             self.receipts.acks.push_back((self.last_serial, ack));
@@ -114,6 +115,7 @@ impl Backlog {
         let first = awaited.map(|reader| self.first_serial(*reader)).min();
         let acks = &mut self.receipts.acks;
         let settled = acks.partition_point(|(serial, _)| *serial < first.unwrap_or(u64::MAX));
+        // Dropping an ack sends it.
         acks.drain(..settled);
         if !self.receipts.fetches.is_empty() && !self.is_behind() {
             self.receipts.fetches.clear();
@@ -160,6 +162,7 @@ impl Backlog {
         {
             let before = absence.window_bytes;
             absence.window_bytes += window_bytes;
+            // Only the event that crosses the limit lists the reader, so the hub removes it once.
             if (before..absence.window_bytes).contains(&OWED_BYTES_MAX) {
                 self.receipts.overrun.push(reader);
             }

@@ -64,6 +64,7 @@ impl Backlog {
             .readers
             .get_mut(&id.reader)
             .expect("the hub has checked the id's reader");
+        // This invalidates the former connection's cursor. Woken below, that connection ends its stream.
         reader.connection += 1;
         reader.next = reader.resumable.max(id.number + 1);
         let log = self
@@ -167,6 +168,7 @@ impl Backlog {
     pub(crate) fn unread_logs(&self) -> impl Iterator<Item = (Instant, Vec<u64>)> {
         self.logs.values().filter_map(|log| {
             let mut times = log.readers.iter().map(|reader| self.absences.get(reader));
+            // One connected reader ends the fold with `None`, which leaves the log out.
             let since = times.try_fold(None, |last, own| Some(last.max(Some(own?.since))))??;
             Some((since, Vec::from_iter(log.readers.iter().copied())))
         })
@@ -196,6 +198,7 @@ impl Backlog {
 
     /// Begins a holder's log with what its predecessors have not handled. Returns the number of its first event.
     fn begin_own_log(&mut self, number: u64, selection: &Selection, confirms: bool) -> u64 {
+        // Each log has its own numbers. Serials merge the predecessors' events in order, and without duplicates.
         let mut inherited: BTreeMap<u64, Entry> = BTreeMap::new();
         let mut missed = 0;
         for predecessor in self.predecessors(selection, confirms) {
@@ -323,6 +326,7 @@ impl Backlog {
                     .get_mut(&number)
                     .expect("the reader was listed from `absences`");
                 absence.is_owed = true;
+                // Only a vacant position is still owed its old events. Otherwise the stand-in has accounted for them.
                 absence.owed_from = if absence.is_vacant { 0 } else { end };
                 absence.window_bytes = 0;
                 self.review(number);

@@ -78,6 +78,7 @@ impl Hub {
             let program = state
                 .program_of(reader)
                 .expect("an overrun reader stays until this pass removes it");
+            // Removing a claimant's reader would leave its claim without a program.
             if matches!(self.audience, Audience::Claimant(_)) {
                 program.backlog.stop_waiting_for(reader);
             } else {
@@ -177,6 +178,7 @@ impl Pump<'_> {
     fn take_multicasts(&mut self, cx: &mut Context<'_>) -> bool {
         for _ in 0..ITEMS_PER_PASS {
             let program = &mut *self.program;
+            // Until the first reader has joined, there is no log, and a multicast would be acknowledged unread.
             let is_held_up =
                 program.obstacles > 0 || program.backlog.is_empty() || program.backlog.is_behind();
             let Some(inbox) = program.multicasts.as_mut().filter(|_| !is_held_up) else {
@@ -185,6 +187,7 @@ impl Pump<'_> {
             let Poll::Ready(Some(item)) = inbox.poll_relayed(cx) else {
                 return false;
             };
+            // The ack covers all events so far, so it is queued only after this item's event.
             let ack = inbox.take_ack();
             self.on_item(item, cx);
             if let Some(ack) = ack {
@@ -287,6 +290,7 @@ impl Pump<'_> {
         tokio::spawn(async move {
             let mut loading = pin!(load(large));
             let in_time = timeout(OVERTAKEN_AFTER, &mut loading).await.ok();
+            // A payload that has timed out stops being an obstacle at once, and must not be subtracted twice.
             let is_obstacle = in_time.is_some();
             let (event, mut ack) = match in_time {
                 Some(loaded) => loaded,
