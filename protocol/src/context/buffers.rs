@@ -128,6 +128,7 @@ impl Buffer {
         };
         hole.messages.first = hole.messages.first.min(messages.first);
         hole.messages.last = hole.messages.last.max(messages.last);
+        // A hole has one reason, and `Superseded` would hide that some of its messages are really lost.
         if reason == LagReason::Evicted {
             hole.reason = reason;
         } else if let Delivery::Messages { batch, .. } = part {
@@ -207,6 +208,7 @@ impl Context {
         let Some(buffer) = self.buffers.0.get_mut(&inbox) else {
             return false;
         };
+        // The flow does not wait for a stalled inbox, so its receipt cannot promise even a part that fits.
         if buffer.cause != Cause::Chosen && ticket_of(&mut part).is_some() {
             self.notices.push_back(Notice::Skipped(key, span_of(&part)));
         }
@@ -222,6 +224,7 @@ impl Context {
         let mut part = match part {
             Delivery::Chunk { .. } if buffer.cut.contains(&key) => return true,
             Delivery::LargeEnd { .. } if buffer.cut.remove(&key) => return true,
+            // A payload cannot continue after a hole, so its reader gets an early end, and the real one is dropped.
             Delivery::Chunk { flow, .. } if !fits => {
                 buffer.cut.insert(key);
                 let end = LargeEnd::Lagged;
@@ -230,6 +233,7 @@ impl Context {
             Delivery::Chunk { .. } | Delivery::LargeEnd { .. } | Delivery::Unannounced { .. } => {
                 part
             }
+            // While a hole is unreported, even a part that fits is left out, or it would overtake the report.
             _ if fits && buffer.holes.is_empty() => part,
             Delivery::Messages { ref batch, .. } if batch.has_requests() => return false,
             _ => {
@@ -288,6 +292,7 @@ impl Context {
                     ..
                 }
             ) && buffer.bytes == 0
+                // The rest of a payload that was cut short must still be kept from the inbox.
                 && buffer.cut.is_empty()
         };
         if self.buffers.0.get(&inbox).is_some_and(is_caught_up) {

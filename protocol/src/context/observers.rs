@@ -101,6 +101,7 @@ impl Context {
         let told = self.copies.dropping.entry(to.node).or_default();
         let before = told.len();
         told.extend(names);
+        // These reports go into a session that is already full, so each name gets one until a copy fits again.
         if told.len() > before {
             let head = DataHead::CopiesDropped { role: role.clone() };
             self.push(to, &head, Bytes::new(), Cargo::Plain);
@@ -198,6 +199,7 @@ impl Context {
     ) {
         for &inbox in inboxes {
             let mut parts = Vec::new();
+            // An observer may have ended since its large payload began.
             if self.group.inboxes.contains_key(&inbox) {
                 self.select(inbox, key, copy.clone(), &mut parts);
             }
@@ -209,6 +211,7 @@ impl Context {
 
     /// An origin has dropped copies, from one to this role on.
     pub(crate) fn on_copies_dropped(&mut self, from: Origin, role: &RoleName) {
+        // The report does not say which copies are missing, so any of the origin's payloads may lack a chunk.
         self.cut_copied(|key| key.origin() == from, LargeEnd::Lagged);
         let origin = from.node;
         for inbox in self.group.own_observers(role) {

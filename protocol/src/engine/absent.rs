@@ -73,9 +73,11 @@ impl Absent {
             return;
         }
         if self.sent.len() >= ROLES_MAX && !self.sent.contains_key(role) {
+            // The latest time stands in for all forgotten roles, which can cause a false report but hides no loss.
             self.sent_to_others = self.sent.values().copied().max();
             self.sent.clear();
         }
+        // Further sends within this period are not noted, so the time has to cover them.
         self.sent.insert(role.clone(), now + SEND_NOTED_FOR);
     }
 
@@ -180,6 +182,7 @@ impl Engine {
     pub(super) fn on_member_down(&mut self, now: Time, node: NodeId) {
         let known = self.cx.group.latest_registration(node);
         self.absent.begin(now, node, known);
+        // The count still includes that member, so two means that this node is left alone.
         if self.cx.group.holder_count(&self.absent.everyone) <= 2 {
             self.absent.uninformed_since.get_or_insert(now);
         }
@@ -304,6 +307,7 @@ impl Engine {
         let Some((missed, epoch)) = missed.zip(self.cx.group.live_epoch(node)) else {
             return;
         };
+        // A node of an earlier revision does not know this frame.
         if missed.is_empty() || !self.cx.group.has_revision(node, epoch, 2) {
             return self.forget_absence(node);
         }
@@ -313,6 +317,7 @@ impl Engine {
                 role: role.clone(),
                 ago_ms: now.since(*at).as_millis() as u64,
             };
+            // The session keeps the order, so the last frame's acknowledgement shows that the member has them all.
             let is_last = index + 1 == missed.len();
             let cargo = if is_last {
                 Cargo::PassedOver
@@ -348,6 +353,7 @@ impl Engine {
                 && (had_joined && now.since(inbox.opened) >= ago
                     || inbox.announced.is_some_and(has_left_sender_out))
                 && !name.as_str().starts_with(INTERNAL_PREFIX)
+                // A guest must not cause reports of loss for roles to which it may not send.
                 && may.send_to(role.unwrap_or(&name))
         };
         for inbox in Vec::from_iter(inboxes.into_iter().filter(is_concerned)) {
