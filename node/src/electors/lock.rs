@@ -133,6 +133,7 @@ impl Lock {
                     Some(Ownership::NoQuorum) => LockWait::NoQuorum,
                     None => return Err(claim.refusal().unwrap_or(core.closed_reason().into())),
                 };
+                // The tasks behind this one have no claim, and learn only from here why they wait.
                 place.line.status.send_replace(status);
                 tell(status);
             };

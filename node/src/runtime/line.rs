@@ -85,6 +85,7 @@ impl Line {
             }
             let now = Instant::now();
             looked_at = Some(now);
+            // Those that were just woken can be passed after `POLLED_WITHIN`, so the pause must not grow.
             time = if place.wake_those_ahead(now) {
                 POLLED_WITHIN
             } else {
@@ -167,6 +168,7 @@ impl Place<'_> {
 
 impl Waiter {
     fn rouse(&mut self, now: Instant) -> Option<Waker> {
+        // The first unanswered wake counts, or frequent wakes would keep a waiter from ever becoming dormant.
         self.woken_at.get_or_insert(now);
         self.waker.take()
     }
@@ -178,6 +180,7 @@ impl Drop for Turn<'_> {
         let mut waiters = line.waiters();
         let own = waiters.by_number.remove(&number);
         let mut behind = waiters.by_number.range_mut(number..);
+        // A dormant waiter would not use the turn.
         let next = behind.find(|(_, other)| !other.is_dormant);
         let next = next.and_then(|(_, next)| next.waker.take());
         drop(waiters);

@@ -119,6 +119,7 @@ impl Spool {
     pub(crate) async fn written(&self) {
         let end = self.state().queued_bytes;
         loop {
+            // Created before the check, so that a write in between is not missed.
             let progressed = self.progressed.notified();
             if self.state().done_bytes >= end {
                 return;
@@ -144,7 +145,9 @@ impl Spool {
                 .queue
                 .pop_front();
             let text = text.expect("only this thread takes from the queue");
+            // The lock is not held here, because this write blocks for as long as the reader stalls.
             let written = (self.write)(&text);
+            // The report is a line of the log too. On a broken stream it would be dropped and reported for ever.
             if written.is_ok() {
                 self.report_drops();
             }

@@ -92,6 +92,7 @@ impl WaitingCalls {
     pub(crate) fn add(&self, subscription: InboxId) {
         let mut state = self.lock();
         state.calls.add(subscription);
+        // The new subscription may have taken over sticky keys whose calls are waiting.
         if state.calls.has_keyed() {
             wake_all(state);
         }
@@ -109,6 +110,7 @@ impl WaitingCalls {
         let mut state = self.lock();
         state.idle.remove(&subscription);
         state.calls.remove(subscription);
+        // Its sticky keys move to the other subscriptions, which may be idle.
         if state.calls.has_keyed() {
             wake_all(state);
         }
@@ -160,6 +162,7 @@ fn wake_all(mut state: MutexGuard<'_, State>) {
         return;
     }
     let idle = std::mem::take(&mut state.idle);
+    // A woken subscription takes this lock first.
     drop(state);
     idle.into_values().for_each(Waker::wake);
 }

@@ -271,8 +271,10 @@ impl Subscription {
 
     #[inline]
     fn poll_fairly(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+        // A subscription that always has a message would otherwise never yield to other tasks.
         let budget = ready!(coop::poll_proceed(cx));
         let next = match self.inbox.next_of_batch() {
+            // The usual multicast needs none of the checks in `poll_wanted`.
             Some(message)
                 if message.responder.is_none()
                     && message.payload.len() <= self.bytes_max
@@ -382,6 +384,7 @@ impl Subscription {
             Ok(message)
         };
         if self.inbox.defers_acks {
+            // Dropping the ack sends it, which is safe once a skip has been reported.
             self.inbox.deferred = None;
         }
         item

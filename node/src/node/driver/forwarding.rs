@@ -170,6 +170,7 @@ impl Driver {
                     message.give_up("this node may not send it to another one");
                 }
                 Some(_) => kept.push_back(next),
+                // Handed back now, this call could overtake the messages that are about to be forwarded.
                 None if !messages.is_empty() => {
                     kept.push_back(next);
                     break;
@@ -220,6 +221,7 @@ impl Driver {
                             refused.push(message);
                         }
                     }
+                    // The message may have arrived, so sending it again could deliver it twice.
                     _ => (message.into_message()).give_up("the next holder has not confirmed it"),
                 }
             }

@@ -109,6 +109,7 @@ impl Driver {
         };
         let calls = &self.inboxes.shared_calls.queues[&queue];
         let all_hang = calls.present > 0 && calls.ready == 0;
+        // A sticky key or a narrowed address ties the call to this holder.
         let may_move = key.is_none()
             && matches!(
                 call,
@@ -240,6 +241,7 @@ impl Driver {
         if !calls.is_empty() {
             let shared = &mut self.inboxes.shared_calls;
             shared.queues[&queue].waiting.put_back(calls);
+            // The review checks whether the queue really is deserted, and forgets it otherwise.
             shared.note_deserted(queue);
         }
     }
@@ -295,6 +297,7 @@ impl Driver {
             return;
         };
         let calls = calls.into_iter().map(Arrival::from).collect();
+        // The role may have been dropped and taken up again, so the calls' former queue may be gone.
         let queue = self.engine.inbox_for_calls(&role);
         let is_open = |queue: &InboxId| self.inboxes.shared_calls.has_queue(*queue);
         match queue.filter(|queue| is_open(queue) && !self.shared.is_stopping()) {

@@ -22,6 +22,7 @@ pub(super) fn from_bytes<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Why> 
     };
     let mut deserializer = postcard::Deserializer::from_bytes(payload);
     let value = T::deserialize(level.wrap(&mut deserializer));
+    // This comes first, because postcard reports the limit as just another malformed value.
     if is_too_deep.get() {
         return Err(Why::TooDeep);
     }
