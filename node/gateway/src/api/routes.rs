@@ -1,6 +1,6 @@
 //! The one table of routes, from which dispatch, the allowed methods, the rights and the OpenAPI document all follow.
 //!
-//! To add an option, list it in its route, read it in the route's handler, and describe it in `docs/http.md`.
+//! To add an option, describe it in its route and read it in the route's handler. The OpenAPI document then lists it.
 
 mod kept;
 mod parameters;
