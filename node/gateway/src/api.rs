@@ -73,7 +73,7 @@ const NODE: HeaderName = HeaderName::from_static("rolecast-node");
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// What a handler returns.
-pub(crate) type Answer = Result<Response<Body>, Problem>;
+pub(crate) type ApiResult = Result<Response<Body>, Problem>;
 
 /// A request that was authorized, as its handler gets it.
 pub(crate) struct Call<'a> {
@@ -405,7 +405,7 @@ impl Api {
         [self.readers.all(), self.claims.all()].concat()
     }
 
-    pub(crate) async fn handle(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn handle(&self, call: Call<'_>) -> ApiResult {
         let _sending = match (call.client, call.route.need) {
             (Client::Visitor(token), Need::Right(Right::Send)) => {
                 Some(self.visitors.admit_send(token)?)

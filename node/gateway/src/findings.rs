@@ -95,7 +95,7 @@ pub struct Report {
 
 /// What the mesh has answered.
 #[derive(Debug, Default)]
-struct Answers {
+struct Survey {
     now_ms: u64,
     members: Vec<Member>,
     /// The nodes that have a link to this one, and at whose advertised addresses nothing answers.
@@ -187,32 +187,32 @@ impl Examiner {
     /// `elsewhere` gives the programs of other machines, each with its `host`.
     pub async fn examine(&self, elsewhere: impl Future<Output = Vec<Value>>) -> Report {
         let node = &self.node;
-        let (mut answers, queues, programs, elsewhere) = tokio::join!(
+        let (mut survey, queues, programs, elsewhere) = tokio::join!(
             self.ask_seats(),
             node.queues(),
             self.programs.all(),
             elsewhere
         );
-        let seats = answers.electors.iter().map(|elector| elector.seat);
+        let seats = survey.electors.iter().map(|elector| elector.seat);
         let clock = async |seat| Some((seat, node.elector_clock_ahead_ms(seat).await?));
         let (clocks, kept, schedules, undialable) = tokio::join!(
             join_all(seats.map(clock)),
-            self.ask_kept(&answers.keepers),
-            self.ask_schedules(&answers.keepers),
-            addresses::undialable(&answers.members)
+            self.ask_kept(&survey.keepers),
+            self.ask_schedules(&survey.keepers),
+            addresses::undialable(&survey.members)
         );
-        answers.undialable = undialable;
-        answers.held_roles = self.count_held_roles().await;
-        answers.clocks = clocks.into_iter().flatten().collect();
-        answers.kept = kept;
-        answers.schedules = schedules;
+        survey.undialable = undialable;
+        survey.held_roles = self.count_held_roles().await;
+        survey.clocks = clocks.into_iter().flatten().collect();
+        survey.kept = kept;
+        survey.schedules = schedules;
         self.history.sample(&queues);
-        answers.earlier_attempts = self.history.earlier_attempts();
-        answers.queues = queues.iter().map(Queue::from).collect();
-        answers.machine.programs = programs.unwrap_or_default();
-        answers.machine.programs.extend(elsewhere);
+        survey.earlier_attempts = self.history.earlier_attempts();
+        survey.queues = queues.iter().map(Queue::from).collect();
+        survey.machine.programs = programs.unwrap_or_default();
+        survey.machine.programs.extend(elsewhere);
         let expired = self.history.expired_credentials(node).await;
-        answers.expired_credentials = expired
+        survey.expired_credentials = expired
             .into_iter()
             .map(|credential| credential.name)
             .collect();
@@ -220,10 +220,10 @@ impl Examiner {
             member.daemon.is_none() && (self.started.is_some() || member.link != "self")
         };
         Report {
-            findings: findings_of(&answers),
-            nodes: answers.members.iter().filter(is_counted).count(),
-            electors: answers.electors.len(),
-            keepers: answers.keepers.len(),
+            findings: findings_of(&survey),
+            nodes: survey.members.iter().filter(is_counted).count(),
+            electors: survey.electors.len(),
+            keepers: survey.keepers.len(),
         }
     }
 
@@ -242,7 +242,7 @@ impl Examiner {
     }
 
     /// Asks the electors and keepers, and adds what the node knows without asking.
-    async fn ask_seats(&self) -> Answers {
+    async fn ask_seats(&self) -> Survey {
         let node = &self.node;
         let start = OptionFuture::from(self.start_check.as_ref().map(StartCheck::run));
         let (electors, mut keepers, start) = tokio::join!(node.electors(), node.keepers(), start);
@@ -259,7 +259,7 @@ impl Examiner {
         }
         let members = node.members_with(|_, _| false).await;
         let members = Vec::from_iter(members.iter().map(Member::from));
-        Answers {
+        Survey {
             now_ms: unix_ms(),
             electors: (electors.iter().map(|elector| Elector::new(elector, ""))).collect(),
             keepers: keepers.iter().map(Keeper::from).collect(),
@@ -267,7 +267,7 @@ impl Examiner {
             lost_seats: self.history.lost_seats(),
             machine: self.inspect_machine(&members, start.unwrap_or_default()),
             members,
-            ..Answers::default()
+            ..Survey::default()
         }
     }
 
@@ -319,9 +319,9 @@ impl Examiner {
     }
 }
 
-fn obstacle_in(answers: &Answers) -> Option<String> {
+fn obstacle_in(survey: &Survey) -> Option<String> {
     // The check needs no token, so it names no file.
-    if !answers.machine.refusals.is_empty() {
+    if !survey.machine.refusals.is_empty() {
         return Some(
             "This node has refused a changed file, which `rolecast doctor` names.".to_owned(),
         );
@@ -329,12 +329,12 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
     // Open links outlast their certificates, but new ones fail.
     let has_expired = |member: &Member| {
         let expires_ms = member.certificate_expires_unix_ms;
-        expires_ms.is_some_and(|expires_ms| expires_ms <= answers.now_ms)
+        expires_ms.is_some_and(|expires_ms| expires_ms <= survey.now_ms)
     };
-    if answers.members.iter().any(has_expired) {
+    if survey.members.iter().any(has_expired) {
         return Some("The certificate of a node, or its CA, has expired.".to_owned());
     }
-    match answers.machine.start {
+    match survey.machine.start {
         StartVerdict::Starts => {}
         StartVerdict::Fails(_) => {
             return Some(
@@ -345,21 +345,21 @@ fn obstacle_in(answers: &Answers) -> Option<String> {
             return Some("This node cannot read its files at present.".to_owned());
         }
     }
-    let mut found = machine::alone(answers);
-    found.extend(seats::absent_electors(answers));
-    found.extend(seats::absent_keepers(answers));
-    found.extend(claims::two_stores(answers));
-    found.extend(claims::seats_claimed_twice(answers));
-    let full = seats::without_room(answers);
+    let mut found = machine::alone(survey);
+    found.extend(seats::absent_electors(survey));
+    found.extend(seats::absent_keepers(survey));
+    found.extend(claims::two_stores(survey));
+    found.extend(claims::seats_claimed_twice(survey));
+    let full = seats::without_room(survey);
     // If most keepers are full, nothing is stored anyway, and restarts are the way to raise `store-max`.
-    if 2 * full.len() < answers.keepers.len() {
+    if 2 * full.len() < survey.keepers.len() {
         found.extend(full);
     }
     let first = found.into_iter().next().map(|finding| finding.problem);
-    first.or_else(|| seats::cut_link(answers))
+    first.or_else(|| seats::cut_link(survey))
 }
 
-fn findings_of(answers: &Answers) -> Vec<Finding> {
+fn findings_of(survey: &Survey) -> Vec<Finding> {
     let rules = [
         machine::lost_address,
         machine::alone,
@@ -402,7 +402,7 @@ fn findings_of(answers: &Answers) -> Vec<Finding> {
         schedules::refused,
         schedules::overrunning,
     ];
-    let mut found = Vec::from_iter(rules.iter().flat_map(|rule| limited(rule(answers))));
+    let mut found = Vec::from_iter(rules.iter().flat_map(|rule| limited(rule(survey))));
     found.sort_by_key(|finding| finding.severity);
     found
 }

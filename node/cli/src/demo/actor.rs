@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::demo::journal::{Journal, write_payload};
-use crate::demo::orders::{Answer, Order, Report, SECRET_VARIABLE};
+use crate::demo::orders::{HolderAnswer, Order, Report, SECRET_VARIABLE};
 use crate::mesh::session::in_runtime;
 use crate::terminal::failure::Failure;
 
@@ -227,7 +227,7 @@ impl Actor {
         let answers = if all {
             let answers = channel.request_all(question).await;
             let answers = answers.map_err(|error| error.to_string())?.collect().await;
-            let answers = answers.into_iter().map(|answer| Answer {
+            let answers = answers.into_iter().map(|answer| HolderAnswer {
                 node: answer.node.to_hex(),
                 said: answer.result.map(text).map_err(|why| why.to_string()),
             });
@@ -235,7 +235,7 @@ impl Actor {
         } else {
             let reply = channel.request(question).await;
             let reply = reply.map_err(|error| error.to_string())?;
-            vec![Answer {
+            vec![HolderAnswer {
                 node: reply.node.to_hex(),
                 said: Ok(text(reply.payload)),
             }]

@@ -117,7 +117,7 @@ pub(crate) enum Report {
     /// A request has been answered, or not.
     Answers {
         /// The answers.
-        answers: Vec<Answer>,
+        answers: Vec<HolderAnswer>,
         /// How long it took, in microseconds.
         took_us: u64,
     },
@@ -145,7 +145,7 @@ pub(crate) enum Report {
 
 /// One holder's answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Answer {
+pub(crate) struct HolderAnswer {
     /// The holder's id, as hexadecimal digits.
     pub(crate) node: String,
     /// What it said, or why it said nothing.

@@ -12,15 +12,15 @@ use crate::terminal::output::Output;
 
 /// Answers requests.
 pub(crate) struct Answerer {
-    answer: Answer,
+    source: AnswerSource,
     /// The headers of every reply.
     headers: Headers,
     output: Output,
 }
 
-/// What the answer is.
+/// Where the answer comes from.
 #[derive(Clone)]
-enum Answer {
+enum AnswerSource {
     /// There is none: the request is refused.
     Refusal,
     /// Always this text.
@@ -39,12 +39,12 @@ struct CommandLine {
 impl Answerer {
     /// Refuses every request.
     pub(crate) fn refuse(output: &Output) -> Self {
-        Answerer::new(Answer::Refusal, output)
+        Answerer::new(AnswerSource::Refusal, output)
     }
 
     /// Answers with a text.
     pub(crate) fn text(text: String, output: &Output) -> Self {
-        Answerer::new(Answer::Text(text.into()), output)
+        Answerer::new(AnswerSource::Text(text.into()), output)
     }
 
     /// Answers with what a command line writes when the request is its input.
@@ -54,12 +54,12 @@ impl Answerer {
             at_once: Arc::new(Semaphore::new(COMMANDS_MAX)),
             waiting: Arc::new(Semaphore::new(WAITING_KB_MAX as usize)),
         };
-        Answerer::new(Answer::Command(Arc::new(command)), output)
+        Answerer::new(AnswerSource::Command(Arc::new(command)), output)
     }
 
-    fn new(answer: Answer, output: &Output) -> Self {
+    fn new(source: AnswerSource, output: &Output) -> Self {
         Answerer {
-            answer,
+            source,
             headers: Headers::new(),
             output: output.clone(),
         }
@@ -72,9 +72,9 @@ impl Answerer {
 
     /// Answers one request; waits while far too many wait for a command to end.
     pub(crate) async fn answer(&self, request: Request) {
-        match &self.answer {
-            Answer::Refusal => {}
-            Answer::Text(text) => {
+        match &self.source {
+            AnswerSource::Refusal => {}
+            AnswerSource::Text(text) => {
                 // The caller may be gone, and then needs no answer.
                 let _ = request
                     .responder
@@ -82,7 +82,7 @@ impl Answerer {
                     .headers(&self.headers)
                     .await;
             }
-            Answer::Command(command) => {
+            AnswerSource::Command(command) => {
                 let kilobytes = u32::try_from(request.payload.len() >> 10).unwrap_or(u32::MAX);
                 let room = (kilobytes + REQUEST_KB_MIN).min(WAITING_KB_MAX);
                 let waiting = Arc::clone(&command.waiting);

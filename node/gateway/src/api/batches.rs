@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::kept::{Storing, unchecked_message_options};
 use super::queues::End;
 use super::sending::{Deadlines, Multicasting};
-use super::{Answer, Api, Call, unsorted_object};
+use super::{Api, ApiResult, Call, unsorted_object};
 use crate::describe::sending::{SentToAll, SentToKeepers};
 use crate::frames::batch::{self, BATCH};
 use crate::http::body::{self, BODY_BYTES_MAX};
@@ -159,7 +159,7 @@ struct Checked {
 }
 
 impl Api {
-    pub(super) async fn send_many(&self, mut call: Call<'_>) -> Answer {
+    pub(super) async fn send_many(&self, mut call: Call<'_>) -> ApiResult {
         let role = call.destination()?;
         let mut keep = unchecked_message_options(&call.query, &call.parts.headers)?;
         let turn = call.body.take_turn();
@@ -243,7 +243,7 @@ impl Api {
         ))
     }
 
-    pub(super) async fn end_many(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn end_many(&self, call: Call<'_>) -> ApiResult {
         let (batch, _permit) = read::<JobEnds>(call.body, &self.budget).await?;
         let ends = each_checked(batch.jobs, |end| {
             Ok((
@@ -259,7 +259,7 @@ impl Api {
         Ok(unsorted_object(&EndResults::of(ended)))
     }
 
-    pub(super) async fn reply_many(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn reply_many(&self, call: Call<'_>) -> ApiResult {
         let (batch, _permit) = read::<Replies>(call.body, &self.budget).await?;
         let replies = each_checked(batch.replies, |reply| {
             let payload = payload(reply.payload, reply.payload_hex)?;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::api::access::Client;
 use crate::api::kept;
 use crate::api::kept::ConsumerTake;
-use crate::api::{Answer, Api, Call, NODE, accepts, no_content, object, raw};
+use crate::api::{Api, ApiResult, Call, NODE, accepts, no_content, object, raw};
 use crate::describe::jobs::{ListedJob, ListedJobs, Queue, Queues, TakenJob, TakenJobs};
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
@@ -47,7 +47,7 @@ pub(super) enum End {
 }
 
 impl Api {
-    pub(super) async fn queues(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn queues(&self, call: Call<'_>) -> ApiResult {
         let (after, limit) = call.query.page()?;
         let after = after.as_ref().map_or("", |name| name.as_str());
         let (queues, next) = self.node.queues_after(after, limit).await;
@@ -55,7 +55,7 @@ impl Api {
         Ok(object(&Queues { queues, next }))
     }
 
-    pub(super) async fn queue(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn queue(&self, call: Call<'_>) -> ApiResult {
         let name = call.role()?;
         let queues = self.node.queues().await;
         let Some(queue) = queues.iter().find(|queue| queue.name == name.as_str()) else {
@@ -65,14 +65,14 @@ impl Api {
         Ok(object(&Queue::from(queue)))
     }
 
-    pub(super) async fn take(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn take(&self, call: Call<'_>) -> ApiResult {
         let wants_bytes = accepts(&call.parts.headers, "application/octet-stream");
         let describe = |number, job: &Job| job_response(number, job, wants_bytes);
         self.take_jobs(call, 1, describe, |mut one| one.remove(0))
             .await
     }
 
-    pub(super) async fn take_many(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn take_many(&self, call: Call<'_>) -> ApiResult {
         let count = call.query.number("count")?;
         let Some(count @ 1..=COUNT_MAX) = count else {
             let detail = format!("say how many jobs to take at most: count is 1 to {COUNT_MAX}");
@@ -89,7 +89,7 @@ impl Api {
         count: usize,
         describe: impl Fn(u64, &Job) -> T + Copy,
         respond: impl FnOnce(Vec<T>) -> Response<Body>,
-    ) -> Answer {
+    ) -> ApiResult {
         let query = &call.query;
         let options = take_options(query, count, call.wait()?)?;
         let mut worker = worker_of(&call)?;
@@ -174,7 +174,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn heartbeat(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn heartbeat(&self, call: Call<'_>) -> ApiResult {
         let number = call.number(0)?;
         let wait = call.wait()?;
         let until = Instant::now() + wait;
@@ -232,7 +232,7 @@ impl Api {
         Ok(attempt)
     }
 
-    pub(super) async fn read_part(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn read_part(&self, call: Call<'_>) -> ApiResult {
         let part = self
             .jobs
             .part(call.number(0)?, call.number(1)?, call.wait()?);
@@ -245,14 +245,14 @@ impl Api {
         Ok(response)
     }
 
-    pub(super) async fn list_jobs(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn list_jobs(&self, call: Call<'_>) -> ApiResult {
         let queue = call.role()?;
         let jobs = self.node.queue(queue.as_str()).jobs().await?;
         let jobs = Vec::from_iter(jobs.iter().map(|job| ListedJob::new(queue.as_str(), job)));
         Ok(object(&ListedJobs { jobs }))
     }
 
-    pub(super) async fn give_job_back(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn give_job_back(&self, call: Call<'_>) -> ApiResult {
         if call.query.flag("begun")? {
             // A job that is over still takes its end.
             drop(self.jobs.heartbeat(call.number(0)?, Duration::ZERO).await);
@@ -260,7 +260,7 @@ impl Api {
         self.end_job(call, End::Back).await
     }
 
-    pub(super) async fn end_job(&self, call: Call<'_>, end: End) -> Answer {
+    pub(super) async fn end_job(&self, call: Call<'_>, end: End) -> ApiResult {
         let number = call.number(0)?;
         let (payload, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;
         self.end_attempt(call.client, number, end.with(payload))

@@ -10,7 +10,7 @@ use rolecast::{RegisterError, RoleName};
 use tokio::time::sleep;
 
 use super::access::{Client, granting};
-use super::{Answer, Api, Call, events, no_content, object};
+use super::{Api, ApiResult, Call, events, no_content, object};
 use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::headers;
 use crate::http::problem::Problem;
@@ -23,7 +23,7 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 impl Api {
     /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
-    pub(super) async fn listen(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn listen(&self, call: Call<'_>) -> ApiResult {
         let (key, within) = subscribed_and_chosen(&call)?;
         let (role, audience) = &key;
         let is_holder = *audience == Audience::Holders;
@@ -102,7 +102,7 @@ impl Api {
         }))
     }
 
-    pub(super) async fn stop_reading(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn stop_reading(&self, call: Call<'_>) -> ApiResult {
         let (key, _) = subscribed_and_chosen(&call)?;
         let missing = || Problem::malformed("name the last event that was handled: after=ID");
         let id = call.query.text("after").ok_or_else(missing)?;
@@ -112,7 +112,7 @@ impl Api {
         is_known.then(no_content).ok_or_else(unknown_reader)
     }
 
-    pub(super) async fn confirm(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn confirm(&self, call: Call<'_>) -> ApiResult {
         let key = (call.role_or_pattern()?, Audience::Holders);
         let missing = || Problem::malformed("name the last event that was handled: upto=ID");
         let id = call.query.text("upto").ok_or_else(missing)?;
@@ -123,11 +123,11 @@ impl Api {
         is_known.then(no_content).ok_or_else(unknown_reader)
     }
 
-    pub(super) async fn renew_claim(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn renew_claim(&self, call: Call<'_>) -> ApiResult {
         Ok(object(&self.claims.renew(call.number(0)?)?))
     }
 
-    pub(super) async fn release_claim(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn release_claim(&self, call: Call<'_>) -> ApiResult {
         let malformed = || Problem::malformed("after=ID takes the id of an event");
         let last_id = call
             .query
@@ -137,7 +137,7 @@ impl Api {
         Ok(no_content())
     }
 
-    pub(super) async fn fetch_payload(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn fetch_payload(&self, call: Call<'_>) -> ApiResult {
         let number = call.number(0)?;
         let former = self.former.as_deref();
         let former = former.filter(|api| api.arrivals.payloads.has(number));
@@ -145,7 +145,7 @@ impl Api {
         (payloads.fetch(number, call.parts.version, &self.budget)).await
     }
 
-    pub(super) async fn reply(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn reply(&self, call: Call<'_>) -> ApiResult {
         let number = call.number(0)?;
         let headers = headers::from_fields(&call.parts.headers)?;
         let (payload, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;

@@ -7,9 +7,9 @@ use hyper::Method;
 use rolecast::Right;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::{Answer, Api, Call};
+use super::{Api, ApiResult, Call};
 
-pub(crate) type Handler = for<'a> fn(&'a Api, Call<'a>) -> BoxFuture<'a, Answer>;
+pub(crate) type Handler = for<'a> fn(&'a Api, Call<'a>) -> BoxFuture<'a, ApiResult>;
 pub(super) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
 /// A JSON object that the document does not describe further.
 pub(super) type AnyObject = serde_json::Map<String, serde_json::Value>;

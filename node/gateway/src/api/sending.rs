@@ -12,7 +12,7 @@ use rolecast::{
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::submitting::set;
-use crate::api::{Answer, Api, Call, accepts, from_node, kept, object, raw};
+use crate::api::{Api, ApiResult, Call, accepts, from_node, kept, object, raw};
 use crate::describe::sending::{
     Acks, Answers, Reply, SentInOrder, SentToAll, SentToOne, SentToRole,
 };
@@ -68,7 +68,7 @@ impl Deadlines {
 }
 
 impl Api {
-    pub(super) async fn post_message(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn post_message(&self, call: Call<'_>) -> ApiResult {
         let role = call.destination()?;
         let headers = message_headers(&call.parts.headers, &call.query)?;
         let Call { query, body, .. } = call;
@@ -117,7 +117,7 @@ impl Api {
         query: &Query,
         headers: &Headers,
         body: Incoming,
-    ) -> Answer {
+    ) -> ApiResult {
         let channel = self.channel(role, query)?;
         let _caller = self.admit_caller()?;
         let options = Multicasting::parse(role, query)?;
@@ -161,7 +161,7 @@ impl Api {
         limit: Duration,
         headers: &Headers,
         body: Incoming,
-    ) -> Answer {
+    ) -> ApiResult {
         let node = (to != "one").then(|| node_id(to)).transpose()?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let sending = match node {
@@ -174,7 +174,7 @@ impl Api {
         Ok(object(&SentToOne { id, node }))
     }
 
-    pub(super) async fn request(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn request(&self, call: Call<'_>) -> ApiResult {
         let role = call.destination()?;
         match self.ask(&role, call).await {
             Err(problem) => Err(Box::pin(self.explain(problem, &role)).await),
@@ -182,7 +182,7 @@ impl Api {
         }
     }
 
-    async fn ask(&self, role: &RoleName, call: Call<'_>) -> Answer {
+    async fn ask(&self, role: &RoleName, call: Call<'_>) -> ApiResult {
         let Call {
             parts, query, body, ..
         } = call;
@@ -245,7 +245,7 @@ impl Api {
         payload: Bytes,
         headers: &Headers,
         limit: Duration,
-    ) -> Answer {
+    ) -> ApiResult {
         let mut answers = channel
             .request_all(payload)
             .headers(headers)

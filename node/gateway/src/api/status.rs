@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::access::Client;
 use super::roles::Registrations;
-use super::{Answer, Api, Call, events, object, openapi, page, text, with_type};
+use super::{Api, ApiResult, Call, events, object, openapi, page, text, with_type};
 use crate::describe::events::{MeshEvent, MeshEventKind};
 use crate::describe::mesh::{
     Connections, Elector, Electors, Member, Members, OwnNode, Owners, Recovered, Resized,
@@ -23,26 +23,26 @@ use crate::metrics::{self, Gauges};
 use crate::streams::event_log::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
 
 impl Api {
-    pub(super) async fn page(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn page(&self, _: Call<'_>) -> ApiResult {
         Ok(page::page())
     }
 
-    pub(super) async fn page_file(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn page_file(&self, call: Call<'_>) -> ApiResult {
         page::file(&call.names[0]).ok_or_else(|| Problem::not_found("the page has no such file"))
     }
 
     /// The OpenAPI document, with the public URL as its server if there is one.
-    pub(super) async fn openapi(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn openapi(&self, _: Call<'_>) -> ApiResult {
         let url = self.public_url.as_ref().map(ToString::to_string);
         let document = openapi::text(url.as_deref().unwrap_or(".."));
         Ok(with_type("application/json", document))
     }
 
-    pub(super) async fn liveness(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn liveness(&self, _: Call<'_>) -> ApiResult {
         Ok(text("ok\n"))
     }
 
-    pub(super) async fn readiness(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn readiness(&self, call: Call<'_>) -> ApiResult {
         let is_strict = call.query.flag("restart")?;
         let not_ready = |detail| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", detail);
         let members = self.node.members_with(|_, _| false).await;
@@ -85,7 +85,7 @@ impl Api {
         Ok(text("ready\n"))
     }
 
-    pub(super) async fn findings(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn findings(&self, call: Call<'_>) -> ApiResult {
         let examiner = match call.client {
             Client::Limited(_) => self.examiner.without_programs(),
             _ => self.examiner.clone(),
@@ -96,7 +96,7 @@ impl Api {
         Ok(object(&Findings { findings }))
     }
 
-    pub(super) async fn metrics(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn metrics(&self, _: Call<'_>) -> ApiResult {
         let hubs = self.hubs();
         hubs.iter().for_each(|hub| hub.count_losses());
         let gauges = Gauges {
@@ -119,12 +119,12 @@ impl Api {
         ))
     }
 
-    pub(super) async fn rates(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn rates(&self, call: Call<'_>) -> ApiResult {
         let since_ms = call.query.number("since")?.unwrap_or(0);
         Ok(object(&self.rates.since(since_ms)))
     }
 
-    pub(super) async fn own_node(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn own_node(&self, _: Call<'_>) -> ApiResult {
         Ok(object(&OwnNode {
             node: Hex(self.node.id()),
             addr: self.node.addr().to_string(),
@@ -133,12 +133,12 @@ impl Api {
         }))
     }
 
-    pub(super) async fn connections(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn connections(&self, _: Call<'_>) -> ApiResult {
         let clients = self.clients.describe();
         Ok(object(&Connections { clients }))
     }
 
-    pub(super) async fn members(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn members(&self, call: Call<'_>) -> ApiResult {
         let roles_max = call.query.number("roles_max")?;
         let describe = |mut info| {
             let role_count = shorten_roles(&mut info, roles_max);
@@ -153,7 +153,7 @@ impl Api {
         }))
     }
 
-    pub(super) async fn watch_mesh(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn watch_mesh(&self, call: Call<'_>) -> ApiResult {
         let roles_max = call.query.number("roles_max")?;
         let encode = match call.exchange {
             Some(_) => |event: &MeshEvent| Batch::of(event).finish(),
@@ -162,7 +162,7 @@ impl Api {
         Ok(events(mesh_events(&self.node, roles_max, encode)))
     }
 
-    pub(super) async fn roles(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn roles(&self, call: Call<'_>) -> ApiResult {
         let limit = call.query.number("limit")?;
         let text = call.query.text("containing").unwrap_or_default();
         let hides_internal =
@@ -180,13 +180,13 @@ impl Api {
         }))
     }
 
-    pub(super) async fn role(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn role(&self, call: Call<'_>) -> ApiResult {
         let role = call.role_or_pattern()?;
         let members = self.node.members().await;
         Ok(object(&Registrations::of(&members).describe(&role)))
     }
 
-    pub(super) async fn electors(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn electors(&self, _: Call<'_>) -> ApiResult {
         let electors = self.node.electors().await;
         let members = self.node.members_with(|_, _| false).await;
         let electors = electors.iter().map(|elector| {
@@ -198,7 +198,7 @@ impl Api {
         Ok(object(&Electors { electors }))
     }
 
-    pub(super) async fn recover_electors(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn recover_electors(&self, _: Call<'_>) -> ApiResult {
         self.programs.authorize("electors are recovered")?;
         Ok(object(&Recovered {
             event: "recovered",
@@ -206,7 +206,7 @@ impl Api {
         }))
     }
 
-    pub(super) async fn resize_electors(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn resize_electors(&self, call: Call<'_>) -> ApiResult {
         self.programs.authorize("electors are resized")?;
         let seats = call.query.number("seats")?;
         let seats =
@@ -215,19 +215,19 @@ impl Api {
         Ok(object(&Resized::from(&resized)))
     }
 
-    pub(super) async fn owners(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn owners(&self, _: Call<'_>) -> ApiResult {
         let owners = self.node.owners().await?;
         let owners = owners.iter().map(RoleOwner::from).collect();
         Ok(object(&Owners { owners }))
     }
 
-    pub(super) async fn revocations(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn revocations(&self, _: Call<'_>) -> ApiResult {
         let revocations = self.node.revocations().await?;
         let revocations = revocations.iter().map(Revoked::from).collect();
         Ok(object(&Revocations { revocations }))
     }
 
-    pub(super) async fn revoke(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn revoke(&self, call: Call<'_>) -> ApiResult {
         self.programs.authorize("credentials are revoked")?;
         let id = call.names[0].parse::<CredentialId>();
         let id = id.map_err(|error| Problem::malformed(error.to_string()))?;
@@ -244,15 +244,15 @@ impl Api {
         }))
     }
 
-    pub(super) async fn list_programs(&self, _: Call<'_>) -> Answer {
+    pub(super) async fn list_programs(&self, _: Call<'_>) -> ApiResult {
         Ok(object(&self.programs.list().await?))
     }
 
-    pub(super) async fn program(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn program(&self, call: Call<'_>) -> ApiResult {
         Ok(object(&self.programs.one(&call.names[0]).await?))
     }
 
-    pub(super) async fn change_program(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn change_program(&self, call: Call<'_>) -> ApiResult {
         let action = &*call.names[1];
         if !PROGRAM_ACTIONS.contains(&action) {
             let detail = format!("a program can {}", PROGRAM_ACTIONS.join(", "));

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::api::kept::keep_options;
 use crate::api::{
-    Answer, Api, Call, WAIT_MAX, accepted, accepts, from_node, no_content, object, raw,
+    Api, ApiResult, Call, WAIT_MAX, accepted, accepts, from_node, no_content, object, raw,
 };
 use crate::describe::jobs::{JobResult, Progress, Ticket, TicketId};
 use crate::describe::values::{Hex, Payload};
@@ -50,7 +50,7 @@ pub(crate) struct Submission {
 }
 
 impl Api {
-    pub(super) async fn submit(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn submit(&self, call: Call<'_>) -> ApiResult {
         let queue = call.role()?;
         let Call {
             parts, query, body, ..
@@ -103,7 +103,7 @@ impl Api {
     }
 
     /// Returns a ticket's result, or its state if the job does not end within `wait`.
-    pub(super) async fn follow_ticket(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn follow_ticket(&self, call: Call<'_>) -> ApiResult {
         let headers = &call.parts.headers;
         let wait = call.wait()?;
         if let Some(id) = kept_ticket(&call) {
@@ -117,7 +117,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn cancel_ticket(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn cancel_ticket(&self, call: Call<'_>) -> ApiResult {
         match kept_ticket(&call) {
             Some(id) => self.cancel_kept_ticket(id).await,
             None => {
@@ -129,7 +129,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn ticket_status(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn ticket_status(&self, call: Call<'_>) -> ApiResult {
         let status = match kept_ticket(&call) {
             Some(id) => self.kept_ticket_status(id).await?,
             None => match self.tickets.find(call.number(0)?, Duration::ZERO).await? {

@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use super::access::Client;
-use super::{Answer, Api, Call, object};
+use super::{Api, ApiResult, Call, object};
 use crate::describe::mesh::IssuedToken;
 use crate::http::body;
 use crate::http::problem::Problem;
@@ -164,7 +164,7 @@ impl Api {
         self.visitors.admit(token, self.admit_lasting_caller()?)
     }
 
-    pub(super) async fn issue_token(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn issue_token(&self, call: Call<'_>) -> ApiResult {
         let valid_for = call.query.duration("valid_for")?;
         let valid_for = valid_for.unwrap_or(VisitorToken::VALID_FOR_DEFAULT);
         let (text, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;

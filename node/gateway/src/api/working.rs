@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::kept::ConsumerTake;
 use super::queues::{COUNT_MAX, take_options, worker_of};
-use super::{Answer, Api, Call, no_content};
+use super::{Api, ApiResult, Call, no_content};
 use crate::describe::jobs::TakenJob;
 use crate::describe::mesh::ProgramWorker;
 use crate::describe::ms;
@@ -48,7 +48,7 @@ struct JobEvent {
 }
 
 impl Api {
-    pub(super) async fn work(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn work(&self, call: Call<'_>) -> ApiResult {
         let Some(exchange) = call.exchange else {
             return Err(Problem::not_found(
                 "this resource is part of the client protocol: over HTTP, use `take`",
@@ -82,7 +82,7 @@ impl Api {
         Ok(no_content())
     }
 
-    pub(super) async fn stop_working(&self, call: Call<'_>) -> Answer {
+    pub(super) async fn stop_working(&self, call: Call<'_>) -> ApiResult {
         let missing = || Problem::malformed("say how many jobs have arrived: after=N");
         let received = call.query.number("after")?.ok_or_else(missing)?;
         if self.feeds.stop(call.number(0)?, received) {

@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use super::members::{id, is_node};
-use super::{Answers, Finding};
+use super::{Finding, Survey};
 use crate::describe::mesh::Member;
 
 /// The most addresses that one examination tries.
@@ -31,7 +31,7 @@ struct Detour<'a> {
     link: SocketAddr,
 }
 
-pub(super) fn wrongly_advertised(answers: &Answers) -> Vec<Finding> {
+pub(super) fn wrongly_advertised(survey: &Survey) -> Vec<Finding> {
     let describe = |Detour {
                         member,
                         advertised,
@@ -48,9 +48,9 @@ pub(super) fn wrongly_advertised(answers: &Answers) -> Vec<Finding> {
         };
         let fault = if advertised.ip().is_loopback() && !link.ip().is_loopback() {
             "which only its own machine reaches"
-        } else if answers.members.iter().any(is_there) {
+        } else if survey.members.iter().any(is_there) {
             "which is another node's address"
-        } else if answers.undialable.contains(&node) {
+        } else if survey.undialable.contains(&node) {
             "where nothing answers"
         } else {
             return None;
@@ -62,7 +62,7 @@ pub(super) fn wrongly_advertised(answers: &Answers) -> Vec<Finding> {
         let remedy = "Correct its `advertise`, and restart it. If that is right, let UDP through to that address.";
         Some(Finding::warning("advertise", problem, remedy).at([node]))
     };
-    detours(&answers.members).filter_map(describe).collect()
+    detours(&survey.members).filter_map(describe).collect()
 }
 
 /// The nodes at whose advertised addresses nothing answers, although they have a link to this one.

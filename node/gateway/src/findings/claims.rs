@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use rolecast::NodeId;
 
 use super::seats::elector_seats;
-use super::{Answers, Finding};
+use super::{Finding, Survey};
 use crate::describe::kept::OtherKeeper;
 
-pub(super) fn two_stores(answers: &Answers) -> Vec<Finding> {
+pub(super) fn two_stores(survey: &Survey) -> Vec<Finding> {
     let mut stores: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
-    for (_, keeper) in all_keepers(answers).filter(|(_, keeper)| keeper.reason.is_none()) {
+    for (_, keeper) in all_keepers(survey).filter(|(_, keeper)| keeper.reason.is_none()) {
         if let Some(store) = keeper.store {
             stores.entry(store).or_default().push(keeper.node.0);
         }
@@ -28,16 +28,16 @@ pub(super) fn two_stores(answers: &Answers) -> Vec<Finding> {
     vec![Finding::critical("two-stores", problem, remedy).at(stores.into_values().flatten())]
 }
 
-pub(super) fn seats_claimed_twice(answers: &Answers) -> Vec<Finding> {
-    if !two_stores(answers).is_empty() {
+pub(super) fn seats_claimed_twice(survey: &Survey) -> Vec<Finding> {
+    if !two_stores(survey).is_empty() {
         return Vec::new();
     }
     let mut claims: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
-    for elector in &answers.electors {
+    for elector in &survey.electors {
         let nodes = elector.waiting.iter().chain([&elector.node]);
         (claims.entry(elector.seat).or_default()).extend(nodes.map(|node| node.0));
     }
-    for (seat, keeper) in all_keepers(answers) {
+    for (seat, keeper) in all_keepers(survey) {
         let nodes = claims.entry(seat).or_default();
         if keeper.standing == "retired" {
             nodes.remove(&keeper.node.0);
@@ -47,7 +47,7 @@ pub(super) fn seats_claimed_twice(answers: &Answers) -> Vec<Finding> {
     }
     let describe = |(seat, nodes): (u8, BTreeSet<NodeId>)| {
         let nodes = Vec::from_iter(nodes);
-        let mut keepers = answers.keepers.iter();
+        let mut keepers = survey.keepers.iter();
         let member = keepers.find(|keeper| keeper.seat == seat && keeper.reason.is_none());
         let has_store = member.map(|keeper| format!(" The store is at {}.", keeper.node.0));
         let problem = format!(
@@ -64,12 +64,12 @@ pub(super) fn seats_claimed_twice(answers: &Answers) -> Vec<Finding> {
     contested.map(describe).collect()
 }
 
-pub(super) fn retired_keepers(answers: &Answers) -> Vec<Finding> {
+pub(super) fn retired_keepers(survey: &Survey) -> Vec<Finding> {
     let describe = |(seat, keeper): (u8, OtherKeeper)| {
         let node = keeper.node.0;
         let problem =
             format!("The keeper of seat {seat} at node {node} is retired, and serves nothing.");
-        let remedy = if seat > elector_seats(answers) {
+        let remedy = if seat > elector_seats(survey) {
             "Its seat was removed. Stop the node, or add the seat again with `rolecast electors resize`."
         } else {
             "It was replaced. Stop the node, or stop the other keeper of its seat and run `rolecast kept readmit SEAT`."
@@ -78,16 +78,16 @@ pub(super) fn retired_keepers(answers: &Answers) -> Vec<Finding> {
             .about(&seat)
             .at([node])
     };
-    let retired = all_keepers(answers).filter(|(_, keeper)| keeper.standing == "retired");
+    let retired = all_keepers(survey).filter(|(_, keeper)| keeper.standing == "retired");
     retired.map(describe).collect()
 }
 
-pub(super) fn spare_seats(answers: &Answers) -> Vec<Finding> {
-    let seats = elector_seats(answers);
+pub(super) fn spare_seats(survey: &Survey) -> Vec<Finding> {
+    let seats = elector_seats(survey);
     let is_retired = |node: NodeId| {
-        all_keepers(answers).any(|(_, own)| own.node.0 == node && own.standing == "retired")
+        all_keepers(survey).any(|(_, own)| own.node.0 == node && own.standing == "retired")
     };
-    let spare = answers.electors.iter();
+    let spare = survey.electors.iter();
     let spare = spare.filter(|elector| elector.seat > seats && !is_retired(elector.node.0));
     let findings = spare.map(|elector| {
         let seat = elector.seat;
@@ -103,8 +103,8 @@ pub(super) fn spare_seats(answers: &Answers) -> Vec<Finding> {
 }
 
 /// Every keeper, with the seat that it claims.
-fn all_keepers(answers: &Answers) -> impl Iterator<Item = (u8, OtherKeeper)> {
-    answers.keepers.iter().flat_map(|keeper| {
+fn all_keepers(survey: &Survey) -> impl Iterator<Item = (u8, OtherKeeper)> {
+    survey.keepers.iter().flat_map(|keeper| {
         let all = [keeper.as_claimant()]
             .into_iter()
             .chain(keeper.others.clone());

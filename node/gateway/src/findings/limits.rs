@@ -1,6 +1,6 @@
 //! The rule for the fixed limits of a mesh and of its store, at which further calls are refused.
 
-use super::{Answers, Finding};
+use super::{Finding, Survey};
 use crate::describe::mesh::Elector;
 
 /// One limit, and how much of it is in use.
@@ -13,7 +13,7 @@ struct Limit {
     remedy: &'static str,
 }
 
-pub(super) fn nearly_reached(answers: &Answers) -> Vec<Finding> {
+pub(super) fn nearly_reached(survey: &Survey) -> Vec<Finding> {
     let describe = |limit: Limit| {
         let Limit {
             things, used, max, ..
@@ -27,13 +27,13 @@ pub(super) fn nearly_reached(answers: &Answers) -> Vec<Finding> {
         let finding = Finding::warning("limit", problem, limit.remedy);
         finding.critical_if(is_reached).about(&limit.subject)
     };
-    let all = of_mesh(answers).into_iter().chain(of_roles(answers));
+    let all = of_mesh(survey).into_iter().chain(of_roles(survey));
     all.filter(|limit| limit.used > limit.max - limit.max / 10)
         .map(describe)
         .collect()
 }
 
-fn of_mesh(answers: &Answers) -> [Limit; 5] {
+fn of_mesh(survey: &Survey) -> [Limit; 5] {
     let limit = |subject: &str, things: &str, used: usize, max, remedy| Limit {
         subject: subject.to_owned(),
         things: things.to_owned(),
@@ -42,13 +42,13 @@ fn of_mesh(answers: &Answers) -> [Limit; 5] {
         remedy,
     };
     let at_electors =
-        |count: fn(&Elector) -> usize| answers.electors.iter().map(count).max().unwrap_or(0);
-    let held = if answers.electors.is_empty() {
+        |count: fn(&Elector) -> usize| survey.electors.iter().map(count).max().unwrap_or(0);
+    let held = if survey.electors.is_empty() {
         0
     } else {
-        answers.held_roles
+        survey.held_roles
     };
-    let kept_roles = answers
+    let kept_roles = survey
         .kept
         .iter()
         .filter(|role| role.messages > 0 || !role.consumers.is_empty());
@@ -56,7 +56,7 @@ fn of_mesh(answers: &Answers) -> [Limit; 5] {
         limit(
             "members",
             "members",
-            answers.members.len(),
+            survey.members.len(),
             8_192,
             "Stop some, or split the mesh.",
         ),
@@ -91,8 +91,8 @@ fn of_mesh(answers: &Answers) -> [Limit; 5] {
     ]
 }
 
-fn of_roles(answers: &Answers) -> impl Iterator<Item = Limit> {
-    answers.kept.iter().map(|role| Limit {
+fn of_roles(survey: &Survey) -> impl Iterator<Item = Limit> {
+    survey.kept.iter().map(|role| Limit {
         subject: role.role.clone(),
         things: format!("keys of {}", role.role),
         used: role.keys,

@@ -6,7 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use serde_json::Value;
 
 use super::members::{id, is_node, names};
-use super::{Answers, Finding, StartVerdict};
+use super::{Finding, StartVerdict, Survey};
 
 /// What a node knows of itself. A command that has just joined knows none of it.
 #[derive(Debug, Default)]
@@ -26,25 +26,25 @@ pub(super) struct Machine {
     pub(super) has_refused_clients: bool,
 }
 
-pub(super) fn alone(answers: &Answers) -> Vec<Finding> {
+pub(super) fn alone(survey: &Survey) -> Vec<Finding> {
     let problem = "This node reaches no other node.";
     let remedy = "Check whether its seeds run, and whether UDP passes between the machines.";
     let finding = || Finding::critical("alone", problem.to_owned(), remedy);
-    Vec::from_iter(answers.machine.is_alone.then(finding))
+    Vec::from_iter(survey.machine.is_alone.then(finding))
 }
 
-pub(super) fn lost_address(answers: &Answers) -> Vec<Finding> {
+pub(super) fn lost_address(survey: &Survey) -> Vec<Finding> {
     let describe = |ip| {
         let problem = format!("This node advertises the address {ip}, which its machine has lost.");
         let remedy = "Give the machine that address again, or restart the node and update the others' `seeds`.";
         Finding::critical("address", problem, remedy)
     };
-    Vec::from_iter(answers.machine.lost_address.map(describe))
+    Vec::from_iter(survey.machine.lost_address.map(describe))
 }
 
-pub(super) fn refused_files(answers: &Answers) -> Vec<Finding> {
-    if let StartVerdict::Fails(why) = &answers.machine.start
-        && answers.machine.refusals.is_empty()
+pub(super) fn refused_files(survey: &Survey) -> Vec<Finding> {
+    if let StartVerdict::Fails(why) = &survey.machine.start
+        && survey.machine.refusals.is_empty()
     {
         let problem = format!("This node could not start again ({why}).");
         let remedy = "Do not restart the node until `rolecast node --check` passes.";
@@ -56,32 +56,32 @@ pub(super) fn refused_files(answers: &Answers) -> Vec<Finding> {
         let remedy = "Repair the file, and reload. Until then, do not restart the node.";
         Finding::warning("refused-file", problem, remedy)
     };
-    answers.machine.refusals.iter().map(describe).collect()
+    survey.machine.refusals.iter().map(describe).collect()
 }
 
-pub(super) fn refused_clients(answers: &Answers) -> Vec<Finding> {
+pub(super) fn refused_clients(survey: &Survey) -> Vec<Finding> {
     let problem = "This node has refused HTTP clients in the last minute, because too many connections or calls were open.";
     let remedy = "Raise its hard limit of open files, spread the clients over more nodes, or look for one that leaks connections.";
     let finding = || Finding::critical("limit", problem.to_owned(), remedy).about("connections");
-    Vec::from_iter(answers.machine.has_refused_clients.then(finding))
+    Vec::from_iter(survey.machine.has_refused_clients.then(finding))
 }
 
-pub(super) fn cut_links(answers: &Answers) -> Vec<Finding> {
-    let nodes = answers.members.iter().filter(|member| is_node(member));
+pub(super) fn cut_links(survey: &Survey) -> Vec<Finding> {
+    let nodes = survey.members.iter().filter(|member| is_node(member));
     let relayed = nodes.filter(|member| member.link == "via" && member.state == "alive");
     let relayed = Vec::from_iter(relayed.map(id));
-    if relayed.is_empty() || !answers.machine.has_dialled {
+    if relayed.is_empty() || !survey.machine.has_dialled {
         return Vec::new();
     }
     let problem = format!(
         "This node reaches {} only through other nodes.",
-        names(answers, &relayed)
+        names(survey, &relayed)
     );
     let remedy = "Check whether UDP passes between the two machines, in both directions, and whether each node's `advertise` is right.";
     vec![Finding::warning("cut-link", problem, remedy).at(relayed)]
 }
 
-pub(super) fn failing_programs(answers: &Answers) -> Vec<Finding> {
+pub(super) fn failing_programs(survey: &Survey) -> Vec<Finding> {
     let describe = |program: &Value| {
         let name = program["program"].as_str().unwrap_or_default();
         let reason = program["last_exit"]["reason"]
@@ -95,7 +95,7 @@ pub(super) fn failing_programs(answers: &Answers) -> Vec<Finding> {
         let remedy = "Read its output with `rolecast logs`, and revert it if its version is new.";
         Finding::critical("program-failing", problem, remedy).about(name)
     };
-    let programs = answers.machine.programs.iter();
+    let programs = survey.machine.programs.iter();
     programs
         .filter(|program| program["state"] == "failing")
         .map(describe)
@@ -103,8 +103,8 @@ pub(super) fn failing_programs(answers: &Answers) -> Vec<Finding> {
 }
 
 /// While another program of its machine is starting, a wait may be only that of an ordered start.
-pub(super) fn waiting_programs(answers: &Answers) -> Vec<Finding> {
-    let programs = &answers.machine.programs;
+pub(super) fn waiting_programs(survey: &Survey) -> Vec<Finding> {
+    let programs = &survey.machine.programs;
     let is_stuck = |program: &&Value| {
         let is_under_way = |other: &Value| {
             other["host"] == program["host"]
@@ -124,7 +124,7 @@ pub(super) fn waiting_programs(answers: &Answers) -> Vec<Finding> {
     programs.iter().filter(is_stuck).map(describe).collect()
 }
 
-pub(super) fn unsaved_programs(answers: &Answers) -> Vec<Finding> {
+pub(super) fn unsaved_programs(survey: &Survey) -> Vec<Finding> {
     let describe = |program: &Value| {
         let why = program["disk_problem"].as_str()?;
         let name = program["program"].as_str().unwrap_or_default();
@@ -135,7 +135,7 @@ pub(super) fn unsaved_programs(answers: &Answers) -> Vec<Finding> {
         let remedy = "Free space on that disk, or look for a fault in the kernel's log.";
         Some(Finding::warning("program-disk", problem, remedy).about(name))
     };
-    let programs = answers.machine.programs.iter();
+    let programs = survey.machine.programs.iter();
     programs.filter_map(describe).collect()
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rolecast::NodeId;
 
-use super::{Answers, Finding, duration};
+use super::{Finding, Survey, duration};
 use crate::describe::mesh::{Identity, Member};
 
 const DAY_MS: u64 = 86_400_000;
@@ -13,10 +13,10 @@ const EXPIRES_SOON_MS: u64 = 7 * DAY_MS;
 /// A sentence names at most this many members.
 const NAMED_MAX: usize = 3;
 
-pub(super) fn silent(answers: &Answers) -> Vec<Finding> {
+pub(super) fn silent(survey: &Survey) -> Vec<Finding> {
     let ids = |is_meant: fn(&Member) -> bool| {
         Vec::from_iter(
-            answers
+            survey
                 .members
                 .iter()
                 .filter(|member| is_meant(member))
@@ -27,21 +27,21 @@ pub(super) fn silent(answers: &Answers) -> Vec<Finding> {
     let suspect = ids(|member| member.link != "unreachable" && member.state == "suspect");
     let mut found = Vec::new();
     if !unreachable.is_empty() {
-        let problem = format!("This node cannot reach {}.", names(answers, &unreachable));
+        let problem = format!("This node cannot reach {}.", names(survey, &unreachable));
         let remedy = "Check the machines, whether UDP passes between them, and whether each node's `advertise` is right.";
         found.push(Finding::critical("unreachable", problem, remedy).at(unreachable));
     }
     if !suspect.is_empty() {
-        let problem = format!("No answer comes from {}.", names(answers, &suspect));
+        let problem = format!("No answer comes from {}.", names(survey, &suspect));
         let remedy = "Look for an overloaded or paused machine, before it is declared failed.";
         found.push(Finding::warning("suspect", problem, remedy).at(suspect));
     }
     found
 }
 
-pub(super) fn packet_loss(answers: &Answers) -> Vec<Finding> {
+pub(super) fn packet_loss(survey: &Survey) -> Vec<Finding> {
     let mut senders = BTreeMap::<_, Vec<_>>::new();
-    for member in &answers.members {
+    for member in &survey.members {
         if let Some(peer) = member.loses_packets_to {
             senders.entry(peer.0).or_default().push(id(member));
         }
@@ -49,8 +49,8 @@ pub(super) fn packet_loss(answers: &Answers) -> Vec<Finding> {
     let describe = |(peer, senders): (NodeId, Vec<NodeId>)| {
         let problem = format!(
             "More than a tenth of the packets from {} to {} are lost, so calls are slow or time out.",
-            names(answers, &senders),
-            names(answers, &[peer])
+            names(survey, &senders),
+            names(survey, &[peer])
         );
         let remedy =
             "Check the network between them, and the receiver's load and `net.core.rmem_max`.";
@@ -59,9 +59,9 @@ pub(super) fn packet_loss(answers: &Answers) -> Vec<Finding> {
     senders.into_iter().map(describe).collect()
 }
 
-pub(super) fn stuck_holders(answers: &Answers) -> Vec<Finding> {
+pub(super) fn stuck_holders(survey: &Survey) -> Vec<Finding> {
     let mut senders = BTreeMap::<_, Vec<_>>::new();
-    for member in &answers.members {
+    for member in &survey.members {
         if let Some(stuck) = &member.waits_for {
             (senders.entry((&stuck.role, stuck.node.0)).or_default()).push(id(member));
         }
@@ -69,8 +69,8 @@ pub(super) fn stuck_holders(answers: &Answers) -> Vec<Finding> {
     let describe = |((role, holder), senders): ((&String, NodeId), Vec<NodeId>)| {
         let problem = format!(
             "The holder {} does not read {role}, so the multicasts of {} wait or fail.",
-            names(answers, &[holder]),
-            names(answers, &senders)
+            names(survey, &[holder]),
+            names(survey, &senders)
         );
         let remedy = "Restart that program, or make it read faster.";
         Finding::critical("stuck-holder", problem, remedy)
@@ -80,11 +80,11 @@ pub(super) fn stuck_holders(answers: &Answers) -> Vec<Finding> {
     senders.into_iter().map(describe).collect()
 }
 
-pub(super) fn expiring(answers: &Answers) -> Vec<Finding> {
+pub(super) fn expiring(survey: &Survey) -> Vec<Finding> {
     let renew = "Replace its files. The node picks them up without a restart.";
     // Many members may share one credential.
     let mut soon = BTreeMap::<_, Vec<_>>::new();
-    for member in &answers.members {
+    for member in &survey.members {
         let of_node = |expires: Option<u64>, what| {
             let Identity { node, addr, .. } = &member.identity;
             Some((expires?, format!("{what} of {} at {addr}", node.0), renew))
@@ -103,13 +103,13 @@ pub(super) fn expiring(answers: &Answers) -> Vec<Finding> {
             of_node(member.https_expires_unix_ms, "HTTPS certificate"),
         ];
         for expiry in all.into_iter().flatten() {
-            if expiry.0 < answers.now_ms + EXPIRES_SOON_MS {
+            if expiry.0 < survey.now_ms + EXPIRES_SOON_MS {
                 soon.entry(expiry).or_default().push(id(member));
             }
         }
     }
     let describe = |((expires_ms, what, remedy), nodes): ((u64, String, _), Vec<_>)| {
-        let left_ms = expires_ms.saturating_sub(answers.now_ms);
+        let left_ms = expires_ms.saturating_sub(survey.now_ms);
         let problem = match left_ms {
             0 => format!("The {what} has expired."),
             _ => format!("The {what} expires in {}.", duration(left_ms)),
@@ -120,28 +120,28 @@ pub(super) fn expiring(answers: &Answers) -> Vec<Finding> {
     soon.into_iter().map(describe).collect()
 }
 
-pub(super) fn expired(answers: &Answers) -> Vec<Finding> {
+pub(super) fn expired(survey: &Survey) -> Vec<Finding> {
     let describe = |name: &String| {
         let problem = format!("The credential {name} has expired, and its client is shut out.");
         let remedy = "Replace its file with one from `rolecast credential new`. If the client is not needed, revoke the old one.";
         Finding::critical("expiry", problem, remedy).about(&format!("credential {name}"))
     };
     // A client stays a member until it is declared failed.
-    let in_use = answers
+    let in_use = survey
         .members
         .iter()
         .filter_map(|member| member.credential.as_ref());
     let in_use = Vec::from_iter(in_use.map(|credential| &credential.name));
-    let gone = answers
+    let gone = survey
         .expired_credentials
         .iter()
         .filter(|name| !in_use.contains(name));
     gone.map(describe).collect()
 }
 
-pub(super) fn rotation(answers: &Answers) -> Vec<Finding> {
+pub(super) fn rotation(survey: &Survey) -> Vec<Finding> {
     let full = || {
-        answers
+        survey
             .members
             .iter()
             .filter(|member| member.daemon.is_none() && !member.secrets.is_empty())
@@ -152,18 +152,18 @@ pub(super) fn rotation(answers: &Answers) -> Vec<Finding> {
     }
     let problem = format!(
         "A rotation of the secret is unfinished: {}.",
-        list(answers, &groups)
+        list(survey, &groups)
     );
     let remedy = "Copy the same secret file to every machine, and go on with `rolecast secret promote` or `retire`.";
     vec![Finding::warning("rotation", problem, remedy)]
 }
 
-pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
+pub(super) fn versions(survey: &Survey) -> Vec<Finding> {
     // Programs are built and deployed on their own schedule.
     let version =
         |member: &Member| (member.version.clone()).unwrap_or_else(|| "0.1.2 or earlier".to_owned());
     let groups = groups(
-        answers.members.iter().filter(|member| is_node(member)),
+        survey.members.iter().filter(|member| is_node(member)),
         version,
     );
     if groups.len() <= 1 {
@@ -171,14 +171,14 @@ pub(super) fn versions(answers: &Answers) -> Vec<Finding> {
     }
     let problem = format!(
         "The nodes run different versions: {}.",
-        list(answers, &groups)
+        list(survey, &groups)
     );
     let remedy = "Finish the upgrade one node at a time, or roll it back. Once all keepers have run a later release together, each keeper needs that release.";
     vec![Finding::warning("versions", problem, remedy)]
 }
 
-pub(super) fn profiles(answers: &Answers) -> Vec<Finding> {
-    let nodes = answers.members.iter();
+pub(super) fn profiles(survey: &Survey) -> Vec<Finding> {
+    let nodes = survey.members.iter();
     let nodes = nodes.filter(|member| is_node(member) && member.profile.is_some());
     let groups = groups(nodes, |member| {
         member.profile.unwrap_or_default().to_owned()
@@ -188,7 +188,7 @@ pub(super) fn profiles(answers: &Answers) -> Vec<Finding> {
     }
     let problem = format!(
         "The nodes have different profiles, so some may be declared failed while they run: {}.",
-        list(answers, &groups)
+        list(survey, &groups)
     );
     let remedy =
         "Set the same `profile` on all nodes, and restart those that change one at a time.";
@@ -215,14 +215,14 @@ fn groups<'a>(
     groups
 }
 
-fn list(answers: &Answers, groups: &BTreeMap<String, Vec<NodeId>>) -> String {
-    let describe = |(key, nodes): (&String, &Vec<_>)| format!("{key} on {}", names(answers, nodes));
+fn list(survey: &Survey, groups: &BTreeMap<String, Vec<NodeId>>) -> String {
+    let describe = |(key, nodes): (&String, &Vec<_>)| format!("{key} on {}", names(survey, nodes));
     Vec::from_iter(groups.iter().map(describe)).join("; ")
 }
 
 /// Names members by their ids and addresses.
-pub(super) fn names(answers: &Answers, nodes: &[NodeId]) -> String {
-    let name = |node: &NodeId| match answers.members.iter().find(|member| id(member) == *node) {
+pub(super) fn names(survey: &Survey, nodes: &[NodeId]) -> String {
+    let name = |node: &NodeId| match survey.members.iter().find(|member| id(member) == *node) {
         Some(member) => format!("{node} at {}", member.identity.addr),
         None => node.to_string(),
     };

@@ -3,20 +3,20 @@
 use rolecast::ScheduleTrouble;
 
 use super::work::quote;
-use super::{Answers, Finding};
+use super::{Finding, Survey};
 use crate::describe::schedules::Schedule;
 
-pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
+pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
     let describe = |Schedule { name, queue, .. }: &Schedule| {
         let problem = format!("The last job of the schedule {name} has found no worker.");
         let problem = format!("{problem} Its queue is {queue}.");
         let remedy = "Start a worker, or pause or remove the schedule with `rolecast schedule`.";
         Finding::critical("schedule-no-worker", problem, remedy).about(name)
     };
-    (with(answers, ScheduleTrouble::NoWorker).map(describe)).collect()
+    (with(survey, ScheduleTrouble::NoWorker).map(describe)).collect()
 }
 
-pub(super) fn failing(answers: &Answers) -> Vec<Finding> {
+pub(super) fn failing(survey: &Survey) -> Vec<Finding> {
     let describe = |Schedule { name, last, .. }: &Schedule| {
         let progress = last.as_ref().and_then(|last| last.progress.as_ref());
         let error = progress.and_then(|progress| progress.last_error.as_deref());
@@ -27,10 +27,10 @@ pub(super) fn failing(answers: &Answers) -> Vec<Finding> {
         let remedy = "Fix the cause, and make up for it with `rolecast schedule run`.";
         Finding::warning("schedule-failing", problem, remedy).about(name)
     };
-    (with(answers, ScheduleTrouble::Failing).map(describe)).collect()
+    (with(survey, ScheduleTrouble::Failing).map(describe)).collect()
 }
 
-pub(super) fn refused(answers: &Answers) -> Vec<Finding> {
+pub(super) fn refused(survey: &Survey) -> Vec<Finding> {
     let describe = |Schedule { name, queue, .. }: &Schedule| {
         let problem = format!(
             "The schedule {name} has skipped its last time, because its queue {queue} was at a limit."
@@ -39,20 +39,20 @@ pub(super) fn refused(answers: &Answers) -> Vec<Finding> {
             "See `rolecast kept`, make room, and make up for it with `rolecast schedule run`.";
         Finding::critical("schedule-refused", problem, remedy).about(name)
     };
-    (with(answers, ScheduleTrouble::Refused).map(describe)).collect()
+    (with(survey, ScheduleTrouble::Refused).map(describe)).collect()
 }
 
-pub(super) fn overrunning(answers: &Answers) -> Vec<Finding> {
+pub(super) fn overrunning(survey: &Survey) -> Vec<Finding> {
     let describe = |Schedule { name, .. }: &Schedule| {
         let problem =
             format!("The schedule {name} skips its times, because its last job does not end.");
         let remedy = "Look for it with `rolecast jobs`, and give the schedule a `--timeout`.";
         Finding::warning("schedule-overrunning", problem, remedy).about(name)
     };
-    (with(answers, ScheduleTrouble::Overrunning).map(describe)).collect()
+    (with(survey, ScheduleTrouble::Overrunning).map(describe)).collect()
 }
 
-fn with(answers: &Answers, trouble: ScheduleTrouble) -> impl Iterator<Item = &Schedule> {
-    let all = answers.schedules.iter();
+fn with(survey: &Survey, trouble: ScheduleTrouble) -> impl Iterator<Item = &Schedule> {
+    let all = survey.schedules.iter();
     all.filter(move |schedule| schedule.trouble == Some(trouble.as_str()))
 }

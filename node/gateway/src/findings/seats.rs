@@ -4,7 +4,7 @@ use rolecast::{KeeperInfo, NodeId};
 
 use super::claims::two_stores;
 use super::members::id;
-use super::{Answers, Finding, duration, number_of};
+use super::{Finding, Survey, duration, number_of};
 use crate::describe::kept::Keeper;
 use crate::describe::mesh::Elector;
 use crate::describe::ms;
@@ -22,19 +22,19 @@ const RUNS: &str = "Its node runs, so remove the cause that it names, or read it
 const CATCH_UP: &str = "Restart no other keeper until it has caught up. If it does not, check its disk and its network.";
 
 /// The number of seats as the voting electors say it, or else as any does.
-pub(super) fn elector_seats(answers: &Answers) -> u8 {
+pub(super) fn elector_seats(survey: &Survey) -> u8 {
     let named = |elector: &Elector| elector.seat.max(elector.seats);
-    let electors = answers.electors.iter();
+    let electors = survey.electors.iter();
     let voters = (electors.clone()).filter(|elector| matches!(elector.state, "leads" | "votes"));
     let seats = voters.map(named).max();
     seats.or(electors.map(named).max()).unwrap_or(0)
 }
 
-pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
-    let electors = &answers.electors;
-    let seats = elector_seats(answers);
+pub(super) fn absent_electors(survey: &Survey) -> Vec<Finding> {
+    let electors = &survey.electors;
+    let seats = elector_seats(survey);
     let mut found = Vec::new();
-    if seats == 0 && answers.lost_seats.elector {
+    if seats == 0 && survey.lost_seats.elector {
         found.push(Finding::critical(
             "no-elector-leader",
             "All electors are gone, so locks and ordered messages fail.".to_owned(),
@@ -70,12 +70,12 @@ pub(super) fn absent_electors(answers: &Answers) -> Vec<Finding> {
 }
 
 /// Describes a link between two electors that is cut. The node that would be restarted may be their only relay.
-pub(super) fn cut_link(answers: &Answers) -> Option<String> {
+pub(super) fn cut_link(survey: &Survey) -> Option<String> {
     let seat_of = |node: &NodeId| {
-        let mut electors = answers.electors.iter();
+        let mut electors = survey.electors.iter();
         Some(electors.find(|elector| elector.node.0 == *node)?.seat)
     };
-    answers.members.iter().find_map(|member| {
+    survey.members.iter().find_map(|member| {
         let from = seat_of(&id(member))?;
         let to = member.unreachable.iter().find_map(seat_of)?;
         Some(format!(
@@ -84,14 +84,14 @@ pub(super) fn cut_link(answers: &Answers) -> Option<String> {
     })
 }
 
-pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
-    let keepers = &answers.keepers;
+pub(super) fn absent_keepers(survey: &Survey) -> Vec<Finding> {
+    let keepers = &survey.keepers;
     let named = |keeper: &Keeper| keeper.seat.max(keeper.seats);
     let working = keepers.iter().filter(|keeper| keeper.reason.is_none());
     let seats = working.map(named).max();
     let seats = seats.or(keepers.iter().map(named).max()).unwrap_or(0);
     let mut found = Vec::new();
-    if seats == 0 && answers.lost_seats.keeper {
+    if seats == 0 && survey.lost_seats.keeper {
         found.push(Finding::critical(
             "no-keeper-leader",
             "All keepers are gone, so kept messages are neither stored nor delivered.".to_owned(),
@@ -105,7 +105,7 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
             "Start a majority of the keepers. `rolecast kept` shows what each one waits for.",
         ));
     }
-    let is_one_store = two_stores(answers).is_empty();
+    let is_one_store = two_stores(survey).is_empty();
     for seat in 1..=seats {
         let keeper = keepers.iter().find(|keeper| keeper.seat == seat);
         // Another rule names a retired one.
@@ -135,7 +135,7 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
             }
             // Its disk explains the lag.
             Some(keeper) if is_slow(keeper) => continue,
-            Some(keeper) if is_one_store && keeper.commit_index < answers.earlier_commit_index => {
+            Some(keeper) if is_one_store && keeper.commit_index < survey.earlier_commit_index => {
                 ("keeper-behind", "is behind the leader".to_owned(), CATCH_UP)
             }
             Some(_) => continue,
@@ -146,8 +146,8 @@ pub(super) fn absent_keepers(answers: &Answers) -> Vec<Finding> {
     found
 }
 
-pub(super) fn held_back_format(answers: &Answers) -> Vec<Finding> {
-    let holding = answers
+pub(super) fn held_back_format(survey: &Survey) -> Vec<Finding> {
+    let holding = survey
         .keepers
         .iter()
         .filter(|keeper| keeper.holds_format_back);
@@ -165,13 +165,13 @@ pub(super) fn held_back_format(answers: &Answers) -> Vec<Finding> {
     vec![finding.at(holding.map(|keeper| keeper.node.0))]
 }
 
-pub(super) fn full_disks(answers: &Answers) -> Vec<Finding> {
-    let refused_bytes = answering(answers).find_map(|keeper| keeper.refused_bytes);
+pub(super) fn full_disks(survey: &Survey) -> Vec<Finding> {
+    let refused_bytes = answering(survey).find_map(|keeper| keeper.refused_bytes);
     // A keeper whose store is not open reports no bytes, and no room.
     let is_in_the_way =
         |keeper: &Keeper| keeper.bytes > 0 && Some(keeper.room_bytes) < refused_bytes;
     // Under a quota, a leader has less room than its file system reports.
-    let is_explained = answering(answers).any(is_in_the_way);
+    let is_explained = answering(survey).any(is_in_the_way);
     let describe = |keeper: &Keeper| {
         let is_refusing = is_in_the_way(keeper) || !is_explained && keeper.refused_bytes.is_some();
         let is_member = keeper.standing == "member";
@@ -185,12 +185,12 @@ pub(super) fn full_disks(answers: &Answers) -> Vec<Finding> {
             return None;
         })
     };
-    answering(answers).filter_map(describe).collect()
+    answering(survey).filter_map(describe).collect()
 }
 
 /// The members that have no room for any message.
-pub(super) fn without_room(answers: &Answers) -> Vec<Finding> {
-    let full = answering(answers)
+pub(super) fn without_room(survey: &Survey) -> Vec<Finding> {
+    let full = answering(survey)
         .filter(|keeper| keeper.standing == "member" && keeper.room_bytes == 0 && keeper.bytes > 0);
     full.map(|keeper| full_disk(keeper, "full")).collect()
 }
@@ -202,10 +202,10 @@ fn full_disk(keeper: &Keeper, how: &str) -> Finding {
     finding.about(&keeper.seat).at([keeper.node.0])
 }
 
-pub(super) fn slow_disks(answers: &Answers) -> Vec<Finding> {
+pub(super) fn slow_disks(survey: &Survey) -> Vec<Finding> {
     let is_quick_enough =
         |keeper: &&Keeper| keeper.reason.is_none() && keeper.sync_ms < FAILING_SYNC_MS;
-    let quick = answering(answers).filter(is_quick_enough).count();
+    let quick = answering(survey).filter(is_quick_enough).count();
     let describe = |keeper: &Keeper| {
         let is_needed = keeper.sync_ms >= FAILING_SYNC_MS && 2 * quick <= usize::from(keeper.seats);
         let problem = format!(
@@ -221,7 +221,7 @@ pub(super) fn slow_disks(answers: &Answers) -> Vec<Finding> {
         let finding = Finding::warning("slow-disk", problem, DISK).critical_if(is_needed);
         finding.about(&keeper.seat).at([keeper.node.0])
     };
-    let slow = answering(answers).filter(|keeper| is_slow(keeper) && keeper.disk_wait_ms.is_none());
+    let slow = answering(survey).filter(|keeper| is_slow(keeper) && keeper.disk_wait_ms.is_none());
     slow.map(describe).collect()
 }
 
@@ -230,12 +230,12 @@ fn is_slow(keeper: &Keeper) -> bool {
 }
 
 /// The keepers that have answered, and are not retired.
-fn answering(answers: &Answers) -> impl Iterator<Item = &Keeper> {
-    let keepers = answers.keepers.iter();
+fn answering(survey: &Survey) -> impl Iterator<Item = &Keeper> {
+    let keepers = survey.keepers.iter();
     keepers.filter(|keeper| keeper.seats > 0 && keeper.standing != "retired")
 }
 
-pub(super) fn wrong_clocks(answers: &Answers) -> Vec<Finding> {
+pub(super) fn wrong_clocks(survey: &Survey) -> Vec<Finding> {
     let is_wrong = |(_, ahead_ms): &&(u8, i64)| ahead_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS;
     let describe = |(seat, ahead_ms): &(u8, i64)| {
         let offset = duration(ahead_ms.unsigned_abs());
@@ -244,7 +244,7 @@ pub(super) fn wrong_clocks(answers: &Answers) -> Vec<Finding> {
         let remedy = "Synchronise the clocks with NTP. Kept messages, certificates and tokens expire by them.";
         Finding::warning("clock", problem, remedy).about(seat)
     };
-    answers
+    survey
         .clocks
         .iter()
         .filter(is_wrong)

@@ -50,7 +50,7 @@ fn member(seat: u8) -> Member {
     }
 }
 
-fn healthy() -> Answers {
+fn healthy() -> Survey {
     let elector = |seat| Elector {
         event: "elector",
         seat,
@@ -100,7 +100,7 @@ fn healthy() -> Answers {
         keys: 0,
         consumers: Vec::new(),
     };
-    Answers {
+    Survey {
         now_ms: NOW_MS,
         members: (1..=3).map(member).collect(),
         electors: (1..=3).map(elector).collect(),
@@ -109,7 +109,7 @@ fn healthy() -> Answers {
         earlier_commit_index: 50,
         queues: vec![queue("mail", 0)],
         kept: vec![kept],
-        ..Answers::default()
+        ..Survey::default()
     }
 }
 
@@ -121,18 +121,18 @@ fn queue(name: &str, waiting: u64) -> Queue {
 }
 
 #[track_caller]
-fn check(change: impl FnOnce(&mut Answers), expected: &[&str]) {
-    let mut answers = healthy();
-    change(&mut answers);
+fn check(change: impl FnOnce(&mut Survey), expected: &[&str]) {
+    let mut survey = healthy();
+    change(&mut survey);
     let describe = |found: Finding| format!("{:?}: {}", found.severity, found.problem);
-    let found = Vec::from_iter(findings_of(&answers).into_iter().map(describe));
+    let found = Vec::from_iter(findings_of(&survey).into_iter().map(describe));
     assert_eq!(found, expected);
 }
 
 #[test]
 fn a_healthy_mesh_has_no_findings() {
     check(|_| {}, &[]);
-    check(|mesh| *mesh = Answers::default(), &[]);
+    check(|mesh| *mesh = Survey::default(), &[]);
 }
 
 #[test]
@@ -339,32 +339,32 @@ fn queues_and_kept_messages() {
 
 #[test]
 fn a_full_keeper_forbids_a_restart_while_the_others_carry_the_store() {
-    let mut answers = healthy();
-    answers.keepers[2].room_bytes = 1;
-    assert_eq!(obstacle_in(&answers), None);
-    answers.keepers[2].room_bytes = 0;
-    let obstacle = obstacle_in(&answers).unwrap();
+    let mut survey = healthy();
+    survey.keepers[2].room_bytes = 1;
+    assert_eq!(obstacle_in(&survey), None);
+    survey.keepers[2].room_bytes = 0;
+    let obstacle = obstacle_in(&survey).unwrap();
     assert_eq!(obstacle, "The store of keeper 3 is full.");
-    answers.keepers[1].room_bytes = 0;
-    assert_eq!(obstacle_in(&answers), None);
+    survey.keepers[1].room_bytes = 0;
+    assert_eq!(obstacle_in(&survey), None);
 }
 
 #[test]
 fn an_expired_certificate_forbids_a_restart() {
-    let mut answers = healthy();
-    answers.members[1].certificate_expires_unix_ms = Some(NOW_MS + 1);
-    assert_eq!(obstacle_in(&answers), None);
-    answers.members[1].certificate_expires_unix_ms = Some(NOW_MS);
-    assert!(obstacle_in(&answers).unwrap().contains("has expired"));
+    let mut survey = healthy();
+    survey.members[1].certificate_expires_unix_ms = Some(NOW_MS + 1);
+    assert_eq!(obstacle_in(&survey), None);
+    survey.members[1].certificate_expires_unix_ms = Some(NOW_MS);
+    assert!(obstacle_in(&survey).unwrap().contains("has expired"));
 }
 
 #[test]
 fn a_cut_link_between_two_seats_forbids_a_restart() {
-    let mut answers = healthy();
-    answers.members[0].unreachable.push(node(9).0);
-    assert_eq!(obstacle_in(&answers), None);
-    answers.members[1].unreachable.push(node(3).0);
-    let obstacle = obstacle_in(&answers).unwrap();
+    let mut survey = healthy();
+    survey.members[0].unreachable.push(node(9).0);
+    assert_eq!(obstacle_in(&survey), None);
+    survey.members[1].unreachable.push(node(3).0);
+    let obstacle = obstacle_in(&survey).unwrap();
     assert_eq!(obstacle, "Elector 2 has no direct link to elector 3.");
 }
 
@@ -375,9 +375,9 @@ fn seats_that_are_all_gone_are_missed() {
         keeper: true,
     };
     check(|mesh| mesh.lost_seats = lost_seats, &[]);
-    let gone = || Answers {
+    let gone = || Survey {
         lost_seats,
-        ..Answers::default()
+        ..Survey::default()
     };
     check(
         |mesh| *mesh = gone(),
@@ -391,11 +391,11 @@ fn seats_that_are_all_gone_are_missed() {
 
 #[test]
 fn only_a_missing_seat_is_to_be_started() {
-    let mut answers = healthy();
-    answers.electors.truncate(2);
-    answers.electors[1].state = "waits";
-    answers.keepers[1].reason = Some("its disk is full".to_owned());
-    let starts = findings_of(&answers)
+    let mut survey = healthy();
+    survey.electors.truncate(2);
+    survey.electors[1].state = "waits";
+    survey.keepers[1].reason = Some("its disk is full".to_owned());
+    let starts = findings_of(&survey)
         .into_iter()
         .map(|found| &found.remedy[..13]);
     assert_eq!(
@@ -452,7 +452,7 @@ fn jobs_fail_if_few_of_them_succeed() {
         (Some(counts(400, 0)), counts(500, 9), 0, &[]),
         (Some(counts(0, 500)), counts(0, 500), 0, &[]),
     ] {
-        let change = |mesh: &mut Answers| {
+        let change = |mesh: &mut Survey| {
             let queue = &mut mesh.queues[0];
             queue.done = present.done;
             queue.failed = present.failed;
@@ -516,8 +516,7 @@ fn slow_and_hanging_disks() {
 
 #[test]
 fn addresses_profiles_and_packet_loss() {
-    let advertise =
-        |mesh: &mut Answers, addr: &str| mesh.members[1].identity.addr = addr.to_owned();
+    let advertise = |mesh: &mut Survey, addr: &str| mesh.members[1].identity.addr = addr.to_owned();
     check(|mesh| advertise(mesh, "192.0.2.1:7400"), &[]);
     check(
         |mesh| {
@@ -559,7 +558,7 @@ fn addresses_profiles_and_packet_loss() {
 fn a_program_waits_in_vain_if_no_other_one_is_starting() {
     let programs = |other| {
         let program = |name, state| json!({ "program": name, "state": state });
-        move |mesh: &mut Answers| {
+        move |mesh: &mut Survey| {
             mesh.machine.programs = vec![program("db", other), program("web", "waiting")];
         }
     };
@@ -627,7 +626,7 @@ fn kept_jobs_are_late_from_when_they_are_due_unless_they_are_paused() {
             failed: 0,
             last_failure: None,
         });
-        |mesh: &mut Answers| mesh.queues[0] = queue
+        |mesh: &mut Survey| mesh.queues[0] = queue
     };
     check(waiting(1_000, false), &[]);
     check(

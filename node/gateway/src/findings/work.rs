@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Answers, Finding, duration, number_of};
+use super::{Finding, Survey, duration, number_of};
 use crate::describe::jobs::Queue;
 use crate::describe::kept::KeptRole;
 
@@ -13,7 +13,7 @@ const FAILURES_MIN: u64 = 5;
 /// How much of a job's error a finding quotes.
 const ERROR_CHARS_MAX: usize = 160;
 
-pub(super) fn paused(answers: &Answers) -> Vec<Finding> {
+pub(super) fn paused(survey: &Survey) -> Vec<Finding> {
     let describe = |queue: &Queue| {
         let jobs = Some(held_back(queue)).filter(|jobs| *jobs > 0)?;
         let problem = format!(
@@ -24,11 +24,11 @@ pub(super) fn paused(answers: &Answers) -> Vec<Finding> {
         let remedy = "Run `rolecast kept resume` before they expire.";
         Some(Finding::warning("paused", problem, remedy).about(&queue.queue))
     };
-    answers.queues.iter().filter_map(describe).collect()
+    survey.queues.iter().filter_map(describe).collect()
 }
 
-pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
-    let mut queues = Vec::from_iter(answers.queues.iter().filter(|queue| lacks_worker(queue)));
+pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
+    let mut queues = Vec::from_iter(survey.queues.iter().filter(|queue| lacks_worker(queue)));
     queues.sort_by_key(|queue| Reverse(due(queue)));
     let describe = |queue: &Queue| {
         let jobs = number_of(due(queue), "job");
@@ -43,10 +43,10 @@ pub(super) fn without_worker(answers: &Answers) -> Vec<Finding> {
 }
 
 /// A role without a consumer may be a log or a table, unless a worker of its name waits.
-pub(super) fn without_consumer(answers: &Answers) -> Vec<Finding> {
+pub(super) fn without_consumer(survey: &Survey) -> Vec<Finding> {
     let is_overlooked = |role: &&KeptRole| {
         let has_worker = |queue: &Queue| queue.queue == role.role && !queue.workers.is_empty();
-        role.waiting > 0 && role.consumers.is_empty() && answers.queues.iter().any(has_worker)
+        role.waiting > 0 && role.consumers.is_empty() && survey.queues.iter().any(has_worker)
     };
     let describe = |KeptRole { role, .. }: &KeptRole| {
         let problem = format!(
@@ -55,7 +55,7 @@ pub(super) fn without_consumer(answers: &Answers) -> Vec<Finding> {
         let remedy = "Start a worker with `--kept`, or with `kept_as` in a program.";
         Finding::warning("no-consumer", problem, remedy).about(role)
     };
-    answers
+    survey
         .kept
         .iter()
         .filter(is_overlooked)
@@ -63,18 +63,18 @@ pub(super) fn without_consumer(answers: &Answers) -> Vec<Finding> {
         .collect()
 }
 
-pub(super) fn failing_jobs(answers: &Answers) -> Vec<Finding> {
+pub(super) fn failing_jobs(survey: &Survey) -> Vec<Finding> {
     let mostly_fail = |failed: u64, done: u64| failed >= FAILURES_MIN && failed > done;
     // The counts cover the workers' whole lives, so they tell of the present only while jobs retry, or beside earlier counts.
     let is_failing = |queue: &&Queue| {
-        let earlier = answers.earlier_attempts.get(&queue.queue);
+        let earlier = survey.earlier_attempts.get(&queue.queue);
         let fails_lately = earlier.is_some_and(|earlier| {
             let failed = queue.failed.saturating_sub(earlier.failed);
             mostly_fail(failed, queue.done.saturating_sub(earlier.done))
         });
         fails_lately || (queue.all_retrying > 0 && mostly_fail(queue.failed, queue.done))
     };
-    let mut queues = Vec::from_iter(answers.queues.iter().filter(is_failing));
+    let mut queues = Vec::from_iter(survey.queues.iter().filter(is_failing));
     queues.sort_by_key(|queue| Reverse(queue.failed));
     let describe = |queue: &Queue| {
         let error = queue.last_failure.as_deref().map(quote).unwrap_or_default();
@@ -85,8 +85,8 @@ pub(super) fn failing_jobs(answers: &Answers) -> Vec<Finding> {
     queues.into_iter().map(describe).collect()
 }
 
-pub(super) fn backlogs(answers: &Answers) -> Vec<Finding> {
-    let served = answers
+pub(super) fn backlogs(survey: &Survey) -> Vec<Finding> {
+    let served = survey
         .queues
         .iter()
         .filter(|queue| queue.all_waiting > 0 && !lacks_worker(queue));
@@ -104,7 +104,7 @@ pub(super) fn backlogs(answers: &Answers) -> Vec<Finding> {
     old.into_iter().map(describe).collect()
 }
 
-pub(super) fn silent_dispatchers(answers: &Answers) -> Vec<Finding> {
+pub(super) fn silent_dispatchers(survey: &Survey) -> Vec<Finding> {
     let describe = |queue: &Queue| {
         let problem = format!(
             "The dispatcher of {} does not answer, so jobs may not start.",
@@ -113,7 +113,7 @@ pub(super) fn silent_dispatchers(answers: &Answers) -> Vec<Finding> {
         Finding::warning("no-dispatcher", problem, "Check the nodes of its workers.")
             .about(&queue.queue)
     };
-    answers
+    survey
         .queues
         .iter()
         .filter(|queue| queue.partial)
@@ -121,7 +121,7 @@ pub(super) fn silent_dispatchers(answers: &Answers) -> Vec<Finding> {
         .collect()
 }
 
-pub(super) fn full_roles(answers: &Answers) -> Vec<Finding> {
+pub(super) fn full_roles(survey: &Survey) -> Vec<Finding> {
     let describe = |KeptRole {
                         role,
                         bytes,
@@ -143,11 +143,11 @@ pub(super) fn full_roles(answers: &Answers) -> Vec<Finding> {
                 .about(role),
         )
     };
-    answers.kept.iter().filter_map(describe).collect()
+    survey.kept.iter().filter_map(describe).collect()
 }
 
-pub(super) fn dead_letters(answers: &Answers) -> Vec<Finding> {
-    let mut roles = Vec::from_iter(answers.kept.iter().filter(|role| role.dead > 0));
+pub(super) fn dead_letters(survey: &Survey) -> Vec<Finding> {
+    let mut roles = Vec::from_iter(survey.kept.iter().filter(|role| role.dead > 0));
     roles.sort_by_key(|role| Reverse(role.dead));
     let describe = |KeptRole { role, dead, .. }: &KeptRole| {
         let problem = format!("The role {role} has {}.", number_of(*dead, "dead letter"));

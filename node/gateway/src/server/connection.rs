@@ -21,7 +21,7 @@ use crate::api::access::Client;
 use crate::api::clients::ClientEntry;
 use crate::api::route::{Need, Route, Scope};
 use crate::api::routes::resolve;
-use crate::api::{Answer, Api, Call, EVENT_STREAM, no_content};
+use crate::api::{Api, ApiResult, Call, EVENT_STREAM, no_content};
 use crate::auth::guard::{Guard, bearer};
 use crate::auth::origins;
 use crate::auth::tokens::Grant;
@@ -163,7 +163,7 @@ impl Connection {
         Ok(response)
     }
 
-    async fn route(&self, parts: &Parts, body: Incoming, handoffs: &mut Vec<Handoff>) -> Answer {
+    async fn route(&self, parts: &Parts, body: Incoming, handoffs: &mut Vec<Handoff>) -> ApiResult {
         if origins::is_preflight(parts) && self.guard.allowed_origin(&parts.headers).is_some() {
             let mut response = no_content();
             origins::allow_request(&parts.headers, response.headers_mut());
@@ -190,7 +190,12 @@ impl Connection {
     }
 
     /// Checks the rights of a request or a call, and runs its handler.
-    pub(super) async fn dispatch(&self, call: Call<'_>, parts: &Parts, client: &Client) -> Answer {
+    pub(super) async fn dispatch(
+        &self,
+        call: Call<'_>,
+        parts: &Parts,
+        client: &Client,
+    ) -> ApiResult {
         client.authorize(&call).inspect_err(|problem| {
             // Anyone on the internet may be a visitor, and must not fill the log.
             if let Client::Limited(_) = client {

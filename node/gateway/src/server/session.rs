@@ -28,7 +28,7 @@ use crate::api::access::Client;
 use crate::api::clients::ClientEntry;
 use crate::api::routes::resolve;
 use crate::api::standing::Standing;
-use crate::api::{Answer, Call, EVENT_STREAM};
+use crate::api::{ApiResult, Call, EVENT_STREAM};
 use crate::describe::ms;
 use crate::frames::codec::{CONTENT_BYTES_MAX, Credit, Frame, Kind, parse_call, response_head};
 use crate::frames::exchange::Exchange;
@@ -446,7 +446,7 @@ impl Caller<'_> {
         parts: &Parts,
         body: Incoming,
         handoffs: &mut Vec<Handoff>,
-    ) -> Answer {
+    ) -> ApiResult {
         let connection = self.session.connection;
         // The rights of any other token can change.
         let client = match &self.client {

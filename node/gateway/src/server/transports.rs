@@ -28,7 +28,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use super::connection::Connection;
 use super::session::{Input, Session};
 use crate::api::clients::ClientEntry;
-use crate::api::{Answer, no_content};
+use crate::api::{ApiResult, no_content};
 use crate::auth::guard::bearer;
 use crate::frames::codec::MESSAGE_BYTES_MAX;
 use crate::frames::outbox::Outbox;
@@ -88,7 +88,7 @@ impl Connection {
         parts: &mut Parts,
         body: Incoming,
         opening: mpsc::Sender<Opened>,
-    ) -> Answer {
+    ) -> ApiResult {
         self.guard.check_origin(&parts.headers)?;
         self.expires_at.send_replace(None);
         let outbox = Arc::new(Outbox::new());
@@ -199,7 +199,7 @@ impl Sessions {
         (Transport::Http { messages, ended }, response)
     }
 
-    async fn post(&self, key: &HeaderValue, message: Bytes) -> Answer {
+    async fn post(&self, key: &HeaderValue, message: Bytes) -> ApiResult {
         let session = self.streams().get(key).cloned();
         if let Some(session) = session
             && session.send(message).await.is_ok()

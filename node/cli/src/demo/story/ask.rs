@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{Story, ms};
 use crate::demo::cast::name;
-use crate::demo::orders::{Answer, Order, Report};
+use crate::demo::orders::{HolderAnswer, Order, Report};
 use crate::demo::parts::ORACLE;
 use crate::demo::verdict::Promise;
 use crate::terminal::duration::show_duration;
@@ -72,7 +72,7 @@ impl Story<'_> {
         })
     }
 
-    async fn question(&mut self, all: bool) -> Result<(Vec<Answer>, Duration), Failure> {
+    async fn question(&mut self, all: bool) -> Result<(Vec<HolderAnswer>, Duration), Failure> {
         let sender = self.parts.sender;
         let order = Order::Ask {
             role: ORACLE.to_owned(),
@@ -89,8 +89,8 @@ impl Story<'_> {
             .await
     }
 
-    fn check_answers(&self, answers: &[Answer]) -> Vec<String> {
-        let wrong = |answer: &Answer| {
+    fn check_answers(&self, answers: &[HolderAnswer]) -> Vec<String> {
+        let wrong = |answer: &HolderAnswer| {
             let who = self.cast.name_of(&answer.node);
             match &answer.said {
                 Ok(said) if *said == format!("{who} heard {QUESTION:?}") => None,

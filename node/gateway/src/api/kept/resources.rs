@@ -9,7 +9,7 @@ use tokio::sync::SemaphorePermit;
 use super::consumers::{Settings, parse_start};
 use super::{PATIENCE, add_fields};
 use crate::api::submitting::set;
-use crate::api::{Answer, Api, Call, accepts, no_content, object, raw};
+use crate::api::{Api, ApiResult, Call, accepts, no_content, object, raw};
 use crate::describe::kept::{
     Consumer, DeadLetter, DeadLetters, Keeper, Keepers, KeptMessage, KeptMessages, KeptRole,
     KeptRoles, Purged, Readmitted, Retried, Rewound, SentAgain, StoreRecovery,
@@ -45,7 +45,7 @@ impl Api {
         Ok((self.node.kept(call.role()?.as_str()), caller))
     }
 
-    pub(crate) async fn list_kept(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn list_kept(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let (after, limit) = call.query.page()?;
         let list = async {
@@ -66,13 +66,13 @@ impl Api {
         Ok(object(&KeptRoles { kept, next }))
     }
 
-    pub(crate) async fn keepers(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn keepers(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let keepers = self.node.keepers().await.iter().map(Keeper::from).collect();
         Ok(object(&Keepers { keepers }))
     }
 
-    pub(crate) async fn readmit_keeper(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn readmit_keeper(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         self.programs.authorize("a keeper is readmitted")?;
         let seat = call.names[0]
@@ -84,7 +84,7 @@ impl Api {
         Ok(object(&Readmitted::new(seat, node)))
     }
 
-    pub(crate) async fn recover_store(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn recover_store(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let is_dry_run = call.query.flag("dry_run")?;
         let recovery = if is_dry_run {
@@ -96,7 +96,7 @@ impl Api {
         Ok(object(&StoreRecovery::new(&recovery, is_dry_run)))
     }
 
-    pub(crate) async fn kept_role(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn kept_role(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let Some(info) = self.ask_keepers(PATIENCE, kept.info()).await? else {
             let detail = format!("{} has no kept messages and no consumers", call.names[0]);
@@ -105,7 +105,7 @@ impl Api {
         Ok(object(&KeptRole::from(&info)))
     }
 
-    pub(crate) async fn read_kept(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn read_kept(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let mut page = Page::new(&call.query)?;
         let _permit = self.new_work_budget.reserve(PAGE_BYTES)?;
@@ -120,7 +120,7 @@ impl Api {
         Ok(object(&KeptMessages { messages, next }))
     }
 
-    pub(crate) async fn read_dead(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn read_dead(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let mut page = Page::new(&call.query)?;
         let _permit = self.new_work_budget.reserve(PAGE_BYTES)?;
@@ -135,7 +135,7 @@ impl Api {
         Ok(object(&DeadLetters { dead, next }))
     }
 
-    pub(crate) async fn last(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn last(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let missing = || Problem::malformed("name the key: key=KEY");
         let key = call.query.text("key").ok_or_else(missing)?;
@@ -157,7 +157,7 @@ impl Api {
         Ok(response)
     }
 
-    pub(crate) async fn purge(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn purge(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let purge = kept.purge().filter(&headers::filter(&call.query)?);
         let purge = if call.query.flag("finished")? {
@@ -172,7 +172,7 @@ impl Api {
         Ok(object(&Purged { purged }))
     }
 
-    pub(crate) async fn again(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn again(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let again = set(kept.again(), call.query.text("as"), SendAgain::consumer);
         let again = set(again, call.query.number("position")?, SendAgain::position);
@@ -181,7 +181,7 @@ impl Api {
         Ok(object(&SentAgain { again }))
     }
 
-    pub(crate) async fn set_limit(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn set_limit(&self, call: Call<'_>) -> ApiResult {
         let missing =
             || Problem::malformed("name the limit, such as bytes_max=1G; DELETE lifts it");
         let bytes_max = call.query.parsed("bytes_max", parse_bytes)?;
@@ -189,11 +189,11 @@ impl Api {
             .await
     }
 
-    pub(crate) async fn lift_limit(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn lift_limit(&self, call: Call<'_>) -> ApiResult {
         self.limit(&call, None).await
     }
 
-    async fn limit(&self, call: &Call<'_>, bytes_max: Option<u64>) -> Answer {
+    async fn limit(&self, call: &Call<'_>, bytes_max: Option<u64>) -> ApiResult {
         let (kept, _caller) = self.kept_of(call)?;
         if self.is_restricted() {
             let detail = "a restricted program cannot change a limit: ask the operator to run `rolecast kept limit`";
@@ -204,7 +204,7 @@ impl Api {
         Ok(no_content())
     }
 
-    pub(crate) async fn set_consumer(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn set_consumer(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let name = &*call.names[1];
         let subscribe = Settings::parse(&call.query)?.apply(kept.consumer(name));
@@ -221,7 +221,7 @@ impl Api {
         Ok(object(&Consumer::from(&own)))
     }
 
-    pub(crate) async fn set_paused(&self, call: Call<'_>, is_paused: bool) -> Answer {
+    pub(crate) async fn set_paused(&self, call: Call<'_>, is_paused: bool) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let name = &*call.names[1];
         self.reach_keepers(&kept, PATIENCE).await?;
@@ -233,7 +233,7 @@ impl Api {
         exists.then(no_content).ok_or_else(|| no_consumer(&call))
     }
 
-    pub(crate) async fn retry_now(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn retry_now(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         self.reach_keepers(&kept, PATIENCE).await?;
         let retried = kept.retry_now(&*call.names[1]).await?;
@@ -241,7 +241,7 @@ impl Api {
         Ok(object(&Retried { retried }))
     }
 
-    pub(crate) async fn rewind(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn rewind(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let missing = || Problem::malformed("say where to go back to: from=POSITION or since=2h");
         let start = parse_start(&call.query)?.ok_or_else(missing)?;
@@ -251,7 +251,7 @@ impl Api {
         Ok(object(&Rewound { rewound }))
     }
 
-    pub(crate) async fn forget(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn forget(&self, call: Call<'_>) -> ApiResult {
         let (kept, _caller) = self.kept_of(&call)?;
         let name = &*call.names[1];
         self.reach_keepers(&kept, PATIENCE).await?;

@@ -13,7 +13,7 @@ use rolecast_usage::units::parse_back_off;
 use super::PATIENCE;
 use crate::api::access::Client;
 use crate::api::submitting::set;
-use crate::api::{Answer, Api, Call, accepted, no_content, object};
+use crate::api::{Api, ApiResult, Call, accepted, no_content, object};
 use crate::describe::jobs::{Ticket, TicketId};
 use crate::describe::schedules::{self, Schedules};
 use crate::http::problem::Problem;
@@ -26,7 +26,7 @@ const PAGE_ITEMS: usize = 1_000;
 const PAGE_BYTES: usize = 4 << 20;
 
 impl Api {
-    pub(crate) async fn list_schedules(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn list_schedules(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let _permit = self.new_work_budget.reserve(PAGE_BYTES)?;
         let limit = call.query.number::<NonZeroUsize>("limit")?;
@@ -56,14 +56,14 @@ impl Api {
         }
     }
 
-    pub(crate) async fn show_schedule(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn show_schedule(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let info = self.find_schedule(call.client, &call.names[0]).await?;
         let info = info.ok_or_else(|| no_schedule(&call))?;
         Ok(object(&schedules::Schedule::from(&info)))
     }
 
-    pub(crate) async fn set_schedule(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn set_schedule(&self, call: Call<'_>) -> ApiResult {
         let query = &call.query;
         let missing = || Problem::malformed("name the queue of its jobs: queue=NAME");
         let queue = RoleName::new(query.text("queue").ok_or_else(missing)?);
@@ -96,7 +96,7 @@ impl Api {
         Ok(object(&schedules::Schedule::from(&schedule.await?)))
     }
 
-    pub(crate) async fn pause_schedule(&self, call: Call<'_>, is_paused: bool) -> Answer {
+    pub(crate) async fn pause_schedule(&self, call: Call<'_>, is_paused: bool) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let schedule = self.schedule_of(&call).await?;
         let update = if is_paused {
@@ -107,14 +107,14 @@ impl Api {
         Ok(object(&schedules::Schedule::from(&update)))
     }
 
-    pub(crate) async fn run_schedule(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn run_schedule(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         let ticket = self.schedule_of(&call).await?.run_now().await?;
         let ticket = TicketId::Kept(ticket.id().to_owned());
         Ok(accepted(&Ticket::new(ticket, None)))
     }
 
-    pub(crate) async fn remove_schedule(&self, call: Call<'_>) -> Answer {
+    pub(crate) async fn remove_schedule(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
         // It has just existed, so it is gone whether this request or its repetition has removed it.
         self.schedule_of(&call).await?.remove().await?;
