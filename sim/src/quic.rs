@@ -37,7 +37,7 @@ use run::World;
 
 pub(crate) use network::{Network, Shape};
 pub(crate) use panics::Listening;
-pub(crate) use place::{Place, bytes as seeded_bytes};
+pub(crate) use place::{NodePlace, bytes as seeded_bytes};
 pub(crate) use process::Process;
 pub(crate) use rule::{Dice, Effect, Rule, RuleId};
 

@@ -47,7 +47,7 @@ use crate::scenario::plan::{Restart, Slot};
 use crate::world::network::{EndId, Network};
 use crate::world::process::{Process, State};
 use links::Dial;
-use places::Place;
+use places::EnginePlace;
 
 /// Something that is to happen.
 #[derive(Clone, Debug)]
@@ -113,7 +113,7 @@ pub(crate) struct World<'a> {
     schedule: Schedule<Happening>,
     network: Network,
     processes: Vec<Process>,
-    places: Vec<Place>,
+    places: Vec<EnginePlace>,
     by_addr: BTreeMap<SocketAddr, ProcessId>,
     /// The processes that ran with this key, in the order of their starts.
     by_node: BTreeMap<NodeId, Vec<ProcessId>>,
@@ -183,7 +183,9 @@ impl<'a> World<'a> {
                 scenario.plan.faults.len(),
             ),
             processes: Vec::new(),
-            places: (0..scenario.nodes).map(|_| Place::default()).collect(),
+            places: (0..scenario.nodes)
+                .map(|_| EnginePlace::default())
+                .collect(),
             by_addr: BTreeMap::new(),
             by_node: BTreeMap::new(),
             dials: Vec::new(),

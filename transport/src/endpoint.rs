@@ -25,7 +25,7 @@ use crate::problem::{Problem, code};
 use crate::quic::{Settings, enlarge_buffers};
 use crate::receive_first::ReceiveFirst;
 use crate::setup::{AnnouncedLink, Setup};
-use crate::shared::{Place, Shared, Tasks, lock};
+use crate::shared::{Executor, Shared, Tasks, lock};
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use crate::socket::SystemSocket;
 use crate::timing::{ANSWER, DRAIN, DRAIN_IN_ORDER, LATE, LINGER, SETUP};
@@ -82,8 +82,8 @@ impl Transport {
         let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
         let settings = Arc::new(Settings::new(&config, alpn).map_err(BindError::Tls)?);
         let tasks = match &config.socket {
-            Socket::Abstract { runtime, .. } => Place::Given(runtime.clone()),
-            Socket::Bind(_) | Socket::Bound(_) => Place::Tokio(runtime),
+            Socket::Abstract { runtime, .. } => Executor::Given(runtime.clone()),
+            Socket::Bind(_) | Socket::Bound(_) => Executor::Tokio(runtime),
         };
         let shared = Arc::new(Shared::new(&config, Tasks(tasks)));
         let is_abstract = matches!(config.socket, Socket::Abstract { .. });

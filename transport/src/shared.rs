@@ -93,10 +93,10 @@ impl Shared {
 
 /// Where the tasks of one transport run; see [`Transport::tasks`](crate::Transport::tasks).
 #[derive(Clone, Debug)]
-pub struct Tasks(pub(crate) Place);
+pub struct Tasks(pub(crate) Executor);
 
 #[derive(Clone, Debug)]
-pub(crate) enum Place {
+pub(crate) enum Executor {
     /// In tokio's runtime.
     Tokio(Handle),
     /// In the runtime that came with an abstract socket, which may hold them up or end them.
@@ -107,10 +107,10 @@ impl Tasks {
     /// Starts a task.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         match &self.0 {
-            Place::Tokio(runtime) => {
+            Executor::Tokio(runtime) => {
                 runtime.spawn(task);
             }
-            Place::Given(runtime) => runtime.spawn(Box::pin(task)),
+            Executor::Given(runtime) => runtime.spawn(Box::pin(task)),
         }
     }
 }

@@ -44,12 +44,12 @@ struct Waiter {
 
 /// The first place in a line. The next one has its turn when this is dropped.
 ///
-/// Whatever its holder awaits until then has to go through [`Place::during`].
-pub(crate) struct Turn<'a>(Place<'a>);
+/// Whatever its holder awaits until then has to go through [`WaiterPlace::during`].
+pub(crate) struct Turn<'a>(WaiterPlace<'a>);
 
 /// Names a waiter.
 #[derive(Clone, Copy)]
-pub(crate) struct Place<'a> {
+pub(crate) struct WaiterPlace<'a> {
     line: &'a Line,
     number: u64,
 }
@@ -100,7 +100,7 @@ impl Line {
         waiters.last_number += 1;
         let number = waiters.last_number;
         waiters.by_number.insert(number, Waiter::default());
-        Turn(Place { line: self, number })
+        Turn(WaiterPlace { line: self, number })
     }
 
     fn waiters(&self) -> MutexGuard<'_, Waiters> {
@@ -110,12 +110,12 @@ impl Line {
 }
 
 impl<'a> Turn<'a> {
-    pub(crate) fn place(&self) -> Place<'a> {
+    pub(crate) fn place(&self) -> WaiterPlace<'a> {
         self.0
     }
 }
 
-impl Place<'_> {
+impl WaiterPlace<'_> {
     /// Awaits a future, and shows the others that this waiter is being polled.
     pub(crate) async fn during<T>(self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
@@ -176,7 +176,7 @@ impl Waiter {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let Place { line, number } = self.0;
+        let WaiterPlace { line, number } = self.0;
         let mut waiters = line.waiters();
         let own = waiters.by_number.remove(&number);
         let mut behind = waiters.by_number.range_mut(number..);

@@ -12,7 +12,7 @@ use rolecast::simulation::{Sight, Witness};
 use rolecast::{MeshSecret, Node, NodeBuilder};
 use rolecast_protocol::Engine;
 
-use crate::quic::{Dice, Effect, Network, Place, Process, Rule, RuleId, Shape, seeded_bytes};
+use crate::quic::{Dice, Effect, Network, NodePlace, Process, Rule, RuleId, Shape, seeded_bytes};
 use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{Edge, Harm, Slot};
 
@@ -50,7 +50,7 @@ struct State {
 /// A place and the process that is there.
 #[derive(Default)]
 struct Spot {
-    place: Place,
+    place: NodePlace,
     addr: Option<SocketAddr>,
     process: Process,
     /// Whether its node has started, and not left.

@@ -20,7 +20,7 @@ use crate::world::process::address;
 
 /// A place where processes follow each other.
 #[derive(Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct NodePlace {
     /// How many processes started here.
     incarnations: u16,
     /// How many keys were used here.
@@ -51,7 +51,7 @@ pub(crate) struct Start {
     seed: [u8; 32],
 }
 
-impl Place {
+impl NodePlace {
     /// The next process has another key.
     pub(crate) fn change_key(&mut self) {
         self.keys += 1;
@@ -189,7 +189,7 @@ pub(crate) struct Mesh {
 /// A place and its current process.
 #[derive(Default)]
 pub(crate) struct Seat {
-    pub(crate) place: Place,
+    pub(crate) place: NodePlace,
     pub(crate) current: Option<Running>,
 }
 

@@ -16,7 +16,7 @@ use crate::world::process::{Process, address};
 
 /// A place where processes follow each other.
 #[derive(Debug, Default)]
-pub(super) struct Place {
+pub(super) struct EnginePlace {
     pub(super) current: Option<ProcessId>,
     pub(super) incarnations: u16,
     /// How many keys were used here.
@@ -31,7 +31,7 @@ pub(super) struct Place {
     pub(super) wall_us: i64,
 }
 
-impl Place {
+impl EnginePlace {
     /// The epoch that the wall clock gives.
     fn wall_clock(&self, now: Time) -> Epoch {
         let shown_us = i64::try_from(now.as_micros()).unwrap_or(i64::MAX);

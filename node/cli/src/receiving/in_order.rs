@@ -21,18 +21,18 @@ pub(crate) struct InOrder<T> {
 }
 
 struct Held<T> {
-    places: VecDeque<Place<T>>,
+    slots: VecDeque<HeldSlot<T>>,
     bytes: usize,
 }
 
-enum Place<T> {
+enum HeldSlot<T> {
     Coming(u64),
     There(T),
 }
 
 /// So many bytes wait for a sender's large payload at most, each message counted with what it takes to keep it.
 const HELD_BYTES_MAX: usize = 16 << 20;
-const PLACE_BYTES: usize = 64;
+const SLOT_BYTES: usize = 64;
 
 impl<T> Default for InOrder<T> {
     fn default() -> Self {
@@ -57,11 +57,11 @@ impl<T: 'static> InOrder<T> {
             self.ready.push_back(item);
             return;
         };
-        held.bytes += bytes + PLACE_BYTES;
-        held.places.push_back(Place::There(item));
+        held.bytes += bytes + SLOT_BYTES;
+        held.slots.push_back(HeldSlot::There(item));
         if held.bytes > HELD_BYTES_MAX {
-            let places = self.held.remove(&from).map(|held| held.places);
-            let there = places.into_iter().flatten().filter_map(Place::there);
+            let slots = self.held.remove(&from).map(|held| held.slots);
+            let there = slots.into_iter().flatten().filter_map(HeldSlot::there);
             self.ready.extend(there);
         }
     }
@@ -80,10 +80,10 @@ impl<T: 'static> InOrder<T> {
         let number = self.numbered;
         self.numbered += 1;
         let held = self.held.entry(from).or_insert_with(|| Held {
-            places: VecDeque::new(),
+            slots: VecDeque::new(),
             bytes: 0,
         });
-        held.places.push_back(Place::Coming(number));
+        held.slots.push_back(HeldSlot::Coming(number));
         let coming = item.map(move |item| (from, number, item));
         self.coming.push(coming.boxed());
     }
@@ -100,16 +100,16 @@ impl<T: 'static> InOrder<T> {
     /// A large payload has come, or never will.
     fn fill(&mut self, from: NodeId, number: u64, item: T) {
         let held = self.held.get_mut(&from);
-        let place = held.and_then(|held| {
-            let mut places = held.places.iter_mut();
-            places.find(|place| matches!(place, Place::Coming(coming) if *coming == number))
+        let slot = held.and_then(|held| {
+            let mut slots = held.slots.iter_mut();
+            slots.find(|slot| matches!(slot, HeldSlot::Coming(coming) if *coming == number))
         });
-        let Some(place) = place else {
+        let Some(slot) = slot else {
             // The rest has gone before it.
             self.ready.push_back(item);
             return;
         };
-        *place = Place::There(item);
+        *slot = HeldSlot::There(item);
         self.release(from);
     }
 
@@ -118,21 +118,21 @@ impl<T: 'static> InOrder<T> {
         let Some(held) = self.held.get_mut(&from) else {
             return;
         };
-        while let Some(Place::There(_)) = held.places.front() {
+        while let Some(HeldSlot::There(_)) = held.slots.front() {
             self.ready
-                .extend(held.places.pop_front().and_then(Place::there));
+                .extend(held.slots.pop_front().and_then(HeldSlot::there));
         }
-        if held.places.is_empty() {
+        if held.slots.is_empty() {
             self.held.remove(&from);
         }
     }
 }
 
-impl<T> Place<T> {
+impl<T> HeldSlot<T> {
     fn there(self) -> Option<T> {
         match self {
-            Place::There(item) => Some(item),
-            Place::Coming(_) => None,
+            HeldSlot::There(item) => Some(item),
+            HeldSlot::Coming(_) => None,
         }
     }
 }

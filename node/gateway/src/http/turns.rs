@@ -14,22 +14,22 @@ pub(crate) struct Turns(Arc<Mutex<Lines>>);
 #[derive(Default)]
 struct Lines {
     last_number: u64,
-    waiting: BTreeMap<Place, Option<Waker>>,
+    waiting: BTreeMap<TurnKey, Option<Waker>>,
 }
 
-type Place = (Arc<str>, u64);
+type TurnKey = (Arc<str>, u64);
 
 /// A place in line, which is given up when this is dropped. The default is in no line.
 #[derive(Default)]
-pub(crate) struct Turn(Option<(Turns, Place)>);
+pub(crate) struct Turn(Option<(Turns, TurnKey)>);
 
 impl Turns {
     pub(crate) fn enter(&self, name: &str) -> Turn {
         let mut lines = self.lock();
         lines.last_number += 1;
-        let place = (Arc::from(name), lines.last_number);
-        lines.waiting.insert(place.clone(), None);
-        Turn(Some((self.clone(), place)))
+        let key = (Arc::from(name), lines.last_number);
+        lines.waiting.insert(key.clone(), None);
+        Turn(Some((self.clone(), key)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Lines> {
@@ -46,17 +46,17 @@ impl Turn {
 
     /// Waits for the earlier calls, and goes on holding the later ones back.
     pub(crate) async fn is_first(&self) {
-        let Some((turns, place)) = &self.0 else {
+        let Some((turns, key)) = &self.0 else {
             return;
         };
         poll_fn(|cx| {
             let waiting = &mut turns.lock().waiting;
-            let before = waiting.range::<Place, _>(..place).next_back();
+            let before = waiting.range::<TurnKey, _>(..key).next_back();
             // Keys sort by name first, so a predecessor with another name is in another line.
-            if before.is_none_or(|((name, _), _)| *name != place.0) {
+            if before.is_none_or(|((name, _), _)| *name != key.0) {
                 return Poll::Ready(());
             }
-            waiting.insert(place.clone(), Some(cx.waker().clone()));
+            waiting.insert(key.clone(), Some(cx.waker().clone()));
             Poll::Pending
         })
         .await;
@@ -65,10 +65,10 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        if let Some((turns, place)) = self.0.take() {
+        if let Some((turns, key)) = self.0.take() {
             let waiting = &mut turns.lock().waiting;
-            waiting.remove(&place);
-            if let Some((_, Some(next))) = waiting.range(place..).next() {
+            waiting.remove(&key);
+            if let Some((_, Some(next))) = waiting.range(key..).next() {
                 next.wake_by_ref();
             }
         }

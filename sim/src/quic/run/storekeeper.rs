@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::World;
 use crate::check::{Broken, Name, Violation};
-use crate::quic::place::{Place, Seat};
+use crate::quic::place::{NodePlace, Seat};
 use crate::quic::store::{JOBS, ORDERS, Store, VAULT, scarcity};
 use crate::random::{Purpose, Stream};
 use crate::scenario::plan::Slot;
@@ -51,7 +51,8 @@ impl World<'_> {
         let Some(store) = self.store.clone() else {
             return;
         };
-        let start = Place::default().next(self.scenario.seed, self.guest_place(), &self.network);
+        let start =
+            NodePlace::default().next(self.scenario.seed, self.guest_place(), &self.network);
         let rights = Rights::new([Store::GUEST_ROLE], [Store::GUEST_ROLE]).expect("it is a role");
         let credential = Credential::issue(&self.secret, "guest", rights, 24 * HOUR);
         let builder = Node::builder()

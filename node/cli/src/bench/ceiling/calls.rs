@@ -31,11 +31,11 @@ struct Line {
     /// Requests that have not been written.
     gathered: BytesMut,
     /// The reply to each caller, and whom to wake when it comes.
-    places: Vec<Place>,
+    slots: Vec<ReplySlot>,
 }
 
 #[derive(Default)]
-struct Place {
+struct ReplySlot {
     reply: Option<Bytes>,
     waker: Option<Waker>,
 }
@@ -44,7 +44,7 @@ impl Calls {
     pub(super) async fn open(connection: &Connection, count: usize) -> Result<Self, Failure> {
         let (send, recv) = connection.open_bi().await.map_err(failed)?;
         let mut line = Line::default();
-        line.places.resize_with(count, Place::default);
+        line.slots.resize_with(count, ReplySlot::default);
         let line = Rc::new(RefCell::new(line));
         let callers = (0..count).map(|number| NumberedCaller {
             number,
@@ -102,9 +102,9 @@ async fn hand_out_replies(line: Rc<RefCell<Line>>, recv: RecvStream) -> Result<(
         .take(|mut frame| {
             let mut line = line.borrow_mut();
             let number = frame.try_get_u32_le().unwrap_or(u32::MAX) as usize;
-            if let Some(place) = line.places.get_mut(number) {
-                place.reply = Some(Bytes::copy_from_slice(frame));
-                if let Some(waker) = place.waker.take() {
+            if let Some(slot) = line.slots.get_mut(number) {
+                slot.reply = Some(Bytes::copy_from_slice(frame));
+                if let Some(waker) = slot.waker.take() {
                     waker.wake();
                 }
             }
@@ -130,11 +130,11 @@ impl Caller for NumberedCaller {
             gathered.put_slice(&payload);
         }
         let reply = std::future::poll_fn(|cx| {
-            let place = &mut self.line.borrow_mut().places[self.number];
-            match place.reply.take() {
+            let slot = &mut self.line.borrow_mut().slots[self.number];
+            match slot.reply.take() {
                 Some(reply) => Poll::Ready(reply),
                 None => {
-                    place.waker = Some(cx.waker().clone());
+                    slot.waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
             }

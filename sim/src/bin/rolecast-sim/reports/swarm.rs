@@ -20,7 +20,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Due, Schedule, Time};
 
-pub(crate) use detector::{Act, Detector, Heard, Place};
+pub(crate) use detector::{Act, Detector, Heard, PlaceIndex};
 pub(crate) use own::{Fast, Lan, Own, Wan};
 pub(crate) use plain::PlainFoca;
 pub(crate) use trials::{
@@ -41,11 +41,11 @@ pub(crate) struct Swarm<D> {
     parts: Vec<u32>,
     views: Views,
     /// Every time a node that runs was declared down, and by whom.
-    alarms: Vec<(Place, Place)>,
+    alarms: Vec<(PlaceIndex, PlaceIndex)>,
     renewals: u64,
     bytes_sent: u64,
     /// Role changes that some node has not heard of yet, by the node that made them.
-    spreading: BTreeMap<Place, Spreading>,
+    spreading: BTreeMap<PlaceIndex, Spreading>,
     /// How long each completed role change took to spread.
     spread: Vec<Duration>,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Swarm<D> {
 struct Spreading {
     since: Time,
     version: u64,
-    heard_by: BTreeSet<Place>,
+    heard_by: BTreeSet<PlaceIndex>,
 }
 
 /// One place, and the process that runs there.
@@ -90,40 +90,40 @@ struct Slow {
 /// What reaches a process.
 enum Arrival {
     Datagram {
-        from: Place,
+        from: PlaceIndex,
         bytes: Bytes,
     },
     Frame {
-        from: Place,
+        from: PlaceIndex,
         link: u64,
         bytes: Bytes,
     },
     Handshake {
-        from: Place,
+        from: PlaceIndex,
         link: u64,
         leg: Leg,
     },
     Hello {
-        from: Place,
+        from: PlaceIndex,
         link: u64,
         incarnation: u64,
     },
     Unlinked {
-        peer: Place,
+        peer: PlaceIndex,
         link: u64,
     },
 }
 
 enum Happening {
     Arrival {
-        to: Place,
+        to: PlaceIndex,
         arrival: Arrival,
     },
     /// A process is blocked from here on.
-    Block(Place),
-    Unblock(Place),
+    Block(PlaceIndex),
+    Unblock(PlaceIndex),
     /// Links over which nothing came for long enough are closed.
-    IdleLinks(Place),
+    IdleLinks(PlaceIndex),
 }
 
 impl<D> Node<D> {
@@ -157,19 +157,19 @@ impl Views {
     }
 
     /// Whether an observer that runs is wrong about another node.
-    fn is_wrong(&self, observer: Place, who: Place) -> bool {
+    fn is_wrong(&self, observer: PlaceIndex, who: PlaceIndex) -> bool {
         observer != who
             && self.present[observer] != 0
             && self.incarnations[observer][who] != self.present[who]
     }
 
-    fn see(&mut self, observer: Place, who: Place, incarnation: u64) {
+    fn see(&mut self, observer: PlaceIndex, who: PlaceIndex, incarnation: u64) {
         self.count_out(observer, who);
         self.incarnations[observer][who] = incarnation;
         self.count_in(observer, who);
     }
 
-    fn live(&mut self, who: Place, incarnation: u64) {
+    fn live(&mut self, who: PlaceIndex, incarnation: u64) {
         let others = (0..self.present.len()).filter(|other| *other != who);
         for other in others.clone() {
             self.count_out(other, who);
@@ -182,13 +182,13 @@ impl Views {
         }
     }
 
-    fn count_out(&mut self, observer: Place, who: Place) {
+    fn count_out(&mut self, observer: PlaceIndex, who: PlaceIndex) {
         let wrong = usize::from(self.is_wrong(observer, who));
         self.wrong_about[who] -= wrong;
         self.wrong -= wrong;
     }
 
-    fn count_in(&mut self, observer: Place, who: Place) {
+    fn count_in(&mut self, observer: PlaceIndex, who: PlaceIndex) {
         let wrong = usize::from(self.is_wrong(observer, who));
         self.wrong_about[who] += wrong;
         self.wrong += wrong;
@@ -262,7 +262,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Ends a process; its peers see their links stand until they close for want of traffic.
-    pub(crate) fn crash(&mut self, place: Place) {
+    pub(crate) fn crash(&mut self, place: PlaceIndex) {
         let node = &mut self.nodes[place];
         node.detector = None;
         node.mailbox.clear();
@@ -273,7 +273,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Ends a process and restarts it at once with the same key, in its next incarnation and knowing only its seed.
-    pub(crate) fn restart(&mut self, place: Place, seed: Place) {
+    pub(crate) fn restart(&mut self, place: PlaceIndex, seed: PlaceIndex) {
         let incarnation = self.views.present[place] + 1;
         self.crash(place);
         self.hang_up(place);
@@ -289,7 +289,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Splits the network, or heals it: nothing goes from one part to another.
-    pub(crate) fn split(&mut self, part_of: impl Fn(Place) -> u32) {
+    pub(crate) fn split(&mut self, part_of: impl Fn(PlaceIndex) -> u32) {
         for (place, part) in self.parts.iter_mut().enumerate() {
             *part = part_of(place);
         }
@@ -307,7 +307,7 @@ impl<D: Detector> Swarm<D> {
     /// Blocks a process again and again, for so long each time.
     pub(crate) fn slow_down(
         &mut self,
-        place: Place,
+        place: PlaceIndex,
         slowness: Slowness,
         anomaly: Duration,
         until: Time,
@@ -336,12 +336,12 @@ impl<D: Detector> Swarm<D> {
 
     /// How many observers have a wrong view of this node.
     #[must_use]
-    pub(crate) fn wrong_about(&self, who: Place) -> usize {
+    pub(crate) fn wrong_about(&self, who: PlaceIndex) -> usize {
         self.views.wrong_about[who]
     }
 
     /// Takes up or drops a role at this place, and watches who hears of it.
-    pub(crate) fn change_role(&mut self, place: Place) {
+    pub(crate) fn change_role(&mut self, place: PlaceIndex) {
         let now = self.now();
         let detector = self.nodes[place].detector.as_mut().expect("it runs");
         let version = detector.change_role(now);
@@ -401,7 +401,7 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    fn block(&mut self, place: Place) {
+    fn block(&mut self, place: PlaceIndex) {
         let now = self.now();
         let node = &mut self.nodes[place];
         let Some(slow) = node.slow.filter(|slow| now < slow.until) else {
@@ -416,7 +416,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Sends and handles what waited, and then runs whatever is due.
-    fn unblock(&mut self, place: Place) {
+    fn unblock(&mut self, place: PlaceIndex) {
         self.nodes[place].blocked = None;
         if D::TIMERS_FIRST {
             self.hear(place, Heard::Timeout);
@@ -432,7 +432,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Gives something to a process, and carries out what follows.
-    fn hear(&mut self, place: Place, heard: Heard) {
+    fn hear(&mut self, place: PlaceIndex, heard: Heard) {
         let now = self.now();
         if let Some(detector) = self.nodes[place].detector.as_mut() {
             detector.handle(now, heard);
@@ -440,7 +440,7 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    fn drain(&mut self, place: Place) {
+    fn drain(&mut self, place: PlaceIndex) {
         while let Some(detector) = self.nodes[place].detector.as_mut()
             && let Some(act) = detector.poll()
         {
@@ -453,7 +453,7 @@ impl<D: Detector> Swarm<D> {
         self.schedule.set_timeout(place, wanted);
     }
 
-    fn carry_out(&mut self, from: Place, act: Act) {
+    fn carry_out(&mut self, from: PlaceIndex, act: Act) {
         let sends = matches!(
             act,
             Act::Datagram { .. } | Act::Frame { .. } | Act::Dial { .. }

@@ -4,30 +4,30 @@ use bytes::Bytes;
 use rolecast_membership::Time;
 
 /// Which of the nodes.
-pub(crate) type Place = usize;
+pub(crate) type PlaceIndex = usize;
 
 /// What a node's failure detector is told.
 pub(crate) enum Heard {
     /// A link to this incarnation of a peer is up.
     Linked {
         /// The peer.
-        peer: Place,
+        peer: PlaceIndex,
         /// Its incarnation.
         incarnation: u64,
     },
     /// The link to this peer is gone.
-    Unlinked(Place),
+    Unlinked(PlaceIndex),
     /// A packet came.
     Datagram {
         /// From whom.
-        from: Place,
+        from: PlaceIndex,
         /// The packet.
         bytes: Bytes,
     },
     /// A frame came over a link.
     Frame {
         /// From whom.
-        from: Place,
+        from: PlaceIndex,
         /// The frame.
         bytes: Bytes,
     },
@@ -40,33 +40,33 @@ pub(crate) enum Act {
     /// Send a packet.
     Datagram {
         /// To whom.
-        to: Place,
+        to: PlaceIndex,
         /// The packet.
         bytes: Bytes,
     },
     /// Send a frame over the link, if there is one.
     Frame {
         /// To whom.
-        to: Place,
+        to: PlaceIndex,
         /// The frame.
         bytes: Bytes,
     },
     /// Open a link.
     Dial {
         /// To whom.
-        to: Place,
+        to: PlaceIndex,
     },
     /// A node is alive in this incarnation.
     Alive {
         /// Which node.
-        who: Place,
+        who: PlaceIndex,
         /// Which incarnation.
         incarnation: u64,
     },
     /// A node is down, or was declared down by others.
     Down {
         /// Which node.
-        who: Place,
+        who: PlaceIndex,
     },
     /// This node goes on in another incarnation.
     Renewed {
@@ -76,7 +76,7 @@ pub(crate) enum Act {
     /// A node's roles are known as they are in this version.
     Role {
         /// Which node.
-        who: Place,
+        who: PlaceIndex,
         /// Which version.
         version: u64,
     },
@@ -90,7 +90,7 @@ pub(crate) trait Detector: Sized {
     const TIMERS_FIRST: bool;
 
     /// A node in this incarnation that knows no peers.
-    fn new(place: Place, incarnation: u64, size: usize, seed: u64, now: Time) -> Self;
+    fn new(place: PlaceIndex, incarnation: u64, size: usize, seed: u64, now: Time) -> Self;
 
     /// Its current incarnation.
     fn incarnation(&self) -> u64;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rolecast_membership::Time;
 
-use super::detector::{Detector, Heard, Place};
+use super::detector::{Detector, Heard, PlaceIndex};
 use super::{Arrival, Happening, LINK_IDLE, Slowness, Swarm};
 
 /// The steps by which a link is opened.
@@ -40,7 +40,7 @@ pub(super) struct Links {
     links: Vec<Link>,
     opened: u64,
     /// The last packet that waits for a link, each way.
-    waiting: BTreeMap<(Place, Place), Bytes>,
+    waiting: BTreeMap<(PlaceIndex, PlaceIndex), Bytes>,
 }
 
 impl Links {
@@ -53,12 +53,12 @@ impl Links {
         }
     }
 
-    fn pair(&mut self, a: Place, b: Place) -> &mut Link {
+    fn pair(&mut self, a: PlaceIndex, b: PlaceIndex) -> &mut Link {
         &mut self.links[a.min(b) * self.size + a.max(b)]
     }
 
     /// The link's number, if this end has it.
-    fn up(&mut self, end: Place, other: Place) -> Option<u64> {
+    fn up(&mut self, end: PlaceIndex, other: PlaceIndex) -> Option<u64> {
         let link = self.pair(end, other);
         link.up[usize::from(end > other)].then_some(link.number)
     }
@@ -66,7 +66,7 @@ impl Links {
 
 impl<D: Detector> Swarm<D> {
     /// Opens a link at once.
-    pub(super) fn link(&mut self, a: Place, b: Place) {
+    pub(super) fn link(&mut self, a: PlaceIndex, b: PlaceIndex) {
         if self.links.pair(a, b).up == [true; 2] {
             return;
         }
@@ -80,7 +80,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Makes a node known to another one, over a link if that is how they talk.
-    pub(super) fn meet(&mut self, from: Place, to: Place) {
+    pub(super) fn meet(&mut self, from: PlaceIndex, to: PlaceIndex) {
         if D::LINKED {
             self.dial(from, to);
         } else {
@@ -96,7 +96,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// A node has no links any more, and its peers do not know that yet.
-    pub(super) fn hang_up(&mut self, place: Place) {
+    pub(super) fn hang_up(&mut self, place: PlaceIndex) {
         for peer in (0..self.nodes.len()).filter(|peer| *peer != place) {
             let link = self.links.pair(place, peer);
             link.up[usize::from(place > peer)] = false;
@@ -106,7 +106,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// An end has the link from here on.
-    fn take_up(&mut self, end: Place, peer: Place, number: u64) {
+    fn take_up(&mut self, end: PlaceIndex, peer: PlaceIndex, number: u64) {
         let link = self.links.pair(end, peer);
         let slot = usize::from(end > peer);
         if link.number != number || link.up[slot] {
@@ -120,7 +120,7 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    pub(super) fn dial(&mut self, from: Place, to: Place) {
+    pub(super) fn dial(&mut self, from: PlaceIndex, to: PlaceIndex) {
         let now = self.now();
         let link = self.links.pair(from, to);
         if from == to
@@ -139,12 +139,12 @@ impl<D: Detector> Swarm<D> {
         self.send_leg(from, to, number, Leg::Initial);
     }
 
-    fn send_leg(&mut self, from: Place, to: Place, link: u64, leg: Leg) {
+    fn send_leg(&mut self, from: PlaceIndex, to: PlaceIndex, link: u64, leg: Leg) {
         let arrival = Arrival::Handshake { from, link, leg };
         self.send_in_order(from, to, arrival);
     }
 
-    pub(super) fn send_datagram(&mut self, from: Place, to: Place, bytes: Bytes) {
+    pub(super) fn send_datagram(&mut self, from: PlaceIndex, to: PlaceIndex, bytes: Bytes) {
         self.bytes_sent += bytes.len() as u64;
         if D::LINKED && self.links.up(from, to).is_none() {
             self.links.waiting.insert((from, to), bytes);
@@ -158,7 +158,7 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    pub(super) fn send_frame(&mut self, from: Place, to: Place, bytes: Bytes) {
+    pub(super) fn send_frame(&mut self, from: PlaceIndex, to: PlaceIndex, bytes: Bytes) {
         self.bytes_sent += bytes.len() as u64;
         if let Some(link) = self.links.up(from, to) {
             self.send_in_order(from, to, Arrival::Frame { from, link, bytes });
@@ -166,7 +166,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Tells all peers in which incarnation this node continues.
-    pub(super) fn greet_again(&mut self, from: Place, incarnation: u64) {
+    pub(super) fn greet_again(&mut self, from: PlaceIndex, incarnation: u64) {
         for to in 0..self.nodes.len() {
             if D::LINKED
                 && to != from
@@ -186,7 +186,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Loss makes it late, and a cut keeps it from arriving.
-    fn send_in_order(&mut self, from: Place, to: Place, arrival: Arrival) {
+    fn send_in_order(&mut self, from: PlaceIndex, to: PlaceIndex, arrival: Arrival) {
         if self.parts[from] != self.parts[to] {
             return;
         }
@@ -202,7 +202,7 @@ impl<D: Detector> Swarm<D> {
             .put_after(after, Happening::Arrival { to, arrival });
     }
 
-    pub(super) fn arrive(&mut self, to: Place, arrival: Arrival) {
+    pub(super) fn arrive(&mut self, to: PlaceIndex, arrival: Arrival) {
         match arrival {
             Arrival::Datagram { from, bytes } => {
                 if !D::LINKED || self.links.up(to, from).is_some() {
@@ -240,7 +240,7 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    fn on_leg(&mut self, to: Place, from: Place, number: u64, leg: Leg) {
+    fn on_leg(&mut self, to: PlaceIndex, from: PlaceIndex, number: u64, leg: Leg) {
         if self.links.pair(from, to).number != number {
             return;
         }
@@ -256,8 +256,8 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Closes, at both ends, this node's links to peers that it has not heard for the idle time.
-    pub(super) fn close_idle_links(&mut self, place: Place) {
-        let gone = |swarm: &Self, place: Place| {
+    pub(super) fn close_idle_links(&mut self, place: PlaceIndex) {
+        let gone = |swarm: &Self, place: PlaceIndex| {
             let node = &swarm.nodes[place];
             let blocked = |since: Time| swarm.now().since(since) >= LINK_IDLE;
             node.detector.is_none() || node.blocked.is_some_and(blocked)

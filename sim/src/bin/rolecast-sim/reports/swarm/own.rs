@@ -8,7 +8,7 @@ use rolecast_membership::{
     Time,
 };
 
-use super::detector::{Act, Detector, Heard, Place};
+use super::detector::{Act, Detector, Heard, PlaceIndex};
 
 /// A node of this project's membership, with one of its profiles.
 pub(crate) struct Own<P = Lan> {
@@ -49,7 +49,7 @@ impl<P: Profiled> Detector for Own<P> {
     const LINKED: bool = true;
     const TIMERS_FIRST: bool = false;
 
-    fn new(place: Place, incarnation: u64, _size: usize, seed: u64, now: Time) -> Self {
+    fn new(place: PlaceIndex, incarnation: u64, _size: usize, seed: u64, now: Time) -> Self {
         let config = Config {
             record: Record::new(identity(place, incarnation)),
             seeds: Vec::new(),
@@ -129,7 +129,7 @@ impl<P: Profiled> Detector for Own<P> {
     }
 }
 
-fn identity(place: Place, incarnation: u64) -> Identity {
+fn identity(place: PlaceIndex, incarnation: u64) -> Identity {
     Identity {
         id: id(place),
         epoch: Epoch(incarnation),
@@ -137,7 +137,7 @@ fn identity(place: Place, incarnation: u64) -> Identity {
     }
 }
 
-fn id(place: Place) -> NodeId {
+fn id(place: PlaceIndex) -> NodeId {
     // Scattered, so that the order of ids is not the order of places.
     let scattered = (place as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut bytes = [0; 32];
@@ -146,18 +146,18 @@ fn id(place: Place) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-fn place_of(id: NodeId) -> Place {
+fn place_of(id: NodeId) -> PlaceIndex {
     let (_, rest) = id.as_bytes().split_at(8);
     let place = rest.first_chunk().expect("an id has 32 bytes");
     usize::try_from(u64::from_be_bytes(*place)).expect("places are few")
 }
 
-fn addr(place: Place) -> SocketAddr {
+fn addr(place: PlaceIndex) -> SocketAddr {
     let [.., high, low] = (place as u64).to_be_bytes();
     ([10, 0, high, low], 7400).into()
 }
 
-fn place_at(addr: SocketAddr) -> Place {
+fn place_at(addr: SocketAddr) -> PlaceIndex {
     match addr.ip() {
         std::net::IpAddr::V4(ip) => {
             let [.., high, low] = ip.octets();

@@ -20,7 +20,7 @@ use rand::rngs::ChaCha8Rng;
 use rolecast_membership::Time;
 use serde::{Deserialize, Serialize};
 
-use super::detector::{Act, Detector, Heard, Place};
+use super::detector::{Act, Detector, Heard, PlaceIndex};
 
 /// A node of plain `foca`.
 ///
@@ -28,13 +28,13 @@ use super::detector::{Act, Detector, Heard, Place};
 /// Where each timer is a task that sleeps, as in `foca`'s own example, they do: the tasks are woken while the packets are still in the socket.
 pub(crate) struct PlainFoca<const TIMERS_FIRST: bool> {
     foca: Foca<Incarnation, PostcardCodec, ChaCha8Rng, Roles>,
-    place: Place,
+    place: PlaceIndex,
     effects: Effects,
     /// By deadline, and then in the order in which they were asked for.
     timers: BTreeMap<(Time, u64), Timer<Incarnation>>,
     submitted: u64,
     version: u64,
-    news: Rc<RefCell<Vec<(Place, u64)>>>,
+    news: Rc<RefCell<Vec<(PlaceIndex, u64)>>>,
 }
 
 /// An identity as an application would choose it: an address, and a number that rises.
@@ -45,7 +45,7 @@ struct Incarnation {
 }
 
 impl Incarnation {
-    fn new(place: Place, incarnation: u64) -> Self {
+    fn new(place: PlaceIndex, incarnation: u64) -> Self {
         let [.., high, low] = (place as u64).to_be_bytes();
         Incarnation {
             addr: ([10, 0, high, low], 7400).into(),
@@ -53,7 +53,7 @@ impl Incarnation {
         }
     }
 
-    fn place(&self) -> Place {
+    fn place(&self) -> PlaceIndex {
         match self.addr {
             SocketAddr::V4(addr) => {
                 let [.., high, low] = addr.ip().octets();
@@ -87,7 +87,7 @@ impl foca::Identity for Incarnation {
 /// Which version of each node's roles is known.
 struct Roles {
     known: BTreeMap<u64, u64>,
-    news: Rc<RefCell<Vec<(Place, u64)>>>,
+    news: Rc<RefCell<Vec<(PlaceIndex, u64)>>>,
 }
 
 /// A broadcast of a node's roles, which replaces older ones.
@@ -186,7 +186,7 @@ impl<const TIMERS_FIRST: bool> Detector for PlainFoca<TIMERS_FIRST> {
     const LINKED: bool = false;
     const TIMERS_FIRST: bool = TIMERS_FIRST;
 
-    fn new(place: Place, incarnation: u64, size: usize, seed: u64, _: Time) -> Self {
+    fn new(place: PlaceIndex, incarnation: u64, size: usize, seed: u64, _: Time) -> Self {
         let size = u32::try_from(size).ok().and_then(NonZeroU32::new);
         let config = Config::new_lan(size.expect("a mesh has nodes"));
         let news = Rc::default();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
-use super::detector::{Detector, Place};
+use super::detector::{Detector, PlaceIndex};
 use super::{Slowness, Swarm};
 
 /// How long it takes until all others know of a crash, of each crash.
@@ -72,7 +72,7 @@ pub(crate) fn false_alarms<D: Detector>(grid: Grid) -> Alarms {
     swarm.alarms.clear();
     let until = swarm.now() + grid.time;
     // Not the first ones, through which the mesh came to know itself.
-    let is_slow = |place: Place| place >= grid.size - grid.slow;
+    let is_slow = |place: PlaceIndex| place >= grid.size - grid.slow;
     for place in (0..grid.size).filter(|place| is_slow(*place)) {
         swarm.slow_down(place, grid.slowness, grid.anomaly, until);
     }
@@ -130,7 +130,7 @@ impl<D: Detector> RoleChanges<D> {
             let swarm = &mut self.swarm;
             let pause = swarm.rng.random_range(0..2_000_000 / self.at_once as u64);
             swarm.run(Duration::from_micros(pause));
-            let quiet: Vec<Place> = (0..swarm.nodes.len())
+            let quiet: Vec<PlaceIndex> = (0..swarm.nodes.len())
                 .filter(|place| !swarm.spreading.contains_key(place))
                 .collect();
             let place = quiet[swarm.rng.random_range(0..quiet.len())];
@@ -220,7 +220,7 @@ pub(crate) fn restarts<D: Detector>(
     let mut swarm = Swarm::<D>::at_rest(size, seed);
     swarm.alarms.clear();
     swarm.renewals = 0;
-    let mut places: Vec<Place> = (1..size).collect();
+    let mut places: Vec<PlaceIndex> = (1..size).collect();
     places.shuffle(&mut swarm.rng);
     let pause = within / u32::try_from(count).expect("they are few");
     for place in places.into_iter().take(count) {
