@@ -227,12 +227,12 @@ impl Jobs {
 
     /// Takes the next jobs of a queue, if one arrives in time; `describe` says what the worker gets of each.
     ///
-    /// Each job has a future from `attend`, which runs until the job ends. Cancel safe.
-    pub(crate) async fn take<T, Attending: Future<Output = Infallible> + Send + 'static>(
+    /// Each job has a future from `keep_alive`, which runs until the job ends. Cancel safe.
+    pub(crate) async fn take<T, KeepAlive: Future<Output = Infallible> + Send + 'static>(
         self: &Arc<Self>,
         worker: &WorkerKey,
         options: TakeOptions<'_>,
-        attend: impl Fn() -> Attending,
+        keep_alive: impl Fn() -> KeepAlive,
         describe: impl Fn(u64, &Job) -> T,
     ) -> Result<Vec<(Handoff, T)>, Problem> {
         let room = JOBS_MAX.saturating_sub(self.taken().len());
@@ -254,7 +254,7 @@ impl Jobs {
                 &worker.name,
                 take.clone(),
                 options,
-                attend(),
+                keep_alive(),
                 &describe,
             ) {
                 Ok(job) => taken.push(job),
@@ -307,7 +307,7 @@ impl Jobs {
         name: &RoleName,
         take: Take,
         options: TakeOptions<'_>,
-        attending: impl Future<Output = Infallible> + Send + 'static,
+        keep_alive: impl Future<Output = Infallible> + Send + 'static,
         describe: impl FnOnce(u64, &Job) -> T,
     ) -> Result<(Handoff, T), Problem> {
         // Counted before the check, so that a drain that begins meanwhile waits for it.
@@ -346,7 +346,7 @@ impl Jobs {
             let stopped = tokio::select! {
                 biased;
                 stopped = supervisor.watch(job) => stopped,
-                never = attending => match never {},
+                never = keep_alive => match never {},
             };
             drop((permit, unfinished, earlier));
             match stopped {

@@ -164,11 +164,11 @@ impl Api {
                 return Ok(Vec::new());
             }
             let admitted = consumer.clone();
-            let attend = || admitted.clone().attend();
+            let keep_alive = || admitted.clone().keep_alive();
             options.wait = until.saturating_duration_since(Instant::now());
             tokio::select! {
                 biased;
-                taken = self.jobs.take(worker, options, attend, describe) => return taken,
+                taken = self.jobs.take(worker, options, keep_alive, describe) => return taken,
                 () = consumer.displaced() => {}
             }
         }

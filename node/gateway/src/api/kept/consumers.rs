@@ -208,7 +208,7 @@ impl ConsumerTake {
     }
 
     /// Counts as a live worker, and checks in, for as long as a job of this take runs.
-    pub(crate) async fn attend(mut self) -> Infallible {
+    pub(crate) async fn keep_alive(mut self) -> Infallible {
         let _presence = self.presence.clone();
         self.displaced().await;
         pending().await
