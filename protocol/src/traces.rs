@@ -1,7 +1,7 @@
 //! Goldens: scripts of commands, each followed by everything that a few engines then say to each other and to their applications.
 //!
 //! A file in `testdata/` holds blocks of commands, a line `----`, and the expected lines, in the style of etcd's data-driven tests.
-//! `UPDATE_GOLDENS=1 cargo test -p rolecast-protocol` writes the files anew; read the difference before you commit it.
+//! `UPDATE_GOLDENS=1 cargo test -p rolecast-protocol` rewrites the files; read the difference before you commit it.
 //! Membership runs for real but is not shown: its packets have tests of their own.
 
 pub(crate) mod net;

@@ -58,11 +58,11 @@ pub(crate) enum Happening {
     Restart(Slot, Restart),
     /// A fault begins.
     Break(u32),
-    /// A fault is mended.
-    Mend(u32),
+    /// A fault is healed.
+    Heal(u32),
     /// A part of a cut begins.
     Cut(u32, u32),
-    /// A part of a cut is mended.
+    /// A part of a cut is healed.
     Uncut(u32, u32),
     /// An application asks for something.
     Operate(u32),
@@ -317,7 +317,7 @@ impl<'a> World<'a> {
             Happening::Start(slot) => self.start(now, slot),
             Happening::Restart(slot, restart) => self.restart(now, slot, restart),
             Happening::Break(fault) => self.begin_fault(now, fault),
-            Happening::Mend(fault) => self.mend_fault(now, fault),
+            Happening::Heal(fault) => self.heal_fault(now, fault),
             Happening::Cut(fault, span) => {
                 self.cut(now, fault, span);
                 Ok(())
@@ -372,7 +372,7 @@ impl<'a> World<'a> {
             Happening::Start(_)
             | Happening::Restart(..)
             | Happening::Break(_)
-            | Happening::Mend(_)
+            | Happening::Heal(_)
             | Happening::Cut(..)
             | Happening::Uncut(..)
             | Happening::Knock(_)

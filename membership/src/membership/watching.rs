@@ -273,7 +273,7 @@ impl Membership {
             self.heartbeats.ended.pop_front();
             self.declare_down(node);
         }
-        let is_missed = |beats: &Heartbeats| beats.missed_at.is_some_and(|at| at <= now);
+        let is_missed = |heartbeats: &Heartbeats| heartbeats.missed_at.is_some_and(|at| at <= now);
         if is_missed(&self.heartbeats) && !self.heartbeats.is_extended {
             self.heartbeats.is_extended = true;
             let until = now + self.overload_allowance();
@@ -320,12 +320,13 @@ impl Membership {
             .filter_map(|id| self.registry.member(id));
         let processes: Vec<_> = processes.map(|member| member.record.identity).collect();
         let digest = self.registry.digest();
-        let beats = &mut self.heartbeats;
+        let heartbeats = &mut self.heartbeats;
         let mut news = vec![News::Heartbeat.encode()];
-        beats.without_digest += 1;
-        if beats.digest.replace(digest) == Some(digest) || beats.without_digest == DIGEST_HEARTBEATS
+        heartbeats.without_digest += 1;
+        if heartbeats.digest.replace(digest) == Some(digest)
+            || heartbeats.without_digest == DIGEST_HEARTBEATS
         {
-            beats.without_digest = 0;
+            heartbeats.without_digest = 0;
             news.push(News::Digest(digest).encode());
         }
         for &to in &processes {

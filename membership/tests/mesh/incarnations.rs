@@ -32,7 +32,7 @@ fn a_quick_restart_replaces_the_former_incarnation() {
 }
 
 #[test]
-fn a_late_restart_joins_anew() {
+fn a_late_restart_joins_again() {
     let mut net = Net::joined(Setup::new(1, Profile::Local), 5);
     net.crash(3);
     net.run_until(SECOND * 10, |net| net.all_know_all())

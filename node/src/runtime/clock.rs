@@ -69,7 +69,7 @@ impl Clock {
 
     /// When a task that waits for the end of a lease looks at the clock next.
     ///
-    /// Timers stand still during sleep. A Mac sleeps often, so there the task looks early, and reports a loss soon after waking.
+    /// Timers stop during sleep. A Mac sleeps often, so there the task looks early, and reports a loss soon after waking.
     pub(crate) fn next_look(&self, time: Time) -> Instant {
         let due = self.instant_with_sleep(time);
         if cfg!(target_vendor = "apple") && self.own.is_none() {

@@ -2,7 +2,7 @@
 //!
 //! A flow's sequence numbers continue when its origin is declared down and goes on in another incarnation, and users see them continue.
 //! The set then lists each member's undelivered ranges of the earlier incarnations.
-//! Numbering anew in each epoch would not replace these ranges: it would not tell a holder that it has missed the tail of the epoch before.
+//! Restarting the numbers in each epoch would not replace these ranges: it would not tell a holder that it has missed the tail of the epoch before.
 
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
 use serde::{Deserialize, Serialize};

@@ -100,7 +100,7 @@ struct Sent {
     /// When the destination set was fixed: at the send, or for a large payload at its announcement.
     addressed_at: Time,
     messages: Vec<(Bytes, Option<CallId>)>,
-    /// The keys that they bear; the last ones may have none.
+    /// The keys that they carry; the last ones may have none.
     keys: Vec<Bytes>,
     /// Their headers; the last ones may have none.
     headers: Vec<Headers>,

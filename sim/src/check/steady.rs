@@ -156,7 +156,7 @@ impl Steady {
             Observation::Cancels { call } => {
                 self.made.remove(&(process, *call));
                 // The call used up a holder's turn, and may never arrive there.
-                self.begin_anew(process);
+                self.start_over(process);
             }
             _ => {}
         }
@@ -190,7 +190,7 @@ impl Steady {
                 });
             }
             // The call uses up the turn of a holder that was chosen by another rule.
-            Target::Any(..) | Target::Near { .. } => self.begin_anew(process),
+            Target::Any(..) | Target::Near { .. } => self.start_over(process),
         }
     }
 
@@ -200,7 +200,7 @@ impl Steady {
     }
 
     /// Forgets a caller's round-robin history, because its calls so far do not determine the next holder.
-    fn begin_anew(&mut self, process: ProcessId) {
+    fn start_over(&mut self, process: ProcessId) {
         self.turns.retain(|(caller, _), _| *caller != process);
     }
 
@@ -210,7 +210,7 @@ impl Steady {
         if self.made.contains_key(&(caller, call)) {
             self.refused.insert((caller, call));
         }
-        self.begin_anew(caller);
+        self.start_over(caller);
     }
 
     /// A call was put into an inbox.
@@ -265,7 +265,7 @@ impl Steady {
     ) -> Result<(), Broken> {
         let SingleCall { target, seen } = single;
         if self.refused.remove(&(caller, call)) || !seen {
-            self.begin_anew(caller);
+            self.start_over(caller);
         }
         let Some(made_at) = self.made.remove(&(caller, call)) else {
             return Ok(());

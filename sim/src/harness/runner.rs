@@ -315,7 +315,7 @@ where
     }
 }
 
-/// Ends a run in which some task goes on and on without waiting for anything, so that virtual time stands still.
+/// Ends a run in which some task goes on and on without waiting for anything, so that virtual time stalls.
 struct Watchdog {
     /// How often every task has waited.
     pats: Arc<AtomicU64>,
@@ -412,7 +412,7 @@ const STRAYS: &str = "\nrun again, this seed ended differently: something in the
 const TOKIO_WITHOUT_IO: &str = "IO is disabled";
 /// The hint that is shown for that panic.
 const NOTHING_REAL: &str = "\na simulation has no real sockets and no signals: describe nodes with `sim.builder()`, not with `Node::builder()`";
-/// A run in which virtual time stands still for so long in real time does not end.
+/// A run in which virtual time stalls for so long in real time does not end.
 const STANDS_STILL: Duration = Duration::from_secs(60);
 /// The exit code of a test program that has failed.
 const FAILED: i32 = 101;

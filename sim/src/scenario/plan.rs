@@ -175,7 +175,7 @@ pub enum CutShape {
 pub enum Manner {
     /// It is lost.
     Drop,
-    /// It is held, and all comes at once when the cut is mended.
+    /// It is held, and all comes at once when the cut is healed.
     Jam,
     /// It comes so many microseconds later.
     Slow(u64),
@@ -304,7 +304,7 @@ impl Fault {
 }
 
 impl Span {
-    /// When it is mended, after the beginning of its fault.
+    /// When it is healed, after the beginning of its fault.
     #[must_use]
     pub fn ends_after_us(&self) -> u64 {
         self.after_us.saturating_add(self.for_us)
@@ -323,7 +323,7 @@ impl Paths {
 }
 
 impl FaultPlan {
-    /// When everything that the plan breaks, and that is ever mended, works again.
+    /// When everything that the plan breaks, and that is ever healed, works again.
     #[must_use]
     pub fn healed_at(&self) -> Time {
         self.faults

@@ -270,7 +270,7 @@ impl Workload {
         }
     }
 
-    /// What a node's multicasts with this mode do when a holder is slow, and how many keys they bear.
+    /// What a node's multicasts with this mode do when a holder is slow, and how many keys they carry.
     #[must_use]
     pub fn slow_holders(&self, node: Slot, mode: Mode) -> (SlowMembers, u8) {
         let keys = self.keep_last_keys.get(usize::from(node)).copied();

@@ -1,4 +1,4 @@
-//! What happens when a fault begins and when it is mended.
+//! What happens when a fault begins and when it is healed.
 
 use std::time::Duration;
 
@@ -78,14 +78,14 @@ impl World<'_> {
         };
         self.network.effects[number as usize] |= effect;
         if let Some(healed_at) = fault.healed_at()
-            && is_mended(&fault.what)
+            && needs_healing(&fault.what)
         {
-            self.schedule.put(healed_at, Happening::Mend(number));
+            self.schedule.put(healed_at, Happening::Heal(number));
         }
         Ok(())
     }
 
-    pub(super) fn mend_fault(&mut self, now: Time, number: u32) -> Result<(), Violation> {
+    pub(super) fn heal_fault(&mut self, now: Time, number: u32) -> Result<(), Violation> {
         let scenario = self.scenario;
         let fault = &scenario.plan.faults[number as usize];
         self.note_fault(now, number, false);
@@ -136,7 +136,7 @@ impl World<'_> {
         self.listen_between(edges);
     }
 
-    /// A part of a cut is mended.
+    /// A part of a cut is healed.
     pub(super) fn uncut(&mut self, now: Time, number: u32, span: u32) {
         let scenario = self.scenario;
         let Breakage::Cut { manner, spans, .. } = &scenario.plan.faults[number as usize].what
@@ -396,8 +396,8 @@ impl World<'_> {
     }
 }
 
-/// Whether something has to be done when the fault is over; the parts of a cut are mended one by one.
-fn is_mended(what: &Breakage) -> bool {
+/// Whether something has to be done when the fault is over; the parts of a cut are healed one by one.
+fn needs_healing(what: &Breakage) -> bool {
     matches!(
         what,
         Breakage::Pause { .. }

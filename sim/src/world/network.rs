@@ -2,7 +2,7 @@
 //!
 //! A link is what `rolecast-transport` makes of one QUIC connection, and keeps the same contract:
 //! frames of one stream arrive in order, streams are independent of each other;
-//! frames in flight when a path is cut arrive after the cut is mended, unless an end gave the link up before, having heard nothing for the idle timeout;
+//! frames in flight when a path is cut arrive after the cut is healed, unless an end gave the link up before, having heard nothing for the idle timeout;
 //! each end learns of the link's end at its own time, once, and after the last frame that it got;
 //! simultaneous dials are settled by the node ids.
 //! Paths carry any amount at once unless a fault makes them narrow.

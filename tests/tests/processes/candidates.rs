@@ -108,7 +108,7 @@ impl Candidates {
         candidate.wait_until_ready();
     }
 
-    /// Has a process stand still for a while.
+    /// Has a process stall for a while.
     pub(crate) fn stop(&self, place: usize, duration: Duration) {
         let process = &self.0[place].process;
         process.signal(Signal::SIGSTOP);

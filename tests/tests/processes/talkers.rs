@@ -118,7 +118,7 @@ impl Talker {
         talker
     }
 
-    /// Starts it anew with the same key, after it was killed.
+    /// Starts it again with the same key, after it was killed.
     pub(crate) fn start_again(&mut self, mesh: &Mesh, seeds: &[&Talker]) {
         let name = self.name.clone();
         *self = Talker::start(mesh, &name, seeds.iter().copied());

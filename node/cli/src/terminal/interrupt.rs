@@ -99,7 +99,7 @@ impl Interrupt {
 
     /// Resolves when a command that was asked to end has waited long enough for messages in flight.
     ///
-    /// Cancel safe, if it begins anew only then.
+    /// Cancel safe, if it starts over only then.
     pub(crate) async fn grace(&mut self) {
         self.wait().await;
         tokio::time::sleep(GRACE).await;
@@ -188,7 +188,7 @@ async fn obey(
             _ = terminate.recv() => SignalKind::terminate().as_raw_value(),
             () = received(&mut hangup) => {
                 if !IS_HANGUP_CLAIMED.load(Ordering::Relaxed) {
-                    // A shell and the kernel each say so, which is no second wish.
+                    // A shell and the kernel each say so, which is no second request.
                     ask.send_replace(Some(SignalKind::hangup().as_raw_value()));
                 }
                 continue;

@@ -45,7 +45,7 @@ struct Diagram {
     /// What breaks and what is asked for, in words.
     words: Vec<String>,
     places: Vec<Slot>,
-    lanes: Vec<Lane>,
+    lanes: Vec<Lifeline>,
     marks: Vec<Mark>,
     arrows: Vec<Arrow>,
     bands: Vec<Band>,
@@ -60,7 +60,7 @@ type ProcessIndex = u32;
 
 /// The lifeline of one process at its place.
 #[derive(Serialize)]
-struct Lane {
+struct Lifeline {
     name: String,
     place: Slot,
     from_us: u64,
@@ -146,7 +146,7 @@ impl Diagram {
             places: (0..scenario.nodes)
                 .filter(|&place| scenario.is_used(place))
                 .collect(),
-            lanes: lanes(&outcome.observations, ends_us),
+            lanes: lifelines(&outcome.observations, ends_us),
             marks,
             arrows,
             bands: scenario
@@ -476,13 +476,13 @@ fn shortened(text: String) -> String {
 /// Events hold whole records, of which the beginning says enough.
 const WORDS_MAX: usize = 160;
 
-fn lanes(observations: &[Recorded], ends_us: u64) -> Vec<Lane> {
-    let mut lanes: Vec<Lane> = Vec::new();
+fn lifelines(observations: &[Recorded], ends_us: u64) -> Vec<Lifeline> {
+    let mut lifelines: Vec<Lifeline> = Vec::new();
     for recorded in observations {
         let ProcessId(process) = recorded.process;
         let at_us = recorded.at.as_micros();
         match &recorded.observation {
-            Observation::Started { name, .. } => lanes.push(Lane {
+            Observation::Started { name, .. } => lifelines.push(Lifeline {
                 name: name.to_string(),
                 place: name.slot,
                 from_us: at_us,
@@ -490,17 +490,17 @@ fn lanes(observations: &[Recorded], ends_us: u64) -> Vec<Lane> {
                 end: None,
             }),
             Observation::Crashed => {
-                lanes[process as usize].until_us = at_us;
-                lanes[process as usize].end = Some("dies");
+                lifelines[process as usize].until_us = at_us;
+                lifelines[process as usize].end = Some("dies");
             }
             Observation::Left { .. } => {
-                lanes[process as usize].until_us = at_us;
-                lanes[process as usize].end = Some("leaves");
+                lifelines[process as usize].until_us = at_us;
+                lifelines[process as usize].end = Some("leaves");
             }
             _ => {}
         }
     }
-    lanes
+    lifelines
 }
 
 /// Each place once, in order.

@@ -125,7 +125,7 @@ impl LinkCuts {
         self.run.len()
     }
 
-    /// For how many times each is run: for good, and to be mended.
+    /// For how many times each is run: for good, and to be healed.
     #[must_use]
     pub fn lasts(&self) -> usize {
         self.lasts_us.len()

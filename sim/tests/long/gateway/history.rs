@@ -18,7 +18,7 @@ pub(crate) struct Log {
     pub(crate) calls: Vec<Call>,
     pub(crate) jobs: Vec<Job>,
     /// The owners of the unique role.
-    pub(crate) tenures: Vec<Tenure>,
+    pub(crate) ownerships: Vec<Ownership>,
     /// How many multicasts have succeeded although their role has at most an observer of a similar name.
     pub(crate) sent_to_nobody: usize,
 }
@@ -80,7 +80,7 @@ pub(crate) struct Job {
 
 /// The time for which a process has taken itself for the owner.
 #[derive(Debug)]
-pub(crate) struct Tenure {
+pub(crate) struct Ownership {
     pub(crate) claim: String,
     pub(crate) fence: u64,
     pub(crate) from: Duration,

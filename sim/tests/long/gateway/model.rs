@@ -6,7 +6,7 @@ use std::time::Duration;
 use rolecast::{NodeId, Refusal, SendError};
 use rolecast_sim::secs;
 
-use super::history::{Call, CallKind, Log, Process, Tenure};
+use super::history::{Call, CallKind, Log, Ownership, Process};
 use super::readers::{NEWS, Service};
 use super::workers::ONCE;
 
@@ -222,8 +222,8 @@ fn nothing_waits_for_a_process_that_has_failed(log: &Log, faults: &mut Faults) {
             }
             CallKind::MessageToOwner => {
                 let is_owner =
-                    |own: &Tenure| own.from + secs(1) < call.sent_at && *ended_at < own.until;
-                let holds = result.is_ok() || !log.tenures.iter().any(is_owner);
+                    |own: &Ownership| own.from + secs(1) < call.sent_at && *ended_at < own.until;
+                let holds = result.is_ok() || !log.ownerships.iter().any(is_owner);
                 faults.unless(holds, "a message has failed beside its owner", call);
             }
         }
@@ -232,8 +232,8 @@ fn nothing_waits_for_a_process_that_has_failed(log: &Log, faults: &mut Faults) {
 
 /// Invariant 5.
 fn owners_do_not_overlap(log: &Log, faults: &mut Faults) {
-    for (index, later) in log.tenures.iter().enumerate() {
-        for earlier in log.tenures[..index]
+    for (index, later) in log.ownerships.iter().enumerate() {
+        for earlier in log.ownerships[..index]
             .iter()
             .filter(|own| own.claim != later.claim)
         {

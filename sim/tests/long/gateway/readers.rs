@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::World;
 use super::client::{Client, Events};
-use super::history::{Process, Run, Tenure, append};
+use super::history::{Ownership, Process, Run, append};
 
 pub(crate) const NEWS: &str = "news";
 pub(crate) const MAIL: &str = "mail";
@@ -209,9 +209,9 @@ impl<'a> Reader<'a> {
         drop(events);
         self.end(false);
         let now = self.world.sim.now();
-        let own = |tenure: &&mut Tenure| tenure.claim == claim;
-        for tenure in self.world.history.lock().tenures.iter_mut().filter(own) {
-            tenure.until = tenure.until.min(now);
+        let own = |ownership: &&mut Ownership| ownership.claim == claim;
+        for ownership in self.world.history.lock().ownerships.iter_mut().filter(own) {
+            ownership.until = ownership.until.min(now);
         }
         if !is_cancelled {
             let request = format!("DELETE {claim}?after={}", self.last_id);
@@ -319,7 +319,7 @@ async fn renew(world: &World, client: &Client, claim: &str) {
             return;
         }
         if let Some(fence) = renewal.body["fence"].as_u64() {
-            world.history.lock().tenures.push(Tenure {
+            world.history.lock().ownerships.push(Ownership {
                 claim: claim.to_owned(),
                 fence,
                 from: world.sim.now(),

@@ -123,7 +123,7 @@ fn crashes(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Lifeguard's own grid, and the same with nodes that stand still.
+/// Lifeguard's own grid, and the same with nodes that stall.
 fn slow_nodes(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
     let (size, slow, anomalies, seeds): (usize, &[usize], &[u64], u64) = if extent.short {
         (32, &[1, 8], &[16], 1)

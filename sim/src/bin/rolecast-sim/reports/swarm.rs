@@ -75,7 +75,7 @@ struct Node<D> {
 pub(crate) enum Slowness {
     /// As in Lifeguard: incoming and outgoing packets wait, while timers run on.
     Deaf,
-    /// The whole process stands still, as under a debugger, or in a virtual machine that is moved.
+    /// The whole process stalls, as under a debugger, or in a virtual machine that is moved.
     Stopped,
 }
 

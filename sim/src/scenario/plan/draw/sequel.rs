@@ -53,7 +53,7 @@ impl Draw<'_> {
         (at_us, node.min(self.mortal - 1), for_us)
     }
 
-    /// A node is cut off together with some others, goes on sending, and dies before the cut is mended.
+    /// A node is cut off together with some others, goes on sending, and dies before the cut is healed.
     fn death_in_a_partition(&mut self) {
         let (sent_us, mortal, for_us) = self.busy_mortal();
         let mut others: Vec<Slot> = (0..self.nodes).filter(|&other| other != mortal).collect();

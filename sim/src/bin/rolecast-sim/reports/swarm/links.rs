@@ -308,5 +308,5 @@ impl<D: Detector> Swarm<D> {
 const LATENCY: Duration = Duration::from_micros(500);
 /// How long after a loss something reliable is sent again, beside the round trip.
 const RETRANSMISSION: Duration = Duration::from_millis(25);
-/// How long a link is tried to be opened before it is tried anew.
+/// How long a link is tried to be opened before it is tried again.
 const DIALLING: Duration = Duration::from_secs(1);
