@@ -27,7 +27,8 @@ struct Held<T> {
 
 enum HeldSlot<T> {
     Coming(u64),
-    There(T),
+    /// An item, and the bytes that it counts for.
+    There(T, usize),
 }
 
 /// So many bytes wait for a sender's large payload at most, each message counted with what it takes to keep it.
@@ -58,7 +59,8 @@ impl<T: 'static> InOrder<T> {
             return;
         };
         held.bytes += bytes + SLOT_BYTES;
-        held.slots.push_back(HeldSlot::There(item));
+        held.slots
+            .push_back(HeldSlot::There(item, bytes + SLOT_BYTES));
         if held.bytes > HELD_BYTES_MAX {
             let slots = self.held.remove(&from).map(|held| held.slots);
             let there = slots.into_iter().flatten().filter_map(HeldSlot::there);
@@ -109,7 +111,7 @@ impl<T: 'static> InOrder<T> {
             self.ready.push_back(item);
             return;
         };
-        *slot = HeldSlot::There(item);
+        *slot = HeldSlot::There(item, 0);
         self.release(from);
     }
 
@@ -118,7 +120,8 @@ impl<T: 'static> InOrder<T> {
         let Some(held) = self.held.get_mut(&from) else {
             return;
         };
-        while let Some(HeldSlot::There(_)) = held.slots.front() {
+        while let Some(HeldSlot::There(_, bytes)) = held.slots.front() {
+            held.bytes -= bytes;
             self.ready
                 .extend(held.slots.pop_front().and_then(HeldSlot::there));
         }
@@ -131,7 +134,7 @@ impl<T: 'static> InOrder<T> {
 impl<T> HeldSlot<T> {
     fn there(self) -> Option<T> {
         match self {
-            HeldSlot::There(item) => Some(item),
+            HeldSlot::There(item, _) => Some(item),
             HeldSlot::Coming(_) => None,
         }
     }
@@ -175,6 +178,21 @@ mod tests {
         first.send("two".to_owned()).unwrap();
         assert_eq!(ready(&mut order), ["two", "three", "four is lost", "five"]);
         assert!(order.is_idle());
+    }
+
+    #[test]
+    fn messages_that_were_released_do_not_count_against_the_limit() {
+        let mut order = InOrder::default();
+        let long = "x".repeat(HELD_BYTES_MAX / 4);
+        let mut earlier = put_coming(&mut order, 1);
+        for _ in 0..5 {
+            put(&mut order, 1, &long);
+            assert_eq!(ready(&mut order).len(), 0);
+            let later = put_coming(&mut order, 1);
+            earlier.send("large".to_owned()).unwrap();
+            assert_eq!(ready(&mut order).len(), 2);
+            earlier = later;
+        }
     }
 
     #[test]
