@@ -630,7 +630,7 @@ impl Context {
             return true;
         }
         let pressure = self.fan_out.pressures.get_mut(&key);
-        let pressure = pressure.expect("its caller has checked");
+        let pressure = pressure.expect("the caller has checked that the flow has a pressure");
         if pressure.is_evicted || pressure.bytes < pressure.window / 2 {
             return pressure.is_evicted;
         }

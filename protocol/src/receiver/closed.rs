@@ -21,7 +21,10 @@ impl Receiver {
                 epoch: origin.epoch,
                 flow,
             };
-            let flow = self.flows.remove(&key).expect("it was just found");
+            let flow = self
+                .flows
+                .remove(&key)
+                .expect("the id was just listed from this table");
             self.admission.on_forgotten(flow.announcer);
             match flow.shared().filter(|shared| shared.born < key.epoch) {
                 Some(shared) => cx.fan_out.remember_closed(shared),

@@ -419,12 +419,18 @@ impl Receiver {
         large.bytes = bytes;
         large.progress_at = now;
         if cx.is_too_large(bytes) {
-            let flow = self.flows.get_mut(&key).expect("it was just found");
+            let flow = self
+                .flows
+                .get_mut(&key)
+                .expect("the flow was looked up above, and nothing has closed it");
             flow.refuse_from(last);
             self.refuse_large(cx, key);
             return;
         }
-        let flow = self.flows.get_mut(&key).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&key)
+            .expect("the flow was looked up above, and nothing has closed it");
         flow.await_taking(last, last, cost);
         let kind = TicketKind::Flow {
             key,

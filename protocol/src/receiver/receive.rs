@@ -343,7 +343,10 @@ impl Receiver {
             ),
         };
         let replayed_upto = member.start + member.replayed - 1;
-        let flow = self.flows.get_mut(&key).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&key)
+            .expect("the caller has checked that the flow is open");
         if begins && member.replayed > 0 {
             flow.know_upto(now, replayed_upto);
         }
@@ -523,7 +526,10 @@ impl Receiver {
             first,
             ..
         } = numbers;
-        let flow = self.flows.get_mut(&key).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&key)
+            .expect("the caller has checked that the flow is open");
         let is_over = |large: &Incoming| large.stage != Stage::Open;
         if flow.large.as_ref().is_some_and(is_over) {
             return Ok(false);

@@ -240,7 +240,10 @@ fn put_digests_of(
     let origin = cx.links.is_linked(key.origin).then_some(key.origin);
     // Members do not pull what is still arriving from the origin, but this node cannot tell for which members that holds.
     let is_arriving_from_origin = is_arriving_from_origin(cx, receiver, now, key);
-    let flow = receiver.flows.get_mut(&key).expect("it is due");
+    let flow = receiver
+        .flows
+        .get_mut(&key)
+        .expect("the timer that is due belongs to this flow");
     let more_comes = is_arriving_from_origin || flow.retained.timer.is_streaming(now);
     let few = more_comes.then_some(TARGETS_WHILE_STREAMING);
     let upto = flow.held();
@@ -275,7 +278,10 @@ fn put_digests_of(
         take_in_turn(cx, flow, count, opens_routes)
     };
     send_set_to_stragglers(cx, receiver, key, &targets);
-    let flow = receiver.flows.get_mut(&key).expect("it is due");
+    let flow = receiver
+        .flows
+        .get_mut(&key)
+        .expect("a round of digests closes no flow");
     let targets = targets.into_iter().map(|(node, _, start)| (node, start));
     let mut targets: Vec<(NodeId, u64)> = targets.collect();
     // While batches arrive they carry the stability watermark; afterwards the origin has to be asked for it.

@@ -290,7 +290,10 @@ fn announce_gap(
     let unaware: Vec<_> = unaware.map(|(m, upto)| ((m.node, m.epoch), upto)).collect();
     let known = known.clone();
     let own = unaware.partition_point(|&((node, _), _)| node < cx.me.id);
-    let flow = receiver.flows.get_mut(&key).expect("it was just found");
+    let flow = receiver
+        .flows
+        .get_mut(&key)
+        .expect("the flow was looked up above, and nothing has closed it");
     for ((node, epoch), upto) in flow.digest_targets.take(own, &unaware, ROUND_MAX) {
         let to = Recipient { node, epoch };
         let word = match why {

@@ -155,7 +155,10 @@ impl Sender {
 
     fn mark_used(&mut self, id: FlowId) {
         self.uses += 1;
-        self.flows.get_mut(&id).expect("it is open").used = self.uses;
+        self.flows
+            .get_mut(&id)
+            .expect("the caller has checked that the flow is open")
+            .used = self.uses;
     }
 
     fn check_room_for_flow(
@@ -224,7 +227,10 @@ impl Sender {
         }
         closed.sort_unstable();
         for id in &closed {
-            let flow = self.flows.remove(id).expect("it was just found");
+            let flow = self
+                .flows
+                .remove(id)
+                .expect("the id was just listed from this table");
             let slow = flow.slow();
             self.by_role.remove(&(flow.role, flow.mode, slow));
             cx.fan_out.forget_flow(cx.own_key(*id), flow.first_epoch);
@@ -248,7 +254,10 @@ impl Sender {
         let mut closable = Vec::new();
         let mut owing = Vec::new();
         for (_, id) in by_use {
-            let flow = self.flows.get_mut(&id).expect("it was just found");
+            let flow = self
+                .flows
+                .get_mut(&id)
+                .expect("the id was just listed from this table");
             let is_needed = self.ids.is_ahead(id)
                 || parents.contains(&id)
                 || old.iter().any(|(_, known)| known.open.get(&id).is_some());
@@ -297,7 +306,9 @@ impl Sender {
         if known.is_some_and(|known| known.is_untold(cx, node)) {
             let frame = self.closed_frame();
             let known = self.closing.receivers.get_mut(&node);
-            known.expect("it was just found").tell(cx, node, &frame);
+            known
+                .expect("only a known receiver can be untold")
+                .tell(cx, node, &frame);
         }
     }
 

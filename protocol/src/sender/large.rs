@@ -199,7 +199,10 @@ impl Sender {
             self.on_window_full(now, id);
             return Err(ChunkError::Full);
         }
-        let flow = self.flows.get_mut(&id).expect("it takes chunks");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("a payload that takes chunks has a flow");
         flow.stop_eviction_timer();
         let refused = cx.is_too_large(bytes);
         let outgoing = self.outgoing(id)?;
@@ -423,8 +426,14 @@ impl Sender {
             let out = &self.flows[&flow];
             let registration = out.any_registration_of(node);
             let stays = registration.is_some_and(|own| cx.group.receives_as(&out.role, own));
-            let out = self.flows.get_mut(&flow).expect("it is in flight");
-            let large = out.large.as_mut().expect("it is a large payload");
+            let out = self
+                .flows
+                .get_mut(&flow)
+                .expect("a payload in flight has a flow");
+            let large = out
+                .large
+                .as_mut()
+                .expect("a flow with a large id carries a payload");
             if registration.is_none() || stays || std::mem::replace(&mut large.ended_locally, true)
             {
                 continue;

@@ -59,7 +59,10 @@ impl Sender {
         if !id.is_large() && batch.as_note().is_none() {
             cx.links.on_small_traffic(now);
         }
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the caller has checked that the flow is open");
         self.uses += 1;
         flow.used = self.uses;
         flow.owing_since = None;
@@ -124,7 +127,10 @@ impl Sender {
     ) -> (Accepted, bool) {
         let key = cx.own_key(id);
         let me = cx.me.id;
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the caller has checked that the flow is open");
         let own = flow.registration_of(me);
         if let Some(registration) = own {
             flow.hold(me, cx.me.epoch, registration, last);
@@ -168,7 +174,10 @@ impl Sender {
         } = batch;
         let key = cx.own_key(id);
         let me = cx.me.id;
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the caller has checked that the flow is open");
         let audience = dissemination::of(flow.mode).origin_audience();
         let others = |&(node, _): &(NodeId, Epoch)| node != me;
         if audience == Audience::All {
@@ -232,7 +241,10 @@ impl Sender {
             return Err(MulticastError::TooLarge { bytes, max });
         }
         if self.has_room(cx, id) || self.let_blockers_lag(cx, id) {
-            let flow = self.flows.get_mut(&id).expect("it was just found");
+            let flow = self
+                .flows
+                .get_mut(&id)
+                .expect("the flow was looked up above, and nothing has closed it");
             flow.stop_eviction_timer();
             return Ok(());
         }
@@ -275,7 +287,7 @@ impl Sender {
         let members = members.flat_map(|flow| flow.members());
         let windows = members.filter_map(|(node, _)| cx.links.get(node)?.window_bytes);
         let window = windows.chain([cx.limits.flow_window_bytes]).min();
-        window.expect("there is one at least")
+        window.expect("the windows include this node's own")
     }
 
     /// The member that blocks a flow: the one with the fullest session if that exceeds the limit, otherwise the one with the lowest acknowledgement.
@@ -317,7 +329,10 @@ impl Sender {
             return;
         };
         let me = cx.me.id;
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the flow was looked up above, and nothing has closed it");
         flow.delivered_own = last;
         if let (Some(&Note::End { .. }), Some(large)) = (batch.as_note(), &mut flow.large) {
             large.ended_locally = true;
@@ -399,7 +414,10 @@ impl Sender {
             return;
         }
         let mut holders = cx.group.receivers_of(&self.flows[&id].role);
-        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the flow was looked up above, and nothing has closed it");
         if flow.large.is_some() {
             // Holders that joined after the payload's announcement do not know of it.
             holders.retain(|holder| {
@@ -413,7 +431,10 @@ impl Sender {
     /// Makes these holders a flow's destination set.
     pub(super) fn set_holders(&mut self, cx: &mut Context, id: FlowId, holders: &[Holder]) {
         self.closing.on_addressed(id, holders);
-        let flow = self.flows.get_mut(&id).expect("it is open");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the caller has checked that the flow is open");
         let mut lost = flow.set_holders(holders);
         lost.retain(|lost| {
             let alive = cx.group.membership.member(lost.node);
@@ -432,7 +453,10 @@ impl Sender {
         for id in self.flows.keys().collect::<Vec<_>>() {
             let me = cx.me.id;
             let epoch = cx.me.epoch;
-            let flow = self.flows.get_mut(&id).expect("it is there");
+            let flow = self
+                .flows
+                .get_mut(&id)
+                .expect("the id was just listed from this table");
             let former = flow.epoch();
             let lost = flow.renew(me, epoch);
             let unstable = flow.abandon();
@@ -458,7 +482,10 @@ impl Sender {
     /// Tells members of their undelivered ranges from earlier incarnations of this node, without waiting for the next message.
     fn announce_undelivered(&mut self, cx: &mut Context, id: FlowId) {
         let key = cx.own_key(id);
-        let flow = self.flows.get_mut(&id).expect("it is open");
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the caller has checked that the flow is open");
         let members_with_undelivered = flow.members_with_undelivered();
         if members_with_undelivered.is_empty() {
             return;
@@ -541,7 +568,7 @@ impl Sender {
         }
         // A large payload that has begun may continue while the node drains.
         if (id.is_large() || !cx.lifecycle.draining) && self.has_room(cx, id) {
-            let flow = self.flows.get_mut(&id).expect("it was just found");
+            let flow = self.flows.get_mut(&id).expect("only an open flow has room");
             self.refused.remove(&id);
             flow.stop_eviction_timer();
             cx.event(Event::Writable(id));

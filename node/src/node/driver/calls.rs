@@ -91,7 +91,10 @@ impl Calls {
     /// Drops all calls, which notifies their callers. Holders that did not answer a request to all are reported.
     pub(super) fn close(&mut self, engine: &Engine, reason: ClosedReason) {
         for id in self.outstanding.select(|_| true) {
-            let slot = self.outstanding.remove(id).expect("it was just listed");
+            let slot = self
+                .outstanding
+                .remove(id)
+                .expect("the id was just listed from this table");
             if engine.is_waiting(id) {
                 slot.fail(NotSent::Closed(reason));
                 continue;
@@ -217,7 +220,7 @@ impl Driver {
             .calls
             .outstanding
             .remove(id)
-            .expect("it was just found");
+            .expect("the call was looked up above, and is removed only here");
         match slot.end {
             // The caller continues in `Call::make`, which awaits the other end.
             ResultSender::One(end) => {

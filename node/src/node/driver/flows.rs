@@ -429,7 +429,11 @@ impl Driver {
                 for node in left_out.filter(|node| !members.contains(node)) {
                     upload.evicted(node);
                 }
-                self.begin_upload(large, &upload, to.expect("it was just sent"));
+                self.begin_upload(
+                    large,
+                    &upload,
+                    to.expect("the history keeps the latest destination set"),
+                );
                 if awaited {
                     self.engine.await_large(self.now, id);
                 }
