@@ -21,7 +21,7 @@ use rustls::{RootCertStore, version};
 
 use self::calls::{Calls, Echo};
 use crate::bench::ends::{Sink, Source};
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::Stray;
 use crate::bench::plan::Scenario;
 use crate::bench::words::{Access, Job, Part, Word};
@@ -38,17 +38,17 @@ pub(crate) fn access() -> Result<Access, Failure> {
 }
 
 /// Takes part over bare connections.
-pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+pub(crate) async fn run(job: &Job, control: &mut Control) -> Result<(), Failure> {
     let endpoint = endpoint(&job.access, job.plan.addr_of(job.part))?;
     match job.part {
         Part::Publisher => {
             let connections = connect(&endpoint, &job.peers).await?;
-            publisher(&connections, job, desk).await
+            publisher(&connections, job, control).await
         }
         Part::Subscriber => {
-            desk.say(&Word::Listening(endpoint.local_addr().map_err(failed)?))?;
+            control.say(&Word::Listening(endpoint.local_addr().map_err(failed)?))?;
             let connection = accept(&endpoint).await?;
-            subscriber(&connection, job, desk).await
+            subscriber(&connection, job, control).await
         }
         Part::Peer | Part::Joiner | Part::Sender | Part::Daemon | Part::Keeper => {
             Err(Failure::failed("only nodes form a mesh"))
@@ -72,13 +72,17 @@ async fn accept(endpoint: &Endpoint) -> Result<Connection, Failure> {
 }
 
 /// Does not return before an error: the streams have to stay open until the coordinator ends all processes.
-async fn publisher(connections: &[Connection], job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+async fn publisher(
+    connections: &[Connection],
+    job: &Job,
+    control: &mut Control,
+) -> Result<(), Failure> {
     if let Scenario::Reqrep { inflight, .. } = job.plan.scenario {
         let calls = Calls::open(&connections[0], inflight).await?;
         let (mut callers, carried) = calls.split();
         tokio::select! {
             biased;
-            asked = roundtrip::ask(&mut callers, &job.plan, desk) => asked?,
+            asked = roundtrip::ask(&mut callers, &job.plan, control) => asked?,
             failure = carried => return Err(failure),
         }
         return std::future::pending().await;
@@ -89,16 +93,20 @@ async fn publisher(connections: &[Connection], job: &Job, desk: &mut Desk) -> Re
     }
     let gathered = BytesMut::with_capacity(WRITE_BYTES);
     let mut sink = QuicSink { streams, gathered };
-    publish::run(&mut sink, &job.plan, desk).await?;
+    publish::run(&mut sink, &job.plan, control).await?;
     std::future::pending().await
 }
 
-async fn subscriber(connection: &Connection, job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+async fn subscriber(
+    connection: &Connection,
+    job: &Job,
+    control: &mut Control,
+) -> Result<(), Failure> {
     if let Scenario::Reqrep { .. } = job.plan.scenario {
-        return roundtrip::answer(Echo(connection.clone()), desk).await;
+        return roundtrip::answer(Echo(connection.clone()), control).await;
     }
     let stream = connection.accept_uni().await.map_err(failed)?;
-    subscribe::run(&mut QuicSource::new(stream), &job.plan, desk).await?;
+    subscribe::run(&mut QuicSource::new(stream), &job.plan, control).await?;
     std::future::pending().await
 }
 

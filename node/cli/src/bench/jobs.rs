@@ -8,7 +8,7 @@ use rolecast::{Job, KeyedJob, Node, Queue, Worker};
 use tokio::time::sleep;
 
 use crate::bench::ends::{Caller, Replier};
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::plan::{Jobs, Plan};
 use crate::bench::roundtrip::{self, Run};
 use crate::terminal::failure::Failure;
@@ -18,7 +18,7 @@ pub(crate) async fn submit(
     node: &Node,
     jobs: Jobs,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     let queue = node.queue(QUEUE);
     if jobs.keys == 0 {
@@ -32,17 +32,17 @@ pub(crate) async fn submit(
                 let mut queue = queue.clone();
                 async move { run.ask(&mut queue).await }
             };
-            roundtrip::ask_in_tasks(jobs.inflight, start, plan, desk).await
+            roundtrip::ask_in_tasks(jobs.inflight, start, plan, control).await
         }
         0 => {
             let mut callers = vec![queue; jobs.inflight];
-            roundtrip::ask(&mut callers, plan, desk).await
+            roundtrip::ask(&mut callers, plan, control).await
         }
         keys => {
             let callers = 0..jobs.inflight;
             let callers = callers.map(|caller| queue.job((caller % keys).to_string()));
             let mut callers: Vec<KeyedJob> = callers.collect();
-            roundtrip::ask(&mut callers, plan, desk).await
+            roundtrip::ask(&mut callers, plan, control).await
         }
     }
 }

@@ -7,7 +7,7 @@ use rolecast::MeshSecret;
 use serde::Serialize;
 
 use crate::bench::measure::{done, start_found};
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::plan::{Plan, Promise, Scenario, System};
 use crate::bench::result::{median, rounded};
 use crate::bench::table::grouped;
@@ -38,8 +38,8 @@ struct Joined {
 }
 
 /// Tells the coordinator that this process knows all.
-pub(crate) fn report(desk: &Desk) -> Result<(), Failure> {
-    desk.say(&Word::Done(Box::new(Tally {
+pub(crate) fn report(control: &Control) -> Result<(), Failure> {
+    control.say(&Word::Done(Box::new(Tally {
         ended_ns: now_ns(),
         usage: Usage::of_this_process()?,
         sockets: open_sockets(),

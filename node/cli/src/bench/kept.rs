@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::bench::fleet::Process;
 use crate::bench::histogram::Histogram;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::plan::{Plan, Scenario, System};
 use crate::bench::result::{check_lost, rounded};
 use crate::bench::table::grouped;
@@ -104,9 +104,9 @@ pub(crate) async fn run(args: &KeptArgs, output: &Output) -> Result<(), Failure>
 pub(crate) async fn as_keeper(
     builder: NodeBuilder,
     job: &Job,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<NodeBuilder, Failure> {
-    let Order::Store(dir) = desk.order().await else {
+    let Order::Store(dir) = control.order().await else {
         return Err(Failure::failed("a keeper needs a directory"));
     };
     Ok(builder
@@ -116,8 +116,8 @@ pub(crate) async fn as_keeper(
 }
 
 /// Runs a keeper until the process is ended.
-pub(crate) async fn keep(node: &Node, desk: &mut Desk) -> Result<(), Failure> {
-    desk.say(&Word::Listening(node.addr()))?;
+pub(crate) async fn keep(node: &Node, control: &mut Control) -> Result<(), Failure> {
+    control.say(&Word::Listening(node.addr()))?;
     std::future::pending().await
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rolecast::{Channel, Inbox, InboxItem, Node, Profile, Receipt};
 
 use crate::bench::ends::{Caller, Replier, Sink, Source};
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::Stray;
 use crate::bench::plan::{Crowd, Plan, Scenario, System};
 use crate::bench::roundtrip::Run;
@@ -17,39 +17,39 @@ use crate::bench::{jobs, join, kept, peer, publish, roundtrip, senders, stream, 
 use crate::terminal::failure::Failure;
 
 /// Takes part as a node.
-pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+pub(crate) async fn run(job: &Job, control: &mut Control) -> Result<(), Failure> {
     if let Access::Attached(role) = &job.access {
-        return ask_program(role, &job.plan, desk).await;
+        return ask_program(role, &job.plan, control).await;
     }
-    let node = start(job, desk).await?;
+    let node = start(job, control).await?;
     match job.part {
-        Part::Publisher => publisher(&node, &job.plan, desk).await,
+        Part::Publisher => publisher(&node, &job.plan, control).await,
         Part::Peer => {
             let mut end = hold_role(&node, &job.plan).await?;
-            desk.say(&Word::Listening(node.addr()))?;
+            control.say(&Word::Listening(node.addr()))?;
             let channel = find_all(&node, job.plan.subs()).await?;
             let promise = job.plan.promise().unwrap_or_default();
             let channel = channel.dissemination(promise.dissemination);
             let channel = channel.k_safe(promise.k_safe);
-            peer::run(&channel, &mut end.inbox, &job.plan, desk).await?;
+            peer::run(&channel, &mut end.inbox, &job.plan, control).await?;
             std::future::pending().await
         }
         Part::Sender => {
-            desk.say(&Word::Listening(node.addr()))?;
+            control.say(&Word::Listening(node.addr()))?;
             let Scenario::Order(crowd) = job.plan.scenario else {
                 return Err(Failure::failed("only one order has several senders"));
             };
             let channel = find_all(&node, job.plan.subs()).await?;
-            senders::send(channel, crowd, &job.plan, desk).await?;
+            senders::send(channel, crowd, &job.plan, control).await?;
             std::future::pending().await
         }
-        Part::Keeper => kept::keep(&node, desk).await,
-        Part::Daemon => relay(&node, job, desk).await,
+        Part::Keeper => kept::keep(&node, control).await,
+        Part::Daemon => relay(&node, job, control).await,
         Part::Joiner => {
             let end = hold_role(&node, &job.plan).await?;
-            desk.say(&Word::Listening(node.addr()))?;
+            control.say(&Word::Listening(node.addr()))?;
             find_all(&node, job.plan.subs()).await?;
-            join::report(desk)?;
+            join::report(control)?;
             // The role is held as long as others look for it.
             std::future::pending::<()>().await;
             drop(end);
@@ -61,20 +61,20 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             }
             if let Scenario::Queue(jobs) = job.plan.scenario {
                 let worker = jobs::work(&node, jobs).await?;
-                desk.say(&Word::Listening(node.addr()))?;
-                return roundtrip::answer(worker, desk).await;
+                control.say(&Word::Listening(node.addr()))?;
+                return roundtrip::answer(worker, control).await;
             }
             let mut ends = hold_role(&node, &job.plan).await?;
-            desk.say(&Word::Listening(node.addr()))?;
+            control.say(&Word::Listening(node.addr()))?;
             match job.plan.scenario {
-                Scenario::Reqrep { .. } => roundtrip::answer(ends, desk).await?,
+                Scenario::Reqrep { .. } => roundtrip::answer(ends, control).await?,
                 Scenario::Stream { .. } => {
-                    stream::subscribe(&mut ends.inbox, &job.plan, desk).await?;
+                    stream::subscribe(&mut ends.inbox, &job.plan, control).await?;
                 }
                 Scenario::Order(crowd) => {
-                    senders::receive(&mut ends.inbox, crowd, &job.plan, desk).await?;
+                    senders::receive(&mut ends.inbox, crowd, &job.plan, control).await?;
                 }
-                _ => subscribe::run(&mut ends, &job.plan, desk).await?,
+                _ => subscribe::run(&mut ends, &job.plan, control).await?,
             }
             // The role has to be held until the coordinator ends all processes: what others have not acknowledged is still relayed.
             std::future::pending().await
@@ -83,18 +83,18 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
 }
 
 /// Meets the other daemon, and then only relays.
-async fn relay(node: &Node, job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+async fn relay(node: &Node, job: &Job, control: &mut Control) -> Result<(), Failure> {
     let met = node
         .channel("*")
         .wait_for_holders(job.peers.len() + 1)
         .timeout(FOUND_WITHIN)
         .await;
     met.map_err(|error| Failure::failed(error.to_string()))?;
-    desk.say(&Word::Relaying(node.addr(), node.id().to_hex()))?;
+    control.say(&Word::Relaying(node.addr(), node.id().to_hex()))?;
     std::future::pending().await
 }
 
-async fn start(job: &Job, desk: &mut Desk) -> Result<Node, Failure> {
+async fn start(job: &Job, control: &mut Control) -> Result<Node, Failure> {
     let (secret, mut builder) = match &job.access {
         Access::Secret(secret) => (secret, Node::builder().seeds(&job.peers)),
         Access::Behind(secret, addr, daemon) => {
@@ -115,7 +115,7 @@ async fn start(job: &Job, desk: &mut Desk) -> Result<Node, Failure> {
         }
     }
     if job.part == Part::Keeper {
-        builder = kept::as_keeper(builder, job, desk).await?;
+        builder = kept::as_keeper(builder, job, control).await?;
     }
     let started = builder
         .secret(secret.as_str())
@@ -128,7 +128,7 @@ async fn start(job: &Job, desk: &mut Desk) -> Result<Node, Failure> {
 }
 
 /// Sends requests to a program that is no part of the benchmark.
-async fn ask_program(role: &str, plan: &Plan, desk: &mut Desk) -> Result<(), Failure> {
+async fn ask_program(role: &str, plan: &Plan, control: &mut Control) -> Result<(), Failure> {
     let Scenario::Reqrep { inflight, .. } = plan.scenario else {
         return Err(Failure::failed("only requests are sent to a program"));
     };
@@ -137,7 +137,7 @@ async fn ask_program(role: &str, plan: &Plan, desk: &mut Desk) -> Result<(), Fai
     let channel = node.channel(role);
     let found = channel.wait_for_holders(1).timeout(FOUND_WITHIN).await;
     found.map_err(|error| failed(&error))?;
-    roundtrip::ask(&mut vec![AnyReply(channel); inflight], plan, desk).await?;
+    roundtrip::ask(&mut vec![AnyReply(channel); inflight], plan, control).await?;
     node.shutdown().await;
     Ok(())
 }
@@ -165,9 +165,9 @@ async fn find_all(node: &Node, receivers: usize) -> Result<Channel, Failure> {
     Ok(channel)
 }
 
-async fn publisher(node: &Node, plan: &Plan, desk: &mut Desk) -> Result<(), Failure> {
+async fn publisher(node: &Node, plan: &Plan, control: &mut Control) -> Result<(), Failure> {
     if let Scenario::Queue(jobs) = plan.scenario {
-        return jobs::submit(node, jobs, plan, desk).await;
+        return jobs::submit(node, jobs, plan, control).await;
     }
     let mut channel = find_all(node, plan.subs()).await?;
     if plan.system == System::Direct {
@@ -179,16 +179,16 @@ async fn publisher(node: &Node, plan: &Plan, desk: &mut Desk) -> Result<(), Fail
                 let mut channel = channel.clone();
                 async move { run.ask(&mut channel).await }
             };
-            return roundtrip::ask_in_tasks(inflight, start, plan, desk).await;
+            return roundtrip::ask_in_tasks(inflight, start, plan, control).await;
         }
         let mut callers = vec![channel; inflight];
-        return roundtrip::ask(&mut callers, plan, desk).await;
+        return roundtrip::ask(&mut callers, plan, control).await;
     }
     let promise = plan.promise().unwrap_or_default();
     let channel = channel.dissemination(promise.dissemination);
     let channel = channel.k_safe(promise.k_safe);
     if let Scenario::Stream { .. } = plan.scenario {
-        return stream::publish(&channel, plan, desk).await;
+        return stream::publish(&channel, plan, control).await;
     }
     if plan.roles() > 1 {
         let sink = |number| {
@@ -200,13 +200,13 @@ async fn publisher(node: &Node, plan: &Plan, desk: &mut Desk) -> Result<(), Fail
             )
         };
         let sinks = (0..plan.roles()).map(sink).collect();
-        return publish::run(&mut InTurn { sinks, next: 0 }, plan, desk).await;
+        return publish::run(&mut InTurn { sinks, next: 0 }, plan, control).await;
     }
     let transfers = transfer(channel.clone(), plan.beside());
     let mut sink = MeshSink::new(channel);
     tokio::select! {
         biased;
-        published = publish::run(&mut sink, plan, desk) => published,
+        published = publish::run(&mut sink, plan, control) => published,
         failed = transfers => failed,
     }
 }

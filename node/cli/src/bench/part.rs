@@ -21,16 +21,16 @@ pub(crate) fn run() -> Result<(), Failure> {
             "only `rolecast bench` itself can start a part of a benchmark; see `rolecast bench --help`",
         ));
     };
-    let mut desk = Desk { orders };
+    let mut control = Control { orders };
     block_on(&runtime(job.plan.threads)?, async {
         let worked = match job.plan.system {
             System::Rolecast | System::Attached | System::Direct => {
-                mesh::run(&job, &mut desk).await
+                mesh::run(&job, &mut control).await
             }
-            System::Ceiling => ceiling::run(&job, &mut desk).await,
+            System::Ceiling => ceiling::run(&job, &mut control).await,
         };
         if let Err(failure) = worked {
-            desk.say(&Word::Failed(failure.to_string()))?;
+            control.say(&Word::Failed(failure.to_string()))?;
         }
         std::future::pending().await
     })
@@ -72,11 +72,11 @@ fn listen_to_orders() -> UnboundedReceiver<Order> {
 }
 
 /// Where a process hears from its coordinator and answers.
-pub(crate) struct Desk {
+pub(crate) struct Control {
     orders: UnboundedReceiver<Order>,
 }
 
-impl Desk {
+impl Control {
     /// Tells the coordinator something.
     pub(crate) fn say(&self, word: &Word) -> Result<(), Failure> {
         let line = serde_json::to_string(word).expect("a `Word` is plain JSON data");

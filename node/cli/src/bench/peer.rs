@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::bench::from_all::FromAll;
 use crate::bench::mesh::settle;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::Payloads;
 use crate::bench::plan::{Plan, Scenario};
 use crate::bench::publish::report_progress;
@@ -20,7 +20,7 @@ pub(crate) async fn run(
     channel: &Channel,
     inbox: &mut Inbox,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     let Scenario::Mesh { secs, .. } = plan.scenario else {
         return Err(Failure::failed("only a mesh has peers"));
@@ -34,8 +34,8 @@ pub(crate) async fn run(
         arrivals.take_all(inbox, expected)
     );
     sent.and(taken)?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
 
     let before = Usage::of_this_process()?;
     let began_ns = now_ns();
@@ -46,7 +46,7 @@ pub(crate) async fn run(
             channel,
             &mut payloads,
             Duration::from_secs(secs),
-            desk,
+            control,
             &expect,
             delivered_before
         ),
@@ -55,7 +55,7 @@ pub(crate) async fn run(
     let expected = sent?;
     taken?;
     let delivered = arrivals.delivered() - delivered_before;
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Done(Box::new(Tally {
         began_ns,
         ended_ns: arrivals.last_ns,
         delivered,
@@ -79,7 +79,7 @@ async fn send_for(
     channel: &Channel,
     payloads: &mut Payloads,
     time: Duration,
-    desk: &mut Desk,
+    control: &mut Control,
     expect: &watch::Sender<Option<u64>>,
     before: u64,
 ) -> Result<u64, Failure> {
@@ -92,12 +92,12 @@ async fn send_for(
             last = Some(send(channel, payloads.next(0)).await?);
         }
         sent += SENT_BETWEEN_LOOKS;
-        report_progress(&mut progress_at, sent, desk)?;
+        report_progress(&mut progress_at, sent, control)?;
     }
     settle(last.as_ref()).await?;
-    desk.say(&Word::Sent(sent))?;
+    control.say(&Word::Sent(sent))?;
     loop {
-        if let Order::Expect(count) = desk.order().await {
+        if let Order::Expect(count) = control.order().await {
             expect.send_replace(Some(before + count));
             return Ok(count);
         }

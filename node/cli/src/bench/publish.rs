@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::bench::ends::Sink;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::Payloads;
 use crate::bench::plan::{Plan, Scenario};
 use crate::bench::usage::{Usage, now_ns};
@@ -13,30 +13,34 @@ use crate::bench::words::{Tally, Word};
 use crate::terminal::failure::Failure;
 
 /// Sends the warm-up, and on order what is measured.
-pub(crate) async fn run(sink: &mut impl Sink, plan: &Plan, desk: &mut Desk) -> Result<(), Failure> {
+pub(crate) async fn run(
+    sink: &mut impl Sink,
+    plan: &Plan,
+    control: &mut Control,
+) -> Result<(), Failure> {
     let mut payloads = Payloads::new(plan.size, plan.is_stamped());
     for _ in 0..plan.warm_up() {
         sink.send(payloads.next(now_ns())).await?;
     }
     sink.flush().await?;
     sink.settle().await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
 
     let before = Usage::of_this_process()?;
     let began_ns = now_ns();
     match plan.scenario {
         Scenario::Latency { rate, .. } => {
-            send_at(sink, &mut payloads, plan.count(), rate, desk).await?;
+            send_at(sink, &mut payloads, plan.count(), rate, control).await?;
         }
-        _ => send_all(sink, &mut payloads, plan.count(), desk).await?,
+        _ => send_all(sink, &mut payloads, plan.count(), control).await?,
     }
     sink.settle().await?;
     let ended_ns = now_ns();
     // A bare connection still sends what was written to it, which is part of the work: it ends when all subscribers are through.
-    desk.say(&Word::Sent(plan.count()))?;
-    desk.end().await;
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Sent(plan.count()))?;
+    control.end().await;
+    control.say(&Word::Done(Box::new(Tally {
         began_ns,
         ended_ns,
         usage: Usage::of_this_process()?.since(before),
@@ -49,7 +53,7 @@ async fn send_all(
     sink: &mut impl Sink,
     payloads: &mut Payloads,
     count: u64,
-    desk: &Desk,
+    control: &Control,
 ) -> Result<(), Failure> {
     let mut sent = 0;
     let mut progress_at = Instant::now();
@@ -59,7 +63,7 @@ async fn send_all(
             sink.send(payloads.next(0)).await?;
         }
         sent = upto;
-        report_progress(&mut progress_at, sent, desk)?;
+        report_progress(&mut progress_at, sent, control)?;
     }
     sink.flush().await
 }
@@ -73,7 +77,7 @@ pub(crate) async fn send_at(
     payloads: &mut Payloads,
     count: u64,
     rate: u64,
-    desk: &Desk,
+    control: &Control,
 ) -> Result<(), Failure> {
     let start = Instant::now();
     let start_ns = now_ns();
@@ -88,7 +92,7 @@ pub(crate) async fn send_at(
             sent += 1;
         }
         sink.flush().await?;
-        report_progress(&mut progress_at, sent, desk)?;
+        report_progress(&mut progress_at, sent, control)?;
     }
     Ok(())
 }
@@ -98,13 +102,17 @@ fn due_ns(number: u64, rate: u64) -> u64 {
     (u128::from(number) * 1_000_000_000 / u128::from(rate)) as u64
 }
 
-pub(crate) fn report_progress(at: &mut Instant, sent: u64, desk: &Desk) -> Result<(), Failure> {
+pub(crate) fn report_progress(
+    at: &mut Instant,
+    sent: u64,
+    control: &Control,
+) -> Result<(), Failure> {
     let now = Instant::now();
     if now < *at {
         return Ok(());
     }
     *at = now + PROGRESS_EVERY;
-    desk.say(&Word::Progress(sent))
+    control.say(&Word::Progress(sent))
 }
 
 /// How many messages are sent before the clock is looked at.

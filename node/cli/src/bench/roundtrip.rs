@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::bench::ends::{Caller, Replier};
 use crate::bench::histogram::Histogram;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::Payloads;
 use crate::bench::plan::Plan;
 use crate::bench::publish::PROGRESS_EVERY;
@@ -21,13 +21,13 @@ use crate::terminal::failure::Failure;
 pub(crate) async fn ask<C: Caller>(
     callers: &mut [C],
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     let all = async |run: &Arc<Run>| {
         let each = callers.iter_mut().map(|caller| run.ask(caller));
         try_join_all(each).await.map(drop)
     };
-    measure(all, plan, desk).await
+    measure(all, plan, control).await
 }
 
 /// The same with a task for each of `count` callers, as a program with several threads has them. `start` makes a task that calls [`Run::ask`].
@@ -35,7 +35,7 @@ pub(crate) async fn ask_in_tasks<Task>(
     count: usize,
     start: impl Fn(Arc<Run>) -> Task,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure>
 where
     Task: Future<Output = Result<(), Failure>> + Send + 'static,
@@ -44,18 +44,18 @@ where
         let tasks: JoinSet<_> = (0..count).map(|_| start(Arc::clone(run))).collect();
         tasks.join_all().await.into_iter().collect()
     };
-    measure(all, plan, desk).await
+    measure(all, plan, control).await
 }
 
 /// Lets all callers do the warm-up, and on order what is measured.
 async fn measure(
     mut all: impl AsyncFnMut(&Arc<Run>) -> Result<(), Failure>,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     all(&Run::new(plan, plan.warm_up())).await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
 
     let before = Usage::of_this_process()?;
     let run = Run::new(plan, plan.count());
@@ -63,11 +63,11 @@ async fn measure(
     tokio::select! {
         biased;
         ended = all(&run) => ended?,
-        failed = run.report_progress(desk) => failed?,
+        failed = run.report_progress(control) => failed?,
     }
     let ended_ns = now_ns();
     let mut state = run.state();
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Done(Box::new(Tally {
         began_ns,
         ended_ns,
         delivered: state.answered,
@@ -79,15 +79,15 @@ async fn measure(
 }
 
 /// Answers until the process is ended; says what it used when all was asked.
-pub(crate) async fn answer(replier: impl Replier, desk: &mut Desk) -> Result<(), Failure> {
-    desk.say(&Word::Warm)?;
+pub(crate) async fn answer(replier: impl Replier, control: &mut Control) -> Result<(), Failure> {
+    control.say(&Word::Warm)?;
     let served = async { replier.serve().await };
     let measured = async {
-        desk.begin().await;
+        control.begin().await;
         let before = Usage::of_this_process()?;
-        desk.say(&Word::Begun)?;
-        desk.order().await;
-        desk.say(&Word::Done(Box::new(Tally {
+        control.say(&Word::Begun)?;
+        control.order().await;
+        control.say(&Word::Done(Box::new(Tally {
             usage: Usage::of_this_process()?.since(before),
             ..Tally::default()
         })))
@@ -138,13 +138,13 @@ impl Run {
     }
 
     /// Ends only if the coordinator has gone. A run that has stalled reports nothing.
-    async fn report_progress(&self, desk: &Desk) -> Result<(), Failure> {
+    async fn report_progress(&self, control: &Control) -> Result<(), Failure> {
         let mut reported = 0;
         loop {
             sleep(PROGRESS_EVERY).await;
             let answered = self.state().answered;
             if std::mem::replace(&mut reported, answered) < answered {
-                desk.say(&Word::Progress(answered))?;
+                control.say(&Word::Progress(answered))?;
             }
         }
     }

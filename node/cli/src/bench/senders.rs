@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::bench::ends::Sink;
 use crate::bench::from_all::FromAll;
 use crate::bench::mesh::MeshSink;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::Payloads;
 use crate::bench::plan::{Crowd, Plan};
 use crate::bench::publish::{report_progress, send_at};
@@ -43,7 +43,7 @@ pub(crate) async fn send(
     channel: Channel,
     crowd: Crowd,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     if crowd.is_ordered {
         let channel = channel.total_order();
@@ -51,11 +51,11 @@ pub(crate) async fn send(
             &mut OrderedSink::new(&channel, plan.size),
             crowd,
             plan,
-            desk,
+            control,
         )
         .await
     } else {
-        run(&mut MeshSink::new(channel), crowd, plan, desk).await
+        run(&mut MeshSink::new(channel), crowd, plan, control).await
     }
 }
 
@@ -63,38 +63,46 @@ async fn run(
     sink: &mut impl Sink,
     crowd: Crowd,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     let mut payloads = Payloads::new(plan.size, plan.is_stamped());
     let own_rate = crowd.rate.map(|rate| (rate / crowd.senders as u64).max(1));
     if let Some(rate) = own_rate {
         // This takes long enough for electors that have just started to settle on their leader.
         let count = plan.warm_up();
-        send_at(sink, &mut payloads, count, rate.max(count), desk).await?;
+        send_at(sink, &mut payloads, count, rate.max(count), control).await?;
     } else {
         for _ in 0..plan.warm_up() {
             sink.send(payloads.next(now_ns())).await?;
         }
     }
     sink.settle().await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
 
     let before = Usage::of_this_process()?;
     let began_ns = now_ns();
     let sent = match own_rate {
         Some(rate) => {
             let count = rate * crowd.secs;
-            send_at(sink, &mut payloads, count, rate, desk).await?;
+            send_at(sink, &mut payloads, count, rate, control).await?;
             count
         }
-        None => send_for(sink, &mut payloads, Duration::from_secs(crowd.secs), desk).await?,
+        None => {
+            send_for(
+                sink,
+                &mut payloads,
+                Duration::from_secs(crowd.secs),
+                control,
+            )
+            .await?
+        }
     };
     sink.settle().await?;
     let ended_ns = now_ns();
-    desk.say(&Word::Sent(sent))?;
-    desk.end().await;
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Sent(sent))?;
+    control.end().await;
+    control.say(&Word::Done(Box::new(Tally {
         began_ns,
         ended_ns,
         usage: Usage::of_this_process()?.since(before),
@@ -107,7 +115,7 @@ async fn send_for(
     sink: &mut impl Sink,
     payloads: &mut Payloads,
     time: Duration,
-    desk: &Desk,
+    control: &Control,
 ) -> Result<u64, Failure> {
     let mut progress_at = Instant::now();
     let ends = progress_at + time;
@@ -117,7 +125,7 @@ async fn send_for(
             sink.send(payloads.next(0)).await?;
         }
         sent += SENT_BETWEEN_LOOKS;
-        report_progress(&mut progress_at, sent, desk)?;
+        report_progress(&mut progress_at, sent, control)?;
     }
     Ok(sent)
 }
@@ -127,23 +135,23 @@ pub(crate) async fn receive(
     inbox: &mut Inbox,
     crowd: Crowd,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     let mut arrivals = FromAll::new(plan.is_stamped());
     let warm = plan.warm_up() * crowd.senders as u64;
     let (_, expected) = watch::channel(Some(warm));
     arrivals.take_all(inbox, expected).await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
     let before = Usage::of_this_process()?;
-    desk.say(&Word::Begun)?;
+    control.say(&Word::Begun)?;
 
     let delivered_before = arrivals.delivered();
     arrivals.times = Default::default();
     let (expect, expected) = watch::channel(None);
     let told = async {
         loop {
-            if let Order::Expect(count) = desk.order().await {
+            if let Order::Expect(count) = control.order().await {
                 expect.send_replace(Some(delivered_before + count));
                 return count;
             }
@@ -152,7 +160,7 @@ pub(crate) async fn receive(
     let (count, taken) = tokio::join!(told, arrivals.take_all(inbox, expected));
     taken?;
     let delivered = arrivals.delivered() - delivered_before;
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Done(Box::new(Tally {
         ended_ns: arrivals.last_ns,
         delivered,
         lost: count.saturating_sub(delivered),

@@ -9,7 +9,7 @@ use rolecast::{Channel, Inbox, InboxItem, PayloadReader};
 use tokio::time::Instant;
 
 use crate::bench::mesh::settle;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::plan::Plan;
 use crate::bench::publish::report_progress;
 use crate::bench::usage::{Usage, now_ns};
@@ -20,15 +20,15 @@ use crate::terminal::failure::Failure;
 pub(crate) async fn publish(
     channel: &Channel,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     send(channel, WARM_UP_BYTES).await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
     let before = Usage::of_this_process()?;
     let began_ns = now_ns();
-    send_and_report(channel, plan.size as u64, desk).await?;
-    desk.say(&Word::Done(Box::new(Tally {
+    send_and_report(channel, plan.size as u64, control).await?;
+    control.say(&Word::Done(Box::new(Tally {
         began_ns,
         ended_ns: now_ns(),
         usage: Usage::of_this_process()?.since(before),
@@ -42,13 +42,13 @@ pub(crate) async fn send(channel: &Channel, bytes: u64) -> Result<(), Failure> {
 }
 
 /// As [`send`], and tells the coordinator meanwhile how much has been sent.
-async fn send_and_report(channel: &Channel, bytes: u64, desk: &Desk) -> Result<(), Failure> {
+async fn send_and_report(channel: &Channel, bytes: u64, control: &Control) -> Result<(), Failure> {
     let mut sent = 0;
     let mut progress_at = Instant::now();
     let payload = Filler::new(bytes).inspect(move |chunk| {
         sent += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
         // Without a coordinator that listens, this process is about to end.
-        let _ = report_progress(&mut progress_at, sent, desk);
+        let _ = report_progress(&mut progress_at, sent, control);
     });
     send_payload(channel, bytes, payload).await
 }
@@ -69,15 +69,15 @@ async fn send_payload(
 pub(crate) async fn subscribe(
     inbox: &mut Inbox,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     read_next(inbox, WARM_UP_BYTES).await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    control.say(&Word::Warm)?;
+    control.begin().await;
     let before = Usage::of_this_process()?;
-    desk.say(&Word::Begun)?;
+    control.say(&Word::Begun)?;
     let whole = read_next(inbox, plan.size as u64).await?;
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Done(Box::new(Tally {
         ended_ns: now_ns(),
         delivered: u64::from(whole),
         lost: u64::from(!whole),

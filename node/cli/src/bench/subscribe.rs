@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::bench::ends::Source;
 use crate::bench::histogram::Histogram;
-use crate::bench::part::Desk;
+use crate::bench::part::Control;
 use crate::bench::payload::{Sequence, Stray, stamp_ns};
 use crate::bench::plan::Plan;
 use crate::bench::usage::{Usage, now_ns};
@@ -18,7 +18,7 @@ use crate::terminal::failure::Failure;
 pub(crate) async fn run(
     source: &mut impl Source,
     plan: &Plan,
-    desk: &mut Desk,
+    control: &mut Control,
 ) -> Result<(), Failure> {
     let mut arrivals = Arrivals {
         sequence: Sequence::new(plan.is_stamped()).over_roles(plan.roles()),
@@ -26,11 +26,11 @@ pub(crate) async fn run(
         last_ns: now_ns(),
     };
     let warm = plan.warm_up();
-    arrivals.take_until(source, warm, desk).await?;
-    desk.say(&Word::Warm)?;
-    desk.begin().await;
+    arrivals.take_until(source, warm, control).await?;
+    control.say(&Word::Warm)?;
+    control.begin().await;
     let before = Usage::of_this_process()?;
-    desk.say(&Word::Begun)?;
+    control.say(&Word::Begun)?;
 
     let lost_before = arrivals.sequence.lost;
     if let Some(times) = &mut arrivals.times {
@@ -38,10 +38,10 @@ pub(crate) async fn run(
     }
     let delivered_before = arrivals.sequence.delivered;
     arrivals
-        .take_until(source, warm + plan.count(), desk)
+        .take_until(source, warm + plan.count(), control)
         .await?;
     let delivered = arrivals.sequence.delivered - delivered_before;
-    desk.say(&Word::Done(Box::new(Tally {
+    control.say(&Word::Done(Box::new(Tally {
         began_ns: 0,
         ended_ns: arrivals.last_ns,
         delivered,
@@ -65,7 +65,7 @@ impl Arrivals {
         &mut self,
         source: &mut impl Source,
         upto: u64,
-        desk: &mut Desk,
+        control: &mut Control,
     ) -> Result<(), Failure> {
         let mut patience_ends = None;
         while self.sequence.seen() < upto {
@@ -78,7 +78,7 @@ impl Arrivals {
                         *ends = Instant::now() + PATIENCE;
                     }
                 }
-                order = desk.order(), if patience_ends.is_none() => {
+                order = control.order(), if patience_ends.is_none() => {
                     if matches!(order, Order::End) {
                         patience_ends = Some(Instant::now() + PATIENCE);
                     }
