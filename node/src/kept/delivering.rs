@@ -2,6 +2,8 @@
 //!
 //! It asks for no messages while there is no worker, and otherwise for a few more than the workers are getting through.
 //! Each message that it holds has a counted attempt, which a crash of the leader leaves in doubt.
+//!
+//! A commit costs as much CPU time as dozens of messages. So while the workers have plenty to do, the task defers its reports, and many attempts end and begin in one commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,6 +31,9 @@ const WINDOW_MIN: usize = 8;
 const WINDOW_MAX: usize = 8_192;
 /// The messages that workers finish in this time are fetched ahead.
 const AHEAD: Duration = Duration::from_millis(50);
+/// Reports are deferred only while so many messages wait for a slot, and for at most this long. A worker asks about its outcomes after twice that time.
+const DEFERRING_BACKLOG_MIN: usize = 64;
+const DEFERRED_FOR: Duration = Duration::from_millis(10);
 /// How often the window is reconsidered when nothing happens: a daemon may have learned to start a worker.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before a worker that has not answered is asked for its attempts again.
@@ -54,6 +59,8 @@ struct DeliveryTask {
     window: usize,
     /// Orders the messages in the queue's backlog.
     last_offered: Instant,
+    /// When the deferred reports have to go to the keeper.
+    report_at: Option<Instant>,
 }
 
 /// What the tasks of the attempts share.
@@ -136,11 +143,15 @@ pub(super) async fn run(
         },
         window: 0,
         last_offered: Instant::now(),
+        report_at: None,
     };
     // The workers that are there come at once, and nothing marks the last one.
     let mut all_known = std::pin::pin!(sleep(AHEAD));
     let mut is_reported = false;
     loop {
+        if task.report_at.is_some_and(|at| at <= Instant::now()) {
+            task.send_reports();
+        }
         task.adjust_window();
         let may_grow = task.attempts.len() >= task.window.max(1)
             && task.last_offered.elapsed() < CHECK_INTERVAL;
@@ -153,7 +164,7 @@ pub(super) async fn run(
                 task.report_workers();
             }
             order = orders.recv() => match order {
-                Some(Order::Retire) => return,
+                Some(Order::Retire) => return task.send_reports(),
                 Some(order) => task.carry_out(order),
                 None => return task.stop().await,
             },
@@ -161,7 +172,7 @@ pub(super) async fn run(
             Some(first) = task.events.recv() => task.report(Some(first)),
             // A pass of this loop for each attempt would cost more than reaping it.
             Some(_) = task.attempts.join_next() => while task.attempts.try_join_next().is_some() {},
-            () = sleep_until(check_at) => {}
+            () = sleep_until(task.report_at.unwrap_or(check_at)) => {}
         }
     }
 }
@@ -352,7 +363,20 @@ impl DeliveryTask {
                 self.ended.current += 1;
             }
         }
-        self.inputs.send(Input::Attempts(self.id.clone(), all));
+        let deferred = self.inputs.defer(&self.id, all);
+        let running = self.context.running.load(Ordering::Relaxed);
+        let waiting = self.offers.len().saturating_sub(running);
+        // An attempt has two events, so the keeper refills the window when a third of it is used up.
+        if waiting >= DEFERRING_BACKLOG_MIN.max(deferred) {
+            self.report_at.get_or_insert_with(|| deadline_in(DEFERRED_FOR));
+        } else {
+            self.send_reports();
+        }
+    }
+
+    fn send_reports(&mut self) {
+        self.report_at = None;
+        self.inputs.send_deferred();
     }
 
     /// Returns what no worker has begun. The attempts that run on are left to the next leader.
@@ -363,6 +387,7 @@ impl DeliveryTask {
         drop(timeout(DRAINS_WITHIN, drained).await);
         self.attempts.shutdown().await;
         self.report(None);
+        self.send_reports();
     }
 }
 

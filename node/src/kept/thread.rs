@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -93,6 +93,8 @@ pub(super) enum Event {
     Failed,
 }
 
+type DeferredEvents = BTreeMap<ConsumerId, Vec<(AttemptId, AttemptEvent)>>;
+
 /// The way to the thread.
 #[derive(Clone)]
 pub(super) struct Inputs {
@@ -101,6 +103,7 @@ pub(super) struct Inputs {
     #[cfg(feature = "simulation")]
     arrived: Arc<tokio::sync::Notify>,
     waiting_bytes: Arc<AtomicUsize>,
+    deferred: Arc<Mutex<DeferredEvents>>,
 }
 
 impl OpenStore {
@@ -226,7 +229,39 @@ impl Inputs {
         None
     }
 
+    /// Sends an input behind the deferred events, so that no query can tell that they were held back.
     pub(super) fn send(&self, input: Input) {
+        // If a follower's acknowledgement released them, each commit would start the next one.
+        if !matches!(input, Input::Packet(..)) {
+            self.send_deferred();
+        }
+        self.push(input);
+    }
+
+    /// Holds events back, so that they share a commit with later ones. The caller has to [send them](Self::send_deferred) in time.
+    ///
+    /// Returns how many events of this consumer are held.
+    pub(super) fn defer(&self, id: &ConsumerId, events: Vec<(AttemptId, AttemptEvent)>) -> usize {
+        let mut deferred = self.deferred();
+        let held = deferred.entry(id.clone()).or_default();
+        held.extend(events);
+        held.len()
+    }
+
+    pub(super) fn send_deferred(&self) {
+        // The lock is held until all are sent, so that no other task's input overtakes them.
+        let mut deferred = self.deferred();
+        while let Some((id, events)) = deferred.pop_first() {
+            self.push(Input::Attempts(id, events));
+        }
+    }
+
+    fn deferred(&self) -> MutexGuard<'_, DeferredEvents> {
+        // The map is well-formed at every point.
+        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&self, input: Input) {
         self.waiting_bytes
             .fetch_add(input.bytes(), Ordering::Relaxed);
         // The thread ends only with its node.
@@ -281,6 +316,7 @@ pub(super) fn spawn(
         #[cfg(feature = "simulation")]
         arrived: Arc::default(),
         waiting_bytes,
+        deferred: Arc::default(),
     };
     #[cfg(feature = "simulation")]
     if let Medium::Simulated(disk) = &thread.store.medium {
