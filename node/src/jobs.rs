@@ -53,7 +53,7 @@ use crate::node::layer::Core;
 
 pub use adoption::KeptJob;
 pub(crate) use attempt::{Attempt, Holder, KeptWorker};
-pub(crate) use backlog::{Backlog, Backlogs, QueuedJob, Slot};
+pub(crate) use backlog::{Backlog, BacklogKey, Backlogs, GrantedSlot, Slot};
 pub(crate) use info::jobs_in_memory;
 pub use info::{KeptQueueInfo, QueueInfo, WorkerInfo};
 pub use job::Job;

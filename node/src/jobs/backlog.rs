@@ -18,7 +18,7 @@ use rolecast_queue::{
     Decision, Demand, FailedWorkers, Grants, HEADS_MAX, JobInfo, JobKey, LISTED_ERROR_BYTES_MAX,
     LISTED_RETRIES_MAX, Life, Outcome, QueueHead, Restriction, WorkerId, truncate,
 };
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
@@ -48,7 +48,7 @@ const UNIT_BYTES: usize = 1_024;
 
 /// Orders the backlog: by priority, then by age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct BacklogKey {
+pub(crate) struct BacklogKey {
     priority: Reverse<u8>,
     submitted: Instant,
     number: u64,
@@ -175,8 +175,40 @@ pub(crate) struct Backlog {
 /// A job in the backlog.
 #[derive(Debug)]
 struct Waiter {
-    slot_sender: oneshot::Sender<Box<Slot>>,
+    slot_sender: SlotSender,
     enqueued: Instant,
+}
+
+/// Where the slot of a waiting job goes.
+#[derive(Debug)]
+enum SlotSender {
+    Job(oneshot::Sender<Box<Slot>>),
+    /// To the task of a consumer, for its message at this position.
+    Kept(mpsc::UnboundedSender<GrantedSlot>, u64),
+}
+
+/// The slot for a kept message that has left the backlog.
+pub(crate) struct GrantedSlot {
+    pub(crate) position: u64,
+    pub(crate) key: BacklogKey,
+    pub(crate) slot: Slot,
+}
+
+impl SlotSender {
+    /// Returns false if the job has stopped waiting.
+    fn send(self, key: BacklogKey, slot: Slot) -> bool {
+        match self {
+            SlotSender::Job(sender) => sender.send(Box::new(slot)).is_ok(),
+            SlotSender::Kept(sender, position) => {
+                let granted = GrantedSlot {
+                    position,
+                    key,
+                    slot,
+                };
+                sender.send(granted).is_ok()
+            }
+        }
+    }
 }
 
 /// A job at the front of its lane.
@@ -225,7 +257,7 @@ impl Backlog {
     }
 
     /// Queues a job that was submitted at this time.
-    pub(crate) fn enqueue(
+    pub(super) fn enqueue(
         self: &Arc<Self>,
         priority: u8,
         submitted: Instant,
@@ -233,39 +265,75 @@ impl Backlog {
     ) -> QueuedJob {
         let restriction = restriction.filter(|own| **own != Restriction::default());
         let (slot_sender, slot_receiver) = oneshot::channel();
-        let mut state = self.state();
-        state.jobs += 1;
-        let queued = QueuedJob {
+        QueuedJob {
             backlog: Arc::clone(self),
-            key: BacklogKey {
-                priority: Reverse(priority),
+            key: self.insert(
+                priority,
                 submitted,
-                number: state.jobs,
-            },
+                restriction,
+                SlotSender::Job(slot_sender),
+            ),
             restriction: restriction.cloned().map(Box::new),
             slot_receiver,
+        }
+    }
+
+    /// Queues a kept message, until its slot goes to `slots` or it is [removed](Self::remove).
+    pub(crate) fn enqueue_kept(
+        self: &Arc<Self>,
+        position: u64,
+        priority: u8,
+        submitted: Instant,
+        restriction: &Restriction,
+        slots: &mpsc::UnboundedSender<GrantedSlot>,
+    ) -> BacklogKey {
+        let restriction = Some(restriction).filter(|own| **own != Restriction::default());
+        let slot_sender = SlotSender::Kept(slots.clone(), position);
+        self.insert(priority, submitted, restriction, slot_sender)
+    }
+
+    /// Takes a job out, unless it has got a slot.
+    pub(crate) fn remove(&self, restriction: &Restriction, key: BacklogKey) {
+        // Dropping a waiter may wake a task, so the lock is released first.
+        let waiter = self.state().remove(restriction, key);
+        drop(waiter);
+    }
+
+    fn insert(
+        self: &Arc<Self>,
+        priority: u8,
+        submitted: Instant,
+        restriction: Option<&Restriction>,
+        slot_sender: SlotSender,
+    ) -> BacklogKey {
+        let mut state = self.state();
+        state.jobs += 1;
+        let key = BacklogKey {
+            priority: Reverse(priority),
+            submitted,
+            number: state.jobs,
         };
         if state.waiting == 0
             && restriction.is_none()
             && let Some(slot) = state.take_free()
         {
             drop(state);
-            // The receiver is still in scope, so this cannot fail.
-            let _ = slot_sender.send(Box::new(slot));
-            return queued;
+            // The caller has the receiver, so this cannot fail.
+            slot_sender.send(key, slot);
+            return key;
         }
         let waiter = Waiter {
             slot_sender,
             enqueued: Instant::now(),
         };
         let lane = state.lanes.entry(restriction.cloned().unwrap_or_default());
-        lane.or_default().insert(queued.key, waiter);
+        lane.or_default().insert(key, waiter);
         state.waiting += 1;
         let is_more_urgent = state
             .reported
             .is_none_or(|reported| Reverse(priority) < reported);
         self.wake_task(state, is_more_urgent);
-        queued
+        key
     }
 
     /// Starts the queue's task, or wakes it if `is_more_urgent`.
@@ -442,11 +510,11 @@ impl Backlog {
     fn grant(&self, slot: Slot) -> bool {
         loop {
             let next = self.state().take_next(slot);
-            let Some(Waiter { slot_sender, .. }) = next else {
+            let Some((key, waiter)) = next else {
                 return false;
             };
             // If that job has stopped waiting, the next one gets the slot.
-            if slot_sender.send(Box::new(slot)).is_ok() {
+            if waiter.slot_sender.send(key, slot) {
                 return true;
             }
         }
@@ -645,7 +713,14 @@ impl BacklogState {
     }
 
     /// Removes the most urgent job that may take a slot, among those that a demand lists.
-    fn take_next(&mut self, slot: Slot) -> Option<Waiter> {
+    fn take_next(&mut self, slot: Slot) -> Option<(BacklogKey, Waiter)> {
+        // Mostly no job has a restriction, and then the first one takes any ordinary slot.
+        if self.lanes.len() == 1
+            && slot.is_for_suspect != Some(true)
+            && let Some(lane) = self.lanes.get_mut(&Restriction::default())
+        {
+            return lane.pop_first().inspect(|_| self.waiting -= 1);
+        }
         let may_take = |head: &Head<'_>| {
             let avoids = |workers: &FailedWorkers| workers.avoids(slot.worker, &self.alternatives);
             slot.is_for_suspect
@@ -658,7 +733,8 @@ impl BacklogState {
             .filter_map(|mut lane| lane.find(may_take));
         let next = firsts.min_by_key(|head| head.key)?;
         let restriction = next.restriction.clone();
-        self.remove(&restriction, next.key)
+        let key = next.key;
+        Some((key, self.remove(&restriction, key)?))
     }
 
     fn remove(&mut self, restriction: &Restriction, key: BacklogKey) -> Option<Waiter> {
@@ -714,7 +790,7 @@ impl Drop for CountGuard<'_> {
 }
 
 /// A job that waits for a slot. Dropping it removes the job from the backlog.
-pub(crate) struct QueuedJob {
+pub(super) struct QueuedJob {
     backlog: Arc<Backlog>,
     key: BacklogKey,
     restriction: Option<Box<Restriction>>,
@@ -723,7 +799,7 @@ pub(crate) struct QueuedJob {
 
 impl QueuedJob {
     /// Waits for a slot; `None` if the node is closed. Cancel safe.
-    pub(crate) async fn wait(&mut self) -> Option<Box<Slot>> {
+    pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
         poll_fn(|cx| self.poll_slot(cx)).await
     }
 
@@ -735,8 +811,7 @@ impl QueuedJob {
 impl Drop for QueuedJob {
     fn drop(&mut self) {
         let restriction = self.restriction.take().map(|own| *own).unwrap_or_default();
-        let waiter = self.backlog.state().remove(&restriction, self.key);
-        drop(waiter);
+        self.backlog.remove(&restriction, self.key);
         // A slot that arrived too late for this job goes to the next one.
         self.slot_receiver.close();
         if let Ok(slot) = self.slot_receiver.try_recv() {

@@ -5,22 +5,23 @@
 //!
 //! A commit costs as much CPU time as dozens of messages. So while the workers have plenty to do, the task defers its reports, and many attempts end and begin in one commit.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, LeaseTerms, Order};
 use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, Fence, Outcome, WorkerId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::message_id;
 use super::thread::{Input, Inputs};
 use crate::jobs::{
-    Attempt, Backlog, FoundAttempt, Holder, KeptWorker, QueuedJob, Slot, workers_channel,
+    Attempt, Backlog, BacklogKey, FoundAttempt, GrantedSlot, Holder, KeptWorker, Slot,
+    workers_channel,
 };
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -51,10 +52,14 @@ struct DeliveryTask {
     /// The workers that are being asked for their attempts.
     censuses: BTreeMap<NodeId, AbortHandle>,
     census_tasks: JoinSet<(NodeId, Vec<FoundAttempt>)>,
-    attempts: JoinSet<()>,
-    events: mpsc::UnboundedReceiver<(AttemptId, AttemptEvent)>,
+    /// The requests for the attempts that workers have.
+    requests: JoinSet<AttemptEnd>,
+    /// What the keeper has not been told yet.
+    events: Vec<(AttemptId, AttemptEvent)>,
     /// By position.
-    offers: BTreeMap<u64, OfferHandle>,
+    offers: BTreeMap<u64, Offer>,
+    slot_sender: mpsc::UnboundedSender<GrantedSlot>,
+    slots: mpsc::UnboundedReceiver<GrantedSlot>,
     ended: Ended,
     window: usize,
     /// Orders the messages in the queue's backlog.
@@ -68,9 +73,6 @@ struct AttemptContext {
     core: Core,
     consumer: ConsumerId,
     backlog: Arc<Backlog>,
-    /// How many messages workers have.
-    running: AtomicUsize,
-    events: mpsc::UnboundedSender<(AttemptId, AttemptEvent)>,
 }
 
 /// How many attempts ended in the current period of [`AHEAD`], and in the one before.
@@ -81,28 +83,33 @@ struct Ended {
     since: Instant,
 }
 
-/// A message on its way to a worker.
+/// A message that goes to one free worker after another, until one has begun it or it is recalled.
 struct Offer {
-    delivery: Delivery,
-    priority: u8,
-    /// Its place in the queue's backlog.
+    delivery: Arc<Delivery>,
+    /// Orders it in the queue's backlog.
     offered_at: Instant,
-    /// Its worker, if that waits for the commit of the outcome.
-    leaving: OnceLock<NodeId>,
+    stage: OfferStage,
 }
 
-/// What steers the task of an [`Offer`].
-struct OfferHandle {
+enum OfferStage {
+    /// It waits for a slot.
+    Queued(BacklogKey),
+    /// It waits for [`Order::Proceed`], because its worker knows no leases and has to be in the log.
+    Recording(Box<Slot>),
+    Sent {
+        request: AbortHandle,
+        /// Whether it goes back to the keeper if the worker does not begin it.
+        is_last_try: bool,
+    },
+}
+
+/// How the request for an attempt has ended.
+struct AttemptEnd {
     attempt: AttemptId,
-    task: AbortHandle,
-    /// Dropping it recalls the message, unless a worker has it.
-    recall: Option<oneshot::Sender<()>>,
-    /// Lets a recorded attempt go to a worker without leases.
-    clearance: Option<oneshot::Sender<()>>,
+    outcome: Outcome,
+    /// Its worker, if that waits for the commit of the outcome.
+    leaving: Option<NodeId>,
 }
-
-/// Counts a message as running, until it is dropped.
-struct Running<'a>(&'a AtomicUsize);
 
 /// Serves a consumer until it is retired. If `orders` closes instead, the leader stops, and first hears of all that is assigned.
 pub(super) async fn run(
@@ -117,14 +124,12 @@ pub(super) async fn run(
     let Ok(mut workers) = channel.holder_changes() else {
         return;
     };
-    let (event_sender, events) = mpsc::unbounded_channel();
+    let (slot_sender, slots) = mpsc::unbounded_channel();
     let mut task = DeliveryTask {
         context: Arc::new(AttemptContext {
             backlog: core.backlogs().of(&core, &queue),
             core,
             consumer: id.clone(),
-            running: AtomicUsize::new(0),
-            events: event_sender,
         }),
         id,
         inputs,
@@ -133,8 +138,10 @@ pub(super) async fn run(
         workers: BTreeSet::new(),
         censuses: BTreeMap::new(),
         census_tasks: JoinSet::new(),
-        attempts: JoinSet::new(),
-        events,
+        requests: JoinSet::new(),
+        events: Vec::new(),
+        slot_sender,
+        slots,
         offers: BTreeMap::new(),
         ended: Ended {
             current: 0,
@@ -149,11 +156,9 @@ pub(super) async fn run(
     let mut all_known = std::pin::pin!(sleep(AHEAD));
     let mut is_reported = false;
     loop {
-        if task.report_at.is_some_and(|at| at <= Instant::now()) {
-            task.send_reports();
-        }
         task.adjust_window();
-        let may_grow = task.attempts.len() >= task.window.max(1)
+        task.report();
+        let may_grow = task.offers.len().max(task.requests.len()) >= task.window.max(1)
             && task.last_offered.elapsed() < CHECK_INTERVAL;
         let check_at = deadline_in(if may_grow { AHEAD } else { CHECK_INTERVAL });
         tokio::select! {
@@ -169,9 +174,11 @@ pub(super) async fn run(
                 None => return task.stop().await,
             },
             Some(Ok((worker, found))) = task.census_tasks.join_next() => task.on_census(worker, found),
-            Some(first) = task.events.recv() => task.report(Some(first)),
-            // A pass of this loop for each attempt would cost more than reaping it.
-            Some(_) = task.attempts.join_next() => while task.attempts.try_join_next().is_some() {},
+            Some(first) = task.requests.join_next() => {
+                task.on_requests_ended(first.ok());
+                task.use_slots(None);
+            }
+            Some(first) = task.slots.recv() => task.use_slots(Some(first)),
             () = sleep_until(task.report_at.unwrap_or(check_at)) => {}
         }
     }
@@ -181,32 +188,40 @@ impl DeliveryTask {
     fn carry_out(&mut self, order: Order) {
         match order {
             Order::Deliver(all) => all.into_iter().for_each(|delivery| self.offer(delivery)),
-            Order::Recall(position) => {
-                drop(self.offers.get_mut(&position).map(|own| own.recall.take()));
-            }
+            Order::Recall(position) => self.recall(position),
             Order::Detach(position) => {
                 if let Some(offer) = self.offers.remove(&position) {
-                    offer.task.abort();
+                    offer.withdraw(&self.context.backlog);
                     self.ended.current += 1;
                 }
             }
             Order::Proceed(position) => {
-                if let Some(clearance) = self
-                    .offers
-                    .get_mut(&position)
-                    .and_then(|own| own.clearance.take())
+                if let Some(offer) = self.offers.get_mut(&position)
+                    && let OfferStage::Recording(slot) = &offer.stage
                 {
-                    // The attempt may have been recalled.
-                    let _ = clearance.send(());
+                    let request = send(
+                        Arc::clone(&self.context),
+                        Arc::clone(&offer.delivery),
+                        **slot,
+                        false,
+                    );
+                    offer.stage = OfferStage::Sent {
+                        request: self.requests.spawn(request),
+                        // The log names this worker, so no other one may get the attempt.
+                        is_last_try: true,
+                    };
                 }
             }
             Order::Follow(attempt, worker) => {
                 let worker = self.worker(worker);
-                let context = Arc::clone(&self.context);
-                self.attempts.spawn(async move {
-                    let _running = Running::begin(&context.running);
+                self.requests.spawn(async move {
                     let (outcome, is_leaving) = worker.follow(attempt).await;
-                    context.report_end(attempt, outcome, is_leaving.then_some(worker.node));
+                    let leaving = is_leaving.then_some(worker.node);
+                    AttemptEnd {
+                        attempt,
+                        outcome,
+                        leaving,
+                    }
                 });
             }
             Order::Confirm(attempt, worker) => {
@@ -259,15 +274,29 @@ impl DeliveryTask {
     fn on_census(&mut self, worker: NodeId, found: Vec<FoundAttempt>) {
         self.censuses.remove(&worker);
         for FoundAttempt { id, is_running } in found {
-            self.context
-                .report(id, AttemptEvent::Found { worker, is_running });
+            self.events
+                .push((id, AttemptEvent::Found { worker, is_running }));
         }
     }
 
+    /// Returns a message to the keeper, unless a worker begins it.
+    fn recall(&mut self, position: u64) {
+        let Entry::Occupied(mut entry) = self.offers.entry(position) else {
+            return;
+        };
+        if let OfferStage::Sent { is_last_try, .. } = &mut entry.get_mut().stage {
+            *is_last_try = true;
+            return;
+        }
+        let offer = entry.remove();
+        self.note_end(offer.delivery.attempt, Outcome::Returned);
+        offer.withdraw(&self.context.backlog);
+    }
+
     fn recall_all(&mut self) {
-        self.offers
-            .values_mut()
-            .for_each(|offer| offer.recall = None);
+        for position in Vec::from_iter(self.offers.keys().copied()) {
+            self.recall(position);
+        }
     }
 
     fn report_workers(&self) {
@@ -291,13 +320,8 @@ impl DeliveryTask {
             *current = 0;
             *since = Instant::now();
         }
-        let AttemptContext {
-            core,
-            backlog,
-            running,
-            ..
-        } = &*self.context;
-        let demand = 2 * running.load(Ordering::Relaxed) + *current.max(before);
+        let AttemptContext { core, backlog, .. } = &*self.context;
+        let demand = 2 * self.requests.len() + *current.max(before);
         let window = if !self.workers.is_empty() || core.is_startable(&backlog.queue) {
             demand.clamp(
                 WINDOW_MIN.max(2 * self.workers.len()).min(WINDOW_MAX),
@@ -318,57 +342,131 @@ impl DeliveryTask {
     fn offer(&mut self, delivery: Delivery) {
         // A recovery begins another era under the same leader.
         self.fence = delivery.fence;
-        let attempt = delivery.attempt;
+        let position = delivery.attempt.position;
+        // A worker may have ended the previous attempt by a report.
+        self.recall(position);
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
-        let offer = Offer {
-            priority: delivery.message.job_options().map_or(0, |job| job.priority),
-            offered_at: self.last_offered,
-            leaving: OnceLock::new(),
-            delivery,
-        };
-        let (recall, recalled) = oneshot::channel();
-        let (clearance, cleared) = offer.delivery.is_recorded.then(oneshot::channel).unzip();
-        // Tasks start in any order, so the message takes its place before its task does.
-        let queued = offer.enqueue(&self.context.backlog);
-        let context = Arc::clone(&self.context);
-        let task = self.attempts.spawn(async move {
-            let outcome = offer.run(&context, queued, recalled, cleared).await;
-            context.report_end(offer.delivery.attempt, outcome, offer.leaving.into_inner());
-        });
+        self.enqueue(Arc::new(delivery), self.last_offered);
+    }
+
+    fn enqueue(&mut self, delivery: Arc<Delivery>, offered_at: Instant) {
+        let position = delivery.attempt.position;
+        let key = self.context.backlog.enqueue_kept(
+            position,
+            priority_of(&delivery),
+            offered_at,
+            &delivery.restriction,
+            &self.slot_sender,
+        );
+        let stage = OfferStage::Queued(key);
         self.offers.insert(
-            attempt.position,
-            OfferHandle {
-                attempt,
-                task,
-                recall: Some(recall),
-                clearance,
+            position,
+            Offer {
+                delivery,
+                offered_at,
+                stage,
             },
         );
     }
 
-    /// Hands the keeper this event, and all others that have come.
-    fn report(&mut self, first: Option<(AttemptId, AttemptEvent)>) {
-        let rest = std::iter::from_fn(|| self.events.try_recv().ok());
-        let all: Vec<_> = first.into_iter().chain(rest).collect();
-        for (attempt, event) in &all {
-            if matches!(event, AttemptEvent::Ended(_)) {
-                // Its worker may have ended it by a report, so that the next attempt is here already.
-                if self
-                    .offers
-                    .get(&attempt.position)
-                    .is_some_and(|own| own.attempt == *attempt)
-                {
-                    self.offers.remove(&attempt.position);
-                }
-                self.ended.current += 1;
+    /// Sends all messages that have got slots. They leave in one turn of the driver, and share its packets.
+    fn use_slots(&mut self, first: Option<GrantedSlot>) {
+        let rest = std::iter::from_fn(|| self.slots.try_recv().ok());
+        let all = Vec::from_iter(first.into_iter().chain(rest));
+        // A reused slot can race with a granted one, which would mix up the order for a worker that takes one at a time.
+        let may_reuse_slot = self.requests.len() + all.len() > 1;
+        for granted in all {
+            self.use_slot(&granted, may_reuse_slot);
+        }
+    }
+
+    fn use_slot(&mut self, granted: &GrantedSlot, may_reuse_slot: bool) {
+        let GrantedSlot {
+            position,
+            key,
+            slot,
+        } = *granted;
+        let AttemptContext { core, backlog, .. } = &*self.context;
+        // The message may have been recalled, and even offered again, since it got the slot.
+        let offer = (self.offers.get_mut(&position))
+            .filter(|offer| matches!(offer.stage, OfferStage::Queued(own) if own == key));
+        let Some(offer) = offer else {
+            return backlog.offer(slot);
+        };
+        if !core.keepers().pulse().has_run_since(offer.offered_at) {
+            backlog.offer(slot);
+            return self.recall(position);
+        }
+        let delivery = &offer.delivery;
+        let is_leased = terms_for(delivery, &slot).is_some();
+        let event = if is_leased {
+            AttemptEvent::Leased(slot.worker)
+        } else {
+            AttemptEvent::Assigned(slot.worker)
+        };
+        self.events.push((delivery.attempt, event));
+        offer.stage = if delivery.is_recorded && !is_leased {
+            OfferStage::Recording(Box::new(slot))
+        } else {
+            let request = send(
+                Arc::clone(&self.context),
+                Arc::clone(delivery),
+                slot,
+                may_reuse_slot,
+            );
+            OfferStage::Sent {
+                request: self.requests.spawn(request),
+                is_last_try: false,
+            }
+        };
+    }
+
+    /// Handles this end, and all others that have come. A request that was aborted has none.
+    fn on_requests_ended(&mut self, first: Option<AttemptEnd>) {
+        first.into_iter().for_each(|end| self.on_end(end));
+        while let Some(next) = self.requests.try_join_next() {
+            next.into_iter().for_each(|end| self.on_end(end));
+        }
+    }
+
+    fn on_end(&mut self, end: AttemptEnd) {
+        let attempt = end.attempt;
+        // Its worker may have ended it by a report, so that the next attempt is here already.
+        if let Entry::Occupied(entry) = self.offers.entry(attempt.position)
+            && entry.get().delivery.attempt == attempt
+            && let OfferStage::Sent { is_last_try, .. } = entry.get().stage
+        {
+            let offer = entry.remove();
+            if end.outcome == Outcome::Returned && !is_last_try {
+                self.events.push((attempt, AttemptEvent::Unassigned));
+                return self.enqueue(offer.delivery, offer.offered_at);
             }
         }
-        let deferred = self.inputs.defer(&self.id, all);
-        let running = self.context.running.load(Ordering::Relaxed);
-        let waiting = self.offers.len().saturating_sub(running);
+        self.note_end(attempt, end.outcome);
+        if let Some(worker) = end.leaving {
+            self.events.push((attempt, AttemptEvent::Leaving(worker)));
+        }
+    }
+
+    fn note_end(&mut self, attempt: AttemptId, outcome: Outcome) {
+        self.events.push((attempt, AttemptEvent::Ended(outcome)));
+        self.ended.current += 1;
+    }
+
+    /// Hands the events to the keeper, or defers them.
+    fn report(&mut self) {
+        if self.report_at.is_some_and(|at| at <= Instant::now()) {
+            return self.send_reports();
+        }
+        if self.events.is_empty() {
+            return;
+        }
+        let deferred = self.inputs.defer(&self.id, &mut self.events);
+        let waiting = self.offers.len().saturating_sub(self.requests.len());
         // An attempt has two events, so the keeper refills the window when a third of it is used up.
         if waiting >= DEFERRING_BACKLOG_MIN.max(deferred) {
-            self.report_at.get_or_insert_with(|| deadline_in(DEFERRED_FOR));
+            self.report_at
+                .get_or_insert_with(|| deadline_in(DEFERRED_FOR));
         } else {
             self.send_reports();
         }
@@ -376,6 +474,9 @@ impl DeliveryTask {
 
     fn send_reports(&mut self) {
         self.report_at = None;
+        if !self.events.is_empty() {
+            self.inputs.defer(&self.id, &mut self.events);
+        }
         self.inputs.send_deferred();
     }
 
@@ -383,150 +484,95 @@ impl DeliveryTask {
     async fn stop(mut self) {
         self.inputs.send(Input::Window(self.id.clone(), 0));
         self.recall_all();
-        let drained = async { while self.attempts.join_next().await.is_some() {} };
+        let drained = async {
+            while let Some(first) = self.requests.join_next().await {
+                self.on_requests_ended(first.ok());
+            }
+        };
         drop(timeout(DRAINS_WITHIN, drained).await);
-        self.attempts.shutdown().await;
-        self.report(None);
+        self.requests.shutdown().await;
         self.send_reports();
     }
 }
 
-impl Offer {
-    fn enqueue(&self, backlog: &Arc<Backlog>) -> QueuedJob {
-        backlog.enqueue(
-            self.priority,
-            self.offered_at,
-            Some(&self.delivery.restriction),
-        )
-    }
-
-    /// Sends the message to one free worker after another, until one has begun it or it is recalled. A recorded attempt has only one worker.
-    async fn run(
-        &self,
-        context: &AttemptContext,
-        mut queued: QueuedJob,
-        mut recalled: oneshot::Receiver<()>,
-        mut cleared: Option<oneshot::Receiver<()>>,
-    ) -> Outcome {
-        let AttemptContext { core, backlog, .. } = context;
-        let attempt = &self.delivery.attempt;
-        loop {
-            let slot = tokio::select! {
-                biased;
-                _ = &mut recalled => None,
-                slot = queued.wait() => slot,
-            };
-            drop(queued);
-            let Some(slot) = slot else {
-                return Outcome::Returned;
-            };
-            if !core.keepers().pulse().has_run_since(self.offered_at) {
-                backlog.offer(*slot);
-                return Outcome::Returned;
-            }
-            // A reused slot can race with a granted one, which would mix up the order for a worker that takes one at a time.
-            let may_reuse_slot = context.running.load(Ordering::Relaxed) > 0;
-            let running = Running::begin(&context.running);
-            let is_leased = self.terms_for(&slot).is_some();
-            let event = if is_leased {
-                AttemptEvent::Leased
-            } else {
-                AttemptEvent::Assigned
-            };
-            context.report(*attempt, event(slot.worker));
-            if let Some(cleared) = cleared.as_mut().filter(|_| !is_leased) {
-                let is_cleared = tokio::select! {
-                    biased;
-                    _ = &mut recalled => false,
-                    cleared = cleared => cleared.is_ok(),
-                };
-                if !is_cleared {
-                    backlog.offer(*slot);
-                    return Outcome::Returned;
-                }
-            }
-            // Thousands of messages wait at a time, so what only the running ones need is boxed.
-            let outcome = Box::pin(self.send(context, *slot, may_reuse_slot)).await;
-            drop(running);
-            if outcome != Outcome::Returned || cleared.is_some() && !is_leased {
-                return outcome;
-            }
-            context.report(*attempt, AttemptEvent::Unassigned);
-            queued = self.enqueue(backlog);
-        }
-    }
-
-    /// The workers that have numbers know leases too.
-    fn terms_for(&self, slot: &Slot) -> Option<&LeaseTerms> {
-        self.delivery
-            .terms
-            .as_ref()
-            .filter(|_| slot.worker.number != WorkerId::ANY)
-    }
-
-    async fn send(&self, context: &AttemptContext, slot: Slot, may_reuse_slot: bool) -> Outcome {
-        let Delivery {
-            attempt, message, ..
-        } = &self.delivery;
-        let (properties, payload) = message.parts();
-        let job = KeptJob {
-            role: context.consumer.role.clone(),
-            position: attempt.position,
-            id: message_id(&context.consumer.role, attempt.position, properties.id),
-            key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
-            group: properties.group().map(str::to_owned),
-        };
-        Attempt {
-            core: &context.core,
-            backlog: &context.backlog,
-            slot,
-            number: attempt.number,
-            priority: self.priority,
-            restriction: &self.delivery.restriction,
-            begin_by: None,
-            holder: Holder::Keepers {
-                origin: properties.origin,
-                job: &job,
-                attempt: *attempt,
-                fence: self.delivery.fence,
-                lease: self
-                    .terms_for(&slot)
-                    .map(|terms| (&context.consumer, terms)),
-                may_reuse_slot,
-                leaving: &self.leaving,
-            },
-            payload,
-            headers: &properties.decoded_headers(),
-            end_by: None,
-        }
-        .run()
-        .await
-    }
-}
-
-impl AttemptContext {
-    fn report_end(&self, attempt: AttemptId, outcome: Outcome, leaving: Option<NodeId>) {
-        self.report(attempt, AttemptEvent::Ended(outcome));
-        if let Some(worker) = leaving {
-            self.report(attempt, AttemptEvent::Leaving(worker));
-        }
-    }
-
-    fn report(&self, attempt: AttemptId, event: AttemptEvent) {
-        // The consumer's task ends its attempts when it goes.
-        let _ = self.events.send((attempt, event));
-    }
-}
-
-impl<'a> Running<'a> {
-    fn begin(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Running(count)
-    }
-}
-
-impl Drop for Running<'_> {
+/// The backlog outlives the task if this node also submits plain jobs to the queue.
+impl Drop for DeliveryTask {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        let backlog = &self.context.backlog;
+        self.slots.close();
+        for offer in std::mem::take(&mut self.offers).into_values() {
+            offer.withdraw(backlog);
+        }
+        while let Ok(granted) = self.slots.try_recv() {
+            backlog.offer(granted.slot);
+        }
     }
+}
+
+impl Offer {
+    fn withdraw(self, backlog: &Backlog) {
+        match self.stage {
+            OfferStage::Queued(key) => backlog.remove(&self.delivery.restriction, key),
+            OfferStage::Recording(slot) => backlog.offer(*slot),
+            OfferStage::Sent { request, .. } => request.abort(),
+        }
+    }
+}
+
+/// Sends an attempt to the worker of a slot, and waits for its end.
+async fn send(
+    context: Arc<AttemptContext>,
+    delivery: Arc<Delivery>,
+    slot: Slot,
+    may_reuse_slot: bool,
+) -> AttemptEnd {
+    let Delivery {
+        attempt, message, ..
+    } = &*delivery;
+    let (properties, payload) = message.parts();
+    let job = KeptJob {
+        role: context.consumer.role.clone(),
+        position: attempt.position,
+        id: message_id(&context.consumer.role, attempt.position, properties.id),
+        key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
+        group: properties.group().map(str::to_owned),
+    };
+    let leaving = OnceLock::new();
+    let outcome = Attempt {
+        core: &context.core,
+        backlog: &context.backlog,
+        slot,
+        number: attempt.number,
+        priority: priority_of(&delivery),
+        restriction: &delivery.restriction,
+        begin_by: None,
+        holder: Holder::Keepers {
+            origin: properties.origin,
+            job: &job,
+            attempt: *attempt,
+            fence: delivery.fence,
+            lease: terms_for(&delivery, &slot).map(|terms| (&context.consumer, terms)),
+            may_reuse_slot,
+            leaving: &leaving,
+        },
+        payload,
+        headers: &properties.decoded_headers(),
+        end_by: None,
+    }
+    .run()
+    .await;
+    AttemptEnd {
+        attempt: *attempt,
+        outcome,
+        leaving: leaving.into_inner(),
+    }
+}
+
+/// The workers that have numbers know leases too.
+fn terms_for<'a>(delivery: &'a Delivery, slot: &Slot) -> Option<&'a LeaseTerms> {
+    (delivery.terms.as_ref()).filter(|_| slot.worker.number != WorkerId::ANY)
+}
+
+fn priority_of(delivery: &Delivery) -> u8 {
+    delivery.message.job_options().map_or(0, |job| job.priority)
 }

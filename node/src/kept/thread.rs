@@ -241,10 +241,14 @@ impl Inputs {
     /// Holds events back, so that they share a commit with later ones. The caller has to [send them](Self::send_deferred) in time.
     ///
     /// Returns how many events of this consumer are held.
-    pub(super) fn defer(&self, id: &ConsumerId, events: Vec<(AttemptId, AttemptEvent)>) -> usize {
+    pub(super) fn defer(
+        &self,
+        id: &ConsumerId,
+        events: &mut Vec<(AttemptId, AttemptEvent)>,
+    ) -> usize {
         let mut deferred = self.deferred();
         let held = deferred.entry(id.clone()).or_default();
-        held.extend(events);
+        held.append(events);
         held.len()
     }
 
