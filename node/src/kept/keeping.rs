@@ -1,4 +1,6 @@
 //! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and starts a task for each consumer.
+//!
+//! A leader's entries travel as a request, and the follower's next packet as the reply. As two unicasts, each would cost a further datagram for its confirmation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +15,16 @@ use tokio::time::timeout;
 
 use super::delivering;
 use super::finding::keepers_in_mesh;
-use super::thread::{self, Event, Input, Inputs, OpenStore, send_reply};
+use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
 use super::{keeper_channel, keeper_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 use crate::runtime::future_set::FutureSet;
-use crate::{Channel, HolderChanges, Inbox, InboxItem};
+use crate::{Channel, HolderChanges, Inbox, InboxItem, Responder};
 
+/// The header that tells a request with a packet from a query.
+const PACKET_HEADER: &str = "packet";
 /// The timeout of a packet of peer messages.
 const PACKET_WITHIN: Duration = Duration::from_secs(10);
 /// What may be in flight to one keeper. Further packets are dropped, and the protocol repeats them.
@@ -73,16 +77,30 @@ struct KeeperTask {
     seat: u8,
     /// The inbox of its seat's role, while it stands for that.
     seat_inbox: Option<Inbox>,
-    /// The channel to the keeper at each other node.
-    peers: BTreeMap<NodeId, Channel>,
-    /// The packets in flight, each with its receiver and its cost.
-    in_flight: FutureSet<(NodeId, usize)>,
+    /// The keeper at each other node.
+    peers: BTreeMap<NodeId, Peer>,
+    in_flight: FutureSet<SentPacket>,
     in_flight_bytes: BTreeMap<NodeId, usize>,
     /// The channel to each consumer's task.
     orders: BTreeMap<ConsumerId, mpsc::UnboundedSender<Order>>,
     delivery_tasks: JoinSet<()>,
     status_query: Bytes,
     is_hang_logged: bool,
+}
+
+struct Peer {
+    channel: Channel,
+    release: Release,
+    /// Its last request with a packet, until the next packet for it is the reply.
+    responder: Option<Responder>,
+}
+
+/// A packet that is not in flight any more.
+struct SentPacket {
+    node: NodeId,
+    cost: usize,
+    /// The packet that has come back; empty if none has.
+    reply: Bytes,
 }
 
 impl KeeperTask {
@@ -116,6 +134,8 @@ impl KeeperTask {
                 }
                 _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
                 event = self.events.recv() => self.on_event(event?).await?,
+                // Replies commit entries, so a flood of queries must not keep them waiting.
+                arrived = self.in_flight.next() => self.on_arrived(arrived),
                 count = inbox.next_many(&mut items, ITEMS_MAX) => {
                     (count > 0).then_some(())?;
                     self.log_hang();
@@ -125,7 +145,6 @@ impl KeeperTask {
                     (count > 0).then_some(())?;
                     seat_items.drain(..).for_each(|item| self.on_item(item));
                 }
-                arrived = self.in_flight.next() => self.on_arrived(arrived),
                 Some(_) = self.delivery_tasks.join_next() => {}
             }
         }
@@ -152,30 +171,49 @@ impl KeeperTask {
             if node != self.core.id() && self.core.rights_of(node).is_all() {
                 let release = address.seat.map_or(Release::Current, |_| Release::Earlier);
                 nodes.insert(node, release);
-                self.peers
-                    .insert(node, keeper_channel(&self.core, address.seat));
+                let peer = Peer {
+                    channel: keeper_channel(&self.core, address.seat),
+                    release,
+                    responder: None,
+                };
+                self.peers.insert(node, peer);
             }
         }
         self.inputs.send(Input::Nodes(nodes));
     }
 
-    fn on_item(&self, item: InboxItem) {
+    fn on_item(&mut self, item: InboxItem) {
         let InboxItem::Message(message) = item else {
             return;
         };
         let from = message.origin();
+        let has_packet = message.header(PACKET_HEADER).is_some();
         let input = match message.into_parts() {
+            (packet, None) => return self.on_packet(from, packet, None),
+            (packet, responder) if has_packet => return self.on_packet(from, packet, responder),
             (query, Some(responder)) if query == self.status_query => match self.held_up_status() {
                 Some(status) => return send_reply(responder, &Reply::Status(status)),
                 None => Input::Query(from, query, responder),
             },
             (query, Some(responder)) => Input::Query(from, query, responder),
-            (packet, None) if self.core.rights_of(from).is_all() => Input::Packet(from, packet),
-            _ => return,
         };
         if let Some(Input::Query(_, _, responder)) = self.inputs.offer(input) {
             send_reply(responder, &Reply::Unavailable(Trouble::Busy));
         }
+    }
+
+    fn on_packet(&mut self, from: NodeId, packet: Bytes, responder: Option<Responder>) {
+        if !self.core.rights_of(from).is_all() {
+            return;
+        }
+        if let Some((peer, responder)) = self.peers.get_mut(&from).zip(responder)
+            && let Some(earlier) = peer.responder.replace(responder)
+        {
+            // The leader may have gone.
+            let _ = earlier.send_reply(Bytes::new());
+        }
+        // If too much is waiting, the protocol repeats it.
+        drop(self.inputs.offer(Input::Packet(from, packet)));
     }
 
     /// The keeper's status, if its disk keeps its thread from answering in time.
@@ -238,20 +276,38 @@ impl KeeperTask {
         Some(())
     }
 
-    fn send(&mut self, node: NodeId, packet: Bytes) {
-        let Some(channel) = self.peers.get(&node).cloned() else {
+    fn send(&mut self, node: NodeId, packet: Packet) {
+        let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
+        if let Some(responder) = peer.responder.take().filter(|own| !own.is_cancelled()) {
+            // The protocol repeats lost messages.
+            let _ = responder.send_reply(packet.bytes);
+            return;
+        }
+        // A keeper of an earlier release takes every request for a query.
+        let is_request = packet.has_append && peer.release == Release::Current;
+        let channel = peer.channel.clone();
         let in_flight = self.in_flight_bytes.entry(node).or_default();
         if *in_flight >= IN_FLIGHT_BYTES_MAX {
             return;
         }
-        let cost = packet.len().max(PACKET_BYTES);
+        let cost = packet.bytes.len().max(PACKET_BYTES);
         *in_flight += cost;
         self.in_flight.push(async move {
             // The protocol repeats lost messages.
-            let _ = channel.unicast(node, packet).timeout(PACKET_WITHIN).await;
-            (node, cost)
+            let reply = if is_request {
+                let request = channel.request(packet.bytes).header(PACKET_HEADER, "1");
+                let reply = request.to(node).timeout(PACKET_WITHIN).await;
+                reply.map(|reply| reply.payload).unwrap_or_default()
+            } else {
+                let _ = channel
+                    .unicast(node, packet.bytes)
+                    .timeout(PACKET_WITHIN)
+                    .await;
+                Bytes::new()
+            };
+            SentPacket { node, cost, reply }
         });
     }
 
@@ -281,9 +337,11 @@ impl KeeperTask {
         }
     }
 
-    /// Packets to these nodes, with these costs, are not in flight any more.
-    fn on_arrived(&mut self, arrived: impl IntoIterator<Item = (NodeId, usize)>) {
-        for (node, cost) in arrived {
+    fn on_arrived(&mut self, arrived: Vec<SentPacket>) {
+        for SentPacket { node, cost, reply } in arrived {
+            if !reply.is_empty() {
+                self.on_packet(node, reply, None);
+            }
             let in_flight = self.in_flight_bytes.entry(node).or_default();
             *in_flight -= cost;
             if *in_flight == 0 {

@@ -83,7 +83,7 @@ pub(super) enum Input {
 
 /// What it tells the keeper's task.
 pub(super) enum Event {
-    Packet(NodeId, Bytes),
+    Packet(NodeId, Packet),
     /// Whether the keeper should hold the role of its seat.
     StandsForSeat(bool),
     Consumer(ConsumerId, Order),
@@ -91,6 +91,13 @@ pub(super) enum Event {
     Unclaimed(RoleName),
     /// The keeper has failed, so all deliveries end.
     Failed,
+}
+
+/// Encoded messages for another keeper.
+#[derive(Default)]
+pub(super) struct Packet {
+    pub(super) bytes: Vec<u8>,
+    pub(super) has_append: bool,
 }
 
 type DeferredEvents = BTreeMap<ConsumerId, Vec<(AttemptId, AttemptEvent)>>;
@@ -576,19 +583,20 @@ impl KeeperThread {
     fn carry_out(&mut self) {
         let longest_turn = self.store.keeper.as_ref().map(Keeper::longest_turn);
         (self.core.keepers().pulse()).on_turn(longest_turn.unwrap_or_default());
-        let mut packets: BTreeMap<NodeId, Vec<u8>> = BTreeMap::new();
+        let mut packets: BTreeMap<NodeId, Packet> = BTreeMap::new();
         // The task ends only with its node.
         let tell = |event| drop(self.events.send(event));
         while let Some(output) = self.store.keeper.as_mut().and_then(Keeper::poll_output) {
             match output {
                 Output::Send(node, envelope) => {
-                    let packet = packets.remove(&node).unwrap_or_default();
-                    let packet = postcard::to_extend(&envelope, packet)
+                    let mut packet = packets.remove(&node).unwrap_or_default();
+                    packet.has_append |= envelope.is_append();
+                    packet.bytes = postcard::to_extend(&envelope, packet.bytes)
                         .expect("writing to a Vec cannot fail");
-                    if packet.len() < 1 << 20 {
+                    if packet.bytes.len() < 1 << 20 {
                         packets.insert(node, packet);
                     } else {
-                        tell(Event::Packet(node, packet.into()));
+                        tell(Event::Packet(node, packet));
                     }
                 }
                 Output::Reply(id, reply) => {
@@ -606,7 +614,7 @@ impl KeeperThread {
             }
         }
         for (node, packet) in packets {
-            tell(Event::Packet(node, packet.into()));
+            tell(Event::Packet(node, packet));
         }
     }
 

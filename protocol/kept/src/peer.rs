@@ -55,6 +55,17 @@ pub(crate) enum Body {
     DetailedReport(Box<Report>, Box<Details>),
 }
 
+impl Envelope {
+    /// Whether it is a leader's `Append`, which its receiver answers after its next sync.
+    #[must_use]
+    pub fn is_append(&self) -> bool {
+        matches!(
+            self.body,
+            Body::Replica(_, rolecast_quorum::Message::Append { .. })
+        )
+    }
+}
+
 impl Body {
     pub(crate) fn report(&self) -> Option<Report> {
         match self {
