@@ -106,9 +106,10 @@ struct SentPacket {
 impl KeeperTask {
     async fn run(&mut self) -> Option<()> {
         let mut inbox = self.hold(None).await?;
-        let mut changes = FutureSet::new();
+        // As futures of this task, all of these would be polled for every packet.
+        let mut changes = JoinSet::new();
         for seat in (1..=SEATS_MAX).map(Some).chain([None]) {
-            changes.push(next_change(
+            changes.spawn(next_change(
                 keeper_channel(&self.core, seat).holder_changes().ok()?,
             ));
         }
@@ -126,10 +127,8 @@ impl KeeperTask {
                     self.seat_inbox = None;
                     return None;
                 }
-                changed = changes.next() => {
-                    for holders in changed {
-                        changes.push(next_change(holders?));
-                    }
+                Some(changed) = changes.join_next() => {
+                    changes.spawn(next_change(changed.ok()??));
                     self.find_peers().await;
                 }
                 _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
