@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rolecast_kept::{Disk, SetAside, is_scarcity, lacks_descriptors};
+use tokio::time::Instant;
 
 use super::read_ahead::ReadAhead;
 
@@ -14,6 +16,8 @@ const OPEN_MAX: usize = 32;
 const OPEN_MIN: usize = 4;
 /// The descriptors that are held only to be given up when the process has no others.
 const SPARES: usize = 8;
+/// How often a sync asks the file system whether its file exists, although the kernel says so. Another machine may share that file system.
+const STAT_EVERY: Duration = Duration::from_millis(20);
 /// The beginning of the name of a folder with a store that was moved aside.
 const DAMAGED: &str = "damaged-";
 const RETIRED: &str = "retired-";
@@ -27,6 +31,7 @@ pub(super) struct Directory {
     open: BTreeMap<String, (File, u64)>,
     uses: u64,
     ahead: ReadAhead,
+    stat_due_at: Instant,
 }
 
 /// Keeps other processes out of a directory, until it is dropped.
@@ -44,6 +49,7 @@ impl Directory {
             open: BTreeMap::new(),
             uses: 0,
             ahead: ReadAhead::default(),
+            stat_due_at: Instant::now(),
         };
         directory.refill_spares();
         Ok(directory)
@@ -180,8 +186,16 @@ impl Disk for Directory {
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
+        let now = Instant::now();
+        let is_stat_due = now >= self.stat_due_at;
+        if is_stat_due {
+            self.stat_due_at = now + STAT_EVERY;
+        }
         let file = self.file(name)?;
         file.sync_data()?;
+        if !is_stat_due && is_known_to_exist(file) {
+            return Ok(());
+        }
         // Writes to a deleted file succeed, and are gone after a restart.
         #[cfg(unix)]
         if std::os::unix::fs::MetadataExt::nlink(&file.metadata()?) == 0 {
@@ -271,6 +285,21 @@ impl Disk for Directory {
     fn free_bytes(&mut self) -> u64 {
         u64::MAX
     }
+}
+
+/// Whether the kernel still has a name for an open file.
+///
+/// This avoids a `stat`, after which Linux 6.13 and later give the next write a fresh timestamp, so that the next sync may write the inode too.
+#[cfg(target_os = "linux")]
+fn is_known_to_exist(file: &File) -> bool {
+    let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
+    fs::read_link(format!("/proc/self/fd/{descriptor}"))
+        .is_ok_and(|path| !path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)"))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_known_to_exist(_: &File) -> bool {
+    false
 }
 
 #[cfg(unix)]
