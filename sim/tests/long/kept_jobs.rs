@@ -1,11 +1,12 @@
 //! Kept jobs on whole nodes: changes of the leader, priorities, groups, rescheduling, and the view of their queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rolecast::{JobPhase, KeptError, KeptSubmit, Node, NodeBuilder, ReplyError};
 use rolecast_sim::{Check, Sim, secs};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{check, effort};
@@ -152,6 +153,92 @@ async fn send_steadily(client: Node) -> (usize, Duration) {
         sleep(10 * MS).await;
     }
     (300, longest)
+}
+
+/// Stores so many messages for the role `orders`, side by side.
+async fn store_orders(client: &Node, count: usize) {
+    let orders = client.channel("orders").keep(secs(3_600));
+    let sends = (0..count).map(|_| orders.multicast("order").into_future());
+    for receipt in JoinSet::from_iter(sends).join_all().await {
+        receipt.unwrap();
+    }
+}
+
+#[test]
+fn a_busy_consumer_shares_commits_and_no_query_can_tell() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        store_orders(&nodes[1], 1_000).await;
+        let worker = nodes[0].worker("orders").kept_as("billing").at_once(200);
+        let mut jobs = worker.await.unwrap();
+        let mut running = Vec::new();
+        while running.len() < 200 {
+            running.push(jobs.next().await.unwrap());
+        }
+        let settled_syncs = async || {
+            sim.sleep(secs(5)).await;
+            nodes[0].own_keeper().unwrap().syncs
+        };
+        let before = settled_syncs().await;
+        for job in running.drain(..40) {
+            job.done("").await.unwrap();
+            sim.sleep(2 * MS).await;
+        }
+        let syncs = settled_syncs().await - before;
+        assert!(syncs < 30, "40 acks took {syncs} syncs");
+
+        let orders = nodes[0].kept("orders");
+        running.remove(0).done("").await.unwrap();
+        sim.sleep(MS).await;
+        // The first query releases the ack, and the second one sees its commit.
+        orders.info().await.unwrap();
+        assert_eq!(orders.info().await.unwrap().unwrap().waiting, 1_000 - 41);
+    });
+}
+
+#[test]
+fn a_busy_consumer_gets_each_message_once_although_its_leader_goes() {
+    const COUNT: usize = 2_000;
+    for end in [End::Shutdown, End::Crash, End::Stall] {
+        Check::new().seeds(0..effort(1, 16)).run(|sim| async move {
+            let nodes = start(&sim, 3).await;
+            store_orders(&nodes[3], COUNT).await;
+            let leader = await_leader(&sim, &nodes[..3]).await;
+            let worker = nodes[4].worker("orders").kept_as("billing").at_once(128);
+            let mut jobs = worker.await.unwrap();
+            let goes_at = COUNT / 2 + sim.below(COUNT / 4);
+            let mut positions = BTreeSet::new();
+            while let Ok(Some(job)) = timeout(secs(30), jobs.next()).await {
+                assert!(positions.insert(job.kept().unwrap().position), "{end:?}");
+                tokio::spawn(job.done(""));
+                let node = nodes[leader].clone();
+                match end {
+                    _ if positions.len() != goes_at => {}
+                    End::Shutdown => drop(tokio::spawn(async move { node.shutdown().await })),
+                    End::Crash => sim.crash(leader),
+                    End::Stall => sim.pause(leader),
+                }
+            }
+            assert_eq!(positions.len(), COUNT, "{end:?}");
+            let info = nodes[3].kept("orders").info().await.unwrap();
+            assert_eq!(info.unwrap().waiting, 0, "{end:?}");
+        });
+    }
+}
+
+#[test]
+fn one_send_takes_four_datagrams() {
+    check(|sim| async move {
+        let nodes = start(&sim, 3).await;
+        store_orders(&nodes[3], 1).await;
+        let (before, _) = sim.sent();
+        for _ in 0..100 {
+            store_orders(&nodes[3], 1).await;
+        }
+        // Heartbeats and probes go on meanwhile.
+        let datagrams = sim.sent().0 - before;
+        assert!(datagrams < 600, "100 sends took {datagrams} datagrams");
+    });
 }
 
 /// The keeper that stops may have led the electors too.
