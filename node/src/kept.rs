@@ -120,7 +120,7 @@ fn keeper_role(seat: Option<u8>) -> RoleName {
         Some(seat) => format!("{KEEPER_PREFIX}{seat}"),
         None => format!("{KEEPER_PREFIX}any"),
     };
-    RoleName::new(&name).expect("it is made of letters and digits")
+    RoleName::new(&name).expect("the prefix with a number or `any` is a valid role name")
 }
 
 fn keeper_channel(core: &Core, seat: Option<u8>) -> Channel {

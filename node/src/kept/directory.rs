@@ -128,7 +128,10 @@ impl Directory {
             self.open.insert(name.to_owned(), (file, 0));
         }
         self.uses += 1;
-        let (file, used) = self.open.get_mut(name).expect("it was just opened");
+        let (file, used) = self
+            .open
+            .get_mut(name)
+            .expect("a missing file was just inserted");
         *used = self.uses;
         Ok(file)
     }
@@ -225,7 +228,7 @@ impl Disk for Directory {
         let mut folders = (1_u32..).map(|number| self.path.join(format!("{prefix}{number}")));
         let folder = folders
             .find(|folder| !folder.exists())
-            .expect("there is no end");
+            .expect("a directory has fewer folders than there are numbers");
         fs::create_dir(&folder)?;
         for name in names {
             fs::rename(self.path.join(name), folder.join(name))?;

@@ -309,7 +309,7 @@ impl Keeper {
     pub fn fingerprint(&self) -> (LogIndex, u64) {
         let mut hasher = SipHasher13::new();
         for piece in self.store.state.clone().into_pieces(false) {
-            hasher.write(&postcard::to_stdvec(&piece).expect("memory takes everything"));
+            hasher.write(&postcard::to_stdvec(&piece).expect("writing to a Vec cannot fail"));
         }
         (self.store.marks().commit_index, hasher.finish())
     }
@@ -375,7 +375,7 @@ impl Keeper {
             Query::Readmit => self.readmit()?,
             Query::Backup(want) if is_serving => self.serve_backup(&want),
             query if is_serving => {
-                let leader = self.leader().expect("it serves");
+                let leader = self.leader().expect("only a leader serves queries");
                 return leader.handle_query(id, from, may, query);
             }
             Query::Recover { is_dry_run } if !self.has_majority() => self.recover(is_dry_run)?,

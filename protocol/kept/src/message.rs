@@ -79,7 +79,8 @@ impl Message {
     pub fn new(properties: &Properties<'_>, payload: &[u8]) -> Self {
         let mut bytes = Vec::with_capacity(96 + properties.headers.len() + payload.len());
         bytes.extend([0; CHECKSUM_BYTES]);
-        let mut bytes = postcard::to_extend(properties, bytes).expect("memory takes everything");
+        let mut bytes =
+            postcard::to_extend(properties, bytes).expect("writing to a Vec cannot fail");
         bytes.extend_from_slice(payload);
         let checksum = crc32fast::hash(&bytes[CHECKSUM_BYTES..]);
         bytes[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
@@ -89,19 +90,25 @@ impl Message {
     /// Its properties.
     #[must_use]
     pub fn properties(&self) -> Properties<'_> {
-        split(&self.0).expect("it was checked").0
+        split(&self.0)
+            .expect("a message is validated when it is created")
+            .0
     }
 
     /// Its payload.
     #[must_use]
     pub fn payload(&self) -> Bytes {
-        self.0.slice_ref(split(&self.0).expect("it was checked").1)
+        self.0.slice_ref(
+            split(&self.0)
+                .expect("a message is validated when it is created")
+                .1,
+        )
     }
 
     /// Its properties and its payload, for the price of one of them.
     #[must_use]
     pub fn parts(&self) -> (Properties<'_>, &[u8]) {
-        split(&self.0).expect("it was checked")
+        split(&self.0).expect("a message is validated when it is created")
     }
 
     /// The headers that its sender has given it.
@@ -196,7 +203,7 @@ impl BatchBuilder {
         };
         let head = (name, message.0.len());
         let bytes = postcard::to_extend(&head, std::mem::take(&mut self.bytes));
-        self.bytes = bytes.expect("memory takes everything");
+        self.bytes = bytes.expect("writing to a Vec cannot fail");
         self.bytes.extend_from_slice(&message.0);
     }
 

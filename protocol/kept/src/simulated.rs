@@ -116,7 +116,9 @@ impl SimDisk {
 
     /// The directory itself.
     pub fn lock(&self) -> MutexGuard<'_, Directory> {
-        self.0.lock().expect("one thread uses it")
+        self.0
+            .lock()
+            .expect("no thread panics while it holds the disk")
     }
 }
 
@@ -177,7 +179,10 @@ impl Directory {
         let Some(inode) = self.names.values().choose(&mut self.rng) else {
             return;
         };
-        let file = self.files.get_mut(inode).expect("it has a name");
+        let file = self
+            .files
+            .get_mut(inode)
+            .expect("every name refers to an existing inode");
         let used = file.cache.iter().rposition(|byte| *byte != 0);
         if let Some(offset) = used.map(|last| self.rng.random_range(0..=last)) {
             let bit = 1 << self.rng.random_range(0..8);
@@ -234,7 +239,10 @@ impl Directory {
 
     fn file(&mut self, name: &str) -> io::Result<&mut File> {
         let inode = self.inode(name)?;
-        Ok(self.files.get_mut(&inode).expect("it has a name"))
+        Ok(self
+            .files
+            .get_mut(&inode)
+            .expect("every name refers to an existing inode"))
     }
 
     fn change_name(&mut self, removed: Option<&str>, added: Option<(&str, u64)>) {
@@ -346,7 +354,10 @@ impl Disk for SimDisk {
         all.counts.syncs += 1;
         let result = all.begin_change();
         let inode = all.inode(name)?;
-        let file = all.files.get_mut(&inode).expect("it has a name");
+        let file = all
+            .files
+            .get_mut(&inode)
+            .expect("every name refers to an existing inode");
         // Otherwise the process has died before the call.
         if result.is_ok() || all.rng.random() {
             all.counts.failed_syncs += u64::from(result.is_err());

@@ -192,7 +192,9 @@ impl State {
         self.format = format.max(command.format());
         Effect::Count(match command {
             Command::Store { .. } | Command::Replace { .. } | Command::Reschedule { .. } => {
-                let (sender, number, mode) = self.batch_of(command).expect("it stores a batch");
+                let (sender, number, mode) = self
+                    .batch_of(command)
+                    .expect("each of these commands has a batch");
                 return self.store(sender, number, body, address, &mode);
             }
             Command::Recur(steps) => return self.recur(steps, body, address),

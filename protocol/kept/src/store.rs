@@ -394,5 +394,5 @@ impl Store {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("memory takes everything")
+    postcard::to_stdvec(value).expect("writing to a Vec cannot fail")
 }

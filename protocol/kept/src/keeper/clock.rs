@@ -65,7 +65,7 @@ impl Leader<'_> {
     }
 
     /// For how long it has served.
-    pub(super) fn tenure(&self) -> Duration {
+    pub(super) fn time_as_leader(&self) -> Duration {
         (self.state.clock).map_or(Duration::ZERO, |clock| self.now.time.since(clock.origin))
     }
 

@@ -258,7 +258,7 @@ impl Leader<'_> {
         let lease = selected
             .lease
             .as_mut()
-            .expect("it was followed with a lease");
+            .expect("only an attempt with a lease is unfollowed");
         if selected.needs_claim && lease.holder.is_none() {
             return self.end_attempt(turn, scheduler, position, Outcome::Returned);
         }
@@ -490,7 +490,8 @@ impl Leader<'_> {
                 Err(_) => return Reply::Unavailable(Trouble::Busy),
             }
         }
-        let (role, consumer) = (self.store.state.consumer(&id)).expect("it has the attempt");
+        let (role, consumer) =
+            (self.store.state.consumer(&id)).expect("the attempt was just found at this consumer");
         // A job that has gone may have asked for one attempt.
         terms.runs_once = kind.is_none() || policy_of(role, consumer, position, kind).attempts == 1;
         Reply::Attempt(Some((id, terms)))

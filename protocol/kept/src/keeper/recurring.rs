@@ -366,7 +366,11 @@ impl Leader<'_> {
             Some(former) => Awaited::Move(name.to_owned(), former.spec.queue.clone()),
             None => Awaited::Status(name.to_owned()),
         };
-        draft.steps.last_mut().expect("one was added").spec = Some((spec, origin));
+        draft
+            .steps
+            .last_mut()
+            .expect("a step was just added to the draft")
+            .spec = Some((spec, origin));
         Ok(Ok(awaited))
     }
 
@@ -497,7 +501,7 @@ impl Leader<'_> {
     /// Whether a schedule's last job may have ended while there was no leader to tell. Its worker does so within a lease.
     fn awaits_news(&self, schedule: &Schedule) -> bool {
         let state = &self.store.state;
-        self.tenure() < DEFAULT_LEASE
+        self.time_as_leader() < DEFAULT_LEASE
             && (state.obstacle_to(schedule)).is_some_and(|last| state.is_attempted(last))
     }
 }

@@ -371,7 +371,10 @@ impl Scheduler {
         if let Some(selected) = self.selected.get_mut(&position)
             && let Some(lane) = selected.lane.take()
         {
-            let load = self.loads.get_mut(&lane).expect("its lane counts it");
+            let load = self
+                .loads
+                .get_mut(&lane)
+                .expect("a lane has a load while a message is in its window");
             load.count -= 1;
             load.bytes -= selected.bytes;
             self.bytes -= selected.bytes;

@@ -28,7 +28,9 @@ impl Leader<'_> {
             let stage = Stage::Running(attempt, worker.into());
             let id = message_id(&turn.id.role, position);
             if self.store.state.slot(&id).is_none() {
-                let selected = scheduler.get_mut(position).expect("it has a stage");
+                let selected = scheduler
+                    .get_mut(position)
+                    .expect("a message in doubt is selected");
                 selected.stage = stage;
                 selected.lease = None;
             } else if let Ok(message) = self.store.read(&id) {

@@ -246,7 +246,7 @@ impl Role {
         Ok(self
             .consumers
             .get_mut(name)
-            .expect("it exists or was created"))
+            .expect("a missing consumer was just inserted"))
     }
 
     /// Makes the stored messages from a position on wait for a consumer again; returns how many did not before.
