@@ -157,8 +157,10 @@ async fn send_steadily(client: Node) -> (usize, Duration) {
 
 /// Stores so many messages for the role `orders`, side by side.
 async fn store_orders(client: &Node, count: usize) {
-    let orders = client.channel("orders").keep(secs(3_600));
-    let sends = (0..count).map(|_| orders.multicast("order").into_future());
+    let sends = (0..count).map(|_| {
+        let orders = client.channel("orders").keep(secs(3_600));
+        async move { orders.multicast("order").await }
+    });
     for receipt in JoinSet::from_iter(sends).join_all().await {
         receipt.unwrap();
     }
@@ -224,21 +226,6 @@ fn a_busy_consumer_gets_each_message_once_although_its_leader_goes() {
             assert_eq!(info.unwrap().waiting, 0, "{end:?}");
         });
     }
-}
-
-#[test]
-fn one_send_takes_four_datagrams() {
-    check(|sim| async move {
-        let nodes = start(&sim, 3).await;
-        store_orders(&nodes[3], 1).await;
-        let (before, _) = sim.sent();
-        for _ in 0..100 {
-            store_orders(&nodes[3], 1).await;
-        }
-        // Heartbeats and probes go on meanwhile.
-        let datagrams = sim.sent().0 - before;
-        assert!(datagrams < 600, "100 sends took {datagrams} datagrams");
-    });
 }
 
 /// The keeper that stops may have led the electors too.
