@@ -133,7 +133,7 @@ impl World<'_> {
             self.restart_keepers(store).await?;
         }
         // The store need not answer.
-        let _ = timeout(Duration::from_secs(3), self.read_vault(store)).await;
+        let _ = timeout(Duration::from_secs(3), self.read_role(store, VAULT)).await;
         sleep(stream.micros(0, 5_000_000)).await;
         for slot in 0..store.keepers() {
             store.disk(slot).lock().scarcity = None;
@@ -318,6 +318,16 @@ impl World<'_> {
     /// Without faults, everything is stored and finished soon, a group or an in-order consumer runs one message at a time, and no worker is idle while a message could start.
     async fn work_calmly(&mut self, store: &Store) -> Result<(), Violation> {
         sleep(Duration::from_secs(6)).await;
+        // A message whose confirmation was lost holds up its group like any other, so the ledger has to know it.
+        self.await_store(DRAINS_WITHIN, async || {
+            for role in [ORDERS, JOBS] {
+                let read = self.read_role(store, role).await;
+                let read = read.map_err(|error| format!("{role} cannot be read: {error}"))?;
+                store.state().ledger.on_read(&read);
+            }
+            Ok(())
+        })
+        .await?;
         store.state().ledger.is_calm = true;
         let first = store.state().ledger.count();
         store.order(ORDERS, 100, 12);
@@ -371,7 +381,7 @@ impl World<'_> {
                 return Err("a send does not end".to_owned());
             }
             store.state().ledger.unfinished().map_or(Ok(()), Err)?;
-            let read = self.read_vault(store).await;
+            let read = self.read_role(store, VAULT).await;
             let read = read.map_err(|error| format!("the messages cannot be read: {error}"))?;
             store.check(Name::default(), |ledger| ledger.check_vault(&read));
             Ok(())
@@ -380,12 +390,12 @@ impl World<'_> {
         self.compare_disks(store)
     }
 
-    async fn read_vault(&self, store: &Store) -> Result<BTreeSet<usize>, KeptError> {
-        let mut messages = self.operator(store).kept(VAULT).read(0);
+    async fn read_role(&self, store: &Store, role: &str) -> Result<BTreeSet<usize>, KeptError> {
+        let mut messages = self.operator(store).kept(role).read(0);
         let mut numbers = BTreeSet::new();
         while let Some(message) = messages.next().await? {
             store.check(Name::default(), |ledger| {
-                numbers.insert(ledger.on_seen(VAULT, message.position, &message.payload)?);
+                numbers.insert(ledger.on_seen(role, message.position, &message.payload)?);
                 Ok(())
             });
         }

@@ -17,7 +17,7 @@ use crate::scenario::plan::Slot;
 const STARTS_WITHIN: Duration = Duration::from_secs(3);
 /// The end of an attempt is in the log within this time.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(1);
-/// An election, and the grace period of 10 s that docs/kept.md states.
+/// An election, and the lease of 10 s that a new leader grants.
 const DOUBTED_FOR: Duration = Duration::from_secs(12);
 
 /// What a sender asks for.
@@ -93,6 +93,8 @@ struct Sent {
     refusals: u32,
     position: Option<u64>,
     is_confirmed: bool,
+    /// Whether the store has shown it to a reader, which is as good as a confirmation.
+    is_read: bool,
     /// The consumers that existed when it was sent, and have not finished it.
     owed_to: BTreeSet<&'static str>,
     /// The last attempt with which each consumer has finished it.
@@ -134,6 +136,7 @@ impl Ledger {
             refusals: 0,
             position: None,
             is_confirmed: false,
+            is_read: false,
             owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
             finished: BTreeMap::new(),
             begun_by: BTreeSet::new(),
@@ -163,6 +166,12 @@ impl Ledger {
     pub(super) fn on_confirmed(&mut self, number: usize, position: u64) -> Result<(), String> {
         self.messages[number].is_confirmed = true;
         self.place(number, position)
+    }
+
+    pub(in crate::quic) fn on_read(&mut self, numbers: &BTreeSet<usize>) {
+        for number in numbers {
+            self.messages[*number].is_read = true;
+        }
     }
 
     /// A message was seen at a position.
@@ -451,7 +460,9 @@ impl Chain {
 impl Sent {
     /// Whether only its consumers may make it go.
     fn must_stay(&self) -> bool {
-        self.is_confirmed && !self.may_be_lost && self.order.time_to_live == super::LASTING
+        (self.is_confirmed || self.is_read)
+            && !self.may_be_lost
+            && self.order.time_to_live == super::LASTING
     }
 
     fn is_open_for(&self, consumer: &str) -> bool {
