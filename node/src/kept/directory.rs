@@ -16,7 +16,7 @@ const OPEN_MAX: usize = 32;
 const OPEN_MIN: usize = 4;
 /// The descriptors that are held only to be given up when the process has no others.
 const SPARES: usize = 8;
-/// How often a sync asks the file system whether its file exists, although the kernel says so. Another machine may share that file system.
+/// How often a sync asks the file system whether its file is in place, although the kernel says so. Another machine may share that file system.
 const STAT_EVERY: Duration = Duration::from_millis(20);
 /// The beginning of the name of a folder with a store that was moved aside.
 const DAMAGED: &str = "damaged-";
@@ -24,6 +24,8 @@ const RETIRED: &str = "retired-";
 
 pub(super) struct Directory {
     path: PathBuf,
+    /// The same without links, as the kernel names it.
+    real_path: PathBuf,
     /// The directory itself.
     handle: File,
     spares: Vec<File>,
@@ -44,6 +46,7 @@ impl Directory {
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
         let mut directory = Directory {
             handle: open_directory(&path)?,
+            real_path: fs::canonicalize(&path)?,
             path,
             spares: Vec::new(),
             open: BTreeMap::new(),
@@ -194,18 +197,15 @@ impl Disk for Directory {
         if is_stat_due {
             self.stat_due_at = now + STAT_EVERY;
         }
+        let path = self.real_path.join(name);
         let file = self.file(name)?;
         file.sync_data()?;
-        if !is_stat_due && is_known_to_exist(file) {
+        // Writes to a file that was deleted or moved succeed, and are gone after a restart.
+        if !is_stat_due && is_known_to_be_at(file, &path) || is_at(file, &path)? {
             return Ok(());
         }
-        // Writes to a deleted file succeed, and are gone after a restart.
-        #[cfg(unix)]
-        if std::os::unix::fs::MetadataExt::nlink(&file.metadata()?) == 0 {
-            let problem = format!("the store's file {name} was deleted");
-            return Err(io::Error::new(io::ErrorKind::NotFound, problem));
-        }
-        Ok(())
+        let problem = format!("the store's file {name} was deleted or moved");
+        Err(io::Error::new(io::ErrorKind::NotFound, problem))
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
@@ -290,18 +290,36 @@ impl Disk for Directory {
     }
 }
 
-/// Whether the kernel still has a name for an open file.
+/// Whether a path leads to this open file.
+#[cfg(unix)]
+fn is_at(file: &File, path: &Path) -> io::Result<bool> {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let open = file.metadata()?;
+    match fs::metadata(path) {
+        Ok(named) => Ok((named.dev(), named.ino()) == (open.dev(), open.ino())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        // A path that cannot be looked up at the moment does not undo the sync.
+        Err(_) => Ok(open.nlink() > 0),
+    }
+}
+
+#[cfg(not(unix))]
+fn is_at(_: &File, _: &Path) -> io::Result<bool> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Whether the kernel's name for an open file is still this path.
 ///
 /// This avoids a `stat`, after which Linux 6.13 and later give the next write a fresh timestamp, so that the next sync may write the inode too.
 #[cfg(target_os = "linux")]
-fn is_known_to_exist(file: &File) -> bool {
+fn is_known_to_be_at(file: &File, path: &Path) -> bool {
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
-    fs::read_link(format!("/proc/self/fd/{descriptor}"))
-        .is_ok_and(|path| !path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)"))
+    fs::read_link(format!("/proc/self/fd/{descriptor}")).is_ok_and(|named| named == path)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn is_known_to_exist(_: &File) -> bool {
+fn is_known_to_be_at(_: &File, _: &Path) -> bool {
     false
 }
 
@@ -361,6 +379,20 @@ mod tests {
         directory.create("other", content.len() as u64).unwrap();
         directory.rename("other", "log").unwrap();
         assert_eq!(read(&mut directory, 400), [0; 100]);
+    }
+
+    #[test]
+    fn a_write_to_a_file_that_a_copy_has_replaced_is_not_confirmed() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut directory = Directory::open(folder.path().to_owned()).unwrap();
+        directory.create("log", 16).unwrap();
+        directory.sync("log").unwrap();
+        let [log, moved] = ["log", "moved"].map(|name| folder.path().join(name));
+        fs::rename(&log, &moved).unwrap();
+        fs::copy(&moved, &log).unwrap();
+        directory.write("log", 0, b"order").unwrap();
+        let error = directory.sync("log").unwrap_err();
+        assert!(error.to_string().contains("moved"), "{error}");
     }
 
     #[test]
