@@ -1,6 +1,7 @@
 //! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and starts a task for each consumer.
 //!
 //! A leader's entries travel as a request, and the follower's next packet as the reply. As two unicasts, each would cost a further datagram for its confirmation.
+//! The reply is empty if another such request comes first. All other packets, and all for keepers of earlier releases, are unicasts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -312,6 +313,10 @@ impl KeeperTask {
 
     /// Lets the consumers' tasks report, so that the keeper can hand its leadership over, and closes the store.
     async fn stop(mut self) {
+        // The node waits for its open requests, and a disk that hangs would never answer these.
+        for peer in self.peers.values_mut() {
+            peer.responder = None;
+        }
         self.orders.clear();
         while self.delivery_tasks.join_next().await.is_some() {}
         self.inputs.send(Input::Stop);
