@@ -222,6 +222,7 @@ impl Api {
         let callers = Arc::new(Semaphore::new(limits.callers));
         Api {
             lasting: Arc::new(Semaphore::new(limits.lasting)),
+            // Sends by visitors count as callers too, and may be at most an eighth of them.
             visitors: Visitors::new(limits.visitors, limits.callers / 8),
             expects_others,
             programs,
@@ -385,6 +386,7 @@ impl Api {
             hub.expire(Instant::now());
             hub.trim(sent_share, Trimmed::Sent);
         }
+        // The first pass has freed memory, so the shares are computed again.
         let share = share();
         for hub in &hubs {
             hub.trim(share, Trimmed::Any);

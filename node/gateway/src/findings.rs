@@ -216,6 +216,7 @@ impl Examiner {
             .into_iter()
             .map(|credential| credential.name)
             .collect();
+        // Attached processes do not count as nodes, and neither does the node of a visiting command.
         let is_counted = |member: &&Member| {
             member.daemon.is_none() && (self.started.is_some() || member.link != "self")
         };
@@ -274,6 +275,7 @@ impl Examiner {
     async fn count_held_roles(&self) -> usize {
         let count = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&count);
+        // The filter counts the roles and rejects them all, so that none is copied.
         let members = self.node.members_with(move |_, role| {
             counted.fetch_add(usize::from(!is_internal(role)), Ordering::Relaxed);
             false

@@ -205,6 +205,7 @@ impl Jobs {
     /// Counts a next step that nobody waits for, beside so many unfinished tickets. Its loss would go unnoticed, so the node takes only as many as it is likely to finish.
     pub(crate) fn admit_unawaited_step(&self, unfinished: usize) -> bool {
         let before = self.unawaited_steps.fetch_add(1, Ordering::Relaxed);
+        // Tickets from before the drain do not count, and neither do steps that have ended.
         before.min(unfinished) < NEXT_STEPS_PER_JOB * self.earlier.receiver_count()
     }
 
@@ -244,6 +245,7 @@ impl Jobs {
         let offers = tokio::select! {
             biased;
             () = self.closed_to(&worker.name) => return Err(Problem::draining()),
+            // The worker has given up on this request, so jobs in its response would be lost.
             () = take.repeated() => return Ok(Vec::new()),
             offers = self.gather_offers(worker, options, options.count.min(room)) => offers?,
         };
@@ -279,6 +281,7 @@ impl Jobs {
         let mut bytes = 0;
         let mut deadline = pin!(sleep(options.wait.max(WAIT_MIN)));
         while offers.len() < count && bytes < BATCH_BYTES_FULL {
+            // On the client protocol a further batch costs no request, so a job does not wait for others.
             let is_urgent = options.slots.is_some() && !offers.is_empty();
             let next = if is_urgent {
                 offered.try_recv().ok()
@@ -291,6 +294,7 @@ impl Jobs {
                 }
             };
             let Some(offer) = next else { break };
+            // The first job ends the long poll, and only starts a short wait for further ones.
             if offers.is_empty() {
                 deadline.as_mut().reset(Instant::now() + BATCH_WITHIN);
             }
@@ -320,6 +324,7 @@ impl Jobs {
         let permit = self.budget.reserve(offer.job().payload().len())?;
         let attempt = offer.job().share_attempt(options.time_limit);
         let is_disowned = Arc::new(AtomicBool::new(false));
+        // A leased job goes by the id of its attempt, with which its worker can also end it through another node.
         let number = attempt.unwrap_or_else(local_number);
         let described = describe(number, offer.job());
         let (updates, update_rx) = mpsc::channel(4);
@@ -354,7 +359,7 @@ impl Jobs {
                     is_disowned.store(true, Ordering::SeqCst);
                     job.give_back();
                 }
-                // Every job's task would otherwise have room for this rare end.
+                // Boxed, or this rare case would enlarge the task of every job.
                 Some((job, cause)) => Box::pin(supervisor.wind_up(job, cause)).await,
                 None => {}
             }
@@ -394,6 +399,7 @@ impl Jobs {
                         reads_parts: options.reads_parts,
                         heartbeat_timeout: options.heartbeat_timeout,
                     };
+                    // If the worker's task has exited, the `closed` branch below starts over.
                     drop(pollers.send(poller).await);
                     asked = room;
                 }
@@ -476,6 +482,7 @@ impl Jobs {
             true = is_held, if job.is_leased => return Ok(true),
         };
         match answer {
+            // The caller then asks the keepers, who know what has become of the attempt.
             Ok(Err(ReplyError::Gone)) if job.is_leased => Ok(false),
             Ok(answer) => Ok(answer.map(|()| true)?),
             Err(_) => job.after_its_end(),

@@ -105,6 +105,7 @@ impl Settings {
         let addresses = self.address.to_socket_addrs();
         for address in addresses.map_err(|error| self.cannot_listen(error))? {
             match std::net::TcpListener::bind(address) {
+                // The node that is being checked may be running, and then holds this address itself.
                 Err(error) if error.kind() != io::ErrorKind::AddrInUse => refusal = error,
                 _ => return self.check_exposure(address),
             }
@@ -469,6 +470,7 @@ fn limits(files: usize) -> ConnectionLimits {
         all,
         lasting,
         callers,
+        // However many visitors come, a quarter of the callers still find a connection.
         visitors: lasting - callers / 4,
     }
 }
@@ -521,6 +523,7 @@ impl Drain {
         for api in self.apis() {
             had_jobs |= api.jobs.earlier_jobs_ended().await;
         }
+        // The jobs that have just ended may have submitted next steps with tickets of their own.
         if self.apis().any(|api| api.jobs.has_next_steps()) {
             self.api.tickets.drain().await;
         }
@@ -538,6 +541,7 @@ impl Drain {
         if had_jobs {
             sleep(FLUSH_DELAY).await;
         }
+        // The first node is the gateway's own, which the caller shuts down.
         let nodes: Vec<Node> = self.apis().skip(1).map(|api| api.node.clone()).collect();
         let leaving = nodes
             .iter()

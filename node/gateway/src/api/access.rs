@@ -114,6 +114,7 @@ impl Token {
             Need::Right(right) => (right, &*call.names[0]),
             Need::Ticket(right) => match call.names[0].rsplit_once('@') {
                 Some((queue, _)) => (right, queue),
+                // A ticket of this node names no queue, and its number cannot be guessed.
                 None => return Ok(()),
             },
             Need::Operator => {

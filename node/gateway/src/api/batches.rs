@@ -162,6 +162,7 @@ impl Api {
     pub(super) async fn send_many(&self, mut call: Call<'_>) -> ApiResult {
         let role = call.destination()?;
         let mut keep = unchecked_message_options(&call.query, &call.parts.headers)?;
+        // Reading the body would use up the turn, which is needed until the messages are sent.
         let turn = call.body.take_turn();
         let kind = call.parts.headers.get(CONTENT_TYPE);
         let is_binary = kind.is_some_and(|kind| kind == BATCH);
@@ -200,6 +201,7 @@ impl Api {
     ) -> Result<Vec<SendResult>, Problem> {
         let storing = Storing::begin(self, role, keep, query).await?;
         let count = messages.len();
+        // The messages are stored concurrently, so a refusal has to be found first, or those behind it would be stored too.
         let refusal = messages.iter().enumerate().find_map(|(index, own)| {
             let options = own.options.as_deref().unwrap_or(keep);
             Some((
@@ -315,6 +317,7 @@ async fn multicast_all(
     has_runs: bool,
 ) -> Vec<SendResult> {
     let until = Instant::now().checked_add(options.limit);
+    // Any send may wait for room, so the turn is kept until the last one, and no later call gets in between.
     turn.is_first().await;
     let count = messages.len();
     let mut receipts = Vec::with_capacity(count);
@@ -337,6 +340,7 @@ async fn multicast_all(
             }
         }
     }
+    // Later calls need not wait for the ids and acknowledgements.
     drop(turn);
     let deadlines = Deadlines::new(until);
     let mut results = Vec::new();
@@ -413,6 +417,7 @@ fn derive_ids(key: &str, messages: &mut [OutgoingMessage]) {
             .flat_map(|(name, value)| [name.as_str(), value.as_str()]);
         let texts = fields.into_iter().chain(headers).map(str::as_bytes);
         for part in texts.chain(message.bytes.as_deref()) {
+            // The length keeps the boundaries between the fields, so that "ab", "c" differs from "a", "bc".
             digest.update(&(part.len() as u64).to_le_bytes());
             digest.update(part);
         }
@@ -453,6 +458,7 @@ impl OutgoingMessage {
 fn headers(given: Option<BTreeMap<String, String>>) -> Result<Headers, String> {
     let mut headers = Headers::new();
     for (name, value) in given.into_iter().flatten() {
+        // The keys of the map may differ only in case.
         if headers.get(&name).is_some() {
             return Err(format!("the header {name} is given twice"));
         }

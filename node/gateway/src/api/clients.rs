@@ -153,6 +153,7 @@ impl ClientEntry<'_> {
             && call.has_jobs()
         {
             program.draining.retain(|earlier| earlier.has_jobs());
+            // A worker's jobs outlast its call, and are listed until they end.
             program.draining.push(call);
         }
     }

@@ -232,7 +232,7 @@ fn usual_meaning(status: u16) -> &'static str {
         507 => {
             "Nothing was stored: the store is full (`full`), or the role is at its own limit (`role-full`)"
         }
-        _ => unreachable!("a route says what its other errors mean"),
+        _ => unreachable!("a route must describe each status that has no default text"),
     }
 }
 

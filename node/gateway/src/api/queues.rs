@@ -98,7 +98,7 @@ impl Api {
                 "take_id tells the takes of one worker apart: add worker=ID",
             ));
         }
-        // With a body unread, it would not be noticed that the client goes.
+        // Hyper notices that a client has disconnected only once the body has been read.
         drop(body::read(call.body, BODY_BYTES_MAX, &self.budget).await?);
         let mut consumer = self.consumer_take(&worker, query).await?;
         let until = Instant::now() + options.wait;
@@ -181,6 +181,7 @@ impl Api {
         if self.jobs.heartbeat(number, wait).await? {
             return Ok(no_content());
         }
+        // This node does not supervise the job, but it may be a kept one that was taken at another node.
         let attempt = self.foreign_attempt(call.client, number, false).await?;
         while attempt.report(None).await.map_err(repeatable)? {
             if Instant::now() >= until || self.jobs.is_draining() {
@@ -201,7 +202,7 @@ impl Api {
         if self.jobs.end(number, outcome.clone()).await? {
             return Ok(());
         }
-        // A batch has thousands of these futures.
+        // Boxed, because a batch has thousands of these futures and few get this far.
         Box::pin(async {
             let has_result = matches!(outcome, AttemptOutcome::Done(_));
             let attempt = self.foreign_attempt(client, number, has_result).await?;
@@ -226,6 +227,7 @@ impl Api {
             .await
             .map_err(repeatable)?
             .ok_or_else(gone)?;
+        // The path names no role, so the right can be checked only when the attempt is known.
         if let Client::Limited(token) = client {
             token.require(Right::Hold, attempt.role().as_str())?;
         }
@@ -254,7 +256,7 @@ impl Api {
 
     pub(super) async fn give_job_back(&self, call: Call<'_>) -> ApiResult {
         if call.query.flag("begun")? {
-            // A job that is over still takes its end.
+            // The heartbeat marks the job as begun. It fails for a job that is being wound up, whose end is still accepted.
             drop(self.jobs.heartbeat(call.number(0)?, Duration::ZERO).await);
         }
         self.end_job(call, End::Back).await

@@ -54,6 +54,7 @@ impl Api {
             return Ok(events(stream::empty()));
         }
         if self.is_stopping() {
+            // A reader that reconnects has processed its earlier stream, so the daemon need not wait for it.
             self.arrivals.set_unread(role, false);
             return Err(Problem::busy("this program is being stopped"));
         }
@@ -82,6 +83,7 @@ impl Api {
             let admitted = self.admit_visitor(token)?;
             let stream = self.readers.read(&key, reading).await?;
             let left = token.expires().duration_since(SystemTime::now());
+            // The timer owns the admission, so the stream counts until it expires or is dropped.
             let expiry = sleep(left.unwrap_or_default()).map(|()| drop(admitted));
             return Ok(events(stream.take_until(expiry)));
         }

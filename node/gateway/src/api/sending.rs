@@ -59,7 +59,7 @@ impl Deadlines {
     }
 
     pub(super) async fn id_of(self, receipt: &Receipt) -> Option<MessageId> {
-        // Behind a slow holder, its number is not known yet.
+        // A multicast that waits behind a slow holder has no id yet. Only then is a timer needed.
         match receipt.id().now_or_never() {
             Some(id) => id,
             None => (timeout_at(self.for_id, receipt.id()).await).unwrap_or(None),
@@ -255,6 +255,7 @@ impl Api {
         let mut held = self.budget.reserve(0)?;
         while let Some(answer) = answers.next().await {
             let permit = self.budget.reserve(answer_bytes(&answer));
+            // The request has been sent, so a lack of memory must not look like a refusal.
             held.merge(permit.map_err(|problem| problem.may_have_arrived(true))?);
             all.push((&answer).into());
         }
@@ -278,6 +279,7 @@ impl Multicasting {
         receipt: &Receipt,
         deadlines: Deadlines,
     ) -> Result<SentToAll, SendError> {
+        // A publish that found no receiver has the sequence number 0.
         let is_to_nobody = receipt.seq().0 == 0;
         let sent = || receipt.each().filter(|_| !is_to_nobody);
         let holders = sent().map(Receipt::holders).sum();
@@ -354,6 +356,7 @@ async fn multicast(
             }
         }
     }
+    // A streamed payload cannot be sent to a pattern.
     if channel.role().is_some_and(RoleName::is_pattern) {
         return Err(Problem::too_large(BUFFERED_BYTES_MAX));
     }

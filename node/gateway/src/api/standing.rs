@@ -29,6 +29,7 @@ impl Api {
                 std::mem::replace(&mut standing.is_cut_off, is_cut_off) != is_cut_off
             });
             loop {
+                // Only an event that can change the answer leads to another look at the members.
                 match events.next().await {
                     Some(MeshEvent::Joined(_) | MeshEvent::Restarted(_)) if is_cut_off => break,
                     Some(MeshEvent::Left(_) | MeshEvent::Down(_)) if !is_cut_off => break,

@@ -46,6 +46,7 @@ impl Api {
         let is_strict = call.query.flag("restart")?;
         let not_ready = |detail| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", detail);
         let members = self.node.members_with(|_, _| false).await;
+        // A running node always lists itself.
         if members.is_empty() {
             return Err(not_ready("the node is closed".to_owned()));
         }
@@ -233,6 +234,7 @@ impl Api {
         let id = id.map_err(|error| Problem::malformed(error.to_string()))?;
         let revocation = Revocation::new(id, "");
         let mut unconfirmed = self.node.revoke(revocation.clone()).await?.unconfirmed;
+        // A node that was declared failed has not been asked, and may still admit the credential.
         for (node, _) in self.examiner.failed_nodes() {
             if !unconfirmed.contains(&node) {
                 unconfirmed.push(node);

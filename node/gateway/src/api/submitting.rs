@@ -58,7 +58,7 @@ impl Api {
         let headers = &parts.headers;
         let submission = Submission::parse(&query, headers)?;
         if let Some(time_to_live) = submission.options.keep.time_to_live {
-            // The keepers take it in any case, but this node's workers may be its only ones.
+            // The keepers store the job even while this node drains. Its queue is reopened if possible, because its only workers may be here.
             self.jobs.admit_next_step(&queue);
             return Box::pin(self.keep_job(headers, &queue, &submission, time_to_live, body)).await;
         }
@@ -88,6 +88,7 @@ impl Api {
                     later.map_err(|_| Problem::busy("too many jobs wait at this node"))??;
                 let ticket_for_task = ticket.clone();
                 let outcome = async move {
+                    // The payload outlives this request, and counts against the budget until the job ends.
                     let _permit = permit;
                     ticket_for_task.result().await
                 };
@@ -122,6 +123,7 @@ impl Api {
             Some(id) => self.cancel_kept_ticket(id).await,
             None => {
                 let number = call.number(0)?;
+                // The status is read first, because the response says whether the job was still unfinished.
                 let status = self.tickets.find(number, Duration::ZERO).await?;
                 self.tickets.delete(number)?;
                 Ok(cancelled(matches!(status, TicketStatus::Unfinished(_))))
@@ -207,6 +209,7 @@ impl Api {
         wait: Duration,
     ) -> Result<Response<Body>, Problem> {
         let number = self.tickets.insert(job);
+        // A client that disconnects during the wait never learns the number, and could not cancel the job.
         let mut unissued = Unissued {
             tickets: &self.tickets,
             number: Some(number),

@@ -100,12 +100,14 @@ impl Visitors {
         let permit = self.sends.try_acquire().map_err(|_| busy())?;
         let now = Instant::now();
         let interval = token.send_interval();
+        // The key covers only the signed claims, since a visitor could vary the rest of its token to get a fresh rate.
         let key = ring::digest::digest(&ring::digest::SHA256, token.claims().as_bytes());
         let senders = &mut self.counts().sent_until;
         if senders.len() >= SENDERS_MAX && !senders.contains_key(key.as_ref()) {
             return Err(busy());
         }
         let until = senders.entry(key.as_ref().to_vec()).or_insert(now);
+        // Each send moves `until` on by one interval, and it may run ahead of the clock by one burst.
         if *until > now + BURST.saturating_sub(interval) {
             let detail = format!("this visitor's token allows one message every {interval:?}");
             return Err(Problem::new(
@@ -177,6 +179,7 @@ impl Api {
                 "the body should be JSON such as {{\"subscribe\": [\"user:17:*\"]}}: {error}"
             ))
         })?;
+        // A token must not grant more than its issuer may do.
         if let Client::Limited(token) = call.client {
             for name in VisitorToken::parse_names(&subscribe)? {
                 token.require(Right::Hold, name.as_str())?;

@@ -107,6 +107,7 @@ impl Api {
         let mut told = None;
         loop {
             exchange.bytes.available().await;
+            // The first event needs no slot, so that the worker learns the id of its feed at once.
             if told.is_some() {
                 exchange.slots.available().await;
             }
@@ -127,9 +128,11 @@ impl Api {
             };
             let taken = self.next_jobs(consumer.as_mut(), &mut worker, options, describe);
             let Some(taken) = taken.await else {
+                // To an instance that is being stopped, the queue is empty.
                 return pending().await;
             };
             let (handoffs, jobs): (Vec<_>, Vec<_>) = taken?.into_iter().unzip();
+            // The feed records the jobs before they leave, so that a stop can requeue those that have not arrived.
             if !handoffs.iter().all(|handoff| feed.add(handoff)) {
                 return Ok(());
             }

@@ -29,6 +29,7 @@ pub(super) fn two_stores(survey: &Survey) -> Vec<Finding> {
 }
 
 pub(super) fn seats_claimed_twice(survey: &Survey) -> Vec<Finding> {
+    // Two stores claim the same seats, and have a finding with a remedy of its own.
     if !two_stores(survey).is_empty() {
         return Vec::new();
     }

@@ -179,6 +179,7 @@ pub(super) fn full_disks(survey: &Survey) -> Vec<Finding> {
             full_disk(keeper, "full, so kept messages are refused").critical_if(true)
         } else if keeper.room_bytes == 0 && keeper.bytes > 0 {
             full_disk(keeper, "full").critical_if(is_member)
+        // Room for a quarter of what is stored is a fifth of the whole.
         } else if keeper.room_bytes < keeper.bytes.div_ceil(4) {
             full_disk(keeper, "more than 80 % full")
         } else {
@@ -207,6 +208,7 @@ pub(super) fn slow_disks(survey: &Survey) -> Vec<Finding> {
         |keeper: &&Keeper| keeper.reason.is_none() && keeper.sync_ms < FAILING_SYNC_MS;
     let quick = answering(survey).filter(is_quick_enough).count();
     let describe = |keeper: &Keeper| {
+        // Without a majority of quick keepers, each commit waits for a slow one.
         let is_needed = keeper.sync_ms >= FAILING_SYNC_MS && 2 * quick <= usize::from(keeper.seats);
         let problem = format!(
             "The disk of keeper {} takes {:.1} s for a sync{}.",

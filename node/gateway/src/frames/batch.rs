@@ -43,6 +43,7 @@ impl Batch {
     }
 
     pub(crate) fn finish(self) -> Bytes {
+        // The length includes the list's two brackets.
         let length = (self.list.len() as u32 + 2).to_be_bytes();
         [&length[..], b"[", &self.list, b"]", &self.payloads]
             .concat()

@@ -75,6 +75,7 @@ impl Exchange {
     }
 
     pub(crate) fn describe(&self, program: &mut ConnectedProgram) {
+        // The activity may take other locks, so it runs after this one is released.
         let activity = lock(&self.activity).clone();
         if let Some(activity) = activity {
             activity(program);

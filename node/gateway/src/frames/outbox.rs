@@ -144,6 +144,7 @@ impl Outbox {
     }
 
     async fn send_one(&self, frame: &Frame) {
+        // A piece with a continuation needs the window however short it is, or a long body could pass in short pieces.
         if frame.content.len() <= SHORT_BYTES_MAX && !frame.has_more && !self.is_full() {
             return self.push(frame);
         }
@@ -159,6 +160,7 @@ impl Outbox {
         if !state.is_closed {
             frame.write(&mut state.frames);
             state.unpinged_bytes += window_bytes;
+            // This frame must not wait, and takes any unhurried ones along.
             state.due_at = None;
             self.filled.notify_one();
         }

@@ -45,6 +45,7 @@ impl Upload {
         let rest = stream::poll_fn(move |cx| {
             arrived.poll_recv(cx).map(|piece| {
                 let Some(Piece { bytes, is_last, .. }) = piece else {
+                    // The call was cancelled or refused, and its handler must not take the pieces so far for the whole body.
                     return (!is_complete).then(|| Err(io::ErrorKind::UnexpectedEof.into()));
                 };
                 is_complete = is_last;
@@ -72,9 +73,11 @@ impl Upload {
         if self.unread_bytes.fetch_add(length, Ordering::SeqCst) + length > WINDOW_BYTES {
             return Err(Problem::malformed("the body of a call exceeds its credit"));
         }
+        // Empty pieces cost no credit, and could fill the channel without bound.
         if length > 0 || !frame.has_more {
             let piece = Piece {
                 _memory: budget.reserve(length)?,
+                // A slice would keep the whole message in memory, which the budget does not count.
                 bytes: Bytes::copy_from_slice(&frame.content),
                 is_last: !frame.has_more,
             };

@@ -113,6 +113,7 @@ pub(crate) async fn read(
     bytes_max: usize,
     budget: &MemoryBudget,
 ) -> Result<(Bytes, Permit), Problem> {
+    // An unknown length compares as less, and is checked below as the body arrives.
     if body.length > Some(bytes_max as u64) {
         discard(body).await;
         return Err(Problem::too_large(bytes_max));
@@ -145,6 +146,7 @@ pub(crate) async fn read(
 
 /// Reads the rest of a body that is refused, for a moment: a proxy that cannot finish sending reports 502 instead of the refusal.
 pub(crate) async fn discard(mut body: Incoming) {
+    // Later calls must not wait for a body that goes nowhere.
     drop(body.take_turn());
     let reading = async { while let Some(Ok(_)) = next_chunk(&mut body).await {} };
     let _ = timeout(Duration::from_secs(2), reading).await;
@@ -174,6 +176,7 @@ pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>>
         },
         None => None,
     };
+    // Hyper checks the length of a request, but only this checks that of a call, on which a visitor's limit relies.
     match (&next, &mut body.length) {
         (Some(Ok(piece)), Some(left)) if piece.len() as u64 <= *left => *left -= piece.len() as u64,
         (Some(Ok(_)), Some(_)) | (None, Some(1..)) => {

@@ -32,6 +32,7 @@ impl<T: Clone> Rounds<T> {
         let begun_before = self.begun.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
         if let Some(round) = &*last {
+            // A round that has begun while this request waited for the lock is recent enough for it.
             if let Some(answer) = &round.answer
                 && self.begun.load(Ordering::SeqCst) > begun_before
             {
@@ -40,6 +41,7 @@ impl<T: Clone> Rounds<T> {
             sleep_until(round.began + INTERVAL).await;
         }
         self.begun.fetch_add(1, Ordering::SeqCst);
+        // The round is recorded before it is asked, so that a cancelled one counts towards the rate too.
         let round = last.insert(Round {
             began: Instant::now(),
             answer: None,

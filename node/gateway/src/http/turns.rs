@@ -68,6 +68,7 @@ impl Drop for Turn {
         if let Some((turns, key)) = self.0.take() {
             let waiting = &mut turns.lock().waiting;
             waiting.remove(&key);
+            // The successor checks for itself whether it is first, so waking it in vain is harmless.
             if let Some((_, Some(next))) = waiting.range(key..).next() {
                 next.wake_by_ref();
             }

@@ -56,6 +56,7 @@ impl Feeds {
     }
 
     pub(crate) fn prune(&self) {
+        // The call of an open feed holds a second reference.
         lock(&self.0).retain(|_, feed| feed.unfinished() > 0 || Arc::strong_count(feed) > 1);
     }
 }

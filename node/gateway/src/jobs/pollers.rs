@@ -39,6 +39,7 @@ impl Rate {
     /// Records the rate of a poll.
     fn record(&mut self, interval: Option<Duration>) {
         let now = Instant::now();
+        // A longer interval is a lower rate, and `None`, which means no limit, compares as the least.
         if interval >= self.interval || now >= self.until {
             self.interval = interval;
             self.until = now + RATE_TTL;
@@ -163,10 +164,12 @@ pub(crate) async fn serve(
             reader_until = Some(Instant::now() + READER_TIMEOUT);
         }
         let is_busy = jobs.count.load(Ordering::Relaxed) > 0;
+        // A worker does not poll while it runs a job, however long that takes.
         let has_reader = reader_until.is_some_and(|until| is_busy || Instant::now() < until);
         if has_reader {
             adopted.get_or_insert_with(|| part_readers.join());
         } else if let Some(mut adopted) = adopted.take() {
+            // Closing comes first, so that no job can arrive after the last one was taken out.
             adopted.close();
             unclaimed.extend(std::iter::from_fn(|| adopted.try_recv().ok()));
         }
@@ -184,7 +187,7 @@ pub(crate) async fn serve(
         let wanted: usize = waiting.iter().map(|poller| poller.wanted).sum();
         worker.at_once(running.saturating_add(u32::try_from(wanted).unwrap_or(u32::MAX)));
         let is_idle = waiting.is_empty() && running == 0;
-        // The next worker would begin with a job at once.
+        // The worker outlasts its interval, because a successor would know nothing of it and start a job at once.
         let idle_timeout = idle_timeout.max(rate.interval.unwrap_or_default().min(RATE_TTL));
         tokio::select! {
             biased;

@@ -53,8 +53,10 @@ impl Supervisor {
             let update = tokio::select! {
                 biased;
                 () = &mut overdue, if self.time_limit.is_some() => return Some((job, Stop::Overdue(limit))),
+                // Updates come before ends, so that a heartbeat that was sent before an end has set `is_received`.
                 update = self.updates.recv() => update.unwrap_or(JobUpdate::Requeue),
                 Some(end) = self.ends.recv() => {
+                    // The worker has begun this job, so it must not be requeued if it may run only once.
                     if is_received && matches!(end.outcome, AttemptOutcome::Interrupted { .. }) {
                         job.interrupt();
                         // The worker may have disconnected.
@@ -64,6 +66,7 @@ impl Supervisor {
                     }
                     return None;
                 }
+                // A heartbeat proves that the response has arrived, whatever the worker repeats later.
                 () = self.take.repeated(), if !is_received => JobUpdate::Requeue,
                 () = job.cancelled() => return Some((job, Stop::Cancelled)),
                 () = abandoned(&mut self.is_abandoned) => return Some((job, Stop::Abandoned)),
@@ -105,6 +108,7 @@ impl Supervisor {
                 return self.finish(job, end).await;
             }
         }
+        // An end that comes from here on is refused at once, and does not wait for the outcome below.
         drop(self.ends);
         let outcome = match cause {
             Stop::Cancelled => return job.give_back(),
@@ -139,6 +143,7 @@ impl Supervisor {
                 Some(repeat) = self.ends.recv() => if answer.is_closed() {
                     answer = repeat.answer;
                 },
+                // Heartbeats would otherwise fill their channel, and block their requests.
                 Some(_) = self.updates.recv() => {}
             }
         }

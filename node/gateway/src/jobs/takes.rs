@@ -59,7 +59,7 @@ impl Take {
 impl Drop for Identified {
     fn drop(&mut self) {
         let mut takes = self.takes.lock();
-        // Otherwise the entry is that of the repeat.
+        // This fails if a repeat has replaced the sender, and the entry then belongs to that repeat.
         if self.latest.has_changed().is_ok() {
             takes.remove(&self.key);
         }

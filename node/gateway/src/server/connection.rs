@@ -83,6 +83,7 @@ impl Connection {
                 Box::pin(self.serve_frames(session, entry)).await;
             }
         };
+        // The buffer exceeds the limit on headers, so that `authenticate` gets to refuse them with an explanation.
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.header_timeout())
@@ -94,6 +95,7 @@ impl Connection {
         let served = async move { drop(served.await) };
         tokio::select! {
             biased;
+            // Hyper is done with the connection after an upgrade to WebSocket, while the session goes on.
             _ = join(served, sessions) => {}
             // A stream must not outlive the token with which it was opened.
             () = self.guard.tokens.withdrawn(|| self.last_grant().clone()) => {}
@@ -169,6 +171,7 @@ impl Connection {
             origins::allow_request(&parts.headers, response.headers_mut());
             return Ok(response);
         }
+        // An unknown path is reported only after the client has been authenticated.
         let resolved = resolve(parts);
         let route = resolved.as_ref().ok().map(|resolved| resolved.route);
         if self.is_beyond_limit && !route.is_some_and(|route| route.is_for_monitoring) {
@@ -226,6 +229,7 @@ impl Connection {
             }
             (Scope::Instance, Client::Instance(tenant)) => Some(&**tenant),
             (_, Client::Visitor(_)) => None,
+            // An instance that does not send its own token is recognized by the process that owns the client's socket.
             (Scope::Instance, _) if self.server.ip().to_canonical().is_loopback() => {
                 let find = || tenants.by_connection(self.client, self.server);
                 self.owner.get_or_try_init(find).await?.as_ref()
@@ -285,6 +289,7 @@ impl Connection {
             return Ok(Client::Visitor(trust.check_visitor_token(token)?));
         }
         let grant = self.guard.check_token(token)?;
+        // `serve` closes the connection when this token is withdrawn.
         self.last_grant().clone_from(&grant);
         Ok((grant.and_then(|grant| grant.limited)).map_or(Client::Other, Client::Limited))
     }

@@ -154,6 +154,7 @@ impl<'a> Session<'a> {
             () = caller.expired() => Err(VisitorTokenError::Expired.into()),
             never = heartbeats => never,
             never = hellos => never,
+            // The first message may have further frames behind its hello.
             served = calls.serve(first, inputs) => served,
         }
     }
@@ -215,6 +216,7 @@ impl Calls<'_> {
             };
             let mut next = pin!(next);
             let input = poll_fn(|cx| {
+                // The calls run while this waits, also when the outbox is full and no frame is read.
                 self.run_calls(cx);
                 next.as_mut().poll(cx)
             });
@@ -261,7 +263,7 @@ impl Calls<'_> {
                 {
                     match upload.push(&frame, &self.caller.payload_budget) {
                         Ok(upload) => call.upload = upload,
-                        // A long multicast is sent as it comes.
+                        // A long multicast is streamed, so its beginning may already have left.
                         Err(problem) => self.refuse(id, &problem.may_have_arrived(true)),
                     }
                 }
@@ -385,6 +387,7 @@ impl Caller<'_> {
                 "this connection has {calls_max} open calls"
             )));
         }
+        // A program's short calls may use the whole budget, so that its renewals pass when payloads have filled their share.
         if is_visitor || bytes > CALL_BYTES {
             self.payload_budget.reserve(CALL_BYTES + bytes)
         } else {
@@ -421,7 +424,7 @@ impl Caller<'_> {
             let frame = Frame::new(Kind::Response, exchange.id, head);
             return exchange.outbox.push_unhurried(&frame);
         }
-        // The client decides how many responses wait for it.
+        // A client that reads slowly makes its responses wait here, so the long ones count against the budget.
         let length = response.body().size_hint().lower() as usize;
         match (length > CALL_BYTES)
             .then(|| self.payload_budget.reserve(length))
@@ -448,7 +451,7 @@ impl Caller<'_> {
         handoffs: &mut Vec<Handoff>,
     ) -> ApiResult {
         let connection = self.session.connection;
-        // The rights of any other token can change.
+        // A visitor's rights are signed into its token. Those of any other token can change, so they are looked up for each call.
         let client = match &self.client {
             visitor @ Client::Visitor(_) => visitor,
             _ => &connection.identify(self.session.token.as_deref())?,
@@ -476,6 +479,7 @@ async fn send_events(exchange: &Exchange, body: Body) {
     loop {
         exchange.bytes.available().await;
         match batches.next().await {
+            // The session sends heartbeats of its own.
             Some(Ok(batch)) if batch == KEEP_ALIVE => {}
             Some(Ok(batch)) => exchange.send_batch(batch).await,
             _ => return send_response(exchange, crate::api::no_content()).await,
@@ -485,6 +489,7 @@ async fn send_events(exchange: &Exchange, body: Body) {
 
 async fn send_response(Exchange { id, outbox, .. }: &Exchange, response: Response<Body>) {
     let (mut parts, mut body) = response.into_parts();
+    // A response ends only its call, and never the connection.
     parts.headers.remove(CONNECTION);
     let mut head = Some(response_head(parts.status, &parts.headers));
     loop {
@@ -497,6 +502,7 @@ async fn send_response(Exchange { id, outbox, .. }: &Exchange, response: Respons
         let has_more = piece.is_some() && !body.is_end_stream();
         let mut content = piece.unwrap_or_default();
         if let Some(mut head) = head.take() {
+            // The body begins in the frame of the head, so that a short response is one frame.
             let room = CONTENT_BYTES_MAX.saturating_sub(head.len());
             head.extend_from_slice(&content.split_to(room.min(content.len())));
             let has_more = has_more || !content.is_empty();

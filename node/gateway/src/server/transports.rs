@@ -90,6 +90,7 @@ impl Connection {
         opening: mpsc::Sender<Opened>,
     ) -> ApiResult {
         self.guard.check_origin(&parts.headers)?;
+        // A proxy may reuse a connection whose last request had a visitor's token. That token's expiry must not close it.
         self.expires_at.send_replace(None);
         let outbox = Arc::new(Outbox::new());
         let (transport, response) = match parts.method {
@@ -149,6 +150,7 @@ impl Connection {
                 let inputs = stream::poll_fn(|cx| messages.poll_recv(cx)).map(Input::Message);
                 tokio::select! {
                     biased;
+                    // Hyper drops the response's body when the client disconnects.
                     _ = ended => {}
                     () = session("http").run(inputs) => {}
                 }
@@ -173,6 +175,7 @@ impl Sessions {
     /// Begins a session over HTTP, which gets its messages from later POSTs.
     fn stream(self: &Arc<Self>, outbox: &Arc<Outbox>) -> (Transport, Response<Body>) {
         let (posts, messages) = mpsc::channel(1);
+        // The key stands in for a token, and one id has only 52 random bits.
         let key = format!("{:x}{:x}{:x}", next_id(), next_id(), next_id());
         let key = HeaderValue::try_from(key).expect("hex digits are valid in a header");
         let response = Response::builder()
@@ -252,6 +255,7 @@ fn upgrade(parts: &mut Parts) -> Result<(Transport, Response<Body>), Problem> {
 }
 
 async fn serve_websocket(session: Session<'_>, upgraded: Upgraded) {
+    // The outbox has already gathered the frames, so the WebSocket needs no write buffer.
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
         .write_buffer_size(0)

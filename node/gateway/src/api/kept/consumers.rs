@@ -202,13 +202,14 @@ impl ConsumerTake {
         while self.presence.is_some() {
             sleep(CHECK_IN_EVERY).await;
             // While the keepers are away, the take goes on waiting for a job.
-            // The task of every job has this future, and few jobs last long enough to need its largest part.
+            // The request is boxed, because this future is part of every job's task, and few jobs last until a check-in.
             let _ = Box::pin(self.request()).await;
         }
     }
 
     /// Counts as a live worker, and checks in, for as long as a job of this take runs.
     pub(crate) async fn keep_alive(mut self) -> Infallible {
+        // `displaced` may give up the take's own presence, but the job is still running.
         let _presence = self.presence.clone();
         self.displaced().await;
         pending().await
@@ -241,6 +242,7 @@ impl ConsumerTake {
             let reason = "no leader has answered in time".to_owned();
             return Err(KeptError::Unavailable { reason });
         };
+        // Another take may have asked while this one waited for its turn.
         if self.enter_if_fresh() {
             return Ok(());
         }
@@ -289,6 +291,7 @@ impl Consumers {
         if let Some(consumer) = lock(&self.0).get(&(role, name.to_owned()))
             && let Some(unnamed) = lock(&consumer.workers).get_mut(&None)
         {
+            // Each take and each running job holds a reference.
             unnamed.retain(|own| Arc::strong_count(own) > 1);
         }
     }

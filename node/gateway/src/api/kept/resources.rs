@@ -50,6 +50,7 @@ impl Api {
         let (after, limit) = call.query.page()?;
         let list = async {
             let Some(role) = call.query.text("role") else {
+                // The extra role shows whether there is a next page.
                 return self
                     .node
                     .kept_roles_after(after, limit.saturating_add(1))
@@ -255,6 +256,7 @@ impl Api {
         let (kept, _caller) = self.kept_of(&call)?;
         let name = &*call.names[1];
         self.reach_keepers(&kept, PATIENCE).await?;
+        // The cache is cleared even after an error, because the keepers may have made the change.
         let existed = kept.forget(name).await;
         self.kept.consumers.forget(call.role()?, name);
         existed?.then(no_content).ok_or_else(|| no_consumer(&call))

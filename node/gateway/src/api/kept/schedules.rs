@@ -90,6 +90,7 @@ impl Api {
         schedule.check()?;
         let former = self.find_schedule(call.client, &call.names[0]).await?;
         let schedule = match call.client {
+            // The change fails if the schedule has moved to another queue since its rights were checked.
             Client::Limited(_) => schedule.only_for(former.map_or(queue, |former| former.queue)),
             _ => schedule,
         };
@@ -116,7 +117,7 @@ impl Api {
 
     pub(crate) async fn remove_schedule(&self, call: Call<'_>) -> ApiResult {
         let _caller = self.admit_kept(&call)?;
-        // It has just existed, so it is gone whether this request or its repetition has removed it.
+        // The schedule existed a moment ago, so this succeeds even if the keepers answer that it is already gone.
         self.schedule_of(&call).await?.remove().await?;
         Ok(no_content())
     }

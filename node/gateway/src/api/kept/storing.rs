@@ -168,7 +168,7 @@ impl Storing {
         if !self.wants_ack {
             return Ok(stored);
         }
-        // The message is stored, so no outcome is an error of the request.
+        // The message is stored, so the request succeeds whatever the outcome.
         stored.outcome = Some(match timeout(left(), receipt.taken()).await {
             Err(_) => WAITING,
             Ok(Ok(())) => "taken",
@@ -198,6 +198,7 @@ impl Api {
         let (payload, permit) = body::read(body, KEPT_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         let storing = Storing::begin(self, role, &options, query).await?;
+        // The turn is taken after all other waits, so that no later call can overtake this one before it is sent.
         turn.take().await;
         let stored = storing.store(payload, headers, options, permit).await?;
         if stored.outcome == Some(WAITING) {
@@ -227,6 +228,7 @@ impl Api {
         turn.take().await;
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
         let job = job.keep(time_to_live).options(options.keep.clone());
+        // With `wait`, the timeout limits the job itself. Without it, it limits only how long this request waits.
         let ticket = job
             .done_within(options.timeout.filter(|_| submission.wait.is_some()))
             .timeout(limit.saturating_sub(began.elapsed()))
@@ -251,6 +253,7 @@ impl Api {
             let status = timeout(PATIENCE, ticket.job_status()).await;
             status.ok().and_then(Result::ok)
         } else {
+            // The state of a job that was just stored is known without asking the keepers.
             let due_in = options.keep.delay.filter(|delay| !delay.is_zero());
             let mut status =
                 JobStatus::of(due_in.map_or(JobPhase::Waiting, |_| JobPhase::Scheduled));
@@ -296,6 +299,7 @@ impl Api {
             return ended;
         }
         let status = self.ask_keepers(PATIENCE, ticket.job_status()).await?;
+        // The job may have ended between the wait and the question for its status.
         if status.phase.has_ended()
             && let Some(done) = self.ask_keepers(PATIENCE, ticket.try_result()).await?
         {
@@ -319,6 +323,7 @@ impl Api {
         use KeptError::{Dead, Expired, ResultDropped};
         let _caller = self.admit_caller()?;
         let ticket = self.node.ticket(id);
+        // Reading first tells an unknown ticket, or absent keepers, from a job that has merely ended.
         match self.ask_keepers(PATIENCE, ticket.try_result()).await {
             Ok(_) | Err(Dead { .. } | Expired | ResultDropped) => {
                 Ok(cancelled(ticket.cancel().await?))
