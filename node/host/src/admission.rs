@@ -128,6 +128,7 @@ impl Admissions {
         let mut runs = programs
             .iter()
             .flat_map(|(name, program)| program.runs().map(move |run| (name, run)));
+        // Descent comes first, because a process cannot forge it as it can its environment.
         let run = runs.clone().find(|(_, run)| lineage.descends_from(run));
         let run = run.or_else(|| runs.find(|(_, run)| lineage.names(run) && is_own(run)));
         let may = match run {

@@ -340,7 +340,7 @@ impl Daemon {
         ));
         supervisor.tasks.spawn(server.run());
         loop {
-            // A step takes as long as there are instances and members, so one follows all that has happened meanwhile.
+            // A step costs time for each instance and member, so all pending events and inputs share one.
             for _ in 0..INPUTS_MAX {
                 match (
                     mesh_events.next().now_or_never().flatten(),
@@ -378,6 +378,7 @@ impl Daemon {
                         program.is_shutting_down = true;
                     }
                 }
+                // These two only wake the loop: `reconcile` reaps the children and collects the results.
                 _ = self.children.recv() => {}
                 () = supervisor.background.finished() => {}
                 event = mesh_events.next() => match event {
@@ -388,7 +389,7 @@ impl Daemon {
                 () = sleep(supervisor.tick_interval()) => {}
             }
         }
-        // The next daemon finds the instances all the same.
+        // If the disk hangs, the next daemon still finds the instances by their guardians.
         let _ = timeout(SAVED_WITHIN, supervisor.finish_saving()).await;
     }
 }
@@ -453,6 +454,7 @@ impl Supervisor {
                 configured.contains_key(name) || !program.is_inactive() || program.is_saving()
             });
         }
+        // The set keeps each finished task until it is joined.
         while self.tasks.try_join_next().is_some() {}
         for probe in probes {
             self.tasks
@@ -510,6 +512,7 @@ impl Supervisor {
 
     fn on_input(&mut self, input: Input) {
         match input {
+            // Each message is checked, because a reload may have removed the user since it connected.
             Input::Connected(peer) | Input::Message(peer, _)
                 if !self.admissions.admits(peer.uid, &self.programs) =>
             {

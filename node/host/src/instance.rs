@@ -193,7 +193,7 @@ impl Instance {
             let how = "it ended with an unknown status, because it was started before the daemon restarted";
             self.on_main_exited(now, program, how.to_owned(), processes);
         } else if self.run.guardian.is_some() && !is_guarded && !self.run.is_stopping {
-            // Its output has no reader.
+            // Without its guardian, nothing reads the program's output, so the instance is replaced.
             self.failure = Some("its guardian process was killed".to_owned());
             self.run.is_stopping = true;
         }
@@ -231,6 +231,7 @@ impl Instance {
         why: String,
         processes: &Processes,
     ) {
+        // It has printed nothing, and the end of the log must not be shown as its output.
         self.output = Some(String::new());
         self.on_main_exited(now, program, why, processes);
     }
@@ -256,6 +257,7 @@ impl Instance {
             Phase::Killed => now,
             Phase::Starting { .. } | Phase::Ready { .. } => now + program.stop_within,
         };
+        // An exit that the daemon has not asked for is a failure, even with code 0.
         if !std::mem::replace(&mut self.run.is_stopping, true) {
             let mut members = self.run.members(processes).into_iter();
             let has_leftovers = members.any(|stat| Some(stat.process) != self.run.process);
@@ -334,6 +336,7 @@ impl Instance {
         processes: &Processes,
     ) -> Option<Probe> {
         let has_left = !self.draining.iter().any(|id| attached.contains_key(id));
+        // The long deadline of an idle stop holds only while that is its sole reason, and a node is still at work.
         if let Phase::Draining { until } = &mut self.phase
             && (!self.is_scaling_down || has_left)
         {
@@ -456,7 +459,7 @@ impl Instance {
             Err(error) => {
                 checks.last_error = error;
                 checks.failures += 1;
-                // It may not have arrived.
+                // The check may not have arrived, and must not be subtracted from later deliveries.
                 checks.unreported = 0;
                 checks.due = Some(now + check.every.min(CHECK_RETRY_DELAY));
             }

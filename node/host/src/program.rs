@@ -273,11 +273,13 @@ impl Supervised {
         self.autoscale(cx);
         self.advance_instances(cx, is_needed);
         self.rotate_unguarded_logs();
+        // Without its stored state the right version is unknown, so instances may be stopped but none is started.
         if self.state_problem.is_some() {
             let is_done = self.runs().all(|run| run.instance <= self.count());
             return self.finish_step(cx, is_done);
         }
         let prepared = self.poll_preparation();
+        // `reconcile_instance` sets `waiting` again if it still applies, and the wait then keeps its original start.
         let waited_since = self.waiting.take().map(|(since, _)| since);
         let mut is_done = true;
         for number in 1..=self.count() {
@@ -291,6 +293,7 @@ impl Supervised {
                 self.fail_change(cx, &why);
             }
         }
+        // Surplus instances have to exit before the desired state is reached.
         is_done &= self.instances.len() == self.count() as usize;
         self.finish_step(cx, is_done);
     }
@@ -385,6 +388,7 @@ impl Supervised {
             let is_announced = instance
                 .idle_announced_at
                 .is_none_or(|since| since + IDLE_STOP_NOTICE <= cx.now);
+            // The last instances stay while a program that depends on them is still being stopped.
             if instance.run.is_stopping || is_surplus && is_announced && !(is_needed && count == 0)
             {
                 instance.stop(cx.now, program, cx.attached);
@@ -419,6 +423,7 @@ impl Supervised {
     ) -> bool {
         let launch = self.launch();
         let overlaps = self.starts_first();
+        // The first instance tries the version for all: the others are replaced only when it is done.
         let probation = self
             .change
             .as_ref()
@@ -508,6 +513,7 @@ impl Supervised {
                 until: cx.now + delay,
             },
         );
+        // The failure of an outdated or surplus instance says nothing about the change.
         if number <= self.count() && instance.run.launch == self.launch() {
             self.fail_change(cx, &exit.to_string());
         }
@@ -601,7 +607,9 @@ impl Supervised {
 
 impl Release {
     fn current(&self) -> &Version {
-        self.versions.last().expect("a release has a version")
+        self.versions
+            .last()
+            .expect("a release always keeps at least one version")
     }
 }
 

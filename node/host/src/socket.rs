@@ -38,6 +38,7 @@ pub(crate) struct Peer {
 /// Binds the socket, replacing a stale one.
 pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
     let shown = path.display();
+    // A socket's file outlives its daemon, so only a connection tells whether it is stale.
     if UnixStream::connect(path).await.is_ok() {
         return Err(format!(
             "another daemon runs at {shown}: stop it, or name another socket with `attach`"
@@ -140,6 +141,7 @@ pub(crate) async fn serve(
             by_process.entry(pid).or_default().clone(),
             by_user.entry(uid).or_default().clone(),
         ];
+        // One reference is the map's own.
         let [of_process, of_user] = counts.each_ref().map(|count| Arc::strong_count(count) - 1);
         if pid != 0 && of_process > CONNECTIONS_PER_PROCESS_MAX
             || of_user > CONNECTIONS_PER_USER_MAX
@@ -147,6 +149,7 @@ pub(crate) async fn serve(
             let refusal = ToProcess::Refused(
                 "this process or its user has too many connections to the daemon".to_owned(),
             );
+            // One write that cannot block is all that a refused client gets, so it cannot hold up this loop.
             let _ = stream
                 .into_std()
                 .map(|stream| io::Write::write(&mut &stream, refusal.encode().as_bytes()));
@@ -198,6 +201,7 @@ async fn serve_connection(
             biased;
             Some(message) = outbox.recv() => {
                 timeout(IO_TIMEOUT, stream.write_all(message.encode().as_bytes())).await??;
+                // A refusal, or the answer to a command, is the last message of its connection.
                 if matches!(message, ToProcess::Refused(_) | ToProcess::Control(_)) {
                     return Ok(());
                 }

@@ -67,6 +67,7 @@ impl Configuration {
         let mut opened = BTreeMap::new();
         for (name, program) in &settings.programs {
             if !loaded.contains(name) {
+                // It is opened without instances, so that `apply` finds a difference and starts it as a change.
                 let program = program.without_instances();
                 let table = ProcessTable::read();
                 let supervised =
@@ -94,7 +95,7 @@ impl Supervisor {
                 .reloads
                 .waiting
                 .pop_front()
-                .expect("files are read for a reload");
+                .expect("a reload stays in `waiting` while its files are read");
             self.reload(keys, configuration, reply);
         }
         if self.reloads.reading.is_none() && !self.reloads.waiting.is_empty() {
@@ -150,6 +151,7 @@ impl Supervisor {
         &mut self,
         configuration: Configuration,
     ) -> Result<Vec<oneshot::Receiver<Response>>, String> {
+        // This is the last point of failure, so a refused configuration changes nothing.
         if let Some(why) = self.programs.values().find_map(Supervised::why_busy) {
             return Err(why);
         }

@@ -40,7 +40,7 @@ impl Supervisor {
             let response = response
                 .await
                 .unwrap_or_else(|_| Err("the program has been removed".to_owned()));
-            let json = serde_json::to_string(&response).expect("an answer is plain data");
+            let json = serde_json::to_string(&response).expect("an answer's maps have string keys");
             // A change goes on if its command is interrupted.
             let _ = to_process.send(ToProcess::Control(json)).await;
         });
@@ -60,7 +60,7 @@ impl Supervisor {
                 Question::FailedNodes => Ok(hooks.failed_nodes()),
                 Question::Findings => Ok(vec![hooks.findings().await]),
             };
-            let json = serde_json::to_string(&answer).expect("an answer is plain data");
+            let json = serde_json::to_string(&answer).expect("an answer's maps have string keys");
             // The command may have gone.
             let _ = to_process.send(ToProcess::Control(json)).await;
         });
@@ -101,6 +101,7 @@ impl Supervisor {
             return drop(reply.send(Err(refusal)));
         }
         let mut files = program.change_files(&action);
+        // These read no files, so they begin even while the disk hangs.
         if matches!(action, Action::Stop | Action::Revert) {
             return program.begin_change(action, &files, reply);
         }

@@ -67,12 +67,14 @@ impl Log {
     pub(super) fn close(mut self) {
         self.note_drops();
         drop(self.pieces);
+        // This ends when the thread has emptied the queue and exited.
         self.written.iter().for_each(drop);
     }
 
     fn has_room(&mut self) -> bool {
         loop {
             let is_full = self.waiting_bytes >= WAITING_BYTES_MAX;
+            // Only the first piece waits for a stalled disk. Later ones are dropped at once until there is room.
             let written = if is_full && self.dropped_bytes == 0 {
                 self.written.recv_timeout(STALLED_AFTER).ok()
             } else {

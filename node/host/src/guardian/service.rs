@@ -138,7 +138,7 @@ impl Service {
 impl GuardianHandle {
     /// Makes [`poll_status`](Self::poll_status) non-blocking.
     pub(crate) fn set_nonblocking(&self) {
-        // It is an open pipe.
+        // This cannot fail on an open pipe.
         let _ = fcntl(self.reports.get_ref(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK));
     }
 
@@ -210,6 +210,7 @@ pub(super) fn run() -> ExitCode {
             });
             report(&Report::Ended(wait_for(main)));
             wake(daemon);
+            // The guardian is a subreaper, so it has no child only when every descendant has ended.
             while waitpid(None, None) != Err(Errno::ECHILD) {}
             // The channel closes when the log is written.
             while let Ok(tail) = tail.recv_timeout(OUTPUT_TIMEOUT) {
@@ -271,7 +272,7 @@ fn detach() {
         .into_iter()
         .filter(|descriptor| *descriptor > io::stderr().as_raw_fd())
     {
-        // One of them was the directory's own.
+        // One of them belonged to the listing above, and is already closed.
         let _ = unistd::close(descriptor);
     }
     // A handler stays when its runtime is gone. It protects the guardian, and the program starts with the default.
@@ -373,6 +374,7 @@ impl Service {
             Purpose::Check { .. } => &[],
         };
         for cgroup in cgroups {
+            // The guardian enters for a moment, so that the program is in its cgroups from its first instruction.
             cgroup::enter(cgroup);
         }
         let child = as_user(other.as_ref(), || {

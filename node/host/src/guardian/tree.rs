@@ -84,6 +84,7 @@ impl Stat {
     fn parse(pid: i32, stat: &str) -> Option<Self> {
         // The name before the fields is in brackets, and may hold any bytes.
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        // Index 0 is the state, field 3 in proc(5). Then 11 to 14 are the CPU times, 17 is the number of threads, and 30 is the mask of ignored signals.
         let start_time = fields.get(19)?.parse().ok()?;
         let ignored = fields.get(30)?.parse::<u64>().ok()?;
         let ticks = fields

@@ -73,6 +73,7 @@ pub fn run_if_asked() -> Option<ExitCode> {
 /// Becomes the command, which dies with its guardian.
 fn exec(guardian: Pid, args: &[OsString]) -> ExitCode {
     system::current().die_with_parent();
+    // A guardian that ended before the call above causes no signal, so the parent is checked afterwards.
     let Some((program, arguments)) = args.split_first().filter(|_| getppid() == guardian) else {
         return ExitCode::FAILURE;
     };
@@ -238,6 +239,7 @@ impl GuardedTree {
     fn reap(&mut self) -> bool {
         loop {
             let (child, status) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                // A raw wait status has the exit code in its second byte, and the signal in its first.
                 Ok(WaitStatus::Exited(child, code)) => (child, code << 8),
                 Ok(WaitStatus::Signaled(child, signal, _)) => (child, signal as i32),
                 Err(Errno::ECHILD) if self.processes.has_orphans() => break,

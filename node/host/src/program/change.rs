@@ -114,6 +114,7 @@ impl Supervised {
         files: &ChangeFiles,
         reply: oneshot::Sender<Response>,
     ) {
+        // The daemon has checked this before, but other commands may have run while the files were read.
         if let Some(refusal) = self.refusal(&action) {
             return drop(reply.send(Err(refusal)));
         }
@@ -127,6 +128,7 @@ impl Supervised {
             );
             return drop(reply.send(Err(why)));
         }
+        // Only a stop gets here while another change is under way.
         self.cancel_change("was stopped by another command");
         let cause = match action {
             Action::Start | Action::Stop | Action::Restart => Cause::SameVersion,
@@ -142,6 +144,7 @@ impl Supervised {
             Action::Start => self.refresh_paths(files),
             Action::Restart => {
                 self.refresh_paths(files);
+                // The generation is part of each launch, so this makes all running instances outdated.
                 self.desired.release.generation += 1;
                 self.add_new_build(files);
             }
@@ -328,6 +331,7 @@ impl Supervised {
             None if rolls_back => {
                 let tried = std::mem::replace(&mut self.desired, change.previous.clone());
                 if change.cause == Cause::Configuration {
+                    // The file still has these settings, and the next daemon must not try them again by itself.
                     self.rejected = Some(tried.program);
                 }
                 change.failure = Some(why.to_owned());

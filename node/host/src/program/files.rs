@@ -97,7 +97,7 @@ impl StartBasis {
                 return Ok(StartFiles::Moved(program.resolved));
             }
         }
-        // Without the directory it has no log.
+        // If this fails, the instance starts all the same, without a log.
         let _ = create_public(&store.0);
         let numbers = 1..=self.program.instances_max();
         let user = self

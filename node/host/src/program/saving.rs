@@ -49,6 +49,7 @@ impl Supervised {
 
     /// Takes the outcome of the last write, and begins the next one if the state has changed.
     pub(crate) fn save(&mut self, background: &Background, events: &mut Vec<Event>) {
+        // A state that cannot be read is never overwritten, so that the operator can still repair it.
         if self.state_problem.is_some() {
             let refusal = self
                 .start_refusal()
@@ -63,7 +64,7 @@ impl Supervised {
             return;
         }
         let has_commits = !self.saver.commits.is_empty();
-        // A later change prunes when it is complete.
+        // A change that is under way, or whose files are being copied, may need any copy. It prunes when it is complete.
         let is_quiet = self.change.is_none() && Arc::strong_count(&self.reservations) == 1;
         let kept = (has_commits && is_quiet).then(|| self.forget_unused_versions());
         let state = self.saved_state();
@@ -72,6 +73,7 @@ impl Supervised {
             self.saver.problem = None;
         }
         let is_pausing = self.saver.retry_at.is_some_and(|at| Instant::now() < at);
+        // A command that waits for its answer skips the pause after a failed write.
         if !has_commits && (is_saved || is_pausing) {
             return;
         }
@@ -83,6 +85,7 @@ impl Supervised {
             if let Some(state) = changed {
                 store.save(&state).map_err(|error| error.to_string())?;
             }
+            // Copies are deleted only after the state on disk has stopped naming them.
             for copy in unused.unwrap_or_default() {
                 // If this fails, the next change tries again.
                 let _ = fs::remove_dir_all(copy);
@@ -123,6 +126,7 @@ impl Supervised {
             None => self.saver.saved = Some(write.state),
             Some(why) => {
                 self.saver.retry_at = Some(Instant::now() + RETRY_AFTER);
+                // The write is retried several times a second, so only the first failure is logged.
                 if !has_failed_before {
                     events.push(Event::Warning(why.clone()));
                 }

@@ -115,7 +115,9 @@ impl Supervised {
         this.is_meshed = saved.is_meshed;
         this.originals = saved.originals;
         this.desired.release = release;
+        // Adoption compares the processes with the stored settings. Those from the file are applied afterwards, as a change.
         this.configure(good.clone().unwrap_or_else(|| program.clone()));
+        // After a reboot the stored processes are gone, and their ids may belong to others.
         this.adopt(
             if boot == process::boot_id() {
                 runs
@@ -185,7 +187,7 @@ impl Supervised {
             let unknown = || Run {
                 mark: mark.clone(),
                 instance: instance.parse().unwrap_or(1),
-                // One that runs anything else is replaced.
+                // No release has version 0, so an instance that runs anything else counts as outdated and is replaced.
                 launch: Launch {
                     version: if launch.fingerprint() == *fingerprint {
                         launch.version
@@ -199,6 +201,7 @@ impl Supervised {
             };
             let run = stored.map_or_else(unknown, |index| runs.remove(index));
             let children = table.children(guardian.pid).iter().map(|stat| stat.process);
+            // A guardian also inherits orphans, so the main process is its oldest child.
             let process = children.min_by_key(|child| (child.start_time, child.pid));
             runs.push(Run {
                 guardian: Some(guardian),
@@ -289,6 +292,7 @@ impl Supervised {
         number: u32,
         prepared: Option<&Prepared>,
     ) {
+        // The desired state may have changed while the files were read, and then they are read again.
         let Some(prepared) = prepared.filter(|prepared| prepared.basis == self.start_basis())
         else {
             return self.prepare(cx.background);
@@ -326,6 +330,7 @@ impl Supervised {
         };
         let mut cgroups = self.limit(&run, cx.events);
         cgroups.extend(run.cgroup.clone());
+        // The gateway has to know the instance before the process can send its first request.
         cx.tenants.update(&run);
         let spawned = file.and_then(|file| self.spawn(cx, &run, file, cgroups));
         let mut instance = Instance::new(run, false, cx.now);
@@ -336,6 +341,7 @@ impl Supervised {
                 self.instances.push(instance);
             }
             Err(why) => {
+                // It takes the path of any instance that has failed, with its back-off and the rollback of a change.
                 instance.failure = Some(why);
                 self.instances.push(instance);
                 self.on_exited(cx, self.instances.len() - 1);

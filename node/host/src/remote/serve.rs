@@ -156,6 +156,7 @@ impl Server {
                 }
                 self.report(from, &parsed.request, &verified).await;
                 verified?;
+                // A challenge serves one order, so that a signed order cannot be replayed.
                 self.challenge = None;
                 let request = parsed.request.clone();
                 let begun = self.begin_upload(from, parsed, Vec::new()).await;
@@ -256,6 +257,7 @@ impl Server {
         }
         self.uploads_begun += 1;
         let directory = self.directory.join(self.uploads_begun.to_string());
+        // Only the last component counts, so that no name leads out of the directory.
         let name = Path::new(&header.name).file_name();
         let path = TempFile(directory.join(name.unwrap_or("program".as_ref())));
         fs::DirBuilder::new()
@@ -265,6 +267,7 @@ impl Server {
             .await
             .map_err(write_failed)?;
         let file = File::create(&path.0).await.map_err(write_failed)?;
+        // The mask removes the set-user-id and set-group-id bits, and the daemon can always read the file.
         let mode = header.mode.unwrap_or(0o755) & 0o777 | 0o600;
         file.set_permissions(Permissions::from_mode(mode))
             .await
@@ -293,12 +296,14 @@ impl Server {
     }
 
     async fn receive_piece(&mut self, from: NodeId, piece: &[u8]) -> Result<Outcome, String> {
+        // The upload is put back only if more is expected, so any error discards it with its files.
         let upload = self.uploads.remove(&from);
         let mut upload = upload.ok_or("the daemon expects no file from this node")?;
         upload.bytes += piece.len() as u64;
         if upload.bytes > upload.header.bytes {
             return Err(NOT_AS_SIGNED.to_owned());
         }
+        // An empty piece marks the end of the file.
         if !piece.is_empty() {
             upload.file.write_all(piece).await.map_err(write_failed)?;
             upload.digest.update(piece);
@@ -309,6 +314,7 @@ impl Server {
         if HEXLOWER.encode(upload.digest.finish().as_ref()) != upload.header.sha256 {
             return Err(NOT_AS_SIGNED.to_owned());
         }
+        // Tokio writes in the background, and only this waits for the last piece and reports its error.
         upload.file.flush().await.map_err(write_failed)?;
         self.begin_upload(from, upload.order, upload.paths).await
     }
@@ -346,6 +352,7 @@ async fn forward(
     let _ = inputs.send(Input::Request(request, reply)).await;
     tokio::spawn(async move {
         let response = response.await;
+        // The files have to stay until the daemon has copied them into its store.
         drop(files);
         let response = response.unwrap_or_else(|_| Err("the daemon has ended".to_owned()));
         respond(responder, &response.map(RemoteResponse::Programs));
@@ -353,7 +360,7 @@ async fn forward(
 }
 
 fn respond(responder: Responder, response: &Result<RemoteResponse, String>) {
-    let json = serde_json::to_vec(response).expect("an answer is plain data");
+    let json = serde_json::to_vec(response).expect("an answer's maps have string keys");
     // A change goes on if its command is interrupted.
     let _ = responder.send_reply(json);
 }

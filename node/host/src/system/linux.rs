@@ -40,11 +40,13 @@ impl System for Linux {
             .lines()
             .find_map(|line| line.strip_prefix("SigIgn:"))?;
         let ignored = u64::from_str_radix(ignored.trim(), 16).ok()?;
+        // The mask's lowest bit stands for signal 1.
         Some(ignored & (1 << (signal as i32 - 1)) != 0)
     }
 
     fn is_output_closed(&self) -> bool {
         let stdout = io::stdout();
+        // Linux reports `POLLERR` without being asked for it.
         let mut pipe = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
         // If this fails, the next write says more.
         let asked = poll(&mut pipe, PollTimeout::ZERO);
@@ -115,20 +117,22 @@ impl System for Linux {
 
     fn become_user(&self, user: &User) -> nix::Result<()> {
         let name = CString::new(user.name.clone()).unwrap_or_default();
+        // The groups come first, because only root may change them.
         unistd::initgroups(&name, user.gid)?;
         unistd::setgid(user.gid)?;
+        // The saved id stays root, which lets `become_root` return.
         unistd::setresuid(user.uid, user.uid, ROOT)
     }
 
     fn become_root(&self) {
-        // The saved id allows it.
+        // This cannot be refused, because `become_user` has kept root as the saved id.
         let _ = unistd::setresuid(ROOT, ROOT, ROOT);
     }
 }
 
 impl CommandTree for Descendants {
     fn has_orphans(&mut self) -> bool {
-        // They would have become children.
+        // Orphans become children of a subreaper, so a guardian without children has none.
         false
     }
 

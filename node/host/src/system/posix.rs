@@ -144,11 +144,13 @@ impl CommandTree for FoundTree {
         }
         self.freeze();
         let reached = self.send(signal);
+        // A stopped process handles the signal only when it is continued.
         self.send(Signal::SIGCONT);
         reached
     }
 
     fn kill_at_once(&mut self) -> usize {
+        // Only the first call searches: processes that were stopped and killed cannot have forked since.
         if self.killed_at.is_none() {
             self.freeze();
             self.killed_at = Some(Instant::now());
@@ -207,6 +209,7 @@ impl FoundTree {
         // Children go first: the kernel continues a stopped process group when its last parent dies.
         // Any of them may end meanwhile.
         for &pid in self.known.iter().rev() {
+            // The members of the group get the signal from `killpg` below, and must not get it twice.
             if self.group.is_none() || getpgid(Some(pid)).ok() != self.group {
                 let _ = kill(pid, signal);
             }
