@@ -27,7 +27,7 @@ pub(crate) struct ResizeArgs {
 pub(crate) async fn run(args: &ResizeArgs, node: &Node, output: &Output) -> Result<(), Failure> {
     let (sender, mut steps) = mpsc::unbounded_channel();
     let resize = node.resize_electors(args.seats);
-    // The receiver outlives the resize.
+    // The receiver is dropped early only if the output has failed.
     let resize = resize.on_progress(move |step| drop(sender.send(step.clone())));
     let show_steps = async {
         let mut shown: Option<(ResizeStep, Instant)> = None;
@@ -42,6 +42,7 @@ pub(crate) async fn run(args: &ResizeArgs, node: &Node, output: &Output) -> Resu
         }
         Ok(())
     };
+    // An output that fails must not cancel the resize, so its error is reported only afterwards.
     let (resized, shown) = tokio::join!(resize.into_future(), show_steps);
     let resized = resized.map_err(|error| match error {
         ResizeError::Invalid { .. } => Failure::usage(error.to_string()),

@@ -204,9 +204,11 @@ pub(crate) fn run_plan(
             http: http_options,
             keys: gateway.keys(),
         };
+        // Watching begins before the members are listed below, so that no change falls in between.
         let events = node.watch();
         let mut log = MeshLog::new(output);
         let all = Filter::new();
+        // Broadcasts are always shown, but their senders wait for the output only if `*` is among the roles.
         let mut broadcasts = vec![take_up(node, &RoleName::everyone(), 0, &all).await?];
         let mut inboxes = Vec::new();
         if roles.contains(&RoleName::everyone()) {
@@ -275,6 +277,7 @@ fn start_http_runtime() -> Result<Handle, Failure> {
         .build()
         .map_err(|error| Failure::failed(format!("the runtime cannot be started: {error}")))?;
     let handle = runtime.handle().clone();
+    // Dropping it would end its tasks, and would panic inside another runtime.
     std::mem::forget(runtime);
     Ok(handle)
 }
@@ -312,6 +315,7 @@ async fn serve(
         end.wait().await;
         tokio::select! {
             biased;
+            // The node leaves the mesh once the postponement is dropped.
             () = waiting => drop(unfinished),
             never = drain.announce() => match never {},
         }

@@ -40,6 +40,7 @@ pub(crate) fn for_restart(args: NodeArgs, first: &Settings, output: &Output) -> 
     Some(StartCheck::new(move || {
         match log::silently(|| check(&args, &output)) {
             Ok(()) => StartVerdict::Starts,
+            // A busy node may be out of file descriptors, which says nothing about a fresh start.
             Err(_) if lacks_descriptors() => StartVerdict::Unknown,
             Err(why) => StartVerdict::Fails(why.to_string()),
         }

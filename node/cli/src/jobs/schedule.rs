@@ -122,6 +122,7 @@ struct SetArgs {
 
 /// Shows or changes schedules.
 pub(crate) fn run(args: &ScheduleArgs, output: &Output) -> Result<(), Failure> {
+    // Input is read before the node joins, so that a mistake in it is reported without a mesh.
     let (payload, headers) = match &args.action {
         Some(Action::Set(set)) => (set.payload()?, set.headers.parse()?),
         _ => Default::default(),

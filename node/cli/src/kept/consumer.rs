@@ -87,6 +87,7 @@ pub(super) async fn set(
     {
         output.warn(format_args!("the consumer {name} exists and goes on where it was; `rolecast kept rewind` moves it back"));
     }
+    // An empty filter removes the consumer's filter, and `None` leaves it as it is.
     let filter = (args.no_where || !filter.is_empty()).then_some(filter);
     let consumer = with(kept.consumer(name), filter, Subscribe::filter);
     let consumer = with(consumer, start, Subscribe::start_at);

@@ -124,7 +124,7 @@ async fn examine(node: &Node) -> Report {
     let mut looks = 1;
     loop {
         let report = serde_json::from_value(report_of(&examiner, node).await);
-        let report: Report = report.expect("the report has these fields");
+        let report: Report = report.expect("the gateway's report has every field of `Report`");
         let is_silence = |finding: &Finding| SILENCES.contains(&finding.kind.as_str());
         if looks == LOOKS_MAX || !report.findings.iter().any(is_silence) {
             return report;

@@ -81,7 +81,7 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
             let channel = address.channel(node);
             let mut pending = PendingRequest {
                 address: &address,
-                role: channel.role().expect("the address was checked").clone(),
+                role: channel.role().expect("`Address` checks its name").clone(),
                 channel,
                 payload,
                 headers,

@@ -287,7 +287,7 @@ impl Sending {
                 };
                 let timeout = self.patience.timeout;
                 let channel = self.address.channel(node);
-                let role = channel.role().expect("the address was checked").clone();
+                let role = channel.role().expect("`Address` checks its name").clone();
                 if let Mode::InOneOrder = self.mode {
                     let messages = Messages::new(self.message, role, self.headers, interrupt);
                     return send_in_order(&channel.total_order(), messages, timeout, output).await;

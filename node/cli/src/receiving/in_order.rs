@@ -16,7 +16,7 @@ pub(crate) struct InOrder<T> {
     numbered: u64,
     /// Of each sender, what it sent since a large payload that has not come.
     held: BTreeMap<NodeId, Held<T>>,
-    /// What may go.
+    /// The items that can be taken.
     ready: VecDeque<T>,
 }
 
@@ -31,7 +31,7 @@ enum HeldSlot<T> {
     There(T, usize),
 }
 
-/// So many bytes wait for a sender's large payload at most, each message counted with what it takes to keep it.
+/// The most bytes that wait behind one sender's large payload. Each message counts with [`SLOT_BYTES`] of overhead.
 const HELD_BYTES_MAX: usize = 16 << 20;
 const SLOT_BYTES: usize = 64;
 
@@ -52,7 +52,7 @@ impl<T: 'static> InOrder<T> {
         self.held.is_empty() && self.ready.is_empty()
     }
 
-    /// Puts in what came as a whole, and takes so many bytes.
+    /// Adds an item that has arrived whole, and occupies this many bytes.
     pub(crate) fn put(&mut self, from: NodeId, item: T, bytes: usize) {
         let Some(held) = self.held.get_mut(&from) else {
             self.ready.push_back(item);
@@ -61,6 +61,7 @@ impl<T: 'static> InOrder<T> {
         held.bytes += bytes + SLOT_BYTES;
         held.slots
             .push_back(HeldSlot::There(item, bytes + SLOT_BYTES));
+        // The order is given up to bound the memory. The large payloads follow when they arrive.
         if held.bytes > HELD_BYTES_MAX {
             let slots = self.held.remove(&from).map(|held| held.slots);
             let there = slots.into_iter().flatten().filter_map(HeldSlot::there);
@@ -68,7 +69,7 @@ impl<T: 'static> InOrder<T> {
         }
     }
 
-    /// Puts in what waits for nothing that its sender sent: it has its place among what all senders sent.
+    /// Adds an item that is ordered among all senders, and so does not wait for its own sender's payloads.
     pub(crate) fn put_at_once(&mut self, item: T) {
         self.ready.push_back(item);
     }
@@ -107,7 +108,7 @@ impl<T: 'static> InOrder<T> {
             slots.find(|slot| matches!(slot, HeldSlot::Coming(coming) if *coming == number))
         });
         let Some(slot) = slot else {
-            // The rest has gone before it.
+            // `put` has released the messages behind this payload, because too many were waiting.
             self.ready.push_back(item);
             return;
         };
@@ -115,7 +116,7 @@ impl<T: 'static> InOrder<T> {
         self.release(from);
     }
 
-    /// Lets go what nothing is before.
+    /// Releases a sender's items up to its first payload that is still in flight.
     fn release(&mut self, from: NodeId) {
         let Some(held) = self.held.get_mut(&from) else {
             return;

@@ -49,6 +49,7 @@ pub(crate) struct HttpOptions {
 impl HttpOptions {
     /// The flags over the file.
     pub(crate) fn or(self, file: HttpOptions) -> Self {
+        // A certificate and its key belong together, so a flag is never paired with a key of the file.
         let certificates = if self.cert.is_some() || self.key.is_some() {
             (self.cert, self.key)
         } else {

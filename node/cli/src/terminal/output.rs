@@ -186,9 +186,9 @@ fn write_stderr(text: &str) {
     if IS_SPOOLED.load(Ordering::Relaxed) {
         return STDERR.push(text.as_bytes());
     }
-    // It follows the lines that were logged before it.
+    // The log is always queued, and this text must not overtake it.
     STDERR.flush(Duration::MAX);
-    // Who closed the standard error does not want to know.
+    // A failure to write to the standard error cannot be reported anywhere.
     let _ = anstream::stderr().lock().write_all(text.as_bytes());
 }
 

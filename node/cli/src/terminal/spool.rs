@@ -156,6 +156,7 @@ impl Spool {
             if state.error.is_some() {
                 state.count_dropped(&text);
             }
+            // Text that has failed counts as done too, or its waiters would hang.
             state.done_bytes += text.len() as u64;
             self.changed.notify_all();
             self.progressed.notify_waiters();
