@@ -41,6 +41,7 @@ impl CoarseTimers {
         if at < now + DISTANT {
             at
         } else {
+            // It rounds up, so that no timer fires early.
             self.full_second + Duration::from_secs((at - self.full_second).as_secs() + 1)
         }
     }

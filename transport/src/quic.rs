@@ -155,7 +155,7 @@ fn transport_config(end: End, initial: u16, most: Option<u16>) -> quinn::Transpo
         .send_window(u64::from(CONNECTION_WINDOW))
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER)
-        .max_idle_timeout(Some(IDLE.try_into().expect("ten seconds are in range")))
+        .max_idle_timeout(Some(IDLE.try_into().expect("`IDLE` fits a QUIC varint")))
         .keep_alive_interval(Some(match end {
             End::Dials => KEEP_ALIVE,
             End::Answers => KEEP_ALIVE_ANSWERING,
@@ -189,7 +189,7 @@ impl Keys {
         let mut config = EndpointConfig::new(Arc::new(self.reset.clone()));
         config
             .max_udp_payload_size(PACKET_BYTES_MAX)
-            .expect("the size is in QUIC's range")
+            .expect("`PACKET_BYTES_MAX` is a valid size for a QUIC packet")
             .cid_generator(move || Box::new(ConnectionIds::new(rng_seed)))
             .rng_seed(rng_seed);
         config

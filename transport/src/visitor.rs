@@ -233,6 +233,7 @@ impl Trust {
         let chain: Vec<_> = chain.collect::<Option<_>>()?;
         let now = UnixTime::now();
         let signed = [CONTEXT, claims.as_bytes()].concat();
+        // `is_signed_by` refuses an empty chain, so the index cannot panic.
         if !tls::is_signed_by(&chain, &self.material().roots, now)
             || !tls::has_signed(&chain[0], &signed, &signature)
         {
@@ -248,6 +249,7 @@ impl Trust {
         // An issuer's clock may be ahead, but a process that has lost its rights must not leave tokens that last for ever.
         let is_too_long = expires_unix_ms > unix_ms(SystemTime::now() + 2 * VALID_FOR_MAX);
         let may = self.may_of(&chain, now)?;
+        // Any process with a certificate can sign claims, so its rights are checked here and not only when it issues a token.
         let is_allowed = !may.is_guest()
             && names.iter().all(|name| may.hold(name))
             && sending
@@ -265,6 +267,7 @@ impl Trust {
 
 fn parse_sending(line: &str) -> Option<VisitorSending> {
     let mut words = line.split(' ');
+    // The first word is the random number, which only makes the claims unique.
     let interval = Duration::from_micros(words.nth(1)?.parse().ok()?);
     let names = VisitorToken::parse_names(words).ok()?;
     SEND_INTERVALS
