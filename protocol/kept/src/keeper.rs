@@ -323,6 +323,7 @@ impl Keeper {
         if let Some(peer) = self.peers.get_mut(from) {
             peer.log_bytes_max = envelope.log_bytes_max;
         }
+        // Any keeper may report and fetch, but only the holder of a seat speaks for it.
         let seat = Some(envelope.seat).filter(|seat| self.peers.node_in(*seat) == Some(from));
         match (envelope.body, seat) {
             (Body::Replica(configuration, message), Some(seat)) => {
@@ -518,6 +519,7 @@ impl Keeper {
         };
         let leading = self.leading.as_mut();
         let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.may_make_way));
+        // A replica that is made anew is a follower, so this leaves the lead to a keeper with room.
         if is_unfit && has_refused {
             self.follow_replica();
             self.vote();
@@ -619,6 +621,7 @@ impl Keeper {
         let Some(suffix) = message.entries() else {
             return Ok(true);
         };
+        // No keeper proposes such an entry, and the store could not write it.
         if suffix
             .entries
             .iter()
@@ -642,6 +645,8 @@ impl Keeper {
                 0,
             ),
         };
+        // The replica's snapshot is empty:
+        // it only says that the entries before it have to be fetched.
         let is_far = suffix.snapshot.is_some() && suffix.prev_index > own_index;
         let entries = suffix.entries.iter().filter_map(command_of);
         let is_taken = !is_far
@@ -681,6 +686,8 @@ impl Keeper {
                 .get_or_insert_with(|| LeaderState::new(term, self.rng.random(), last_index));
             leading.applied.extend(applied);
         }
+        // The replica's messages belong to a closed configuration, and are dropped.
+        // The other keepers learn of the next one from the reports.
         if matches!(self.phase, Phase::Voting(_)) && self.store.step() != self.replica_step {
             return self.enter_next_configuration();
         }

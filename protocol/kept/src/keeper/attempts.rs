@@ -114,6 +114,7 @@ impl Leader<'_> {
                 leader.propose_holders(&id, scheduler)?;
                 leader.propose_assignments(&id, scheduler)?;
                 leader.propose_attempts(turn, scheduler)?;
+                // Ends come last, because the selection adds those of the messages that it skips.
                 leader.propose_ends(&id, scheduler)
             })
             .transpose()?;
@@ -129,6 +130,7 @@ impl Leader<'_> {
                 .filter_map(|fetched| leader.offer(turn, scheduler, fetched));
             let deliveries = Vec::from_iter(deliveries);
             let positions = deliveries.iter().map(|one| one.attempt.position);
+            // A message may have been withheld while its attempt waited for the commit.
             let withheld = Vec::from_iter(positions.filter(|at| scheduler.is_withheld(turn, *at)));
             leader.order(id, Order::Deliver(deliveries));
             for position in withheld {
@@ -145,7 +147,9 @@ impl Leader<'_> {
         Fetched { position, message }: Fetched,
     ) -> Option<Delivery> {
         let state = &self.store.state;
-        let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let (role, consumer) = state
+            .consumer(turn.id)
+            .expect("a consumer exists throughout its turn");
         // A leader that stops has returned it.
         let selected = scheduler
             .get_mut(position)
@@ -154,11 +158,13 @@ impl Leader<'_> {
         let progress = consumer.progress.get(&position).filter(|_| {
             open.is_some() || state.format < Format::V3 || consumer.attempts.numbering.key.is_none()
         });
+        // The message may have gone, or the consumer been paused, since the attempt was proposed.
         let Some((progress, slot)) = progress
             .zip(role.messages.get(position))
             .filter(|_| !consumer.is_paused())
         else {
             match open {
+                // Only another entry can close an attempt that the log has opened.
                 Some(open) => {
                     selected.stage = Stage::Offered(open.id);
                     self.end_attempt(turn, scheduler, position, Outcome::Returned);
@@ -171,6 +177,7 @@ impl Leader<'_> {
         let attempt = open.map_or(progress.attempt_at(position), |open| open.id);
         let policy = policy_of(role, consumer, position, selected.kind);
         selected.stage = Stage::Offered(attempt);
+        // If an earlier attempt has had no outcome, the message may have killed a leader.
         selected.is_recorded =
             state.format >= Format::V2 && progress.attempts > progress.failures.saturating_add(1);
         let terms = open
@@ -252,7 +259,9 @@ impl Leader<'_> {
     pub(super) fn recall_behind_revived(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
             let state = &leader.store.state;
-            let (role, consumer) = state.consumer(id).expect("the consumer exists");
+            let (role, consumer) = state
+                .consumer(id)
+                .expect("a consumer exists throughout its turn");
             // To an in-order consumer, all messages are of one group.
             let is_in_order = consumer.settings.is_in_order == Some(true);
             let group_of = |at| {
@@ -357,6 +366,7 @@ impl Leader<'_> {
         act: impl FnOnce(&mut Self, Turn<'_>, &mut Scheduler) -> T,
     ) -> Option<T> {
         self.store.state.consumer(id)?;
+        // The scheduler leaves the map for the call, so that `act` can borrow the leader too.
         let (key, mut scheduler) = self.state.schedulers.remove_entry(id)?;
         let now_ms = self.now_ms();
         let result = act(self, Turn { id, now_ms }, &mut scheduler);
@@ -377,6 +387,7 @@ impl Leader<'_> {
     }
 
     fn fence(&self) -> Fence {
+        // The current term changes with each configuration, and a leader's fence must not.
         let term = self.state.elected_in;
         let first_of_term = term.number.saturating_mul(SEATS_MAX.into());
         Fence {
@@ -392,7 +403,9 @@ impl Leader<'_> {
     fn propose_attempts(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler) -> io::Result<()> {
         let id = turn.id;
         let state = &self.store.state;
-        let (_, consumer) = state.consumer(id).expect("the consumer exists");
+        let (_, consumer) = state
+            .consumer(id)
+            .expect("a consumer exists throughout its turn");
         let key = consumer.attempts.numbering.key;
         // The first entry after a recovery decides which messages may have run already.
         if state.era.hold == Hold::Beginning {
@@ -430,7 +443,7 @@ impl Leader<'_> {
         let id = turn.id;
         let selected = scheduler
             .get_mut(position)
-            .expect("its attempt is under way");
+            .expect("a message stays selected until its attempt has ended");
         if let Some(lease) = selected.lease.as_mut().filter(|_| selected.is_cancelled) {
             lease.grant_last(turn.now_ms);
         }
@@ -452,6 +465,7 @@ impl Leader<'_> {
         event: AttemptEvent,
     ) {
         let position = attempt.position;
+        // Once the driver has stopped following a lease, only the worker's reports count.
         let selected = scheduler.get_mut(position).filter(|own| {
             own.stage.attempt() == Some(attempt) && own.lease.is_none_or(|lease| lease.is_followed)
         });
@@ -461,6 +475,7 @@ impl Leader<'_> {
             }
             (AttemptEvent::Leaving(worker), _) => self.on_leaving(turn, scheduler, attempt, worker),
             (_, None) => {}
+            // The program may outlive the request, so the lease decides when the attempt ends.
             (AttemptEvent::Ended(Outcome::Lost), Some(selected)) if selected.lease.is_some() => {
                 self.on_unfollowed(turn, scheduler, position);
             }

@@ -56,6 +56,7 @@ impl Keeper {
             return false;
         }
         let is_known = (peer.seat, peer.incarnation) == (seat, Some(incarnation));
+        // Only a report can introduce a process.
         let Some(report) = envelope.body.report() else {
             return is_known && is_for_this;
         };
@@ -71,6 +72,7 @@ impl Keeper {
             self.held.push(Output::Send(from, fenced));
             return false;
         }
+        // Nothing that is known of an earlier process at that node applies to this one.
         if !is_known && let Some(own) = self.peers.get_mut(from) {
             *own = Peer {
                 seat,
@@ -83,11 +85,14 @@ impl Keeper {
         if seat != self.config.seat {
             self.peers.seat_if_fit(from, seat, incarnation, &report);
         }
+        // A report that does not name this incarnation may be old,
+        // so it only introduces its sender.
         is_for_this
     }
 
     pub(super) fn on_report(&mut self, from: NodeId, report: &Report) -> io::Result<()> {
         let before = self.peers.on_report(from, report, self.now.time);
+        // The peer may be waiting for this keeper's report too, and need not wait for a tick.
         if before.is_none() {
             self.report_to(from);
         }

@@ -28,14 +28,17 @@ impl Leader<'_> {
         position: u64,
         outcome: Outcome,
     ) {
+        // An attempt that has ended needs no worker in the log.
         (scheduler.assignments).retain(|(attempt, _)| attempt.position != position);
         let selected = scheduler
             .get_mut(position)
-            .expect("its attempt is under way");
+            .expect("a message stays selected until its attempt has ended");
         let is_uncounted = matches!(
             outcome,
             Outcome::Returned | Outcome::Interrupted { is_counted: false }
         );
+        // The job's own options decide what follows,
+        // and this leader has not read the message if a former one began the attempt.
         if selected.kind.is_none() && !is_uncounted {
             let id = message_id(&turn.id.role, position);
             if self.store.state.slot(&id).is_some() {
@@ -47,7 +50,9 @@ impl Leader<'_> {
             }
         }
         let state = &self.store.state;
-        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let (_, consumer) = state
+            .consumer(turn.id)
+            .expect("a consumer exists throughout its turn");
         let attempt = selected
             .stage
             .attempt()
@@ -60,7 +65,7 @@ impl Leader<'_> {
         let (next, result) = self.decide(turn, scheduler, position, outcome);
         let selected = scheduler
             .get_mut(position)
-            .expect("its attempt is under way");
+            .expect("a message stays selected until its attempt has ended");
         let worker = match selected.stage {
             Stage::Running(_, worker) if !is_returned => Some(worker.node),
             _ => None,
@@ -84,7 +89,9 @@ impl Leader<'_> {
         outcome: Outcome,
     ) -> (Next, Option<Message>) {
         let state = &self.store.state;
-        let (role, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let (role, consumer) = state
+            .consumer(turn.id)
+            .expect("a consumer exists throughout its turn");
         let room = self.room_for_end(scheduler);
         let selected = &scheduler.selected[&position];
         let mut policy = policy_of(role, consumer, position, selected.kind);
@@ -165,6 +172,7 @@ impl Leader<'_> {
         payload: &[u8],
     ) {
         let position = attempt.position;
+        // The worker repeats its report until the result is committed.
         if scheduler
             .ends
             .iter()
@@ -172,6 +180,7 @@ impl Leader<'_> {
         {
             return;
         }
+        // If the message is unreadable, the verdict is `Missing`, and the worker reports again.
         let Ok(message) = self.store.read(&message_id(&turn.id.role, position)) else {
             return;
         };
@@ -187,6 +196,7 @@ impl Leader<'_> {
             attempt: Some(attempt),
             is_late: true,
         });
+        // The next attempt may be waiting for a worker already.
         self.order(turn.id, Order::Recall(position));
     }
 
@@ -202,7 +212,7 @@ impl Leader<'_> {
         scheduler: &mut Scheduler,
     ) -> io::Result<()> {
         while !scheduler.ends.is_empty() {
-            // An entry has only one of the two kinds.
+            // Opened attempts end with `Close` and all others with `Settle`, in separate entries.
             scheduler.ends.sort_by_key(|end| end.attempt.is_some());
             let closes = scheduler.ends[0].attempt.is_some();
             let mut count = 0;
@@ -217,6 +227,8 @@ impl Leader<'_> {
                 bytes += end.bytes();
             }
             let ends = scheduler.ends[..count].iter();
+            // The commit releases these positions. That of a late result may be selected for the
+            // next attempt, which needs an end of its own.
             let positions = ends
                 .clone()
                 .filter(|end| !end.is_late)

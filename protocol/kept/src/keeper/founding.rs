@@ -35,6 +35,7 @@ impl Keeper {
                 return Ok(Some(Trouble::Foreign));
             }
             Ok(Some(group)) => group,
+            // A keeper that has not answered yet may have the mesh's store.
             Ok(None) if !self.peers.has_heard_all() => return Ok(Some(Trouble::Electing)),
             Ok(None) => return self.found().map(|()| None),
         };
@@ -79,6 +80,7 @@ impl Keeper {
         let Some(group) = answers.best_group() else {
             let is_blank = absent.is_empty() && reports.iter().all(|(_, report)| !report.is_used());
             return match (is_blank, self.config.seat) {
+                // Only the first seat founds a store, so that the seats do not found one each.
                 (true, 1) => Ok(None),
                 (true, _) => Err(Trouble::Electing),
                 (false, _) => Err(wait()),
@@ -127,6 +129,7 @@ impl Keeper {
         };
         let own = self.report();
         let mut state = self.store.state.clone();
+        // The recovery commits these entries too, so the figures include them.
         for entry in self.store.tail() {
             state.apply(entry, 0);
         }
@@ -136,6 +139,8 @@ impl Keeper {
             .store
             .membership()
             .is_some_and(|own| own.seat.is_none());
+        // No confirmed entry is lost if only the number of seats has changed, and a majority of the
+        // former seats has answered with intact copies.
         let is_complete = own.group.filter(|_| !is_backup).is_some_and(|group| {
             let reports = answers.reports.iter();
             let intact = reports.filter(|(_, report)| {
@@ -156,6 +161,7 @@ impl Keeper {
         if !is_dry_run {
             let groups = answers.used_groups();
             let era = groups.iter().map(|group| group.era).max();
+            // A later era may be known only from a keeper that has no seat, or has gone.
             let era = era.max(self.latest.map(|latest| latest.group.era));
             let group = Group {
                 id: groups.first().map_or(self.rng.random(), |group| group.id),

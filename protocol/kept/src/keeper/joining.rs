@@ -59,7 +59,9 @@ impl Keeper {
             trouble: Trouble::Absent(self.other_seats().collect()),
             participation: Participation::Member,
         });
+        // The replica is gone, so this makes a leader resign.
         self.follow_replica();
+        // Only reports that name this incarnation count, so none is older than the comparison.
         self.incarnation = incarnation_of(self.rng.random());
         self.peers.forget_reports();
         self.transfers.cancel();
@@ -70,6 +72,7 @@ impl Keeper {
 
     /// Goes on with an empty directory, which has another id.
     pub(super) fn start_over(&mut self, why: Option<SetAside>) -> io::Result<()> {
+        // The replica has to be gone, and a leader has to resign, before the store is emptied.
         self.phase = Phase::Behind;
         self.follow_replica();
         self.store.start_over(self.rng.random(), why)?;
@@ -144,6 +147,7 @@ impl Keeper {
         if !is_majority(&voters, members.seats()) {
             Some(self.why_no_majority(group, members))
         } else if !self.are_gone(&absent) {
+            // An absent seat may be the only one that knows a promise which this disk has lost.
             Some(Trouble::Absent(absent))
         } else {
             self.catch_up_and_vote(group, &voters)
@@ -160,10 +164,12 @@ impl Keeper {
             self.set_participation(Participation::Copying);
             return Ok(Some(self.why_no_majority(group, members)));
         };
+        // The member of this seat may be among the keepers that have not answered yet.
         if self.participation() != Participation::Ready && !self.peers.has_heard_all() {
             self.set_participation(Participation::Copying);
             return Ok(Some(Trouble::CatchingUp));
         }
+        // An intact directory that has voted for this keeper's seat never gets here.
         let is_of_another_seat = self.store.membership().and_then(|own| own.seat).is_some();
         if self.damage().is_some() {
             self.start_over(Some(SetAside::Damaged))?;
@@ -177,6 +183,7 @@ impl Keeper {
             own.group != Some(group) || own.marks.commit_index < best.marks.commit_index;
         let lacks_messages = self.store.state.size().missing > 0 && !self.is_repair_exhausted();
         let was_ready = self.participation() == Participation::Ready;
+        // A newcomer that has caught up once stays ready. Under load it is always a little behind.
         let is_ready = !lacks_messages && (was_ready || !is_behind);
         if lacks_messages {
             self.repair();
@@ -279,9 +286,12 @@ impl Keeper {
                 members: report.members(),
             })
         });
+        // A keeper moves to another era only while it compares.
         let known = known.chain(self.latest).filter(|latest| {
             Some(latest.group.id) == store && (is_comparing || Some(latest.group) == own.group)
         });
+        // Two recoveries may have begun the same era.
+        // A keeper then stays with its own, and the nonce makes all others choose alike.
         self.latest = known.max_by_key(|Latest { group, members }| {
             let is_own = Some(*group) == own.group;
             (group.era, is_own, group.nonce, step_of(*members))

@@ -165,6 +165,7 @@ impl LeaderState {
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         let clock = self.clock?;
+        // Work is left, and a time in the past asks for another turn at once.
         if !self.changed.is_empty() || !self.applied.is_empty() {
             return Some(clock.time_of(0));
         }
@@ -182,6 +183,7 @@ impl LeaderState {
 
     /// Ends all that this leader has begun.
     pub(super) fn resign(self, outputs: &mut VecDeque<Output>) {
+        // The next leader may still commit these entries, so their outcome is unknown.
         for proposal in self.proposals.into_values() {
             if let Proposal::Recur(pending) = &proposal {
                 outputs.extend(pending.ids().map(|id| Output::Reply(id, Reply::Unknown)));
@@ -324,12 +326,14 @@ impl Leader<'_> {
         let mut roles = BTreeSet::new();
         let mut cost = batch.bytes.len() as u64;
         for item in message::items(&batch.bytes) {
+            // The id is free only if the purged message has not begun. The sender tries again.
             if !batch.options.reschedules && state.is_id_in_doubt(&item) {
                 return Ok(Some(Reply::Unavailable(Trouble::Busy)));
             }
             cost += INDEX_BYTES;
             roles.insert(item.role);
         }
+        // A full store still names the duplicates, or their sender would take them for not stored.
         if !self.admit(cost)? {
             let items = message::items(&batch.bytes);
             let known: Vec<_> = items
@@ -597,6 +601,7 @@ impl Leader<'_> {
     pub(super) fn advance(&mut self) -> io::Result<()> {
         let applied = std::mem::take(&mut self.state.applied);
         if self.state.clock.is_none() {
+            // This leader has proposed nothing yet, so no query waits for the effects dropped here.
             if self.store.marks().commit_index < self.state.ready_at {
                 return Ok(());
             }
@@ -654,6 +659,7 @@ impl Leader<'_> {
                 (id, reply_to(effect))
             }
             (Proposal::Rewind(id, consumer, position), effect) => {
+                // Further attempts may have begun since the entry was proposed.
                 self.mark_rewound(&consumer, position)?;
                 self.recall_all(&consumer);
                 self.start_over(&consumer.role);
@@ -720,6 +726,7 @@ impl Leader<'_> {
             }
             (Proposal::Preliminary, _) => return Ok(()),
             (Proposal::Tidy, effect) => return self.on_tidied(effect),
+            // The scheduler that proposed it has ended, and another may have the same consumer.
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
                 if self
                     .state
@@ -754,6 +761,7 @@ impl Leader<'_> {
         };
         self.outputs
             .extend(expiries.into_iter().map(Output::Expired));
+        // The entry has reached its limit, so more may have expired.
         if count == REMOVED_MAX as u64 {
             self.tidy()?;
         }

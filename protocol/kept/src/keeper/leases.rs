@@ -93,6 +93,7 @@ impl Lease {
     }
 
     fn is_over(&self, now_ms: u64, resumed_ms: Option<u64>) -> bool {
+        // A last lease is already the time to stop, so no margin is added to it.
         let margin_ms = self.margin_ms().filter(|_| !self.is_last).unwrap_or(0);
         let has_passed = |since_ms: u64| {
             now_ms.saturating_sub(since_ms) >= self.length_ms.saturating_add(margin_ms)
@@ -128,6 +129,7 @@ impl Leader<'_> {
             return Some(Reply::Unavailable(Trouble::Busy));
         }
         self.ensure_scheduler(&query.consumer);
+        // `Replied` only asks for a verdict: its outcome reaches the leader through the driver.
         self.with_scheduler(&query.consumer, |leader, turn, scheduler| {
             for report in query
                 .reports
@@ -137,6 +139,7 @@ impl Leader<'_> {
                 leader.on_report(turn, scheduler, from, query.takes_over, report);
             }
         });
+        // The query waits for its verdicts without the outcomes, whose results may be large.
         for report in &mut query.reports {
             if let News::End(outcome) = &report.news {
                 report.news = News::Replied {
@@ -146,6 +149,7 @@ impl Leader<'_> {
         }
         self.state.changed.insert(query.consumer.role.clone());
         let reporters = &mut self.state.reporters;
+        // The query itself counts as one, so that empty ones cannot pile up.
         reporters.report_count += query.reports.len() + 1;
         reporters.waiting.push(Reporter {
             id,
@@ -170,7 +174,8 @@ impl Leader<'_> {
             .store
             .state
             .consumer(turn.id)
-            .expect("the consumer exists");
+            .expect("a consumer exists throughout its turn");
+        // An attempt's id can be guessed. Its secret shows that the sender was given the attempt.
         if consumer.attempts.secret_of(attempt) != Some(report.secret) {
             return;
         }
@@ -190,9 +195,12 @@ impl Leader<'_> {
         };
         let lease = selected.lease.get_or_insert(Lease::followed(turn.now_ms));
         let has_moved = lease.holder.is_some_and(|holder| holder.node != from);
+        // A late report from the node that the worker has left must not move the lease back.
+        // A result counts wherever it comes from.
         if has_moved && !takes_over && !matches!(report.news, News::End(Outcome::Done(_))) {
             return;
         }
+        // A report names only a node, so it must not overwrite the number of a worker there.
         if !matches!(selected.stage, Stage::Running(_, worker) if worker.node == from) {
             selected.stage = Stage::Running(attempt, from.into());
         }
@@ -218,6 +226,8 @@ impl Leader<'_> {
             }
             _ => None,
         };
+        // A renewal knows neither the margin of the claim nor, at another node, the time limit.
+        // So it never shortens the one or moves the other.
         let holder = Holder {
             node: from,
             margin_ms: margin_ms.max(lease.margin_ms()),
@@ -254,15 +264,17 @@ impl Leader<'_> {
     ) {
         let selected = scheduler
             .get_mut(position)
-            .expect("its attempt is under way");
+            .expect("a message stays selected until its attempt has ended");
         let lease = selected
             .lease
             .as_mut()
             .expect("only an attempt with a lease is unfollowed");
+        // The program begins only after its claim is granted, and no claim has arrived.
         if selected.needs_claim && lease.holder.is_none() {
             return self.end_attempt(turn, scheduler, position, Outcome::Returned);
         }
         lease.is_followed = false;
+        // Only a program with a margin is waited for after its node has gone.
         lease.is_forfeit = lease.margin_ms().is_none();
         scheduler.leave_window(position);
     }
@@ -289,6 +301,8 @@ impl Leader<'_> {
         let now_ms = self.now_ms();
         let reporters = &mut self.state.reporters;
         let before_ms = std::mem::replace(&mut reporters.reviewed_ms, now_ms);
+        // No renewal could be heard during a stall, so all leases are extended by its length.
+        // A leader's first review has no earlier one to compare with.
         if before_ms > 0 && now_ms > before_ms + STALL_MS {
             reporters.resumed_ms = Some(now_ms);
             // Each turn still counts for something, or no lease would ever run out on a slow disk.
@@ -303,6 +317,7 @@ impl Leader<'_> {
             }
         }
         let resumed_ms = reporters.resumed_ms;
+        // The tick has just marked every role with an attempt under way as changed.
         let busy = self
             .state
             .schedulers
@@ -329,10 +344,11 @@ impl Leader<'_> {
             .store
             .state
             .consumer(turn.id)
-            .expect("the consumer exists");
+            .expect("a consumer exists throughout its turn");
         let selected = scheduler
             .get_mut(attempt.position)
-            .expect("its attempt is under way");
+            .expect("a message stays selected until its attempt has ended");
+        // A worker without leases may be known only from the log.
         if let Some(&worker) = consumer.assignments.get(&attempt.position) {
             selected.stage = Stage::Running(attempt, worker.into());
         }
@@ -356,6 +372,7 @@ impl Leader<'_> {
                 let is_final = pairs.all(|(own, verdict)| {
                     matches!(own.news, News::Replied { .. }) && *verdict == Verdict::Accepted
                 });
+                // What is missing may be in an entry that is proposed and not committed yet.
                 let index = if verdicts.contains(&Verdict::Missing) {
                     self.replica.last_index()
                 } else {
@@ -365,6 +382,7 @@ impl Leader<'_> {
                     self.answer_reporter(&reporter, verdicts);
                     continue;
                 }
+                // One round confirms the leader for all reports of this turn.
                 round = round.or_else(|| self.replica.confirm());
                 reporter.awaits = round.map(|round| (round, index));
             }
@@ -394,6 +412,8 @@ impl Leader<'_> {
         let judge = |report: &Report| {
             let position = report.attempt.position;
             let is_done = report.news == News::Replied { is_done: true };
+            // An attempt that a restored store has never had is over,
+            // but its result may still finish the job.
             if consumer.attempts.secret_of(report.attempt) != Some(report.secret)
                 || !consumer.attempts.has_had(report.attempt) && !is_done
             {
@@ -429,6 +449,8 @@ impl Leader<'_> {
                 {
                     Verdict::Cancelled
                 }
+                // A running attempt would go on in these cases.
+                // This one has not begun, and need not.
                 News::Claim { .. }
                     if !consumer.pending.contains(position)
                         || consumer.is_paused()
@@ -436,6 +458,8 @@ impl Leader<'_> {
                 {
                     Verdict::Cancelled
                 }
+                // The next leader has to know this holder,
+                // so the grant waits until it is in the log.
                 News::Claim {
                     is_recorded: true, ..
                 } if open.holder != holder => Verdict::Missing,

@@ -47,6 +47,7 @@ impl Keeper {
         pace.recent.push_back(syncs);
         pace.total.count += syncs.count;
         pace.total.time += syncs.time;
+        // After a quick sync, every turn probes until the slow ones have left `recent`.
         pace.probe_at = if syncs.time > TICK {
             now.time + PROBE_INTERVAL
         } else {
@@ -69,6 +70,7 @@ impl Keeper {
             (self.peers.is_silent_in(seat, turn.max(TICK)), turn)
         });
         let mut turns = Vec::from_iter(others.chain([own]));
+        // Silent keepers sort last, so the majority consists of the quickest that answer.
         turns.sort_unstable();
         let majority = turns.iter().take(turns.len() / 2 + 1);
         let pace = &mut self.pace;

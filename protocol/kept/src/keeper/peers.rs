@@ -95,6 +95,8 @@ impl Peer {
 impl Peers {
     /// Returns the nodes that are new.
     pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) -> Vec<NodeId> {
+        // A node that has gone stays for `GONE_TICKS`.
+        // One whose release has changed is dropped, and added as unknown below.
         self.nodes.retain(|node, peer| {
             let release = nodes.get(node);
             peer.gone_ticks = peer.gone_ticks.or(Some(0)).filter(|_| release.is_none());
@@ -140,6 +142,7 @@ impl Peers {
     }
 
     pub(super) fn tick(&mut self, is_counted: bool) {
+        // Seats count every tick, because the length of a stretched one depends on their silence.
         for seat in &mut self.seats {
             seat.silent_ticks = seat.silent_ticks.saturating_add(1);
         }
@@ -175,6 +178,7 @@ impl Peers {
         let before = peer.report.replace(*report);
         peer.silent_ticks = 0;
         let seat = peer.seat;
+        // The clock and the disk of a spare or a retired keeper must not count for the seat.
         if self.node_in(seat) == Some(node) && self.fits(seat, report) {
             let seat = &mut self.seats[usize::from(seat)];
             seat.silent_ticks = 0;
@@ -200,6 +204,7 @@ impl Peers {
                 seat.wall_clock.take_if(|_| member.is_none());
             }
         }
+        // A member may have reported before this configuration was known here.
         for (node, peer) in self.nodes.clone() {
             if let Some((report, incarnation)) = peer.report.zip(peer.incarnation)
                 && !self.is_contested(node, peer.seat, incarnation, &report)
@@ -216,6 +221,7 @@ impl Peers {
             (Some(members), Some(details)) => {
                 details.is_claiming && members.in_seat(seat) == Some(details.directory)
             }
+            // A keeper of an earlier release names no directory, so it cannot be a member.
             (Some(_), None) => false,
         }
     }
@@ -313,6 +319,7 @@ impl Peers {
     /// The latest format for which the holders of these seats are known to be ready.
     pub(super) fn common_format(&self, seats: impl Iterator<Item = u8>) -> Format {
         let formats = seats.map(|seat| self.holder(seat)?.0.format_max());
+        // A seat that does not answer counts as format 1, so that no upgrade leaves it behind.
         let formats = formats.map(Option::unwrap_or_default);
         formats.min().unwrap_or(Format::LATEST)
     }

@@ -32,9 +32,12 @@ impl Leader<'_> {
         };
         let filter = filter_of(conditions).unwrap_or_default();
         let stored_by = self.now_ms().checked_sub(older_ms);
+        // The client sends the rest of this range back,
+        // so later steps spare what is stored meanwhile.
         left.end = left.end.min(role.next_position);
         let tables = [Table::Messages, Table::Results].into_iter();
         let mut candidates = BTreeSet::new();
+        // A result has no headers, so a filter matches none.
         for table in tables.take(if filter.is_empty() { 2 } else { 1 }) {
             let slots = role.table(table).from(left.start);
             let slots =
@@ -57,6 +60,7 @@ impl Leader<'_> {
                     Ok(message) => message,
                     Err(trouble) => return Ok(Some(Reply::Unavailable(trouble))),
                 };
+                // The constant bounds the number of reads when the messages are short.
                 read_bytes += message.as_bytes().len() + 256;
                 if !filter.accepts(&message.headers()) {
                     if read_bytes < PURGE_READ_BYTES {

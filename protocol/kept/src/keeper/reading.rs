@@ -129,6 +129,7 @@ impl Leader<'_> {
             Query::Read(role, from) => {
                 let slots = self.role(&role).map(|role| role.messages.from(from));
                 let positions = slots.into_iter().flatten().map(|(at, _)| (at, ()));
+                // The extra position tells where the next page begins.
                 let wanted = positions.take(PAGE_ITEMS + 1).collect();
                 let page = self.page(&role, wanted, |found, ()| found);
                 page.map_or_else(Reply::Unavailable, Reply::Messages)
@@ -172,6 +173,7 @@ impl Leader<'_> {
         let name = DEFAULT_CONSUMER.to_owned();
         let consumer = ConsumerId { role, name };
         let status = self.status_of(&consumer, position);
+        // This comes before the outcome, because a job runs on after its message has expired.
         if (status.as_ref()).is_some_and(|status| status.phase == JobPhase::Running) {
             return status.map(Reply::Job);
         }
@@ -194,6 +196,7 @@ impl Leader<'_> {
             .role(&consumer.role)
             .and_then(|role| role.ends.fate_of(position));
         status.attempt = fate.map_or(0, |fate| fate.attempts);
+        // An outcome has no field for the attempts of a job that was removed.
         Some(if status.attempt > 0 {
             Reply::Job(status)
         } else {
@@ -271,6 +274,7 @@ impl Leader<'_> {
             let message = match self.store.read(&id) {
                 Ok(message) => message,
                 Err(trouble) if items.is_empty() => return Err(trouble),
+                // The next page begins with this message, and reports the trouble if it lasts.
                 Err(_) => return Ok(Page { items, next }),
             };
             bytes += message.as_bytes().len();

@@ -89,6 +89,8 @@ impl Leader<'_> {
             return Ok(());
         };
         self.state.is_removed = directories.len() < usize::from(self.config.seat);
+        // A leader that removes its own seat first takes back the attempts that no worker has.
+        // The next leader would have to wait until their leases run out.
         if self.state.is_removed && !self.recall_unassigned() {
             return Ok(());
         }
@@ -109,6 +111,7 @@ impl Leader<'_> {
         let resized = self
             .agreed_seats()
             .and_then(|seats| self.fill(&members, seats));
+        // While a resize cannot be made, a member can still be replaced at the present size.
         let next = resized.or_else(|| self.fill(&members, members.seats()));
         next.filter(|next| next != members.directories())
     }
@@ -121,6 +124,7 @@ impl Leader<'_> {
             let copy = self.up_to_date_member(seat);
             let copy = copy.or_else(|| self.newcomer_in(seat));
             copies += u8::from(copy.is_some());
+            // A member that is down or behind keeps its seat until a newcomer is ready.
             directories.push(copy.or(members.in_seat(seat))?);
         }
         (copies > seats / 2).then_some(directories)
@@ -145,6 +149,7 @@ impl Leader<'_> {
         let newcomers = heard.filter(|(own, report)| *own == seat && !report.is_voting());
         let ready =
             newcomers.filter_map(|(_, own)| Some((own.is_seated(), self.directory_of_copy(&own)?)));
+        // Of several newcomers, the one whose elector has the seat wins.
         ready.max().map(|(_, directory)| directory)
     }
 

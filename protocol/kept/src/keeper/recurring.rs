@@ -184,10 +184,13 @@ impl Leader<'_> {
         }
         if draft.steps.is_empty() {
             let next_ms = self.store.state.schedules.next_ms();
+            // A time that is due and has given no step is blocked.
+            // It sets no timer, which would fire at once, and waits for the next tick.
             let wait_ms = next_ms.and_then(|next_ms| next_ms.checked_sub(draft.now_ms + 1));
             let wait = wait_ms.map(|ms| Duration::from_millis(ms + 1));
             // Each tick looks at the wall clocks again, since they may jump.
             let wait = wait.filter(|wait| *wait < TICK);
+            // Requests can be left over if `STEPS_MAX` of them have changed nothing.
             let has_requests = !self.state.recurring.requests.is_empty();
             let wait = has_requests.then_some(Duration::ZERO).or(wait);
             self.state.recurring.due_at = wait.map(|wait| self.now.time + wait);
@@ -337,6 +340,7 @@ impl Leader<'_> {
         let bytes = spec.checkpoint_bytes(name);
         let freed = former.map_or(0, |former| former.spec.checkpoint_bytes(name));
         let is_too_many = former.is_none() && all.by_name.len() + draft.created >= SCHEDULES_MAX;
+        // The state does not have this draft yet, so its earlier steps are counted separately.
         if is_too_many || all.checkpoint_bytes + draft.set_bytes + bytes > ALL_BYTES_MAX + freed {
             return Ok(Err(Reply::Limit(Limit::Schedules)));
         }
@@ -351,6 +355,7 @@ impl Leader<'_> {
             None => {
                 draft.created += 1;
                 let mut progress = Progress::default();
+                // A new schedule has nothing to make up for.
                 progress.cursor_ms = draft.now_ms + 1;
                 CaughtUp {
                     progress,
@@ -393,6 +398,7 @@ impl Leader<'_> {
             let reply = ScheduleReply::Unfinished(last.queue.clone(), last.position);
             return Ok(Err(Reply::Schedule(reply)));
         }
+        // Scheduled times are whole seconds, and the job's header shows no more than that.
         let time_ms = draft.now_ms - draft.now_ms % 1_000;
         let message = spec.job_for(name, *origin, time_ms, &id);
         if !self.admit(draft.bytes + cost_of(&message))? {
@@ -476,6 +482,8 @@ impl Leader<'_> {
             return without_job(progress);
         };
         let time_ms = due.time_ms;
+        // A restored store may have lost the entry in which this time gave a job.
+        // That job must not run again if it has only one attempt.
         let may_have_run = schedule.recovered_ms.is_some_and(|ms| time_ms <= ms);
         if spec.skips_missed && now_ms - time_ms >= MISSED_AFTER_MS
             || may_have_run && spec.job.attempts.is_some_and(|attempts| attempts <= 1)
@@ -483,6 +491,8 @@ impl Leader<'_> {
             progress.skips.missed += 1;
             return without_job(progress);
         }
+        // A missed time is not remembered,
+        // so it can still run if the clocks were wrong and go back.
         progress.remember(due);
         if self.store.state.obstacle_to(schedule).is_some() {
             progress.is_held_up = true;

@@ -42,6 +42,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
         Query::Store { batch, .. } | Query::StoreWith { batch, .. } => {
             let mut checked = None;
             is_valid_batch(batch, from, |role| {
+                // A run of messages for one role is checked once. A refusal ends the whole check.
                 checked.replace(role.clone()).as_ref() == Some(role)
                     || may_send(role) && has_queue(role)
             })

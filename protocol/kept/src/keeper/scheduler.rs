@@ -163,7 +163,9 @@ impl Turn<'_> {
         state: &'a State,
         restrictions: &'a BTreeMap<u64, Restriction>,
     ) -> Facts<'a> {
-        let (role, consumer) = state.consumer(self.id).expect("the consumer exists");
+        let (role, consumer) = state
+            .consumer(self.id)
+            .expect("a consumer exists throughout its turn");
         Facts {
             role,
             consumer,
@@ -183,7 +185,9 @@ impl Scheduler {
         if planted!(ForgetsRunningAttempts) {
             return scheduler;
         }
-        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let (_, consumer) = state
+            .consumer(turn.id)
+            .expect("a consumer exists throughout its turn");
         for attempt in consumer.unleased_attempts(state.format, turn.now_ms) {
             scheduler
                 .selected
@@ -230,6 +234,7 @@ impl Scheduler {
                 ..Selected::new(stage)
             });
         }
+        // The index has to learn which groups these attempts hold up.
         if self.selected.len() > count {
             self.start_over(turn, state);
         }
@@ -278,6 +283,7 @@ impl Scheduler {
             is_unfinished: !self.index.catch_up(facts, is_selected),
             ..Selection::default()
         };
+        // Until the index has caught up, it may lack the most urgent message.
         if selection.is_unfinished || !may_begin || self.window == 0 {
             return selection;
         }
@@ -331,6 +337,7 @@ impl Scheduler {
     pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
         let facts = turn.facts(state, &self.restrictions);
         let lane = facts.lane(fetched.position);
+        // An adopted attempt is selected already, and stays cancelled or rewound.
         let in_doubt = self.selected.get(&fetched.position);
         let bytes = fetched.message.as_bytes().len();
         let load = self.loads.entry(lane.clone()).or_default();
@@ -425,7 +432,9 @@ impl Scheduler {
         removed: &Removed,
     ) -> Vec<u64> {
         let mut under_way = Vec::new();
-        let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+        let (_, consumer) = state
+            .consumer(turn.id)
+            .expect("a consumer exists throughout its turn");
         for position in removed.all.ranges().flatten() {
             self.restrictions.remove(&position);
             self.withheld.remove(&position);
@@ -550,6 +559,7 @@ impl Scheduler {
     }
 
     fn has_room_in(&self, lane: &Lane) -> bool {
+        // Less urgent lanes do not count, so they cannot keep this one out.
         let most_urgent = Lane {
             priority: Reverse(u8::MAX),
             ..lane.clone()
@@ -615,6 +625,7 @@ impl Scheduler {
         }
         let is_wanted = !self.is_withheld(turn, position);
         let read = is_wanted.then(|| store.read(&message_id(&turn.id.role, position)));
+        // A withheld or unreadable message is not skipped, or later ones would overtake it.
         let Some(Ok(message)) = read else {
             let pause = Pause {
                 phase: JobPhase::Waiting,
@@ -634,6 +645,7 @@ impl Scheduler {
                     .and_then(|job| job.attempts)
                     .or(consumer.settings.attempts)
             };
+            // A message with one attempt must not begin if it may have run before a restore.
             if !consumer.attempts.restored.contains(position)
                 || attempts().is_none_or(|count| count > 1)
             {
@@ -670,7 +682,9 @@ impl Scheduler {
 
 /// A message that the filter leaves out counts as finished, unless an operator has requeued it, or it is a job and this consumer the one that runs jobs.
 fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Message) -> Next {
-    let (_, consumer) = state.consumer(turn.id).expect("the consumer exists");
+    let (_, consumer) = state
+        .consumer(turn.id)
+        .expect("a consumer exists throughout its turn");
     let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER && message.job_options().is_some();
     if state.format >= Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
         let reason = FILTERED_OUT.to_owned();

@@ -183,6 +183,7 @@ impl Keeper {
         }
         let source = self.peers.get(request.source);
         let is_reachable = source.is_some_and(|peer| peer.silent_ticks < UNREACHABLE_TICKS);
+        // The pauses double, because on a slow link each repeat queues another large reply.
         if is_reachable && request.silent_ticks.is_power_of_two() {
             self.send(request.source, request.body(group));
         }
@@ -299,6 +300,7 @@ impl Keeper {
             self.store.install(state, commit_index, membership)?;
             self.transfers.repair = Repair::default();
             self.transfers.served.clear();
+            // The source has gone on committing while its state was fetched.
             self.fetch_from(request.source, group);
         }
         Ok(())
@@ -328,6 +330,7 @@ impl Keeper {
         }
         let repair = &mut self.transfers.repair;
         let seats = sources.keys().copied();
+        // The seats take turns, beginning after the last one that was asked.
         let next = seats.min_by_key(|seat| (*seat <= repair.last_source, *seat));
         let Some((source, after)) = repair.pass.take().or(next.map(|seat| (seat, None))) else {
             return;
@@ -412,6 +415,7 @@ impl Keeper {
         // Release 0.1.3 names no format. It skips the entries of format 3, and a restore needs no members.
         let format = postcard::from_bytes(format).unwrap_or(Format::V2);
         match &mut part {
+            // A backup holds only what is committed.
             Part::Rest { tail, .. } => tail.clear(),
             Part::Pieces { pieces, .. } if format < Format::V3 => {
                 pieces.retain(Piece::is_in_format_2);
@@ -436,6 +440,7 @@ impl Keeper {
             let message = match self.store.read(&id) {
                 Ok(message) => message,
                 Err(Trouble::Unreadable) => continue,
+                // After a passing error, this keeper must not seem to lack the message.
                 Err(_) => return Part::Nothing,
             };
             bytes += message.as_bytes().len();
@@ -488,6 +493,7 @@ impl Keeper {
             return Part::Nothing;
         };
         served.idle_ticks = 0;
+        // Taking pieces consumes them, so a repeated request gets the last reply again.
         if served.last.as_ref().map_or(0, |(last, _)| last + 1) == index {
             let pieces: Vec<Piece> = served.pieces.by_ref().take(PIECES_MAX).collect();
             let part = Part::Pieces {

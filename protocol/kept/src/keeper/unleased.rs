@@ -45,6 +45,8 @@ impl Leader<'_> {
             }
             self.order(turn.id, Order::Follow(attempt, worker));
         }
+        // The worker is running an attempt that was given up
+        // or cancelled while it was out of reach.
         if is_running
             && (stage.and_then(Stage::attempt) != Some(attempt) || scheduler.is_cancelled(position))
         {
