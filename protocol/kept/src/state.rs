@@ -154,6 +154,8 @@ impl State {
         }
         self.advance_time(stamp);
         let address = address + (entry.len() - body.len()) as u64;
+        // The first call is for a recovery before this entry,
+        // and the second for one that it begins.
         self.resume_after_recovery();
         let effect = self.execute(command, body, address);
         self.resume_after_recovery();
@@ -429,6 +431,7 @@ impl State {
         for (which, next) in all {
             let result = address + offset;
             offset += u64::from(next.result_bytes());
+            // A result that reached beyond the entry would point at other data in the log.
             if offset <= body as u64 {
                 end(role, which, next, result);
             }

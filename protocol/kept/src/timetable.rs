@@ -261,6 +261,7 @@ fn parse_expression(expression: &str) -> Result<Cron, String> {
 /// How many values the fields of an expression have, from the last one backwards.
 fn spans(expression: &str) -> impl Iterator<Item = u32> + use<> {
     let lacks_year = expression.split_whitespace().count() < FIELDS.len();
+    // The year, the day of the week, the month, the day, the hour, the minute and the second.
     [u32::MAX, 7, 12, 31, 24, 60, 60]
         .into_iter()
         .skip(lacks_year.into())
@@ -291,6 +292,7 @@ fn explain(expression: &str) -> Option<String> {
             fields.len()
         ));
     }
+    // An expression with five fields has no second, and begins with the minute.
     let first = usize::from(fields.len() == 5);
     (first..).zip(&fields).find_map(|(index, field)| {
         let mut alone = ["*"; FIELDS.len()];

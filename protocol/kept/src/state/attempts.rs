@@ -104,6 +104,7 @@ impl Attempts {
         for part in [id.position, id.number.into(), id.begun_ms] {
             hasher.write(&part.to_le_bytes());
         }
+        // 51 bits of the hash and the mark make the 53 bits that JSON holds exactly.
         Some(hasher.finish() >> 13 | SECRET_MARK)
     }
 
@@ -243,6 +244,7 @@ impl Role {
         };
         let Some(&open) = consumer.attempts.get(id) else {
             if matches!(next, Next::Done { .. }) && consumer.takes_late_result(id) {
+                // A later attempt may be open, and its worker has to stop.
                 consumer.withdraw(position);
                 self.settle(name, position, next, result, now_ms);
             }
@@ -253,9 +255,11 @@ impl Role {
             return self.close_after_removal(name, &open, &next, result, now_ms);
         }
         let is_begun = next != Next::Returned;
+        // The job has timed out meanwhile, and its dead letter counts an attempt that never ran.
         if let Some(dead) = consumer.dead.get_mut(&position).filter(|_| !is_begun) {
             dead.attempts = dead.attempts.saturating_sub(1);
         }
+        // After these ends, the program may still be at work and bring a result.
         if matches!(
             next,
             Next::Requeued
@@ -267,6 +271,8 @@ impl Role {
         {
             consumer.attempts.abandoned.insert(position, id);
         }
+        // A rewound or cancelled attempt decides nothing,
+        // but gives its number back if it never ran.
         if open.standing == Standing::Deciding || !is_begun {
             self.settle(name, position, next, result, now_ms);
         }
@@ -339,6 +345,7 @@ impl Role {
                 } else {
                     self.tags.get(&position).and_then(|tags| tags.group)
                 };
+                // Delaying the first message of a group holds up the rest.
                 if group.is_some_and(|group| groups.insert(group)) {
                     let progress = consumer.progress.entry(position).or_default();
                     progress.due_ms = progress.due_ms.max(lease_end_ms);

@@ -147,6 +147,7 @@ impl Ends {
     /// Records the end of one message, in place of any earlier record.
     pub(super) fn set(&mut self, position: u64, end: End) {
         let after = position.saturating_add(1);
+        // A range that covers the position is split around it.
         if let Some((&start, &(until, before))) = self.ranges.range(..=position).next_back()
             && position < until
             && matches!(before, End::Known(_))

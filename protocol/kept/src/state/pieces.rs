@@ -280,6 +280,8 @@ impl State {
                 let copies = own.roles.get(name).map(|role| role.table(table));
                 role.table_mut(table).relocate_all(|position, slot| {
                     let copy = copies.and_then(|copies| copies.get(position));
+                    // The position alone does not show that this is the same message,
+                    // so all else must match.
                     let copy = copy.filter(|copy| {
                         Slot {
                             address: copy.address,

@@ -48,6 +48,7 @@ impl Progress {
         let mut passed = Passed::default();
         let mut cursor_ms = from;
         let spans = self.spans.iter().filter(|span| span.start < until);
+        // This counts the times between the spans. The empty span adds those after the last one.
         for span in spans.chain([&(until..until)]) {
             let own = timetable.between(cursor_ms.saturating_sub(1), span.start.saturating_sub(1));
             passed.count += own.count;
@@ -63,6 +64,7 @@ impl Progress {
         let missed = passed.count - u64::from(passed.latest_ms.is_some());
         self.skips.missed += missed;
         let time_ms = passed.latest_ms?;
+        // Missed times stay outside the span, so that they can still run if the clocks go back.
         let start = if missed == 0 { from } else { time_ms };
         Some(Due {
             time_ms,

@@ -164,10 +164,15 @@ impl Repeats {
     }
 
     fn forget_id_at(&mut self, owner: u64, index: usize) {
-        let ids = self.ids.get_mut(&owner).expect("only owners are listed");
+        let ids = self
+            .ids
+            .get_mut(&owner)
+            .expect("an owner whose id is forgotten has a list of ids");
         self.by_count.remove(&(ids.len(), owner));
         self.by_age.remove(&(ids[0].since_ms, owner));
-        let forgotten = ids.remove(index).expect("the owner has this id");
+        let forgotten = ids
+            .remove(index)
+            .expect("the index was taken from this list");
         self.positions.remove(&forgotten.hash);
         self.id_count -= 1;
         let Some(next) = ids.front() else {

@@ -128,6 +128,7 @@ impl Role {
         earlier: Earlier,
         format: Format,
     ) -> Result<u64, Limit> {
+        // Finished messages that are only held must not keep another one out.
         if self.is_holding && self.is_full_without(&[]) {
             self.end_hold();
         }
@@ -143,6 +144,7 @@ impl Role {
         if matches!(properties.kind, Kind::Job(_)) {
             self.consumer_or_new(DEFAULT_CONSUMER, 0)?;
         }
+        // Nothing can fail from here on, so a message that is refused replaces none.
         for position in replaced {
             self.evict(position, Cause::Replaced, format.max(Format::V2));
         }
@@ -319,6 +321,7 @@ impl Role {
 
     /// Removes a consumer, and the messages that only it had left, unless it was the last one.
     pub(super) fn forget(&mut self, name: &str, format: Format) -> bool {
+        // A message that goes without a record counts as taken, so its ticket would say *done*.
         if let Some(own) = self.consumers.get(name)
             && name == DEFAULT_CONSUMER
             && format >= Format::V3
@@ -624,6 +627,7 @@ impl Role {
         if self.messages.get(position).is_none() {
             let is_known = position < self.next_position;
             return match self.ends.of(position).filter(|_| is_known) {
+                // A job that has expired during its attempt may have a result nevertheless.
                 _ if is_job && self.results.get(position).is_some() => Outcome::Taken(None),
                 Some(End::Known(_)) if is_job && self.is_undecided(position) => Outcome::Waiting,
                 Some(end) => end.outcome(is_job),

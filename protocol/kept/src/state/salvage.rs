@@ -52,7 +52,8 @@ impl State {
                 continue;
             };
             role.skip_to(position);
-            // The role may seem fuller than it was, and an id more recent.
+            // The message is known to have been stored.
+            // After a loss its role may seem full, or its id taken, and neither may refuse it.
             let bytes_max = role.bytes_max.take();
             let name = raw.role.clone();
             if let Some(item) = raw.parse().filter(|item| is_intact(item.bytes)) {
@@ -77,14 +78,15 @@ impl State {
                 Command::Begin(id, _) | Command::Settle(id, _) | Command::Open(id, ..),
                 _,
             )) => {
-                // The entry that created it may be lost.
+                // The entry that created the consumer may be lost.
                 self.change(&id.role, |role| {
                     role.consumer_or_new(&id.name, 0).is_ok().into()
                 });
             }
             Some((stamp, Command::Close(id, all), body)) => {
                 self.advance_time(stamp);
-                // So may those that opened its attempts, whose outcomes count nevertheless.
+                // The entries that created the consumer and opened these attempts may be lost.
+                // The outcomes count nevertheless.
                 self.change(&id.role, |role| {
                     role.consumer_or_new(&id.name, 0).is_ok().into()
                 });

@@ -74,9 +74,11 @@ impl State {
                 group().and_then(|group| refused.get(&group))
             };
             let outcome = match limit {
+                // A duplicate is stored already, and must not be reported as refused.
                 Some(&limit) if self.original_of(&item).is_none() => Stored::Refused(limit),
                 _ => self.store_one(&item, address, mode),
             };
+            // Entries of earlier formats have to replay as they did.
             if let Stored::Refused(limit) = outcome
                 && self.format >= Format::V3
             {
@@ -211,6 +213,7 @@ impl State {
         let Some(hash) = hash else {
             return Stored::At(positions);
         };
+        // The earlier message goes only once this one is stored, so a refusal leaves it in place.
         if let Some(first) = first {
             self.change(&item.role, |role| role.cancel(first, format).into());
             self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);

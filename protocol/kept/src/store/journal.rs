@@ -217,6 +217,7 @@ impl Journal {
         let length = u64::from(u32::from_le_bytes([a, b, c, d]));
         let end = address + HEADER_BYTES + length.next_multiple_of(8);
         let has_tag = header[..8] == (address ^ self.segments.salt).to_le_bytes();
+        // A header with the length 0 is a seal.
         if !has_tag || !(1..=FRAME_BYTES_MAX).contains(&length) {
             return Found::Nothing;
         }

@@ -52,6 +52,8 @@ impl Store {
             check_access(&mut *disk, name)?;
         }
         let found = Anchor::read(&mut *disk)?;
+        // If the anchor is unreadable,
+        // the name and the size of a segment give the salt and the length.
         let guess = logs.iter().max_by_key(|(_, bytes)| *bytes);
         let guess = match guess.filter(|(_, bytes)| *bytes > 0 && bytes % 8 == 0) {
             Some(&((salt, _), segment_bytes)) => Anchor {
@@ -74,6 +76,7 @@ impl Store {
             store.find_anchor();
         }
         let last_frame = store.load(wall_ms);
+        // A read that has failed for a passing reason must not be taken for damage.
         if let Some(error) = store.journal.segments.passing_error.take() {
             return Err(error.into());
         }
@@ -128,6 +131,7 @@ impl Store {
             let own = files.filter(|name| is_own_file(name));
             disk.set_aside(&own.collect::<Vec<_>>(), why)?;
         } else {
+            // After a crash, the draft tells the next start to discard the segments.
             disk.rename(anchor::FILE, anchor::DRAFT)?;
         }
         disk.sync_directory()?;
@@ -301,6 +305,7 @@ impl Store {
             }
             let next = self.journal.next_tag(address);
             let is_early = address < self.anchor.known_end();
+            // A bad frame is a torn write only if nothing shows that it was once synced.
             if next.is_some() || is_early || matches!(found, Found::Unreadable) {
                 self.note_bad_frame(address, 0);
                 let salvage = salvage.get_or_insert_with(|| Salvage::of(self, address));
@@ -460,6 +465,7 @@ impl Store {
                 let is_read = self.journal.segments.load(start, &mut bytes);
                 for (position, slot) in run {
                     let own = &mut bytes[(slot.address - start) as usize..][..slot.bytes as usize];
+                    // One bad sector fails the read of the whole run, so each message gets its own.
                     let is_read = is_read || self.journal.segments.load(slot.address, own);
                     if !is_read || !is_intact(own) {
                         let role = role.clone();
@@ -499,6 +505,7 @@ fn is_own_file(name: &str) -> bool {
 /// Fails if a file's mount or permissions keep it from being opened.
 fn check_access(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
     use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+    // An empty read only opens the file. Other errors are left to the reads that follow.
     match disk.read(name, 0, &mut []) {
         Err(error) if matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem) => {
             let why = format!("its file {name} cannot be opened for writing: {error}");

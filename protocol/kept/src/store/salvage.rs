@@ -114,6 +114,7 @@ impl Salvage {
     }
 
     pub(super) fn on_entry(&mut self, index: LogIndex, entry: Bytes, address: u64) {
+        // As in an intact log, an entry replaces all entries from its index on.
         self.entries.split_off(&index);
         self.entries.insert(index, (entry, address));
     }
@@ -161,7 +162,7 @@ impl Salvage {
             match (placement, entry) {
                 (Some(placement), _) => self.apply_placed(store, placement),
                 (None, Some((entry, address))) => self.apply(store, &entry, address),
-                (None, None) => unreachable!("one of them has this index"),
+                (None, None) => unreachable!("the next index is that of an entry or a placement"),
             }
         }
     }
@@ -173,6 +174,7 @@ impl Salvage {
 
     fn lose(&mut self, store: &mut Store, entries: u64) {
         if entries > 0 {
+            // The damage that began the salvage has its description already.
             store.note_damage(entries, String::new);
             self.on_loss(&mut store.state);
         }
@@ -204,6 +206,7 @@ impl Salvage {
                 store.state.apply_after_loss(entry, address);
             }
             Some(placed) => {
+                // This batch took unknown positions, so the next ones of its roles are unknown too.
                 self.placed_roles = Some(placed - &roles_in(entry));
                 self.unplaced.push((address, entry.len()));
                 if let Some((stamp, ..)) = command::decode(entry) {
