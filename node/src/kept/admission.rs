@@ -89,6 +89,7 @@ impl Admission {
             }
             Err(error) => return Err(error),
         };
+        // The era is recorded only afterwards, so the next check-in repeats a tuning that fails.
         if era.is_some() && era != self.era {
             self.tune().await?;
             self.look_for_filter().await;

@@ -107,7 +107,10 @@ impl BackupStore {
         let thread = std::thread::Builder::new().name("rolecast-backup".to_owned());
         thread.spawn(write).map_err(|error| self.failure(&error))?;
         loop {
-            let step = steps.recv().await.expect("the thread reports why it ends");
+            let step = steps
+                .recv()
+                .await
+                .expect("the backup thread sends a last step or an error before it ends");
             let (progress, query) = step.map_err(|error| self.failure(&error))?;
             (self.on_progress)(progress.copied_bytes, progress.bytes);
             if progress.is_complete {

@@ -158,6 +158,7 @@ pub(super) async fn run(
     loop {
         task.adjust_window();
         task.report();
+        // While the window is used up, it is reconsidered often, so that it can grow.
         let may_grow = task.offers.len().max(task.requests.len()) >= task.window.max(1)
             && task.last_offered.elapsed() < CHECK_INTERVAL;
         let check_at = deadline_in(if may_grow { AHEAD } else { CHECK_INTERVAL });
@@ -321,6 +322,7 @@ impl DeliveryTask {
             *since = Instant::now();
         }
         let AttemptContext { core, backlog, .. } = &*self.context;
+        // One message is ready behind each that runs, besides those that end within `AHEAD`.
         let demand = 2 * self.requests.len() + *current.max(before);
         let window = if !self.workers.is_empty() || core.is_startable(&backlog.queue) {
             demand.clamp(
@@ -330,6 +332,7 @@ impl DeliveryTask {
         } else {
             0
         };
+        // Each message that waits here has a counted attempt, and no worker will come for it.
         if window == 0 {
             self.recall_all();
         }
@@ -345,6 +348,8 @@ impl DeliveryTask {
         let position = delivery.attempt.position;
         // A worker may have ended the previous attempt by a report.
         self.recall(position);
+        // A message that a worker returns is queued again with this time.
+        // Distinct times put it back in its place.
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
         self.enqueue(Arc::new(delivery), self.last_offered);
     }
@@ -393,6 +398,7 @@ impl DeliveryTask {
         let Some(offer) = offer else {
             return backlog.offer(slot);
         };
+        // A leader that has stalled may have been replaced, and the message finished since.
         if !core.keepers().pulse().has_run_since(offer.offered_at) {
             backlog.offer(slot);
             return self.recall(position);
@@ -499,6 +505,7 @@ impl DeliveryTask {
 impl Drop for DeliveryTask {
     fn drop(&mut self) {
         let backlog = &self.context.backlog;
+        // The channel closes first, or the slots that are freed below would come back to it.
         self.slots.close();
         for offer in std::mem::take(&mut self.offers).into_values() {
             offer.withdraw(backlog);

@@ -69,6 +69,7 @@ impl Directory {
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
         builder.recursive(true).create(&path)?;
+        // A folder that was just made survives a power cut only once its parent is synced.
         for parent in missing.into_iter().filter_map(Path::parent) {
             open_directory(parent)?.sync_all()?;
         }

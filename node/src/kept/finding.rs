@@ -77,6 +77,7 @@ impl KnownLeader {
         let began = Instant::now();
         let find = async {
             let mut failure = self.search.lock().await;
+            // Another query may have searched while this one waited for the lock.
             if let Some(address) = known() {
                 return Ok(address);
             }
@@ -247,6 +248,7 @@ pub(super) async fn keepers_in_mesh(core: &Core) -> Vec<(Address, u8)> {
         for node in keeper_channel(core, role).callable().await {
             let address = Address { node, seat: role };
             let known = keepers.entry(node).or_insert((address, role.unwrap_or(0)));
+            // The role of all keepers comes last, so its address wins, and the seat stays.
             known.0 = address;
         }
     }

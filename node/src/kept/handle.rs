@@ -314,9 +314,9 @@ struct Pages<T> {
     kept: Kept,
     items: VecDeque<T>,
     next: Option<u64>,
-    /// The query for the next page. The mutex is never locked, and only makes the list `Sync`.
     /// Ends the [`Stream`]. Only `next` tries again.
     has_failed: bool,
+    /// The query for the next page. The mutex is never locked, and only makes the list `Sync`.
     fetching: Option<Mutex<BoxFuture<'static, Result<Reply, KeptError>>>>,
 }
 

@@ -283,6 +283,7 @@ impl Node {
                 core.pause(4 * PAUSE).await;
             }
         }
+        // Each step gives up some messages of one role. The step that finds none begins the era.
         while last.unreadable > 0 {
             last = recover(&core, false).await?;
         }
@@ -331,6 +332,7 @@ async fn recover(core: &Core, is_dry_run: bool) -> Result<StoreRecovery, KeptErr
     let deadline = deadline_in(KEEPERS_WITHIN);
     loop {
         match try_recover(core, is_dry_run).await {
+            // The recovery may have been made, and a repeat would begin yet another era.
             Err(error @ KeptError::Unknown { .. }) => return Err(error),
             Err(error) if is_transient(&error) && deadline_in(PAUSE) < deadline => {
                 core.pause(4 * PAUSE).await;

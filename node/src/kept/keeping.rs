@@ -116,6 +116,7 @@ impl KeeperTask {
         }
         self.find_peers().await;
         let mut own_seat = self.core.electors().watch_own_seat();
+        // The seat may have changed since the thread was started with it.
         own_seat.mark_changed();
         let mut stops = std::pin::pin!(stopping(self.core.clone()));
         let mut items = Vec::new();
@@ -203,6 +204,7 @@ impl KeeperTask {
     }
 
     fn on_packet(&mut self, from: NodeId, packet: Bytes, responder: Option<Responder>) {
+        // Keepers trust each other's packets, so a node with restricted rights sends none.
         if !self.core.rights_of(from).is_all() {
             return;
         }
@@ -292,6 +294,7 @@ impl KeeperTask {
         if *in_flight >= IN_FLIGHT_BYTES_MAX {
             return;
         }
+        // The minimum cost bounds the number of small packets too.
         let cost = packet.bytes.len().max(PACKET_BYTES);
         *in_flight += cost;
         self.in_flight.push(async move {
@@ -317,6 +320,8 @@ impl KeeperTask {
         for peer in self.peers.values_mut() {
             peer.responder = None;
         }
+        // A task whose orders end returns what no worker has.
+        // The keeper must hear that before `Stop`.
         self.orders.clear();
         while self.delivery_tasks.join_next().await.is_some() {}
         self.inputs.send(Input::Stop);

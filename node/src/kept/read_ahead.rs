@@ -41,6 +41,7 @@ impl ReadAhead {
             self.block.clear();
             return false;
         }
+        // A read that goes backwards has cleared the block, so only its end needs a check.
         if self.block.is_empty() || self.end > self.block_offset + BLOCK_BYTES as u64 {
             self.block_offset = offset;
             self.block.resize(BLOCK_BYTES, 0);

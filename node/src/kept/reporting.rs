@@ -77,6 +77,8 @@ impl Reporter {
         };
         loop {
             leases.claimed.notified().await;
+            // These run side by side, because leases have to
+            // run out while a renewal gets no answer.
             tokio::select! {
                 biased;
                 () = review() => {}
@@ -93,6 +95,8 @@ impl Reporter {
                 leases.ended.notified().await;
                 continue;
             }
+            // Outcomes that come during the pause are left to the next round, so that they too have
+            // time to be committed, unless one is awaited.
             if timeout(STORED_WITHIN, leases.awaited.notified())
                 .await
                 .is_ok()
@@ -156,6 +160,7 @@ async fn send(core: Core, batch: Batch, are_renewals: bool) {
         takes_over: false,
         reports: reports.collect(),
     };
+    // A grant counts from before the query, so that the worker gives up before the leader does.
     let sent_at = core.clock().now_with_sleep();
     match ask(&core, reports, are_renewals).await {
         Ok(verdicts) => {
@@ -163,7 +168,7 @@ async fn send(core: Core, batch: Batch, are_renewals: bool) {
                 lease.on_verdict(news, sent_at, verdict);
             }
         }
-        // A lease runs out by itself.
+        // The next round sends them again, and a lease that is not renewed runs out by itself.
         Err(error) if are_renewals || is_transient(&error) => {}
         Err(error) => batch
             .iter()
@@ -291,6 +296,7 @@ impl ForeignAttempt {
     /// The keepers do not answer, or cannot store it at the moment.
     pub async fn report(&self, mut outcome: Option<Outcome>) -> Result<bool, KeptError> {
         match &mut outcome {
+            // One byte too many makes the keepers drop the result, instead of storing a part of it.
             Some(Outcome::Done(result)) => result.truncate(crate::KEPT_BYTES_MAX + 1),
             // Only the node that has handed it out could know that it was not begun.
             Some(outcome @ Outcome::Interrupted { .. }) if self.terms.runs_once => {

@@ -306,6 +306,7 @@ impl Survey {
     ) -> Result<Option<ResizeStep>, String> {
         self.check_electors(seats)?;
         self.check_keepers(seats)?;
+        // No node is asked to change before all have said that they could remember the number.
         self.ask_all(core, seats, SizeQuery::Check).await?;
         for (probe, status, affiliation) in self.statuses().filter(|(own, ..)| own.seat <= seats) {
             if affiliation.participation == Participation::Retired {
@@ -331,6 +332,7 @@ impl Survey {
                 }));
             }
         }
+        // This is set first, because some nodes may accept the request even if another fails.
         *has_asked = true;
         self.ask_all(core, seats, SizeQuery::Request(seats)).await?;
         let group = Vec::from_iter(1..=seats);

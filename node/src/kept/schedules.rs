@@ -340,6 +340,7 @@ impl Schedule {
     /// # Errors
     /// There is [no such schedule](KeptError::NoSchedule), its last job is [unfinished](KeptError::Overlap), the store is full, or the keepers do not answer.
     pub async fn run_now(&self) -> Result<KeptTicket, KeptError> {
+        // The nonce stays the same while the query is repeated, so the call gives one job.
         let nonce = self.core.unique_number() ^ sender_id(self.core.id(), self.core.epoch());
         match self.change(ScheduleChange::RunNow(nonce)).await? {
             ScheduleReply::Submitted(queue, position) => {

@@ -381,6 +381,7 @@ impl MessageDraft {
             replaces: self.options.replaces,
             reschedules: self.options.reschedules,
         };
+        // The message has its own copy of the payload, and storing it may take long.
         drop(self);
         let stored = store(core, role, message, options, deadline).await;
         stored.inspect_err(|error| {

@@ -181,6 +181,7 @@ impl OpenStore {
     }
 
     fn reopen(&mut self, now: Now) -> Result<(), OpenError> {
+        // With the same seed, the keeper would draw the same incarnation as before.
         self.config.seed = self.config.seed.wrapping_add(1);
         let disk: Box<dyn Disk> = match &self.medium {
             Medium::Files { .. } => Box::new(Metered {
@@ -191,7 +192,7 @@ impl OpenStore {
             Medium::Simulated(disk) => Box::new(disk.clone()),
         };
         let keeper = Keeper::open(now, self.config, disk);
-        // No turn takes as long as this.
+        // The syncs of the opening belong to no turn, and would make the disk seem slow.
         self.meter.take_syncs();
         let keeper = keeper?;
         if let Some(damage) = keeper.damage() {
@@ -335,6 +336,7 @@ pub(super) fn spawn(
         core.spawn(thread.run_simulated(disk, Arc::clone(&inputs.arrived)));
         return Ok(inputs);
     }
+    // A thread inherits neither the node's span nor a subscriber that is not the global one.
     let span = tracing::Span::current();
     let log = tracing::dispatcher::get_default(Clone::clone);
     let run = move || tracing::dispatcher::with_default(&log, || span.in_scope(|| thread.run()));
@@ -500,6 +502,8 @@ impl KeeperThread {
             keeper.handle_syncs(now, syncs);
         }
         self.carry_out();
+        // Until the keeper stands for its seat, every turn publishes,
+        // so that it gets the role at once.
         if self.now().time.since(self.published_at) >= TICK / 4 || !self.stands_for_seat {
             self.publish();
         }
@@ -644,6 +648,7 @@ impl KeeperThread {
         self.store.keeper = None;
         self.failure = Some(failure);
         self.reopen_at = is_passing.then(|| self.now().time + REOPEN_AFTER);
+        // The entries of these queries may have reached the disk or another keeper.
         for responder in std::mem::take(&mut self.responders).into_values() {
             send_reply(responder, &Reply::Unknown);
         }
