@@ -230,7 +230,10 @@ impl KeptAttempts {
     /// Ends an attempt. A program that was told to stop has not failed.
     pub(super) fn end(&self, id: AttemptId, outcome: &Outcome) -> Unsent {
         let mut table = self.table();
-        let running = table.running.remove(&id).expect("an attempt ends once");
+        let running = table
+            .running
+            .remove(&id)
+            .expect("an attempt is in the table until its one end");
         let reply = match outcome {
             Outcome::Done(_) | Outcome::Returned => reply_of(outcome),
             _ if running.is_cancelled => reply_of(&INTERRUPTED),

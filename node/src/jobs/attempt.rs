@@ -116,7 +116,8 @@ impl Attempt<'_> {
         {
             leaving.get_or_init(|| self.slot.worker.node);
         }
-        // Such a worker drops a request only if it reports the attempt by itself, or is closing.
+        // A worker with leases drops a request only if it reports the attempt by itself, or is
+        // closing. Neither means that the job has failed.
         if self.is_leased()
             && reply
                 .as_ref()
@@ -143,6 +144,8 @@ impl Attempt<'_> {
         };
         loop {
             let reply = self.request(&self.pack(header, form)).await;
+            // A worker with leases knows every form,
+            // and may have begun a job whose request it drops.
             if !reply.as_ref().is_err_and(is_dropped) || self.is_leased() {
                 return reply;
             }

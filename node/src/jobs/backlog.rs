@@ -365,6 +365,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
         let demand = backlog.demand(Instant::now());
         let jobs = demand.waiting + demand.retrying;
         let has_unused = !returned.is_empty() || !returned_by_suspects.is_empty();
+        // After the last job has gone, one more demand tells the dispatcher that none waits.
         if std::mem::replace(&mut reported_jobs, jobs) > 0 || jobs > 0 || has_unused {
             let demand = Demand {
                 seen,
@@ -559,6 +560,7 @@ impl Backlog {
         let backlog = Arc::clone(self);
         core.spawn(async move {
             if let Some(time) = request_renewal(&dispatcher).await {
+                // The time counts from the request, so a slow answer does not prolong the reuse.
                 backlog.state().renewed_until = Some(asked_at + time);
             }
         });
@@ -682,6 +684,7 @@ impl Backlog {
 impl BacklogState {
     /// When the oldest job was submitted, whatever its priority.
     fn oldest(&self) -> Option<Instant> {
+        // Keys sort by priority and then by age, so this jumps from one priority to the next.
         let first_of_each_priority = self.lanes.values().flat_map(|lane| {
             std::iter::successors(lane.keys().next().copied(), |key| {
                 let after = BacklogKey {
@@ -698,6 +701,7 @@ impl BacklogState {
 
     /// The jobs that a demand lists, lane by lane.
     fn lanes_heads(&self, now: Instant) -> impl Iterator<Item = impl Iterator<Item = Head<'_>>> {
+        // The lanes share the list evenly, so that a long one hides no other from the dispatcher.
         let share = (HEADS_MAX / self.lanes.len().max(1)).max(1);
         self.lanes
             .iter()

@@ -69,6 +69,8 @@ impl Crews {
             })
         });
         let mut workers = crew.workers();
+        // If the numbers have no gap, the search skips them,
+        // or starting many workers would take quadratic time.
         let is_dense = workers
             .keys()
             .next_back()
@@ -119,6 +121,7 @@ impl Drop for Member {
 impl Crew {
     /// Registers the queue's role and starts the crew's tasks, unless another worker has done that. Cancel safe.
     pub(super) async fn start(self: &Arc<Self>, role: RoleName) -> Result<(), RegisterError> {
+        // The semaphore is never closed, so the result holds the permit.
         let _turn = self.starting.acquire().await;
         if self.inbox.get().is_some() {
             return if *self.core.watch_closed().borrow() {
@@ -129,6 +132,7 @@ impl Crew {
         }
         let inbox = self.core.hold(role, 0).await?;
         self.inbox.get_or_init(|| inbox.id());
+        // The campaign for the dispatcher ends when the inbox does.
         let (alive, ended) = oneshot::channel();
         (self.core).spawn_without_span(dispatch(self.core.clone(), self.queue.clone(), ended));
         (self.core).spawn_without_span(Arc::clone(self).receive_all(inbox, alive));
@@ -328,6 +332,8 @@ impl WorkerState {
                 match client {
                     Ok(client) => admit(header, content, from, client),
                     Err(responder) => {
+                        // The dispatcher counts a grant as in flight
+                        // until its job arrives, even if refused.
                         self.lock().on_arrived(header, &content);
                         self.changed.notify_one();
                         send_reply(responder, &JobReply::Busy);

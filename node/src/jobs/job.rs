@@ -187,6 +187,7 @@ impl Job {
     /// The result is not delivered: it is too large ([`ReplyError::TooLarge`]), which [rejects](Self::reject) the job; the client no longer waits for it, or the time limit has passed ([`ReplyError::Gone`]); or this node is closed.
     pub async fn done(mut self, result: impl Into<Bytes>) -> Result<(), ReplyError> {
         let result: Bytes = result.into();
+        // For a single client, only the one byte of `JobReply::Done` precedes the result.
         let header_bytes = if self.assembly.is_some() {
             HEADER_BYTES_MAX
         } else {
@@ -318,6 +319,7 @@ impl Job {
 
     fn requeue(mut self, outcome: Outcome) {
         let is_untracked = matches!(*self.reply_to.lock(), Some(ReplyTo::Untracked));
+        // A job that is untracked or overdue cannot be requeued, and fails when it is dropped.
         if !is_untracked
             && self.overdue().is_none()
             && let Some(reply_to) = self.take_reply_to()
@@ -629,6 +631,7 @@ impl TimeLimit {
             if timeout_at(at + stops_within, dropped).await.is_ok() {
                 return;
             }
+            // The slot is held under the lock, so that the program cannot release it before that.
             let reply_to = reply_to.lock().take().inspect(|_| shared.hold_slot());
             if let Some(reply_to) = reply_to {
                 // Its client may have gone.

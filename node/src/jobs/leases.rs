@@ -115,6 +115,7 @@ impl Leases {
             is_known: false,
             is_disowned: false,
             time_limit: None,
+            // The first renewal lets the leader drop its copy of a large message.
             renew_at: if bytes > HELD_BYTES_MAX {
                 now
             } else {
@@ -160,6 +161,7 @@ impl Leases {
     pub(crate) fn review(&self, now: Time) {
         let table = self.table();
         let all = Vec::from_iter(table.running.values().chain(table.ended.values()).cloned());
+        // A review may end its lease, which locks the table.
         drop(table);
         all.iter().for_each(|lease| lease.review(now));
     }
@@ -275,6 +277,7 @@ impl Lease {
     /// If that leader has gone, or the worker drains, it resolves when the outcome is stored.
     pub(super) async fn deliver(self: &Arc<Self>, outcome: Outcome) -> Result<(), ReplyError> {
         let is_stopped = self.is_stopped();
+        // After the program was told to stop, only a result is worth waiting for.
         if is_stopped && !matches!(outcome, Outcome::Done(_)) {
             self.deliver_now(outcome);
             return Err(ReplyError::Gone);
@@ -320,17 +323,21 @@ impl Lease {
                 Outcome::Done(Bytes::new())
             }
             Outcome::Done(mut result) => {
+                // One byte too many makes the keepers drop the result,
+                // instead of storing a part of it.
                 result.truncate(PAYLOAD_BYTES_MAX + 1);
                 Outcome::Done(result)
             }
             _ if state.ending.is_some() => return None,
+            // No program gets the job before its claim is granted.
             _ if state.is_claiming => Outcome::Returned,
             outcome if outcome == Outcome::Returned || state.ends_at.is_none() => outcome,
             _ if self.terms.runs_once => Outcome::Rejected(UNKNOWN.to_owned()),
             // A program that was told to stop has not failed.
             _ => Outcome::Interrupted { is_counted: false },
         };
-        // The leader would offer an attempt that its reply returns to the next worker.
+        // A reply of `Returned` lets the leader offer the same attempt to another worker.
+        // So an attempt that is known to be this node's ends with a report instead.
         let is_returned = outcome == Outcome::Returned;
         let is_known = state.is_known;
         let needs_no_report =
@@ -354,6 +361,7 @@ impl Lease {
 
     async fn wait_for<T>(&self, value: impl Fn() -> Option<T>) -> T {
         loop {
+            // The future is made before the check, so that no change between the two is missed.
             let changed = pin!(self.changed.notified());
             if let Some(value) = value() {
                 return value;
@@ -370,6 +378,7 @@ impl Lease {
         if state.ending.is_some() || !state.is_claiming && now < state.renew_at {
             return None;
         }
+        // The report may arrive even if its answer does not.
         state.is_known = true;
         let is_guarded = self.terms.is_ordered || self.terms.runs_once;
         let margin = self.margin.filter(|_| is_guarded).unwrap_or_default();
@@ -413,6 +422,7 @@ impl Lease {
             News::Replied { is_done: true } | News::End(Outcome::Done(_))
         );
         match verdict {
+            // Nothing is granted, so the report stays due and is sent again.
             Verdict::Missing if is_renewal => {}
             Verdict::Over if is_renewal => {
                 self.state().is_disowned = true;
@@ -450,10 +460,12 @@ impl Lease {
         let had_lapsed = self.now() >= state.valid_until;
         state.valid_until = sent_at + self.terms.valid_for();
         let was_claiming = std::mem::take(&mut state.is_claiming);
+        // A claim does not put off the first renewal, which may be due at once.
         if !was_claiming {
             state.renew_at = sent_at + self.terms.renewed_every();
         }
         drop(state);
+        // In both cases, the job may be waiting at its worker for `may_begin`.
         if was_claiming || had_lapsed {
             self.worker.on_claimed();
         }

@@ -150,7 +150,10 @@ impl JobError {
 
     /// The error of a job that was given up.
     pub(super) fn after_last_attempt(life: &Life) -> Self {
-        JobError::of(life.last_failure().expect("an attempt has failed"))
+        JobError::of(
+            life.last_failure()
+                .expect("a job is given up only after a failure at a worker"),
+        )
     }
 
     /// Ends a job whose time is over. The error has the last reason that a worker has given.

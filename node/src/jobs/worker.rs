@@ -367,6 +367,7 @@ impl WorkerState {
         config: WorkerConfig,
     ) -> Result<Arc<Self>, RegisterError> {
         let role = super::role(super::WORKER_PREFIX, &queue)?;
+        // The queue's name has to leave room for this prefix too.
         super::role(super::DISPATCHER_PREFIX, &queue)?;
         let create = |crew, number| WorkerState {
             id: WorkerId {
@@ -395,6 +396,7 @@ impl WorkerState {
         let worker = Arc::clone(&member.0);
         worker.crew.start(role).await?;
         let mut inner = worker.lock();
+        // The worker has had no slots so far, so a start that is cancelled takes no jobs.
         inner.at_once = config.at_once;
         // A worker starts on the assumption that the program wants jobs.
         inner.polling = Polling::Stopped(Instant::now());
@@ -440,6 +442,7 @@ async fn run(member: Member) {
         let wake_at = worker.changes_at(now).into_iter();
         let wake_at = wake_at.chain(report_at.filter(|at| *at > now));
         let wake_at = wake_at.fold(reporter.refresh_at, Instant::min);
+        // Waking too early is harmless, so the timer is not reset for a later time.
         if timer.is_elapsed() || wake_at < timer.deadline() {
             timer.as_mut().reset(wake_at);
         }
@@ -480,7 +483,8 @@ impl WorkerState {
         if let Polling::Asked { away_at } = &mut inner.polling {
             away_at.get_or_insert(now + POLL_GRACE);
         }
-        // Otherwise the dispatcher did not know that, and another worker may be waiting.
+        // The job is held only if the dispatcher knew that the program is away.
+        // Otherwise another worker may be free for it.
         if inner.details.is_away && inner.attention(now) == Attention::Away {
             let held_for = job.content.begins_within.unwrap_or(HELD_FOR).min(HELD_FOR);
             inner.held_until = Some(now + held_for);
@@ -502,6 +506,7 @@ impl WorkerState {
 
     pub(super) fn count_unstored(&self, change: i32) {
         let mut inner = self.lock();
+        // A lease calls this outside its lock, so a decrement can overtake its increment.
         inner.unstored = inner.unstored.wrapping_add_signed(change);
         drop(inner);
         self.changed.notify_one();
@@ -514,6 +519,7 @@ impl WorkerState {
         if inner.attention(now) != Attention::Waiting {
             self.changed.notify_one();
         }
+        // A kept job that waits for its claim holds up no job behind it.
         let next = inner
             .waiting
             .iter()
@@ -560,6 +566,8 @@ impl WorkerState {
         let was_suspect = job.as_ref().is_some_and(|job| job.is_suspect);
         inner.isolated -= u32::from(job.is_some_and(|job| job.is_isolated));
         inner.suspects.running -= u32::from(was_suspect);
+        // The end of the job has been signalled already.
+        // Only these two cases change the report again.
         let is_news = was_suspect || inner.is_stopped;
         drop(inner);
         if is_news {

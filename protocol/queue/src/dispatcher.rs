@@ -210,6 +210,8 @@ impl Dispatcher {
                     self.keys.on_report(now, from, keys)
                 });
                 self.replies.extend(replies);
+                // The worker's slots are granted first,
+                // so that `has_demand` counts only what is left.
                 self.assign_jobs(now);
                 let has_demand = self.has_jobs();
                 self.replies.push_back((
@@ -296,6 +298,7 @@ impl Dispatcher {
         let Some((&id, worker)) = granted.max_by_key(|(_, worker)| worker.in_flight()) else {
             return;
         };
+        // Only a grant that is still in flight is refunded, so a client cannot raise the rate.
         if worker.in_flight() > 0 {
             self.rate_limiter.refund();
         }
@@ -518,10 +521,13 @@ impl Dispatcher {
                 MatchedJob::Single { client, index } => {
                     self.take_head(client, index);
                     let grants = granted.entry(client).or_default();
+                    // Even an empty list tells the client that
+                    // this dispatcher tells suspects apart.
                     let for_suspects = grants.for_suspects.get_or_insert_default();
                     if restriction.is_isolated {
                         for_suspects.push(worker);
                     } else if restriction.is_suspect {
+                        // `sharing` counts from the front of the list.
                         for_suspects.insert(0, worker);
                         grants.sharing += 1;
                     } else {
@@ -661,6 +667,7 @@ fn urgency(now: Time, QueueHead { priority, age_ms }: QueueHead) -> Urgency {
 /// A listed job whose texts are within their limits, whatever its client has sent.
 fn shortened(mut job: JobInfo) -> JobInfo {
     for text in [&mut job.status.last_error, &mut job.ticket, &mut job.name] {
+        // The copy frees the capacity that a truncated text would keep.
         *text = text
             .take()
             .map(|text| truncate(text, LISTED_ERROR_BYTES_MAX).as_str().into());

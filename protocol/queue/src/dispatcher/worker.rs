@@ -63,6 +63,8 @@ impl WorkerEntry {
     ) -> u64 {
         let ended = |report: &WorkerReport| report.done.saturating_add(report.failed);
         let mut newly_ended = ended(&report).saturating_sub(ended(&self.report));
+        // The counts run from the worker's start, and include what other dispatchers have granted.
+        // A count that has fallen shows a restart.
         if is_first || report.arrived < self.report.arrived {
             self.granted = 0;
             self.arrived_before = report.arrived;
