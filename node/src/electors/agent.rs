@@ -235,6 +235,7 @@ impl Agent {
         match (limit, requester) {
             (Limit::Clients, Requester::Claimant(lease)) => {
                 self.claims.refuse_unregistered(now, lease);
+                // The claimant for the default lease also submits the ordered messages.
                 if lease == LeaseLength::DEFAULT {
                     let free = self.orders.refuse_waiting();
                     self.core.electors().release_order(free);
@@ -275,6 +276,7 @@ impl Agent {
                 }
             }
             AgentCommand::Release { role, events, done } => {
+                // A handle that was refused, or is dropped late, must not release another's claim.
                 if self.claims.reports_to(&role, &events) {
                     self.claims.release(now, &role);
                 }
@@ -392,6 +394,7 @@ pub(crate) async fn ask(
     let channel = core.channel(Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
     let is_renewal = matches!(request.query, rolecast_quorum::Query::Renew(_));
+    // A renewal overtakes queued data, so that a busy link costs no lease.
     let request = channel.request(encode(&request)).urgent(is_renewal);
     let reply = request.timeout(within).await;
     decode(&reply.ok()?.payload)
@@ -571,6 +574,7 @@ impl Claims {
     /// Withdraws the claim of a role.
     fn release(&mut self, now: Time, role: &RoleName) {
         if let Some(mut claim) = self.claims.remove(role) {
+            // The ownership ends here before the electors can grant the role to another node.
             self.end(claim.owned.take(), LostReason::Released);
             self.claimant(now, claim.lease).release(now, role);
         }
@@ -588,6 +592,7 @@ impl Claims {
                 .note_refusal(ClaimLimit::Claimants);
             self.release(now, &role);
         }
+        // This wakes the callers, which then find the refusal.
         self.client(now, lease).lease_waiters.clear();
     }
 
@@ -597,6 +602,7 @@ impl Claims {
             let owned = claim.owned.take();
             let (ClaimKind::Role { outlasts_node } | ClaimKind::Lock { outlasts_node }) =
                 claim.kind;
+            // Work outside this process may still rely on the lease, so the role is not released.
             let runs_out = outlasts_node && owned.is_some();
             self.end(owned, LostReason::Closed);
             if !runs_out {
@@ -655,6 +661,7 @@ impl Claims {
                     tracing::warn!(role = %grant.role, fence = grant.fence, "this node has lost a role: its lease was not renewed");
                 }
                 self.end(owned, LostReason::Lease);
+                // A lost lock does not come back, so its claim must not win it again.
                 if is_lost && is_lock {
                     self.release(self.core.clock().now_with_sleep(), &grant.role);
                 }

@@ -311,6 +311,7 @@ impl Feeds {
         for delivery in std::mem::take(&mut held.early) {
             deliver(&mut feed, delivery);
         }
+        // Closed feeds are removed only before the list would grow, to spare a scan for each one.
         if held.feeds.len() == held.feeds.capacity() {
             held.feeds.retain(Feed::is_open);
         }
@@ -417,6 +418,7 @@ fn deliver(feed: &mut Feed, delivery: Delivery) -> bool {
         Delivery::Messages(ordered, known) => {
             let window = Arc::clone(&feed.waiting_bytes);
             let bytes = ordered.batch.len_bytes();
+            // The bytes are counted first, because the program may take and subtract them at once.
             window.bytes.fetch_add(bytes, Ordering::AcqRel);
             feed.sink.deliver(ordered, known, window)
         }

@@ -103,6 +103,8 @@ impl Lock {
         let lease = self.lease.ok_or(RegisterError::LeaseOutOfRange)?;
         let name = self.name?;
         core.check_holding(&name)?;
+        // The task joins the line before it waits for anything else,
+        // which keeps the order of calls.
         let mut place = PlaceInLine::new(core, name.clone());
         let mut stopping = core.watch_stopping();
         let mut closed = core.watch_closed();
@@ -289,7 +291,7 @@ impl PlaceInLine {
         };
         tokio::select! {
             biased;
-            turn = turn => self.turn = Some(turn.expect("a line is never closed")),
+            turn = turn => self.turn = Some(turn.expect("a line never closes its semaphore")),
             () = telling => {}
         }
     }

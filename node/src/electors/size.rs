@@ -111,6 +111,7 @@ impl Size {
 
     /// The size once a group is known to have so many seats.
     fn after(self, group: GroupSize) -> Size {
+        // A member follows its group, unless an operator's request is still open.
         if group.seats == self.seats || group.is_member && !self.is_requested {
             Size {
                 seats: group.seats,

@@ -386,6 +386,7 @@ impl<'a> ElectorTask<'a> {
         let deferred = match std::mem::replace(&mut self.leaving, Leaving::Done) {
             Leaving::Until(_, deferred) => Some(deferred),
             Leaving::Deferrable(mut deferred) => {
+                // Once the channel is closed, a shutdown is either in it or is not deferred at all.
                 deferred.close();
                 deferred.try_recv().ok()
             }

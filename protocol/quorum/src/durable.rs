@@ -271,7 +271,10 @@ impl DurableState {
         } else {
             RESERVE_MIN
         };
+        // The ceiling rises while half of the reserve is left,
+        // so that grants can go on during the write.
         if state.number + reserve / 2 > self.ceiling {
+            // Going as far as the clock allows makes these writes rare.
             let below_clock = if is_stored { clock } else { 0 };
             self.ceiling = below_clock.clamp(state.number + reserve, state.number + RESERVE);
         }
