@@ -155,14 +155,9 @@ impl Engine {
             return;
         }
         let before = self.absent.members.get_mut(&node);
-        let mut all = BTreeMap::from_iter(
-            before
-                .and_then(|own| own.missed.take())
-                .into_iter()
-                .flatten(),
-        );
-        all.extend(missed);
-        self.absent.begin(now, node, ALL_KNOWN).missed = Some(Vec::from_iter(all));
+        let before = before.and_then(|own| own.missed.take());
+        let all = latest_of_each_role(before.into_iter().flatten().chain(missed));
+        self.absent.begin(now, node, ALL_KNOWN).missed = Some(all);
         self.send_passed_over(now, node);
     }
 
@@ -234,12 +229,11 @@ impl Engine {
             let new = self
                 .absent
                 .sent_before(record.flat_map(|own| names_after(own, latest)));
-            // Of two times for one role, the later one counts.
             let missed = new
                 .into_iter()
                 .chain(missed)
                 .chain(others.map(|at| (None, at)));
-            let missed = Vec::from_iter(BTreeMap::from_iter(missed));
+            let missed = latest_of_each_role(missed);
             if known.is_none() && missed.is_empty() {
                 return;
             }
@@ -367,6 +361,16 @@ impl Engine {
 fn names_after(record: &Record, known: Registration) -> impl Iterator<Item = &RoleName> {
     let new = record.roles.iter().filter(move |(_, own)| **own > known);
     new.map(|(name, _)| name)
+}
+
+/// The latest send concerns every inbox that an earlier one does.
+fn latest_of_each_role(sends: impl Iterator<Item = (Option<RoleName>, Time)>) -> Missed {
+    let mut latest = BTreeMap::new();
+    for (role, at) in sends {
+        let known = latest.entry(role).or_insert(at);
+        *known = at.max(*known);
+    }
+    Vec::from_iter(latest)
 }
 
 fn before_announcement(at: Time) -> Time {

@@ -100,6 +100,27 @@ fn a_subscriber_hears_of_a_publish_that_its_sender_dropped_while_it_was_cut_off(
 }
 
 #[test]
+fn a_subscriber_hears_of_a_publish_to_a_pattern_although_one_to_its_role_was_too_early() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.isolate(0);
+        sim.until(secs(120), async || nodes[0].members().await.len() == 1)
+            .await;
+        nodes[0].channel("news:1").publish("early").await.unwrap();
+        sim.sleep(secs(5)).await;
+        let mut subscription = nodes[1].subscribe("news:1").await.unwrap();
+        sim.sleep(secs(5)).await;
+        nodes[0].channel("news:*").publish("unheard").await.unwrap();
+        sim.heal();
+        let told = timeout(secs(60), subscription.next()).await;
+        assert!(
+            matches!(told, Ok(Some(Err(Loss::PassedOver { .. })))),
+            "{told:?}"
+        );
+    });
+}
+
+#[test]
 fn a_burst_on_a_narrow_link_costs_no_lock() {
     check(|sim| async move {
         let elector = sim.builder().elector(1, 1).start().await.unwrap();
