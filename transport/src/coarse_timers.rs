@@ -70,6 +70,7 @@ impl Runtime for CoarseTimers {
 ///
 /// When a timer is put off, tokio leaves it in place and moves it only when it was due.
 /// That suits the small steps of a busy node, whose thread is awake anyway.
+/// The timer may forget its waker, so poll it afterwards.
 #[inline]
 pub fn move_timer(mut timer: Pin<&mut Sleep>, deadline: tokio::time::Instant) {
     if deadline.saturating_duration_since(timer.deadline()) > BUSY_STEP_MAX {
@@ -98,7 +99,41 @@ impl AsyncTimer for Timer {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    /// How often an idle thread wakes for a timer that is moved from one deadline to another.
+    fn wake_ups(from_ms: u64, to_ms: u64) -> usize {
+        let count = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&count);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .on_thread_unpark(move || {
+                counted.fetch_add(1, Ordering::Relaxed);
+            })
+            .build()
+            .unwrap();
+        runtime.block_on(async {
+            let start = tokio::time::Instant::now();
+            let at = |ms| start + Duration::from_millis(ms);
+            let mut timer = pin!(sleep_until(at(from_ms)));
+            let mut cx = Context::from_waker(std::task::Waker::noop());
+            assert!(Future::poll(timer.as_mut(), &mut cx).is_pending());
+            move_timer(timer.as_mut(), at(to_ms));
+            timer.await;
+            assert_eq!(tokio::time::Instant::now(), at(to_ms));
+        });
+        count.load(Ordering::Relaxed)
+    }
+
+    #[test]
+    fn a_moved_timer_fires_at_its_deadline_and_does_not_wake_at_the_former_one() {
+        let unmoved = wake_ups(3_000, 3_000);
+        assert_eq!([1_000, 5_000].map(|ms| wake_ups(ms, 3_000)), [unmoved; 2]);
+    }
 
     #[test]
     fn a_distant_timer_is_put_off_to_the_full_second_and_a_near_one_is_exact() {
