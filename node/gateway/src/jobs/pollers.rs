@@ -168,10 +168,8 @@ pub(crate) async fn serve(
         let has_reader = reader_until.is_some_and(|until| is_busy || Instant::now() < until);
         if has_reader {
             adopted.get_or_insert_with(|| part_readers.join());
-        } else if let Some(mut adopted) = adopted.take() {
-            // Closing comes first, so that no job can arrive after the last one was taken out.
-            adopted.close();
-            unclaimed.extend(std::iter::from_fn(|| adopted.try_recv().ok()));
+        } else if let Some(adopted) = adopted.take() {
+            unclaimed.extend(close(adopted));
         }
         for job in std::mem::take(&mut unclaimed) {
             match hand_out(job, &jobs, &mut waiting) {
@@ -191,21 +189,30 @@ pub(crate) async fn serve(
         let idle_timeout = idle_timeout.max(rate.interval.unwrap_or_default().min(RATE_TTL));
         tokio::select! {
             biased;
-            () = &mut closed => return,
+            () = &mut closed => break,
             poller = pollers.recv() => match poller {
                 Some(poller) => newcomer = Some(poller),
-                None => return,
+                None => break,
             },
             Some(job) = async { adopted.as_mut()?.recv().await } => unclaimed.push(job),
             job = worker.next(), if !waiting.is_empty() => match job {
                 Some(job) => unclaimed.push(job),
-                None => return,
+                None => break,
             },
             () = first_gone(&mut waiting), if !waiting.is_empty() => {}
             () = jobs.ended.notified() => {}
-            () = sleep(idle_timeout), if is_idle => return,
+            () = sleep(idle_timeout), if is_idle => break,
         }
     }
+    // No program has begun these, and dropping them would cost each an attempt.
+    unclaimed.extend(adopted.into_iter().flat_map(close));
+    unclaimed.into_iter().for_each(Job::put_back);
+}
+
+/// Closing comes first, so that no job can arrive after the last one was taken out.
+fn close(mut adopted: mpsc::UnboundedReceiver<Job>) -> impl Iterator<Item = Job> {
+    adopted.close();
+    std::iter::from_fn(move || adopted.try_recv().ok())
 }
 
 /// Hands a job to the first poller that is still waiting, or requeues it. Returns a keyed job that none of them can read.

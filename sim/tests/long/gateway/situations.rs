@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use rolecast::{Credential, MeshSecret, Node, Rights};
+use rolecast::{Credential, JobError, MeshSecret, Node, Rights};
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 use serde_json::Value;
@@ -281,5 +281,23 @@ fn a_workers_rate_outlasts_the_pauses_between_its_takes() {
             sim.sleep(secs(7)).await;
         }
         assert_eq!(begun, 1);
+    });
+}
+
+#[test]
+fn a_keyed_job_that_waits_for_a_worker_which_does_not_return_costs_no_attempt() {
+    check().run(|sim| async move {
+        let nodes = sim.start(1).await;
+        let client = serve(&sim, &nodes, 0);
+        let take = "POST /v1/queues/merge/take?worker=a&wait=0.5";
+        client.call(&format!("{take}&parts=true")).await;
+        let job = nodes[0].queue("merge").job("day").parts(1).attempts(1);
+        let submitted = tokio::spawn(async move {
+            job.send("part").await?;
+            job.result().await
+        });
+        assert_eq!(client.call(take).await.status, 204);
+        let error = submitted.await.unwrap().unwrap_err();
+        assert!(matches!(error, JobError::SendAgain { .. }), "{error}");
     });
 }
