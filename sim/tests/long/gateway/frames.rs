@@ -309,6 +309,18 @@ fn a_job_waits_for_no_further_one_and_is_listed_while_its_worker_drains() {
 }
 
 #[test]
+fn a_purge_with_its_parameters_in_a_body_purges_nothing() {
+    check(async |_, nodes, connect| {
+        let connection = connect(json!({}));
+        let _ticket = job(&nodes[2], "x").later().await.unwrap();
+        let purge = connection.call("POST /v1/kept/jobs/purge", r#"{"older":"1d"}"#);
+        assert_eq!(purge.response().await.status, 400);
+        let info = nodes[2].kept("jobs").info().await.unwrap();
+        assert_eq!(info.unwrap().waiting, 1);
+    });
+}
+
+#[test]
 fn an_upload_that_exceeds_its_credit_or_its_length_fails_alone() {
     check(async |_, _, connect| {
         let connection = connect(json!({}));

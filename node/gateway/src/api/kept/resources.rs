@@ -1,7 +1,6 @@
 //! The resources below `/v1/kept`, with which people read and tidy the store.
 
 use hyper::StatusCode;
-use hyper::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use rolecast::{Kept, Purge, SendAgain};
 use rolecast_usage::units::parse_bytes;
 use tokio::sync::SemaphorePermit;
@@ -26,12 +25,7 @@ const PAGE_BYTES: usize = 4 << 20;
 impl Api {
     /// Counts a request as a caller. It refuses a body, whose sender expects it to narrow what is done.
     pub(super) fn admit_kept(&self, call: &Call<'_>) -> Result<[SemaphorePermit<'_>; 2], Problem> {
-        let fields = &call.parts.headers;
-        let has_body = fields.contains_key(TRANSFER_ENCODING)
-            || fields
-                .get(CONTENT_LENGTH)
-                .is_some_and(|length| length != "0");
-        if has_body {
+        if call.body.length() != Some(0) {
             return Err(Problem::malformed(
                 "nothing was done: this resource takes no body, and its parameters go into the URL, as in purge?older=1d",
             ));
