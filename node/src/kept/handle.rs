@@ -5,7 +5,6 @@ use std::fmt;
 use std::future::{IntoFuture, poll_fn};
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,13 +13,14 @@ use futures_core::Stream;
 use rolecast_kept::{ConsumerId, Found, Page, Query, Reply, Tuning};
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_protocol::{Filter, HeaderError};
+use tokio::sync::oneshot;
 
 use super::client::{self, checked_role};
 use super::consumer::{conditions_of, millis};
 use super::options::check_name;
 use super::{KeptError, KeptStart, Subscribe, message_id};
 use crate::node::layer::{BoxFuture, Core, header_getter};
-use crate::{DEFAULT_TIMEOUT, Headers, Node};
+use crate::{DEFAULT_TIMEOUT, Headers, Node, NotSent};
 
 impl Node {
     /// A handle on the [kept messages](crate::Channel::keep) of a role, or the [kept jobs](crate::Submit::keep) of a queue.
@@ -316,8 +316,8 @@ struct Pages<T> {
     next: Option<u64>,
     /// Ends the [`Stream`]. Only `next` tries again.
     has_failed: bool,
-    /// The query for the next page. The mutex is never locked, and only makes the list `Sync`.
-    fetching: Option<Mutex<BoxFuture<'static, Result<Reply, KeptError>>>>,
+    /// The reply with the next page.
+    fetching: Option<oneshot::Receiver<Result<Reply, KeptError>>>,
 }
 
 impl<T> Pages<T> {
@@ -345,9 +345,7 @@ impl<T> Pages<T> {
         Poll::Ready(next)
     }
 
-    /// The query of a call that was dropped may have timed out meanwhile.
     fn try_again(&mut self) {
-        self.fetching = None;
         self.has_failed = false;
     }
 
@@ -361,20 +359,33 @@ impl<T> Pages<T> {
         while self.items.is_empty()
             && let Some(from) = self.next
         {
-            let fetching = self.fetching.get_or_insert_with(|| {
-                let core = self.kept.core.clone();
-                let query = query(role.clone(), from);
-                Mutex::new(Box::pin(async move { client::read(&core, &query).await }))
-            });
-            let fetching = fetching.get_mut().unwrap_or_else(PoisonError::into_inner);
-            let reply = ready!(fetching.as_mut().poll(cx));
+            let core = &self.kept.core;
+            let fetching = self
+                .fetching
+                .get_or_insert_with(|| fetch(core, query(role.clone(), from)));
+            let reply = ready!(Pin::new(fetching).poll(cx));
             self.fetching = None;
+            let reply = reply.map_err(|_| NotSent::Closed(core.closed_reason()))?;
             let Page { items, next } = page(reply?).ok_or_else(KeptError::unexpected)?;
             self.items = items.into();
             self.next = next;
         }
         Poll::Ready(Ok(self.items.pop_front().map(|item| (role, item))))
     }
+}
+
+/// Makes a query in a task of its own, so that it neither starts over nor times out when the program drops a call.
+fn fetch(core: &Core, query: Query) -> oneshot::Receiver<Result<Reply, KeptError>> {
+    let (mut done, reply) = oneshot::channel();
+    let own_core = core.clone();
+    core.spawn(async move {
+        tokio::select! {
+            biased;
+            () = done.closed() => {}
+            reply = client::read(&own_core, &query) => drop(done.send(reply)),
+        }
+    });
+    reply
 }
 
 impl<T> fmt::Debug for Pages<T> {

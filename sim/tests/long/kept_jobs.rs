@@ -228,6 +228,25 @@ fn a_busy_consumer_gets_each_message_once_although_its_leader_goes() {
     }
 }
 
+#[test]
+fn reading_goes_on_although_calls_are_dropped_sooner_than_the_keepers_answer() {
+    check(|sim| async move {
+        let nodes = start(&sim, 1).await;
+        store_orders(&nodes[1], 1).await;
+        sim.lengthen(20 * MS, 1_000_000, 48_000);
+        for pause in [Duration::ZERO, secs(60)] {
+            let mut messages = nodes[1].kept("orders").read(0);
+            assert!(timeout(MS, messages.next()).await.is_err());
+            sim.sleep(pause).await;
+            let mut next = None;
+            for _ in 0..100 {
+                next = next.or(timeout(5 * MS, messages.next()).await.ok());
+            }
+            assert!(matches!(next, Some(Ok(Some(_)))), "{next:?}");
+        }
+    });
+}
+
 /// The keeper that stops may have led the electors too.
 #[test]
 fn a_query_for_an_empty_seat_does_not_wait_for_the_electors() {
