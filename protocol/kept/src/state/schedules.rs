@@ -142,6 +142,9 @@ impl State {
             let former = self.schedules.remove(&step.name);
             let last = former.as_ref().and_then(|former| former.last.clone());
             let is_refused = former.as_ref().is_some_and(|former| former.is_refused);
+            // An extra job decides on none of the times that may have run before a recovery.
+            let is_extra = step.job.is_some_and(|job| job.is_extra);
+            let recovered_ms = former.as_ref().and_then(|former| former.recovered_ms);
             // Only a damaged log lacks the entry that has created it.
             let spec = (step.spec).or(former.map(|former| (former.spec, former.origin)));
             let Some(((spec, origin), progress)) = spec.zip(step.progress) else {
@@ -153,7 +156,7 @@ impl State {
                 progress,
                 last,
                 is_refused,
-                recovered_ms: None,
+                recovered_ms: recovered_ms.filter(|_| is_extra),
             };
             if let Some((job, (item, outcome))) = job {
                 let position = match outcome {
@@ -204,6 +207,52 @@ impl Schedule {
         } else if !is_extra {
             self.progress.skips.refused += 1;
             self.is_refused = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{BatchBuilder, JobOptions, Timing};
+
+    #[test]
+    fn an_extra_job_leaves_the_times_before_a_recovery_in_doubt() {
+        let origin = NodeId::from_bytes([1; 32]);
+        let spec = ScheduleSpec {
+            queue: "jobs".parse().unwrap(),
+            timing: Timing::Every(60_000),
+            payload: "job".into(),
+            headers: String::new(),
+            job: JobOptions::default(),
+            ttl_ms: 60_000,
+            skips_missed: false,
+            overlaps: true,
+        };
+        let mut state = State::default();
+        state.schedules.insert(
+            "s".into(),
+            Schedule {
+                spec: spec.clone(),
+                origin,
+                progress: Progress::default(),
+                last: None,
+                is_refused: false,
+                recovered_ms: Some(5_000),
+            },
+        );
+        for (is_extra, expected) in [(true, Some(5_000)), (false, None)] {
+            let time_ms = 6_000;
+            let step = Step {
+                name: "s".to_owned(),
+                spec: None,
+                progress: Some(Progress::default()),
+                job: Some(StepJob { time_ms, is_extra }),
+            };
+            let mut batch = BatchBuilder::default();
+            batch.push(&spec.queue, &spec.job_for("s", origin, time_ms, ""));
+            state.take_steps(vec![step], &batch.finish(), &[Stored::At(1..2)]);
+            assert_eq!(state.schedules.by_name["s"].recovered_ms, expected);
         }
     }
 }
