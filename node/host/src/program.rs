@@ -50,6 +50,8 @@ pub(crate) struct Supervised {
     is_meshed: bool,
     originals: BTreeMap<u32, Original>,
     stopped: bool,
+    /// How many commands have stopped it.
+    stops: u64,
     /// Whether it is stopped only because the daemon ends its container.
     pub(crate) is_shutting_down: bool,
     scale: Scale,

@@ -118,6 +118,11 @@ impl Supervised {
         if let Some(refusal) = self.refusal(&action) {
             return drop(reply.send(Err(refusal)));
         }
+        // A stop reads no files, so it overtakes the commands that do.
+        if files.stops != self.stops {
+            let why = format!("{} was stopped by another command", self.name);
+            return drop(reply.send(Err(why)));
+        }
         let Program {
             command, directory, ..
         } = &self.desired.program;
@@ -139,7 +144,7 @@ impl Supervised {
         // A version is tried even if the program is idle.
         self.scale.wake(Instant::now());
         match action {
-            Action::Stop => {}
+            Action::Stop => self.stops += 1,
             Action::Start if !self.instances.is_empty() => {}
             Action::Start => self.refresh_paths(files),
             Action::Restart => {
@@ -354,5 +359,31 @@ impl Supervised {
             )),
         };
         self.saver.commits.push(Commit { change, response });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::guardian::tree::ProcessTable;
+
+    #[test]
+    fn a_restart_whose_files_are_read_after_a_later_stop_starts_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let program = Program {
+            command: vec!["true".into()],
+            ..Program::default()
+        };
+        let table = ProcessTable::read();
+        let mut web = Supervised::open("web", program, directory.path(), &table, &mut Vec::new());
+        let restart_files = web.change_files(&Action::Restart);
+        let stop_files = web.change_files(&Action::Stop);
+        web.begin_change(Action::Stop, &stop_files, oneshot::channel().0);
+        // Without instances, the stop ends in the next step.
+        web.change = None;
+        let (reply, mut response) = oneshot::channel();
+        web.begin_change(Action::Restart, &restart_files, reply);
+        assert!(web.stopped);
+        assert!(response.try_recv().unwrap().is_err());
     }
 }

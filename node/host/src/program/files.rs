@@ -55,6 +55,8 @@ pub(crate) struct ChangeFiles {
     pub(super) version: u32,
     /// The stamp of the configured file, if that is named by a path.
     pub(super) stamp: Option<String>,
+    /// How many commands had stopped the program when this one came.
+    pub(super) stops: u64,
     store: Store,
     /// Keeps the copies from being pruned before the change begins.
     _reservation: Arc<()>,
@@ -81,6 +83,7 @@ impl Supervised {
             program: self.desired.program.clone(),
             version: self.last_version,
             stamp: None,
+            stops: self.stops,
             store: self.store.clone(),
             _reservation: Arc::clone(&self.reservations),
         }

@@ -57,6 +57,7 @@ impl Supervised {
             is_meshed: false,
             originals: BTreeMap::new(),
             stopped: false,
+            stops: 0,
             is_shutting_down: false,
             scale: Scale::new(Instant::now(), 0),
             last_version: 1,
