@@ -4,7 +4,7 @@
 //! Each job goes straight from its client to its worker, as a request, and its client keeps it until it is done.
 //! This layer sends and receives with the public API, and takes everything else from [`Core`].
 //!
-//! What follows an attempt is decided by the job's [`Life`](rolecast_queue::Life); these files carry its inputs and outputs.
+//! What follows an attempt is decided by the job's [`Lifecycle`](rolecast_queue::Lifecycle); these files carry its inputs and outputs.
 //!
 //! A plain job passes through the first seven files, in this order.
 //!
@@ -19,7 +19,7 @@
 //! | `job.rs` | a job that the program has taken, until it ends |
 //! | `reporting.rs` | a worker's reports to the dispatcher |
 //! | `ticket.rs` | a job that is submitted in the background |
-//! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their life |
+//! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
 //! | `leases.rs` | a node's kept attempts, and their outcomes until those are stored |
 //! | `adoption.rs` | the kept attempts of stores before format 3, which have no leases |
 //! | `announcing.rs` | showing a backlog while the queue has no dispatcher |

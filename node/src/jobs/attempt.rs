@@ -52,7 +52,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) end_by: Option<Instant>,
 }
 
-/// Who holds a job's life while the attempt runs.
+/// Who holds a job's lifecycle while the attempt runs.
 pub(crate) enum Holder<'a> {
     /// This client, which waits for the result.
     Client,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
     Decision, Demand, FailedWorkers, Grants, HEADS_MAX, JobInfo, JobKey, LISTED_ERROR_BYTES_MAX,
-    LISTED_RETRIES_MAX, Life, Outcome, QueueHead, Restriction, WorkerId, truncate,
+    LISTED_RETRIES_MAX, Lifecycle, Outcome, QueueHead, Restriction, WorkerId, truncate,
 };
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -144,9 +144,14 @@ pub(super) struct Paused {
 }
 
 impl Paused {
-    pub(super) fn new(life: &Life, priority: u8, origin: NodeId, pause: Duration) -> Self {
+    pub(super) fn new(
+        lifecycle: &Lifecycle,
+        priority: u8,
+        origin: NodeId,
+        pause: Duration,
+    ) -> Self {
         let mut job = JobInfo::default();
-        job.status = life.status();
+        job.status = lifecycle.status();
         let error = job.status.last_error.take();
         job.status.last_error = error.map(|error| truncate(error, LISTED_ERROR_BYTES_MAX));
         job.priority = priority;
@@ -573,11 +578,16 @@ impl Backlog {
         }
     }
 
-    /// Lets a job's life decide what follows its attempt, given the workers that the dispatcher has named.
-    pub(super) fn decide(&self, core: &Core, life: &mut Life, outcome: Outcome) -> Decision {
+    /// Lets a job's lifecycle decide what follows its attempt, given the workers that the dispatcher has named.
+    pub(super) fn decide(
+        &self,
+        core: &Core,
+        lifecycle: &mut Lifecycle,
+        outcome: Outcome,
+    ) -> Decision {
         match outcome {
-            Outcome::Done(_) => life.on_outcome(outcome, &[], 0),
-            _ => life.on_outcome(outcome, &self.state().alternatives, jitter(core)),
+            Outcome::Done(_) => lifecycle.on_outcome(outcome, &[], 0),
+            _ => lifecycle.on_outcome(outcome, &self.state().alternatives, jitter(core)),
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
-use rolecast_queue::{Decision, JobPhase, Life, Outcome, RetryPolicy};
+use rolecast_queue::{Decision, JobPhase, Lifecycle, Outcome, RetryPolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
@@ -25,7 +25,7 @@ const ADOPTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A job that this worker is responsible for retrying.
 pub(super) struct Detached {
-    life: Life,
+    lifecycle: Lifecycle,
     priority: u8,
     /// The node that submitted it.
     origin: NodeId,
@@ -52,7 +52,12 @@ impl Detached {
         Some(Box::new(Detached {
             _permit: core.backlogs().try_reserve(bytes)?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
-            life: Life::resume(policy, failures, retries.failed_workers, content.is_suspect),
+            lifecycle: Lifecycle::resume(
+                policy,
+                failures,
+                retries.failed_workers,
+                content.is_suspect,
+            ),
             priority: header.priority,
             origin: retries.origin,
             policy,
@@ -61,12 +66,12 @@ impl Detached {
         }))
     }
 
-    /// Ends the attempt at this worker, and submits the job again if its life says so.
+    /// Ends the attempt at this worker, and submits the job again if its lifecycle says so.
     pub(super) fn end_attempt(mut self: Box<Self>, worker: &Arc<WorkerState>, outcome: Outcome) {
         let core = &worker.core;
-        self.life.on_granted(worker.id);
+        self.lifecycle.on_granted(worker.id);
         let backlog = core.backlogs().of(core, &worker.queue);
-        let pause = match backlog.decide(core, &mut self.life, outcome) {
+        let pause = match backlog.decide(core, &mut self.lifecycle, outcome) {
             Decision::Retry(pause) => pause,
             Decision::Requeue => Duration::ZERO,
             Decision::Finish(_) | Decision::GiveUp => return,
@@ -95,7 +100,7 @@ impl Detached {
             }
             if worker.is_none() && !self.hand_off(&shared, due).await {
                 tracing::warn!(
-                    queue = %shared.queue, attempt = self.life.attempt(),
+                    queue = %shared.queue, attempt = self.lifecycle.attempt(),
                     "a job that was waiting for a retry is lost: this worker is stopping, and no other worker adopted it"
                 );
             }
@@ -111,11 +116,11 @@ impl Detached {
         loop {
             let granted = async {
                 let pause = due.saturating_duration_since(Instant::now());
-                let mut paused = Paused::new(&self.life, self.priority, self.origin, pause);
+                let mut paused = Paused::new(&self.lifecycle, self.priority, self.origin, pause);
                 // A job that another worker has handed off has lost the rest of its past.
                 paused.job.status.phase = JobPhase::Retrying;
                 backlog.pause(core, paused, self.end_by).await;
-                let restriction = Some(self.life.restriction());
+                let restriction = Some(self.lifecycle.restriction());
                 backlog
                     .enqueue(self.priority, self.arrived, restriction)
                     .wait()
@@ -130,14 +135,14 @@ impl Detached {
             let Some(slot) = slot else {
                 return false;
             };
-            self.life.on_granted(slot.worker);
+            self.lifecycle.on_granted(slot.worker);
             let attempt = Attempt {
                 core,
                 backlog: &backlog,
                 slot: *slot,
-                number: self.life.attempt(),
+                number: self.lifecycle.attempt(),
                 priority: self.priority,
-                restriction: self.life.restriction(),
+                restriction: self.lifecycle.restriction(),
                 begin_by: Some(self.end_by),
                 holder: Holder::Worker(self.retries()),
                 payload: &self.content.payload,
@@ -145,7 +150,7 @@ impl Detached {
                 end_by: None,
             };
             let outcome = attempt.run().await;
-            match backlog.decide(core, &mut self.life, outcome) {
+            match backlog.decide(core, &mut self.lifecycle, outcome) {
                 Decision::Retry(pause) => *due = deadline_in(pause),
                 Decision::Requeue => {}
                 Decision::Finish(_) | Decision::GiveUp => return true,
@@ -153,13 +158,13 @@ impl Detached {
         }
     }
 
-    /// What the next worker needs to take the job's life over.
+    /// What the next worker needs to take the job's lifecycle over.
     fn retries(&self) -> Box<Retries> {
         let retries = Retries {
             origin: self.origin,
             attempts: self.policy.attempts,
             back_off: self.policy.back_off,
-            failed_workers: self.life.restriction().failed_workers.clone(),
+            failed_workers: self.lifecycle.restriction().failed_workers.clone(),
             left_ms: u64::MAX,
         };
         retries.until(self.end_by)
@@ -169,7 +174,7 @@ impl Detached {
     async fn hand_off(&self, worker: &WorkerState, due: Instant) -> bool {
         let header = WorkerRequest::Adopt {
             header: JobHeader {
-                attempt: self.life.attempt(),
+                attempt: self.lifecycle.attempt(),
                 priority: self.priority,
                 is_awaited: false,
                 is_granted: true,

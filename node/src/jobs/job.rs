@@ -569,7 +569,7 @@ impl WorkerState {
         self.send_outcome(job, Outcome::Returned);
     }
 
-    /// Hands an outcome to the holder of the job's life, without waiting.
+    /// Hands an outcome to the holder of the job's lifecycle, without waiting.
     fn send_outcome(self: &Arc<Self>, reply_to: ReplyTo, outcome: Outcome) {
         match reply_to {
             // Its client may have gone.

@@ -1,4 +1,4 @@
-//! Jobs to which many clients send parts. This file has the client's API, and carries out what the job's [`Life`] decides.
+//! Jobs to which many clients send parts. This file has the client's API, and carries out what the job's [`Lifecycle`] decides.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -25,7 +25,7 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{
     BackOff, Decision, DispatchQuery, DispatchReply, JobKey, JobPhase, JobStatus, KEY_BYTES_MAX,
-    Life, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId, WorkerId,
+    Lifecycle, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId, WorkerId,
     WorkerNumbers,
 };
 use tokio::io::AsyncRead;
@@ -38,7 +38,7 @@ use super::dispatching::{dispatcher_channel, query_as_client};
 use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName};
 use super::result::{JobError, JobResult};
 use super::submit::{Queue, closed};
-use super::ticket::ShownLife;
+use super::ticket::ShownLifecycle;
 use super::workers_channel;
 use crate::error::NotSent;
 use crate::node::layer::Draft;
@@ -103,7 +103,7 @@ impl Queue {
             priority: 0,
             parts: None,
             attempts: None,
-            life: Arc::default(),
+            lifecycle: Arc::default(),
             state: Arc::default(),
         }
     }
@@ -139,7 +139,7 @@ pub struct KeyedJob {
     is_conditional: bool,
     state: Arc<Mutex<ClientState>>,
     /// Apart from `state`, which is locked while a part is sent. `None` until this client takes part in a job.
-    life: Arc<std::sync::Mutex<Option<ShownLife>>>,
+    lifecycle: Arc<std::sync::Mutex<Option<ShownLifecycle>>>,
 }
 
 /// The pause after a dispatcher has found no worker.
@@ -205,7 +205,7 @@ struct WithdrawOnDrop<'a>(&'a KeyedJob);
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
         let KeyedJob { queue, state, .. } = self.0;
-        self.0.with_life(Life::on_cancelled);
+        self.0.with_lifecycle(Lifecycle::on_cancelled);
         if let Ok(mut state) = state.try_lock() {
             return state.withdraw();
         }
@@ -421,11 +421,17 @@ impl KeyedJob {
         job.run_attempts(send).await
     }
 
-    /// Where the job is in its life, as far as this client has taken part in it.
+    /// Where the job is in its lifecycle, as far as this client has taken part in it.
     #[must_use]
     pub fn job_status(&self) -> JobStatus {
-        let life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
-        life.as_ref().map(ShownLife::status).unwrap_or_default()
+        let lifecycle = self
+            .lifecycle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        lifecycle
+            .as_ref()
+            .map(ShownLifecycle::status)
+            .unwrap_or_default()
     }
 
     async fn send_all(&self, parts: impl IntoIterator<Item: Into<Bytes>>) -> Result<(), JobError> {
@@ -455,10 +461,10 @@ impl KeyedJob {
             .as_ref()
             .filter(|upload| upload.ended().is_none())
             .map(Upload::worker_id);
-        self.with_life(|life| {
-            *life = Life::new(self.policy());
+        self.with_lifecycle(|lifecycle| {
+            *lifecycle = Lifecycle::new(self.policy());
             if let Some(worker) = placed {
-                life.on_granted(worker);
+                lifecycle.on_granted(worker);
             }
         });
         let _withdraw = WithdrawOnDrop(self);
@@ -470,7 +476,7 @@ impl KeyedJob {
             };
             let error = match core.timeout_at(end_by, ending).await {
                 Some(Ok(result)) => {
-                    let attempts = self.with_life(|life| life.attempt());
+                    let attempts = self.with_lifecycle(|lifecycle| lifecycle.attempt());
                     return Ok(JobResult { attempts, ..result });
                 }
                 Some(Err(error)) => error,
@@ -478,7 +484,8 @@ impl KeyedJob {
                 None => return Err(self.time_out()),
             };
             let decision = self.state.lock().await.decision.take();
-            let last = self.with_life(|life| life.last_explained_failure().map(JobError::of));
+            let last = self
+                .with_lifecycle(|lifecycle| lifecycle.last_explained_failure().map(JobError::of));
             match (error, last) {
                 (JobError::SendAgain { .. } | JobError::Failed { .. }, _) => {}
                 (JobError::Unreadable { kind, message }, Some(last)) => {
@@ -489,7 +496,9 @@ impl KeyedJob {
             }
             match decision {
                 Some(Decision::GiveUp) => {
-                    return Err(self.with_life(|life| JobError::after_last_attempt(life)));
+                    return Err(
+                        self.with_lifecycle(|lifecycle| JobError::after_last_attempt(lifecycle))
+                    );
                 }
                 Some(Decision::Retry(pause)) => self.back_off_for(pause, end_by).await?,
                 // A job that has ended without some of these parts is followed by another one.
@@ -500,10 +509,11 @@ impl KeyedJob {
 
     async fn back_off_for(&self, pause: Duration, end_by: Instant) -> Result<(), JobError> {
         let core = &self.queue.core;
-        let mut paused = self.with_life(|life| Paused::new(life, self.priority, core.id(), pause));
+        let mut paused = self
+            .with_lifecycle(|lifecycle| Paused::new(lifecycle, self.priority, core.id(), pause));
         paused.job.name = Some(self.key.clone()?.into());
         let due = paused.due;
-        self.with_shown_life(|shown| shown.due = Some(due));
+        self.with_shown_lifecycle(|shown| shown.due = Some(due));
         core.backlogs()
             .of(core, self.name()?)
             .pause(core, paused, end_by)
@@ -517,7 +527,7 @@ impl KeyedJob {
 
     /// Other clients may have begun the job, even if this one has not.
     fn time_out(&self) -> JobError {
-        match self.with_life(JobError::time_out) {
+        match self.with_lifecycle(JobError::time_out) {
             JobError::TooLate { .. } => JobError::TooLate { may_have_run: true },
             failed => failed,
         }
@@ -534,23 +544,26 @@ impl KeyedJob {
     }
 
     /// Once a job has ended, its key names the next one.
-    fn renew_ended_life(&self) {
-        self.with_life(|life| {
-            if life.phase().has_ended() {
-                *life = Life::new(self.policy());
+    fn renew_ended_lifecycle(&self) {
+        self.with_lifecycle(|lifecycle| {
+            if lifecycle.phase().has_ended() {
+                *lifecycle = Lifecycle::new(self.policy());
             }
         });
     }
 
-    fn with_life<T>(&self, act: impl FnOnce(&mut Life) -> T) -> T {
-        self.with_shown_life(|shown| act(&mut shown.life))
+    fn with_lifecycle<T>(&self, act: impl FnOnce(&mut Lifecycle) -> T) -> T {
+        self.with_shown_lifecycle(|shown| act(&mut shown.lifecycle))
     }
 
-    fn with_shown_life<T>(&self, act: impl FnOnce(&mut ShownLife) -> T) -> T {
-        // A life is well-formed at every point.
-        let mut shown = self.life.lock().unwrap_or_else(PoisonError::into_inner);
-        act(shown.get_or_insert_with(|| ShownLife {
-            life: Life::new(self.policy()),
+    fn with_shown_lifecycle<T>(&self, act: impl FnOnce(&mut ShownLifecycle) -> T) -> T {
+        // A lifecycle is well-formed at every point.
+        let mut shown = self
+            .lifecycle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        act(shown.get_or_insert_with(|| ShownLifecycle {
+            lifecycle: Lifecycle::new(self.policy()),
             due: None,
         }))
     }
@@ -619,10 +632,10 @@ impl KeyedJob {
                 let since = Instant::now();
                 let backlog = core.backlogs().of(core, self.name()?);
                 let _counted = backlog.count_keyed(self.key.clone()?, since);
-                self.renew_ended_life();
-                let restriction = self.with_life(|life| {
-                    life.on_due();
-                    life.restriction().clone()
+                self.renew_ended_lifecycle();
+                let restriction = self.with_lifecycle(|lifecycle| {
+                    lifecycle.on_due();
+                    lifecycle.restriction().clone()
                 });
                 loop {
                     let found = self.locate(Some(since), state.excluded, &restriction).await;
@@ -651,7 +664,7 @@ impl KeyedJob {
         Ok(state.upload.insert(upload))
     }
 
-    /// Returns the job's outcome for this client, if it has ended, and updates the state and the job's life. Cancel safe.
+    /// Returns the job's outcome for this client, if it has ended, and updates the state and the job's lifecycle. Cancel safe.
     async fn take_outcome(&self, state: &mut ClientState) -> Option<Result<JobResult, JobError>> {
         let core = &self.queue.core;
         let upload = state.upload.as_ref()?;
@@ -688,9 +701,9 @@ impl KeyedJob {
                     .map(WorkerId::from)
                     .collect(),
             };
-            state.decision = self.with_life(|life| {
-                let is_running = life.phase() == JobPhase::Running;
-                is_running.then(|| life.on_outcome(own, &workers, jitter(core)))
+            state.decision = self.with_lifecycle(|lifecycle| {
+                let is_running = lifecycle.phase() == JobPhase::Running;
+                is_running.then(|| lifecycle.on_outcome(own, &workers, jitter(core)))
             });
         }
         if end.is_some() {
@@ -778,10 +791,10 @@ impl KeyedJob {
     ) -> Result<Upload, JobError> {
         let Placement { worker, run } = placement;
         let core = &self.queue.core;
-        self.renew_ended_life();
-        let life = self.with_life(|life| {
-            life.on_granted(worker);
-            life.clone()
+        self.renew_ended_lifecycle();
+        let lifecycle = self.with_lifecycle(|lifecycle| {
+            lifecycle.on_granted(worker);
+            lifecycle.clone()
         });
         let header = Join {
             key: self.key.clone()?,
@@ -791,11 +804,11 @@ impl KeyedJob {
             parts: self.parts,
             begins,
             has_sent: false,
-            failures: life.attempt() - 1,
-            is_suspect: life.restriction().is_suspect,
+            failures: lifecycle.attempt() - 1,
+            is_suspect: lifecycle.restriction().is_suspect,
             is_conditional: self.is_conditional,
             worker: worker.number,
-            may_share: !life.restriction().is_isolated,
+            may_share: !lifecycle.restriction().is_isolated,
             may_have_ended: state.may_have_ended,
         };
         let workers = workers_channel(core, self.name()?);

@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
-use rolecast_queue::{Failure, JobPhase, Life};
+use rolecast_queue::{Failure, JobPhase, Lifecycle};
 use thiserror::Error;
 
 use crate::error::NotSent;
@@ -149,18 +149,19 @@ impl JobError {
     }
 
     /// The error of a job that was given up.
-    pub(super) fn after_last_attempt(life: &Life) -> Self {
+    pub(super) fn after_last_attempt(lifecycle: &Lifecycle) -> Self {
         JobError::of(
-            life.last_failure()
+            lifecycle
+                .last_failure()
                 .expect("a job is given up only after a failure at a worker"),
         )
     }
 
     /// Ends a job whose time is over. The error has the last reason that a worker has given.
-    pub(super) fn time_out(life: &mut Life) -> Self {
-        let during = life.on_timeout();
-        let may_have_run = life.may_have_run();
-        let last = life.last_explained_failure();
+    pub(super) fn time_out(lifecycle: &mut Lifecycle) -> Self {
+        let during = lifecycle.on_timeout();
+        let may_have_run = lifecycle.may_have_run();
+        let last = lifecycle.last_explained_failure();
         let mut error = last.map_or(JobError::TooLate { may_have_run }, JobError::of);
         if let JobError::Failed { reason, .. } = &mut error {
             reason.push_str(&match during {
@@ -172,9 +173,9 @@ impl JobError {
     }
 
     /// Ends a job that was cancelled.
-    pub(super) fn cancel(life: &mut Life) -> Self {
-        life.on_cancelled();
-        let may_have_run = life.may_have_run();
+    pub(super) fn cancel(lifecycle: &mut Lifecycle) -> Self {
+        lifecycle.on_cancelled();
+        let may_have_run = lifecycle.may_have_run();
         JobError::Cancelled { may_have_run }
     }
 

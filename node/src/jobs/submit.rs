@@ -1,4 +1,4 @@
-//! A job at its client: `Submit` waits in the backlog for a slot, sends the job to that worker, and carries out what the job's [`Life`] decides.
+//! A job at its client: `Submit` waits in the backlog for a slot, sends the job to that worker, and carries out what the job's [`Lifecycle`] decides.
 
 use std::fmt;
 use std::future::{Future, IntoFuture, pending, poll_fn};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{RoleName, RoleNameError};
-use rolecast_queue::{BackOff, Decision, FailedWorkers, Life, Outcome, RetryPolicy};
+use rolecast_queue::{BackOff, Decision, FailedWorkers, Lifecycle, Outcome, RetryPolicy};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -221,11 +221,11 @@ impl Submit {
         self.run_attempts(submitted, |_, _| ()).await
     }
 
-    /// Sends the job to workers until it has ended. `report` gets each change of its life, and when a back-off is over.
+    /// Sends the job to workers until it has ended. `report` gets each change of its lifecycle, and when a back-off is over.
     pub(super) async fn run_attempts(
         &self,
         submitted: Instant,
-        report: impl Fn(&Life, Option<Instant>),
+        report: impl Fn(&Lifecycle, Option<Instant>),
     ) -> Result<JobResult, JobError> {
         let core = &self.queue.core;
         let backlog = core.backlogs().of(core, self.check()?);
@@ -249,10 +249,14 @@ impl Submit {
         &self,
         backlog: &Arc<Backlog>,
         submitted: Instant,
-        life: Option<&Life>,
+        lifecycle: Option<&Lifecycle>,
     ) -> impl Future<Output = Option<Option<Box<Slot>>>> {
-        let mut queued = backlog.enqueue(self.priority, submitted, life.map(Life::restriction));
-        let begin_by = self.begin_by(submitted, life.map_or(1, Life::attempt));
+        let mut queued = backlog.enqueue(
+            self.priority,
+            submitted,
+            lifecycle.map(Lifecycle::restriction),
+        );
+        let begin_by = self.begin_by(submitted, lifecycle.map_or(1, Lifecycle::attempt));
         let mut time_over =
             begin_by.map(|at| Box::pin(self.queue.core.timeout_at(at, pending::<()>())));
         poll_fn(move |cx| match (queued.poll_slot(cx), &mut time_over) {
@@ -267,56 +271,62 @@ impl Submit {
         backlog: &Arc<Backlog>,
         submitted: Instant,
         mut slot: Slot,
-        report: impl Fn(&Life, Option<Instant>),
+        report: impl Fn(&Lifecycle, Option<Instant>),
     ) -> Result<JobResult, JobError> {
         let core = &self.queue.core;
         let end_by = self.end_by(submitted);
-        let mut life = Life::new(self.policy());
+        let mut lifecycle = Lifecycle::new(self.policy());
         let error = loop {
-            life.on_granted(slot.worker);
-            report(&life, None);
-            let result =
-                |payload, life: &Life| JobResult::new(payload, slot.worker.node, life.attempt());
-            let attempt = self.attempt(backlog, slot, &life, submitted)?;
+            lifecycle.on_granted(slot.worker);
+            report(&lifecycle, None);
+            let result = |payload, lifecycle: &Lifecycle| {
+                JobResult::new(payload, slot.worker.node, lifecycle.attempt())
+            };
+            let attempt = self.attempt(backlog, slot, &lifecycle, submitted)?;
             let outcome = attempt.run().await;
             let decision = match outcome {
                 // This client learns no more than that the job is running.
-                Outcome::Done(nothing) if self.until_taken => return Ok(result(nothing, &life)),
-                Outcome::Interrupted { .. } if self.timeout.is_some() => {
-                    break JobError::time_out(&mut life);
+                Outcome::Done(nothing) if self.until_taken => {
+                    return Ok(result(nothing, &lifecycle));
                 }
-                outcome => backlog.decide(core, &mut life, outcome),
+                Outcome::Interrupted { .. } if self.timeout.is_some() => {
+                    break JobError::time_out(&mut lifecycle);
+                }
+                outcome => backlog.decide(core, &mut lifecycle, outcome),
             };
             match decision {
                 Decision::Finish(payload) => {
-                    report(&life, None);
-                    return Ok(result(payload, &life));
+                    report(&lifecycle, None);
+                    return Ok(result(payload, &lifecycle));
                 }
-                Decision::GiveUp => break JobError::after_last_attempt(&life),
+                Decision::GiveUp => break JobError::after_last_attempt(&lifecycle),
                 Decision::Requeue => {}
                 Decision::Retry(pause) => {
                     let pausing = {
-                        let paused = Paused::new(&life, self.priority, core.id(), pause);
-                        report(&life, Some(paused.due));
+                        let paused = Paused::new(&lifecycle, self.priority, core.id(), pause);
+                        report(&lifecycle, Some(paused.due));
                         Box::pin(backlog.pause(core, paused, end_by))
                     };
                     pausing.await;
-                    life.on_due();
+                    lifecycle.on_due();
                 }
             }
             if Instant::now() >= end_by {
-                break JobError::time_out(&mut life);
+                break JobError::time_out(&mut lifecycle);
             }
-            report(&life, None);
-            slot = match self.wait_for_slot(backlog, submitted, Some(&life)).await {
+            report(&lifecycle, None);
+            slot = match self
+                .wait_for_slot(backlog, submitted, Some(&lifecycle))
+                .await
+            {
                 Some(Some(slot)) => *slot,
-                Some(None) if life.may_have_run() => break JobError::cancel(&mut life),
+                Some(None) if lifecycle.may_have_run() => break JobError::cancel(&mut lifecycle),
                 Some(None) => break closed(core),
-                None if life.may_have_run() => break JobError::time_out(&mut life),
+                None if lifecycle.may_have_run() => break JobError::time_out(&mut lifecycle),
                 None => break Box::pin(self.too_late()).await,
             };
         };
-        report(&life, None);
+        report(&lifecycle, None);
         Err(error)
     }
 
@@ -324,7 +334,7 @@ impl Submit {
         &'a self,
         backlog: &'a Arc<Backlog>,
         slot: Slot,
-        life: &'a Life,
+        lifecycle: &'a Lifecycle,
         submitted: Instant,
     ) -> Result<Attempt<'a>, JobError> {
         let end_by = self.end_by(submitted);
@@ -348,10 +358,10 @@ impl Submit {
             core,
             backlog,
             slot,
-            number: life.attempt(),
+            number: lifecycle.attempt(),
             priority: self.priority,
-            restriction: life.restriction(),
-            begin_by: self.begin_by(submitted, life.attempt()),
+            restriction: lifecycle.restriction(),
+            begin_by: self.begin_by(submitted, lifecycle.attempt()),
             holder,
             payload: &self.payload,
             headers: self.headers.get().map_err(NotSent::from)?,

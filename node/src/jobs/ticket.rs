@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use rolecast_membership::NodeId;
-use rolecast_queue::{JobPhase, JobStatus, Life};
+use rolecast_queue::{JobPhase, JobStatus, Lifecycle};
 use tokio::time::Instant;
 
 use super::result::{JobError, JobResult};
@@ -47,7 +47,7 @@ impl Submit {
         let (sender, ticket) = TicketSender::with_ticket(core.clone());
         core.spawn(async move {
             let mut running =
-                pin!(self.run_attempts(submitted, |life, due| sender.report(life, due)));
+                pin!(self.run_attempts(submitted, |lifecycle, due| sender.report(lifecycle, due)));
             let result = poll_fn(|cx| match sender.poll_cancelled(cx) {
                 Some(cancelled) => Poll::Ready(Err(cancelled)),
                 None => running.as_mut().poll(cx),
@@ -81,23 +81,23 @@ pub enum TicketState {
 #[derive(Clone, Debug, Default)]
 struct Progress {
     /// `None` before the first attempt.
-    life: Option<Box<ShownLife>>,
+    lifecycle: Option<Box<ShownLifecycle>>,
     is_cancelled: bool,
     /// Wakes the job's task when it is cancelled.
     task: Option<Waker>,
     result: Option<Box<Result<JobResult, JobError>>>,
 }
 
-/// A job's life, and when its back-off is over.
+/// A job's lifecycle, and when its back-off is over.
 #[derive(Clone, Debug)]
-pub(super) struct ShownLife {
-    pub(super) life: Life,
+pub(super) struct ShownLifecycle {
+    pub(super) lifecycle: Lifecycle,
     pub(super) due: Option<Instant>,
 }
 
-impl ShownLife {
+impl ShownLifecycle {
     pub(super) fn status(&self) -> JobStatus {
-        let mut status = self.life.status();
+        let mut status = self.lifecycle.status();
         let due = self.due.filter(|_| status.phase == JobPhase::Retrying);
         status.due_in = due.map(|due| due.saturating_duration_since(Instant::now()));
         status
@@ -106,8 +106,8 @@ impl ShownLife {
 
 impl Progress {
     fn cancel(&mut self) -> JobError {
-        match &mut self.life {
-            Some(shown) => JobError::cancel(&mut shown.life),
+        match &mut self.lifecycle {
+            Some(shown) => JobError::cancel(&mut shown.lifecycle),
             None => JobError::Cancelled {
                 may_have_run: false,
             },
@@ -135,11 +135,11 @@ impl TicketSender {
         (TicketSender(state), ticket)
     }
 
-    fn report(&self, life: &Life, due: Option<Instant>) {
-        let life = life.clone();
+    fn report(&self, lifecycle: &Lifecycle, due: Option<Instant>) {
+        let lifecycle = lifecycle.clone();
         // Only the result is awaited.
         self.0.send_if_modified(|progress| {
-            progress.life = Some(Box::new(ShownLife { life, due }));
+            progress.lifecycle = Some(Box::new(ShownLifecycle { lifecycle, due }));
             false
         });
     }
@@ -187,7 +187,10 @@ impl Ticket {
     #[must_use]
     pub fn status(&self) -> TicketState {
         let progress = self.progress.borrow();
-        let status = progress.life.as_ref().map(|shown| shown.life.status());
+        let status = progress
+            .lifecycle
+            .as_ref()
+            .map(|shown| shown.lifecycle.status());
         match status.and_then(|status| Some((status.worker?, status.attempt))) {
             _ if progress.result.is_some() => TicketState::Ended,
             Some((worker, attempt)) => TicketState::Runs { worker, attempt },
@@ -195,16 +198,16 @@ impl Ticket {
         }
     }
 
-    /// Where the job is in its life, and why its last attempt has failed.
+    /// Where the job is in its lifecycle, and why its last attempt has failed.
     ///
     /// The ticket of a job that is submitted [until it is taken](Submit::until_taken) learns nothing after [`JobPhase::Running`].
     #[must_use]
     pub fn job_status(&self) -> JobStatus {
         let progress = self.progress.borrow();
         let mut status = progress
-            .life
+            .lifecycle
             .as_deref()
-            .map(ShownLife::status)
+            .map(ShownLifecycle::status)
             .unwrap_or_default();
         if let Some(Err(error)) = progress.result.as_deref()
             && !status.phase.has_ended()

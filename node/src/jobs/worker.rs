@@ -321,7 +321,7 @@ pub(super) struct ReadyJob {
 
 /// Who has sent a job.
 pub(super) enum Client {
-    /// One client, with the job's life if this worker is responsible for retries.
+    /// One client, with the job's lifecycle if this worker is responsible for retries.
     Single(Responder, Option<Box<Detached>>),
     Keyed(Arc<Assembly>),
     /// A leader of the keepers, whose successor may adopt the attempt.

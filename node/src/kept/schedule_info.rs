@@ -71,7 +71,7 @@ pub struct ScheduledJob {
     pub time: SystemTime,
     /// The text for [`Node::ticket`](crate::Node::ticket).
     pub ticket: String,
-    /// Where it is in its life; `None` if the store no longer knows.
+    /// Where it is in its lifecycle; `None` if the store no longer knows.
     pub status: Option<JobStatus>,
 }
 

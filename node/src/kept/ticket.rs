@@ -146,7 +146,7 @@ impl KeptTicket {
         self.result_of(wait(&self.core, &queue, position, true).await?)
     }
 
-    /// Where the job is in its life, and why its last attempt has failed.
+    /// Where the job is in its lifecycle, and why its last attempt has failed.
     ///
     /// The keepers know how a job has ended, and whether it has had an attempt, until a day after its time to live.
     /// Keepers of release 0.1.2 say of every job that has not ended that it waits.

@@ -106,7 +106,7 @@ pub enum Query {
     Limit(RoleName, Option<u64>),
     /// The next step of a [`Backup`](crate::Backup); the reply is [`Reply::Backup`].
     Backup(Bytes),
-    /// Where the job at a position is in its life; the reply is [`Reply::Job`], or [`Reply::Outcome`] if it has ended.
+    /// Where the job at a position is in its lifecycle; the reply is [`Reply::Job`], or [`Reply::Outcome`] if it has ended.
     Job(RoleName, u64),
     /// A consumer's messages that are running, retrying or scheduled; the reply is [`Reply::Jobs`].
     Jobs(ConsumerId),

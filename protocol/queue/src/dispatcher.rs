@@ -10,7 +10,7 @@ use rolecast_membership::{NodeId, Time};
 
 use self::worker::{WorkerEntry, WorkerRank};
 use crate::keys::KeyTable;
-use crate::life::truncate;
+use crate::lifecycle::truncate;
 use crate::messages::{
     Demand, DispatchQuery, DispatchReply, Grants, HEADS_MAX, JobInfo, JobKey,
     LISTED_ERROR_BYTES_MAX, LISTED_RETRIES_MAX, LONG_POLL_TIMEOUT, QueueHead, QueueStatus,

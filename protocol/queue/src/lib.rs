@@ -1,6 +1,6 @@
 //! The decisions of a job queue: a pure core without I/O, clock or randomness.
 //!
-//! The [`Life`] of a job decides what follows each of its attempts, and the [`Dispatcher`] where they run.
+//! The [`Lifecycle`] of a job decides what follows each of its attempts, and the [`Dispatcher`] where they run.
 //!
 //! One node is the **dispatcher** of a queue.
 //! Clients report their next jobs, and workers their free slots. The dispatcher replies with **grants**: a client that has one sends its most urgent job straight to that worker.
@@ -15,7 +15,7 @@
 pub mod canary;
 mod dispatcher;
 mod keys;
-mod life;
+mod lifecycle;
 mod messages;
 mod rate;
 mod retry;
@@ -23,8 +23,8 @@ mod totals;
 mod worker_id;
 
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
-pub use life::{
-    DEFAULT_ATTEMPTS, Decision, Failure, GRACE_PERIOD, JobPhase, JobStatus, Life, Outcome,
+pub use lifecycle::{
+    DEFAULT_ATTEMPTS, Decision, Failure, GRACE_PERIOD, JobPhase, JobStatus, Lifecycle, Outcome,
     RetryPolicy, truncate,
 };
 pub use messages::{

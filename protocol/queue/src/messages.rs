@@ -9,7 +9,7 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::life::JobStatus;
+use crate::lifecycle::JobStatus;
 use crate::retry::FailedWorkers;
 use crate::worker_id::{Direction, WorkerId, WorkerNumbers};
 
@@ -95,7 +95,7 @@ pub struct AttemptId {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobInfo {
-    /// Where it is in its life.
+    /// Where it is in its lifecycle.
     pub status: JobStatus,
     /// Its priority.
     pub priority: u8,

@@ -1,4 +1,4 @@
-//! The end of an attempt: the message's [`Life`] decides what follows its outcome, and the leader commits that.
+//! The end of an attempt: the message's [`Lifecycle`] decides what follows its outcome, and the leader commits that.
 
 use std::io;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rolecast_membership::NodeId;
 use rolecast_queue::{
-    AttemptId, Decision, LISTED_ERROR_BYTES_MAX, Life, Outcome, RetryPolicy, truncate,
+    AttemptId, Decision, LISTED_ERROR_BYTES_MAX, Lifecycle, Outcome, RetryPolicy, truncate,
 };
 
 use super::Order;
@@ -80,7 +80,7 @@ impl Leader<'_> {
         });
     }
 
-    /// Lets the message's life decide what follows an attempt. Returns that with the result to store.
+    /// Lets the message's lifecycle decide what follows an attempt. Returns that with the result to store.
     fn decide(
         &mut self,
         turn: Turn<'_>,
@@ -104,14 +104,14 @@ impl Leader<'_> {
             .get(&position)
             .map_or(0, |own| own.failures);
         let restriction = scheduler.restriction_of(turn, state, position);
-        let mut life = Life::resume(
+        let mut lifecycle = Lifecycle::resume(
             policy,
             failures,
             restriction.failed_workers,
             restriction.is_suspect,
         );
         if let Stage::Running(_, worker) = selected.stage {
-            life.on_granted(worker);
+            lifecycle.on_granted(worker);
         }
         let is_returned = outcome == Outcome::Returned;
         let doubt = if matches!(outcome, Outcome::Lost | Outcome::Crashed(_)) {
@@ -120,8 +120,8 @@ impl Leader<'_> {
             ""
         };
         let workers = self.state.workers_of(turn.id);
-        let decision = life.on_outcome(outcome, &workers, self.rng.random());
-        let reason = |suffix, bytes_max| match life.last_failure() {
+        let decision = lifecycle.on_outcome(outcome, &workers, self.rng.random());
+        let reason = |suffix, bytes_max| match lifecycle.last_failure() {
             Some(failure) if room > REASON_BYTES_MAX => {
                 truncate(format!("{failure}{suffix}"), bytes_max)
             }
@@ -142,14 +142,14 @@ impl Leader<'_> {
                 };
             }
             Decision::Retry(pause) => {
-                scheduler.restrict(position, life.restriction().clone());
+                scheduler.restrict(position, lifecycle.restriction().clone());
                 let pause_ms = pause.as_millis() as u64;
                 match state.format {
                     Format::V1 => Next::Retry { pause_ms },
                     Format::V2 | Format::V3 => Next::Failed {
                         pause_ms,
                         reason: reason("", LISTED_ERROR_BYTES_MAX),
-                        is_suspect: life.restriction().is_suspect,
+                        is_suspect: lifecycle.restriction().is_suspect,
                     },
                 }
             }

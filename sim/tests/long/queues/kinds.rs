@@ -105,7 +105,7 @@ const SITUATIONS: [Situation; 8] = [
         acts: &[Act::Die, Act::Finish],
         attempts: &[1, 2],
         phase: JobPhase::Done,
-        // The worker held the job's life.
+        // The worker held the job's lifecycle.
         differences: &[(Kind::Detached, &[1])],
     },
 ];
@@ -344,7 +344,7 @@ async fn assert_retrying(client: &Node, queue: &str, kind: Kind, job: &Submitted
 }
 
 #[test]
-fn every_kind_of_job_has_the_same_life() {
+fn every_kind_of_job_has_the_same_lifecycle() {
     for kind in KINDS {
         check(|sim| async move {
             let nodes = start(&sim, 2).await;

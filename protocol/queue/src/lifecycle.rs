@@ -1,13 +1,13 @@
-//! The life of a job: what follows each of its attempts.
+//! The lifecycle of a job: what follows each of its attempts.
 //!
-//! Every kind of job has this life, and the kinds differ in who holds it.
+//! Every kind of job has this lifecycle, and the kinds differ in who holds it.
 //!
 //! | kind | holder |
 //! | --- | --- |
 //! | plain | its client |
 //! | detached | the worker that has its current attempt |
 //! | keyed | each of its clients |
-//! | kept | the keepers' log, from which the leader [resumes](Life::resume) it for each decision |
+//! | kept | the keepers' log, from which the leader [resumes](Lifecycle::resume) it for each decision |
 //!
 //! ```text
 //!             ┌──────────── not begun, or its worker is gone ───┐
@@ -36,7 +36,7 @@ pub const DEFAULT_ATTEMPTS: u32 = 3;
 /// A guess: several times as long as an election and the detection of a crash take.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Where a job is in its life.
+/// Where a job is in its lifecycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum JobPhase {
@@ -63,7 +63,7 @@ pub enum JobPhase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobStatus {
-    /// Where it is in its life.
+    /// Where it is in its lifecycle.
     pub phase: JobPhase,
     /// The number of the attempt that is running, or else of the last one; 0 before the first.
     pub attempt: u32,
@@ -136,7 +136,7 @@ pub struct Failure {
 
 /// The state of one job.
 #[derive(Clone, Debug)]
-pub struct Life {
+pub struct Lifecycle {
     policy: RetryPolicy,
     phase: JobPhase,
     /// How many attempts have failed.
@@ -178,11 +178,11 @@ impl RetryPolicy {
     }
 }
 
-impl Life {
+impl Lifecycle {
     /// A job that waits for its first attempt.
     #[must_use]
     pub fn new(policy: RetryPolicy) -> Self {
-        Life::resume(policy, 0, FailedWorkers::default(), false)
+        Lifecycle::resume(policy, 0, FailedWorkers::default(), false)
     }
 
     /// A job that waits after so many failed attempts.
@@ -193,7 +193,7 @@ impl Life {
         failed_workers: FailedWorkers,
         is_suspect: bool,
     ) -> Self {
-        Life {
+        Lifecycle {
             policy,
             phase: JobPhase::Waiting,
             failures,
@@ -281,7 +281,7 @@ impl Life {
         self.end_early(JobPhase::Cancelled)
     }
 
-    /// Where the job is in its life.
+    /// Where the job is in its lifecycle.
     #[must_use]
     pub fn phase(&self) -> JobPhase {
         self.phase
@@ -476,42 +476,46 @@ mod tests {
         ];
         for (outcome, decisions, is_suspect) in table {
             for (policy, decision) in policies.into_iter().zip(decisions) {
-                let mut life = Life::new(policy);
-                life.on_granted(WORKER);
+                let mut lifecycle = Lifecycle::new(policy);
+                lifecycle.on_granted(WORKER);
                 assert_eq!(
-                    life.on_outcome(outcome.clone(), &[], 0),
+                    lifecycle.on_outcome(outcome.clone(), &[], 0),
                     decision,
                     "{outcome:?}"
                 );
-                assert_eq!(life.restriction().is_suspect, is_suspect, "{outcome:?}");
-                assert_eq!(life.may_have_run(), outcome != Outcome::Returned);
+                assert_eq!(
+                    lifecycle.restriction().is_suspect,
+                    is_suspect,
+                    "{outcome:?}"
+                );
+                assert_eq!(lifecycle.may_have_run(), outcome != Outcome::Returned);
             }
         }
     }
 
     #[test]
     fn an_ordered_job_waits_for_a_worker_that_may_only_be_cut_off() {
-        let mut life = Life::new(RetryPolicy::kept(None, None, true));
-        life.on_granted(WORKER);
+        let mut lifecycle = Lifecycle::new(RetryPolicy::kept(None, None, true));
+        lifecycle.on_granted(WORKER);
         assert_eq!(
-            life.on_outcome(Outcome::Lost, &[], 0),
+            lifecycle.on_outcome(Outcome::Lost, &[], 0),
             Decision::Retry(GRACE_PERIOD)
         );
     }
 
     #[test]
     fn a_timeout_names_the_last_reason_and_the_attempt_that_it_cuts_short() {
-        let mut life = Life::new(RetryPolicy::in_memory(None, None));
+        let mut lifecycle = Lifecycle::new(RetryPolicy::in_memory(None, None));
         for outcome in [Outcome::Failed("no".to_owned()), Outcome::Lost] {
-            life.on_granted(WORKER);
-            life.on_outcome(outcome, &[], 0);
+            lifecycle.on_granted(WORKER);
+            lifecycle.on_outcome(outcome, &[], 0);
         }
-        assert!(life.restriction().is_last);
-        life.on_granted(WORKER);
-        assert_eq!(life.on_timeout(), Some(3));
-        assert_eq!(life.on_cancelled(), None);
-        assert_eq!(life.phase(), JobPhase::Expired);
-        assert_eq!(life.last_explained_failure().unwrap().attempt, 1);
+        assert!(lifecycle.restriction().is_last);
+        lifecycle.on_granted(WORKER);
+        assert_eq!(lifecycle.on_timeout(), Some(3));
+        assert_eq!(lifecycle.on_cancelled(), None);
+        assert_eq!(lifecycle.phase(), JobPhase::Expired);
+        assert_eq!(lifecycle.last_explained_failure().unwrap().attempt, 1);
         assert_eq!(truncate("für".to_owned(), 2), "f");
     }
 }
