@@ -83,7 +83,7 @@ struct Ended {
     since: Instant,
 }
 
-/// A message that goes to one free worker after another, until one has begun it or it is recalled.
+/// A message that goes to one free worker after another, until one has begun it or it is retracted.
 struct Offer {
     delivery: Arc<Delivery>,
     /// Orders it in the queue's backlog.
@@ -189,7 +189,7 @@ impl DeliveryTask {
     fn carry_out(&mut self, order: Order) {
         match order {
             Order::Deliver(all) => all.into_iter().for_each(|delivery| self.offer(delivery)),
-            Order::Recall(position) => self.recall(position),
+            Order::Retract(position) => self.retract(position),
             Order::Detach(position) => {
                 if let Some(offer) = self.offers.remove(&position) {
                     offer.withdraw(&self.context.backlog);
@@ -281,7 +281,7 @@ impl DeliveryTask {
     }
 
     /// Returns a message to the keeper, unless a worker begins it.
-    fn recall(&mut self, position: u64) {
+    fn retract(&mut self, position: u64) {
         let Entry::Occupied(mut entry) = self.offers.entry(position) else {
             return;
         };
@@ -294,9 +294,9 @@ impl DeliveryTask {
         offer.withdraw(&self.context.backlog);
     }
 
-    fn recall_all(&mut self) {
+    fn retract_all(&mut self) {
         for position in Vec::from_iter(self.offers.keys().copied()) {
-            self.recall(position);
+            self.retract(position);
         }
     }
 
@@ -334,7 +334,7 @@ impl DeliveryTask {
         };
         // Each message that waits here has a counted attempt, and no worker will come for it.
         if window == 0 {
-            self.recall_all();
+            self.retract_all();
         }
         if window > self.window + self.window / 4 || window < self.window.div_ceil(2) {
             self.window = window;
@@ -347,7 +347,7 @@ impl DeliveryTask {
         self.fence = delivery.fence;
         let position = delivery.attempt.position;
         // A worker may have ended the previous attempt by a report.
-        self.recall(position);
+        self.retract(position);
         // A message that a worker returns is queued again with this time.
         // Distinct times put it back in its place.
         self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
@@ -392,7 +392,7 @@ impl DeliveryTask {
             slot,
         } = *granted;
         let AttemptContext { core, backlog, .. } = &*self.context;
-        // The message may have been recalled, and even offered again, since it got the slot.
+        // The message may have been retracted, and even offered again, since it got the slot.
         let offer = (self.offers.get_mut(&position))
             .filter(|offer| matches!(offer.stage, OfferStage::Queued(own) if own == key));
         let Some(offer) = offer else {
@@ -401,7 +401,7 @@ impl DeliveryTask {
         // A leader that has stalled may have been replaced, and the message finished since.
         if !core.keepers().pulse().has_run_since(offer.offered_at) {
             backlog.offer(slot);
-            return self.recall(position);
+            return self.retract(position);
         }
         let delivery = &offer.delivery;
         let is_leased = terms_for(delivery, &slot).is_some();
@@ -489,7 +489,7 @@ impl DeliveryTask {
     /// Returns what no worker has begun. The attempts that run on are left to the next leader.
     async fn stop(mut self) {
         self.inputs.send(Input::Window(self.id.clone(), 0));
-        self.recall_all();
+        self.retract_all();
         let drained = async {
             while let Some(first) = self.requests.join_next().await {
                 self.on_requests_ended(first.ok());

@@ -134,7 +134,7 @@ pub enum Order {
     /// Wait for the outcome of an attempt that a former leader has sent to this worker.
     Follow(AttemptId, NodeId),
     /// Return the message at this position, unless a worker has it.
-    Recall(u64),
+    Retract(u64),
     /// Drop the message at this position, and stop waiting for its worker's reply. That worker reports by itself.
     Detach(u64),
     /// Tell this worker to stop an attempt.

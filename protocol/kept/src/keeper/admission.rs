@@ -171,7 +171,7 @@ impl Leader<'_> {
         tuning: Tuning,
     ) -> io::Result<Option<Reply>> {
         let command = Command::Tune(consumer.clone(), tuning);
-        // What was offered under the former settings is recalled.
+        // What was offered under the former settings is retracted.
         self.change(
             &command,
             Proposal::Configure {

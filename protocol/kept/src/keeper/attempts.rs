@@ -134,7 +134,7 @@ impl Leader<'_> {
             let withheld = Vec::from_iter(positions.filter(|at| scheduler.is_withheld(turn, *at)));
             leader.order(id, Order::Deliver(deliveries));
             for position in withheld {
-                leader.order(id, Order::Recall(position));
+                leader.order(id, Order::Retract(position));
             }
         });
     }
@@ -246,17 +246,17 @@ impl Leader<'_> {
         .unwrap_or(Ok(()))
     }
 
-    /// Recalls what no worker has begun, because it was selected under a consumer's former settings, or before earlier messages came back.
-    pub(super) fn recall_all(&mut self, id: &ConsumerId) {
+    /// Retracts what no worker has begun, because it was selected under a consumer's former settings, or before earlier messages came back.
+    pub(super) fn retract_all(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
-            for position in scheduler.positions_where(Stage::may_be_recalled) {
-                leader.order(id, Order::Recall(position));
+            for position in scheduler.positions_where(Stage::may_be_retracted) {
+                leader.order(id, Order::Retract(position));
             }
         });
     }
 
-    /// Recalls what no worker has begun, if its order puts it behind a requeued dead letter.
-    pub(super) fn recall_behind_revived(&mut self, id: &ConsumerId) {
+    /// Retracts what no worker has begun, if its order puts it behind a requeued dead letter.
+    pub(super) fn retract_behind_revived(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
             let state = &leader.store.state;
             let (role, consumer) = state
@@ -275,15 +275,15 @@ impl Leader<'_> {
             let revived = revived.filter(|at| consumer.is_revived(*at));
             let revived = BTreeSet::from_iter(revived.filter_map(|at| Some((group_of(at)?, at))));
             let is_behind = |group, at| revived.range((group, 0)..(group, at)).next().is_some();
-            let mut offered = scheduler.positions_where(Stage::may_be_recalled);
+            let mut offered = scheduler.positions_where(Stage::may_be_retracted);
             offered.retain(|at| group_of(*at).is_some_and(|group| is_behind(group, *at)));
             for position in offered {
-                leader.order(id, Order::Recall(position));
+                leader.order(id, Order::Retract(position));
             }
         });
     }
 
-    /// Begins no attempt of a message for a moment, and recalls one that no worker has. Returns false while it is open whether a worker has one.
+    /// Begins no attempt of a message for a moment, and retracts one that no worker has. Returns false while it is open whether a worker has one.
     pub(super) fn withhold(&mut self, id: &ConsumerId, position: u64) -> bool {
         let stage = self.with_scheduler(id, |_, turn, scheduler| {
             scheduler.withhold(turn, position);
@@ -291,7 +291,7 @@ impl Leader<'_> {
         });
         let stage = stage.flatten();
         if matches!(stage, Some(Stage::Offered(_))) {
-            self.order(id, Order::Recall(position));
+            self.order(id, Order::Retract(position));
         }
         !matches!(
             stage,
@@ -347,11 +347,11 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Recalls every attempt that no worker has. Returns whether none is left, and all ends are proposed.
-    pub(super) fn recall_unassigned(&mut self) -> bool {
+    /// Retracts every attempt that no worker has. Returns whether none is left, and all ends are proposed.
+    pub(super) fn retract_unassigned(&mut self) -> bool {
         let mut is_done = true;
         for id in Vec::from_iter(self.state.schedulers.keys().cloned()) {
-            self.recall_all(&id);
+            self.retract_all(&id);
             let scheduler = &self.state.schedulers[&id];
             is_done &=
                 scheduler.ends.is_empty() && scheduler.positions_where(is_unassigned).is_empty();
@@ -438,7 +438,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Recalls the attempt of a message that has gone. If a worker has it, that goes on unless the message was cancelled.
+    /// Retracts the attempt of a message that has gone. If a worker has it, that goes on unless the message was cancelled.
     fn withdraw(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, position: u64) {
         let id = turn.id;
         let selected = scheduler
@@ -447,8 +447,8 @@ impl Leader<'_> {
         if let Some(lease) = selected.lease.as_mut().filter(|_| selected.is_cancelled) {
             lease.grant_last(turn.now_ms);
         }
-        if selected.stage.may_be_recalled() {
-            self.order(id, Order::Recall(position));
+        if selected.stage.may_be_retracted() {
+            self.order(id, Order::Retract(position));
         }
         if let Stage::Running(attempt, worker) = selected.stage
             && selected.is_cancelled

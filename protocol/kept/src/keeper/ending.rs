@@ -197,7 +197,7 @@ impl Leader<'_> {
             is_late: true,
         });
         // The next attempt may be waiting for a worker already.
-        self.order(turn.id, Order::Recall(position));
+        self.order(turn.id, Order::Retract(position));
     }
 
     /// At the limit, an end must not need more space than its message frees.

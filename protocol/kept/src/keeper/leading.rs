@@ -653,7 +653,7 @@ impl Leader<'_> {
             (Proposal::Revive(id, role), effect) => {
                 let consumers = self.state.schedulers.keys().filter(|id| id.role == role);
                 for consumer in Vec::from_iter(consumers.cloned()) {
-                    self.recall_behind_revived(&consumer);
+                    self.retract_behind_revived(&consumer);
                 }
                 self.start_over(&role);
                 (id, reply_to(effect))
@@ -661,7 +661,7 @@ impl Leader<'_> {
             (Proposal::Rewind(id, consumer, position), effect) => {
                 // Further attempts may have begun since the entry was proposed.
                 self.mark_rewound(&consumer, position)?;
-                self.recall_all(&consumer);
+                self.retract_all(&consumer);
                 self.start_over(&consumer.role);
                 (id, reply_to(effect))
             }
@@ -682,7 +682,7 @@ impl Leader<'_> {
                 _,
             ) => {
                 if is_changed {
-                    self.recall_all(&consumer);
+                    self.retract_all(&consumer);
                     self.start_over(&consumer.role);
                 }
                 self.state.changed.insert(consumer.role);
@@ -701,7 +701,7 @@ impl Leader<'_> {
             (Proposal::Renew(id, recovery), _) => {
                 // Workers may refuse what has the fence of the era before.
                 for consumer in Vec::from_iter(self.state.schedulers.keys().cloned()) {
-                    self.recall_all(&consumer);
+                    self.retract_all(&consumer);
                     self.start_over(&consumer.role);
                 }
                 (id, Reply::Recovery(recovery))

@@ -725,7 +725,7 @@ impl Stage {
     }
 
     /// Whether the driver has the message. A worker that it is assigned to may still return it.
-    pub(super) fn may_be_recalled(self) -> bool {
+    pub(super) fn may_be_retracted(self) -> bool {
         matches!(self, Stage::Offered(_) | Stage::Running(..))
     }
 

@@ -221,7 +221,7 @@ pub(crate) fn adoption(seed: u64) {
 }
 
 #[test]
-fn a_dead_letter_that_comes_back_recalls_the_message_that_was_offered_ahead() {
+fn a_dead_letter_that_comes_back_retracts_the_message_that_was_offered_ahead() {
     let revive = Query::Revive {
         role: role("jobs"),
         consumer: None,
@@ -234,8 +234,8 @@ fn a_dead_letter_that_comes_back_recalls_the_message_that_was_offered_ahead() {
         cluster.end(&first[0], Outcome::Rejected("no".to_owned()));
         assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
         cluster.ask(query);
-        let is_recall = |event: &Event| matches!(event, Event::Order(_, _, Order::Recall(2)));
-        assert!(cluster.events.iter().any(is_recall));
+        let is_retract = |event: &Event| matches!(event, Event::Order(_, _, Order::Retract(2)));
+        assert!(cluster.events.iter().any(is_retract));
     }
 }
 

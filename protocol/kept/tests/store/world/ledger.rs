@@ -272,7 +272,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn on_recall(&self, of: Subscription, position: u64, now_ms: u64) {
+    pub(super) fn on_retract(&self, of: Subscription, position: u64, now_ms: u64) {
         let serial = self.roles[of.role].serials[&position];
         let role = &self.roles[of.role];
         let may_be_revived = |(at, other): (&u64, &usize)| {
@@ -283,7 +283,7 @@ impl Ledger {
         let gives_way = || of.is_in_order && role.serials.range(..position).any(may_be_revived);
         assert!(
             !of.is_steady || self.may_be_gone(serial, now_ms) || gives_way(),
-            "{position} of {of:?} is recalled for no reason"
+            "{position} of {of:?} is retracted for no reason"
         );
     }
 

@@ -60,7 +60,7 @@ impl World {
                 let delivery = self.feeds.orphans[&(consumer.clone(), attempt)].clone();
                 self.hold(node, consumer, delivery);
             }
-            Order::Recall(position) => self.on_recall(node, consumer, position),
+            Order::Retract(position) => self.on_retract(node, consumer, position),
             Order::Proceed(_) => self.count("recorded attempts"),
             // The worker goes on, as it may.
             Order::Cancel(..) | Order::Confirm(..) | Order::Detach(_) => {}
@@ -140,15 +140,15 @@ impl World {
     }
 
     /// The worker keeps the message, as it may.
-    fn on_recall(&mut self, node: usize, consumer: &ConsumerId, position: u64) {
+    fn on_retract(&mut self, node: usize, consumer: &ConsumerId, position: u64) {
         assert!(self.feeds.open.contains_key(&(node, consumer.clone())));
-        // A leader whose seat is about to be removed recalls everything.
+        // A leader whose seat is about to be removed retracts everything.
         if !self.has_changing_machines || self.cluster.nodes[node].seat == 1 {
             let now_ms = self.cluster.now_ms;
             self.ledger
-                .on_recall(Subscription::of(consumer), position, now_ms);
+                .on_retract(Subscription::of(consumer), position, now_ms);
         }
-        self.count("recalls");
+        self.count("retracts");
     }
 
     pub(super) fn end_attempt(&mut self, ended: Attempt) {
