@@ -12,10 +12,10 @@
 
 mod admission;
 pub(crate) mod attempts;
+mod bootstrap;
 mod clock;
 mod contact;
 mod ending;
-mod founding;
 mod index;
 mod joining;
 mod leading;

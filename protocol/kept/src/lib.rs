@@ -27,7 +27,7 @@
 //! | `keeper/peers.rs`, `keeper/contact.rs` | which other keeper counts in each seat, and what they tell each other |
 //! | `keeper/joining.rs` | when a keeper may vote: members, newcomers and retired ones |
 //! | `keeper/reconfiguring.rs` | how the leader changes the members and the format |
-//! | `keeper/founding.rs` | how an era begins, at a first start or with a recovery |
+//! | `keeper/bootstrap.rs` | how an era begins, at a first start or with a recovery |
 //! | `keeper/stores.rs` | what happens when two stores meet |
 //! | `keeper/transfer.rs` | how it fetches entries, the state and single messages from another one |
 //! | `backup.rs` | a copy that is fetched in the same way |

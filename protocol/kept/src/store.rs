@@ -70,7 +70,7 @@ pub enum OpenError {
 /// The keepers that share one log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Group {
-    /// Drawn when the store is founded.
+    /// Drawn when the store is created.
     pub(crate) id: u64,
     /// How often it was recovered.
     pub(crate) era: u64,

@@ -2,7 +2,7 @@
 //!
 //! They never copy from each other. A directory that has never held a message gives its store up, and joins the other like an empty one.
 //! That needs no agreement: a message is confirmed only when a majority holds it, and none of those gives up.
-//! An empty keeper that has seen a store with messages founds no other while it runs.
+//! An empty keeper that has seen a store with messages bootstraps no other while it runs.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -162,7 +162,7 @@ fn in_format_2_a_recovery_changes_the_number_of_seats_without_a_loss() {
 }
 
 #[test]
-fn a_directory_that_is_damaged_before_the_founding_is_recovered() {
+fn a_directory_that_is_damaged_before_the_bootstrap_is_recovered() {
     let mut cluster = Cluster::new(3, BYTES_MAX, 1);
     cluster.start(1);
     let mut image = cluster.nodes[1].disk.lock().image();

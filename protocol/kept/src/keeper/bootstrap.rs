@@ -80,7 +80,7 @@ impl Keeper {
         let Some(group) = answers.best_group() else {
             let is_blank = absent.is_empty() && reports.iter().all(|(_, report)| !report.is_used());
             return match (is_blank, self.config.seat) {
-                // Only the first seat founds a store, so that the seats do not found one each.
+                // Only the first seat bootstraps a store, so that the seats do not create one each.
                 (true, 1) => Ok(None),
                 (true, _) => Err(Trouble::Electing),
                 (false, _) => Err(wait()),
@@ -93,11 +93,11 @@ impl Keeper {
         let may_join = if own.is_voter_of(group) {
             has_majority && self.are_gone(absent)
         } else {
-            absent.is_empty() && (has_majority || answers.is_founding(group))
+            absent.is_empty() && (has_majority || answers.is_bootstrapping(group))
         };
         if may_join {
             Ok(Some(group))
-        } else if absent.is_empty() && answers.is_founding(group) {
+        } else if absent.is_empty() && answers.is_bootstrapping(group) {
             Err(Trouble::Electing)
         } else if reports.iter().any(|(_, own)| own.is_foreign_to(group)) {
             Err(Trouble::Foreign)
@@ -119,7 +119,7 @@ impl Keeper {
         self.compare()
     }
 
-    /// Founds the next era from this keeper's store, if that is the best one of a group that has stopped.
+    /// Begins the next era from this keeper's store, if that is the best one of a group that has stopped.
     pub(super) fn recover(&mut self, is_dry_run: bool) -> io::Result<Reply> {
         let answers = self.answers();
         let seat = match self.seat_to_recover_from(&answers) {
@@ -211,7 +211,7 @@ impl Keeper {
             }
             _ => answers.best_group().is_some_and(|group| {
                 answers.voters(group).count() > usize::from(self.config.seats) / 2
-                    || answers.is_founding(group)
+                    || answers.is_bootstrapping(group)
             }),
         };
         let best = best_copy(answers.reports.iter().copied());
@@ -264,7 +264,7 @@ impl Answers {
     }
 
     /// Whether a group has never had an election, and takes nothing from any keeper that joins it.
-    fn is_founding(&self, group: Group) -> bool {
+    fn is_bootstrapping(&self, group: Group) -> bool {
         self.reports.iter().all(|(_, report)| {
             if report.group == Some(group) {
                 report.marks.terms.term == Term::default()
