@@ -1,7 +1,7 @@
 //! The jobs of this node that wait for a worker.
 //!
 //! Each queue with waiting jobs has one task. It reports the next jobs to the dispatcher, and gives each granted slot to the job that is most urgent when the grant arrives.
-//! Jobs with the same restriction wait in one lane, and every lane is reported, so that no job waits behind one that cannot start.
+//! Jobs with the same restriction wait in one subqueue, and every subqueue is reported, so that no job waits behind one that cannot start.
 //!
 //! While no other client waits, a slot goes from one short job to the next. The client renews that in the background, so a busy queue asks nothing for each job.
 
@@ -216,7 +216,7 @@ impl SlotSender {
     }
 }
 
-/// A job at the front of its lane.
+/// A job at the front of its subqueue.
 struct Head<'a> {
     key: BacklogKey,
     restriction: &'a Restriction,
@@ -226,9 +226,9 @@ struct Head<'a> {
 
 #[derive(Debug, Default)]
 struct BacklogState {
-    /// The waiting jobs, by their restriction. Only the lane of those without one may be empty.
-    lanes: BTreeMap<Restriction, BTreeMap<BacklogKey, Waiter>>,
-    /// How many jobs the lanes have.
+    /// The waiting jobs, by their restriction. Only the subqueue of those without one may be empty.
+    subqueues: BTreeMap<Restriction, BTreeMap<BacklogKey, Waiter>>,
+    /// How many jobs the subqueues have.
     waiting: u64,
     /// How many jobs pause before their next attempt, and the first of them.
     retrying: u64,
@@ -331,8 +331,10 @@ impl Backlog {
             slot_sender,
             enqueued: Instant::now(),
         };
-        let lane = state.lanes.entry(restriction.cloned().unwrap_or_default());
-        lane.or_default().insert(key, waiter);
+        let subqueue = state
+            .subqueues
+            .entry(restriction.cloned().unwrap_or_default());
+        subqueue.or_default().insert(key, waiter);
         state.waiting += 1;
         let is_more_urgent = state
             .reported
@@ -433,7 +435,7 @@ impl Backlog {
     fn demand(&self, now: Instant) -> Demand {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
-        let mut heads: Vec<Head<'_>> = state.lanes_heads(now).flatten().collect();
+        let mut heads: Vec<Head<'_>> = state.subqueues_heads(now).flatten().collect();
         heads.sort_by_key(|head| head.key);
         let avoids = if heads.iter().any(|head| head.avoided.is_some()) {
             heads
@@ -478,7 +480,10 @@ impl Backlog {
     /// Whether a waiting job is more urgent than all reported ones.
     fn has_more_urgent(&self) -> bool {
         let state = self.state();
-        let mut firsts = state.lanes.values().filter_map(BTreeMap::first_key_value);
+        let mut firsts = state
+            .subqueues
+            .values()
+            .filter_map(BTreeMap::first_key_value);
         firsts.any(|(key, _)| {
             state
                 .reported
@@ -680,7 +685,7 @@ impl Backlog {
         let mut state = self.state();
         state.has_task = false;
         state.waiting = 0;
-        let waiting = std::mem::take(&mut state.lanes);
+        let waiting = std::mem::take(&mut state.subqueues);
         drop(state);
         drop(waiting);
     }
@@ -695,29 +700,32 @@ impl BacklogState {
     /// When the oldest job was submitted, whatever its priority.
     fn oldest(&self) -> Option<Instant> {
         // Keys sort by priority and then by age, so this jumps from one priority to the next.
-        let first_of_each_priority = self.lanes.values().flat_map(|lane| {
-            std::iter::successors(lane.keys().next().copied(), |key| {
+        let first_of_each_priority = self.subqueues.values().flat_map(|subqueue| {
+            std::iter::successors(subqueue.keys().next().copied(), |key| {
                 let after = BacklogKey {
                     priority: key.priority,
                     submitted: Instant::now(),
                     number: u64::MAX,
                 };
-                let mut rest = lane.range(after..).map(|(key, _)| *key);
+                let mut rest = subqueue.range(after..).map(|(key, _)| *key);
                 rest.find(|next| next.priority != key.priority)
             })
         });
         first_of_each_priority.map(|key| key.submitted).min()
     }
 
-    /// The jobs that a demand lists, lane by lane.
-    fn lanes_heads(&self, now: Instant) -> impl Iterator<Item = impl Iterator<Item = Head<'_>>> {
-        // The lanes share the list evenly, so that a long one hides no other from the dispatcher.
-        let share = (HEADS_MAX / self.lanes.len().max(1)).max(1);
-        self.lanes
+    /// The jobs that a demand lists, subqueue by subqueue.
+    fn subqueues_heads(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = impl Iterator<Item = Head<'_>>> {
+        // The subqueues share the list evenly, so that a long one hides no other from the dispatcher.
+        let share = (HEADS_MAX / self.subqueues.len().max(1)).max(1);
+        self.subqueues
             .iter()
             .take(HEADS_MAX)
-            .map(move |(restriction, lane)| {
-                lane.iter().take(share).map(move |(key, waiter)| Head {
+            .map(move |(restriction, subqueue)| {
+                subqueue.iter().take(share).map(move |(key, waiter)| Head {
                     key: *key,
                     restriction,
                     avoided: restriction
@@ -729,11 +737,11 @@ impl BacklogState {
     /// Removes the most urgent job that may take a slot, among those that a demand lists.
     fn take_next(&mut self, slot: Slot) -> Option<(BacklogKey, Waiter)> {
         // Mostly no job has a restriction, and then the first one takes any ordinary slot.
-        if self.lanes.len() == 1
+        if self.subqueues.len() == 1
             && slot.is_for_suspect != Some(true)
-            && let Some(lane) = self.lanes.get_mut(&Restriction::default())
+            && let Some(subqueue) = self.subqueues.get_mut(&Restriction::default())
         {
-            return lane.pop_first().inspect(|_| self.waiting -= 1);
+            return subqueue.pop_first().inspect(|_| self.waiting -= 1);
         }
         let may_take = |head: &Head<'_>| {
             let avoids = |workers: &FailedWorkers| workers.avoids(slot.worker, &self.alternatives);
@@ -743,8 +751,8 @@ impl BacklogState {
                 && !head.avoided.is_some_and(avoids)
         };
         let firsts = self
-            .lanes_heads(Instant::now())
-            .filter_map(|mut lane| lane.find(may_take));
+            .subqueues_heads(Instant::now())
+            .filter_map(|mut subqueue| subqueue.find(may_take));
         let next = firsts.min_by_key(|head| head.key)?;
         let restriction = next.restriction.clone();
         let key = next.key;
@@ -752,11 +760,11 @@ impl BacklogState {
     }
 
     fn remove(&mut self, restriction: &Restriction, key: BacklogKey) -> Option<Waiter> {
-        let lane = self.lanes.get_mut(restriction)?;
-        let waiter = lane.remove(&key)?;
+        let subqueue = self.subqueues.get_mut(restriction)?;
+        let waiter = subqueue.remove(&key)?;
         self.waiting -= 1;
-        if lane.is_empty() && *restriction != Restriction::default() {
-            self.lanes.remove(restriction);
+        if subqueue.is_empty() && *restriction != Restriction::default() {
+            self.subqueues.remove(restriction);
         }
         Some(waiter)
     }

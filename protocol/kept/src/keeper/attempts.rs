@@ -193,7 +193,7 @@ impl Leader<'_> {
             terms,
             is_recorded: selected.is_recorded,
             is_last: progress.failures.saturating_add(1) >= policy.attempts,
-            restriction: selected.lane.clone().unwrap_or_default().restriction,
+            restriction: selected.subqueue.clone().unwrap_or_default().restriction,
             left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
             message,
             fence: self.fence(),

@@ -5,7 +5,7 @@
 //!
 //! - **queued** behind another message of its group;
 //! - **paused** until its delay or its back-off is over;
-//! - **ready**, in the lane of its priority and its restriction;
+//! - **ready**, in the subqueue of its priority and its restriction;
 //! - or **selected**: the scheduler has it, and it holds up its group.
 
 use std::cmp::Reverse;
@@ -22,7 +22,7 @@ const TURN_MESSAGES: usize = 32_768;
 
 /// Messages that the same workers may take, and that are equally urgent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Lane {
+pub(super) struct Subqueue {
     pub(super) restriction: Restriction,
     pub(super) priority: Reverse<u8>,
 }
@@ -48,7 +48,7 @@ pub(super) struct Pause {
 pub(super) struct Index {
     /// Every pending message below this position was filed.
     cursor: u64,
-    ready: BTreeMap<Lane, Ranges>,
+    ready: BTreeMap<Subqueue, Ranges>,
     paused: BTreeMap<u64, Pause>,
     /// The positions in `paused`, after the end of each one's pause.
     by_due_time: BTreeSet<(u64, u64)>,
@@ -81,11 +81,11 @@ impl Facts<'_> {
             .filter(|_| !self.is_in_order())
     }
 
-    pub(super) fn lane(&self, position: u64) -> Lane {
+    pub(super) fn subqueue(&self, position: u64) -> Subqueue {
         let restriction = self.restrictions.get(&position).cloned();
         let setback = self.consumer.setbacks.get(&position);
         let is_suspect = setback.is_some_and(|setback| setback.is_suspect);
-        Lane {
+        Subqueue {
             restriction: restriction.unwrap_or_else(|| Restriction {
                 is_suspect,
                 // Only the former leader knew whether that was its first death.
@@ -133,18 +133,18 @@ impl Index {
         false
     }
 
-    /// The lanes that have messages. Of those with one restriction, the most urgent one comes first.
-    pub(super) fn lanes(&self) -> Vec<Lane> {
+    /// The subqueues that have messages. Of those with one restriction, the most urgent one comes first.
+    pub(super) fn subqueues(&self) -> Vec<Subqueue> {
         self.ready.keys().cloned().collect()
     }
 
-    /// Takes the oldest message of a lane. It goes on holding up its group, until it is removed or put back.
-    pub(super) fn take_from(&mut self, lane: &Lane) -> Option<u64> {
-        let ready = self.ready.get_mut(lane)?;
+    /// Takes the oldest message of a subqueue. It goes on holding up its group, until it is removed or put back.
+    pub(super) fn take_from(&mut self, subqueue: &Subqueue) -> Option<u64> {
+        let ready = self.ready.get_mut(subqueue)?;
         let position = ready.first_from(0)?;
         ready.remove(position);
         if ready.count() == 0 {
-            self.ready.remove(lane);
+            self.ready.remove(subqueue);
         }
         Some(position)
     }
@@ -236,7 +236,7 @@ impl Index {
             Some(pause) => self.pause(position, pause),
             None => self
                 .ready
-                .entry(facts.lane(position))
+                .entry(facts.subqueue(position))
                 .or_default()
                 .insert(position),
         }

@@ -1,7 +1,7 @@
 //! The leader's state for one consumer: which messages get an attempt next, and what becomes of those attempts.
 //!
 //! The scheduler selects from the messages that could start (`index.rs`), as many as its window takes.
-//! Each lane has a window of its own, which also counts the more urgent lanes with the same restriction.
+//! Each subqueue has a window of its own, which also counts the more urgent subqueues with the same restriction.
 //! So a message that waits for a particular worker keeps no other one out, and an urgent one always gets in.
 //!
 //! **A new leader doubts** every attempt that the log has begun and not ended, since a worker may be running it.
@@ -14,7 +14,7 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId};
 
-use super::index::{Facts, Index, Lane, Pause};
+use super::index::{Facts, Index, Pause, Subqueue};
 use super::leading::message_id;
 use super::leases::Lease;
 use crate::canary::planted;
@@ -54,7 +54,7 @@ pub(super) struct Scheduler {
     pub(super) window: usize,
     index: Index,
     pub(super) selected: BTreeMap<u64, Selected>,
-    loads: BTreeMap<Lane, Load>,
+    loads: BTreeMap<Subqueue, Load>,
     /// The size of the messages in all windows.
     bytes: usize,
     restrictions: BTreeMap<u64, Restriction>,
@@ -81,8 +81,8 @@ pub(super) struct Scheduler {
 /// A message between its selection and the commit of its end.
 pub(super) struct Selected {
     pub(super) stage: Stage,
-    /// The lane in whose window it counts, if it does.
-    pub(super) lane: Option<Lane>,
+    /// The subqueue in whose window it counts, if it does.
+    pub(super) subqueue: Option<Subqueue>,
     pub(super) bytes: usize,
     /// `None` until its message was read.
     pub(super) kind: Option<Kind>,
@@ -143,7 +143,7 @@ pub(super) struct Selection {
     bytes: usize,
 }
 
-/// What one lane has in its window.
+/// What one subqueue has in its window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Load {
     count: usize,
@@ -292,12 +292,12 @@ impl Scheduler {
             return selection;
         }
         let mut has_selected = true;
-        // A message that is skipped lets the next one of its group into a lane.
+        // A message that is skipped lets the next one of its group into a subqueue.
         while std::mem::take(&mut has_selected) {
-            for lane in self.index.lanes() {
+            for subqueue in self.index.subqueues() {
                 while !selection.is_unfinished
-                    && self.has_room_in(&lane)
-                    && let Some(position) = self.index.take_from(&lane)
+                    && self.has_room_in(&subqueue)
+                    && let Some(position) = self.index.take_from(&subqueue)
                 {
                     self.fetch(turn, store, position, &mut selection);
                     has_selected = true;
@@ -333,19 +333,19 @@ impl Scheduler {
         wanted.map(|(position, _)| *position).collect()
     }
 
-    /// Takes a message into its lane's window.
+    /// Takes a message into its subqueue's window.
     pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
         let facts = turn.facts(state, &self.restrictions);
-        let lane = facts.lane(fetched.position);
+        let subqueue = facts.subqueue(fetched.position);
         // An adopted attempt is selected already, and stays cancelled or rewound.
         let in_doubt = self.selected.get(&fetched.position);
         let bytes = fetched.message.as_bytes().len();
-        let load = self.loads.entry(lane.clone()).or_default();
+        let load = self.loads.entry(subqueue.clone()).or_default();
         load.count += 1;
         load.bytes += bytes;
         self.bytes += bytes;
         let selected = Selected {
-            lane: Some(lane),
+            subqueue: Some(subqueue),
             bytes,
             kind: Some(fetched.message.properties().kind),
             is_cancelled: in_doubt.is_some_and(|selected| selected.is_cancelled),
@@ -355,7 +355,7 @@ impl Scheduler {
         };
         let before = self.selected.insert(fetched.position, selected);
         assert!(
-            before.is_none_or(|before| before.lane.is_none()),
+            before.is_none_or(|before| before.subqueue.is_none()),
             "a message has one attempt at a time"
         );
     }
@@ -376,17 +376,17 @@ impl Scheduler {
     /// Makes room for another message, because the driver does not hold this one any more.
     pub(super) fn leave_window(&mut self, position: u64) {
         if let Some(selected) = self.selected.get_mut(&position)
-            && let Some(lane) = selected.lane.take()
+            && let Some(subqueue) = selected.subqueue.take()
         {
             let load = self
                 .loads
-                .get_mut(&lane)
-                .expect("a lane has a load while a message is in its window");
+                .get_mut(&subqueue)
+                .expect("a subqueue has a load while a message is in its window");
             load.count -= 1;
             load.bytes -= selected.bytes;
             self.bytes -= selected.bytes;
             if load.count == 0 {
-                self.loads.remove(&lane);
+                self.loads.remove(&subqueue);
             }
         }
     }
@@ -398,7 +398,7 @@ impl Scheduler {
         position: u64,
     ) -> Restriction {
         turn.facts(state, &self.restrictions)
-            .lane(position)
+            .subqueue(position)
             .restriction
     }
 
@@ -525,17 +525,17 @@ impl Scheduler {
 
     /// Panics if the windows do not count exactly what is selected.
     pub(super) fn assert_invariants(&self) {
-        let mut loads: BTreeMap<Lane, Load> = BTreeMap::new();
+        let mut loads: BTreeMap<Subqueue, Load> = BTreeMap::new();
         for selected in self.selected.values() {
             let is_held = matches!(selected.stage, Stage::Beginning | Stage::Offered(_));
             let is_outside = matches!(selected.stage, Stage::InDoubt(_) | Stage::Skipped);
-            assert!(if selected.lane.is_some() {
+            assert!(if selected.subqueue.is_some() {
                 !is_outside
             } else {
                 !is_held
             });
-            if let Some(lane) = &selected.lane {
-                let load = loads.entry(lane.clone()).or_default();
+            if let Some(subqueue) = &selected.subqueue {
+                let load = loads.entry(subqueue.clone()).or_default();
                 load.count += 1;
                 load.bytes += selected.bytes;
             }
@@ -558,19 +558,19 @@ impl Scheduler {
         }
     }
 
-    fn has_room_in(&self, lane: &Lane) -> bool {
-        // Less urgent lanes do not count, so they cannot keep this one out.
-        let most_urgent = Lane {
+    fn has_room_in(&self, subqueue: &Subqueue) -> bool {
+        // Less urgent subqueues do not count, so they cannot keep this one out.
+        let most_urgent = Subqueue {
             priority: Reverse(u8::MAX),
-            ..lane.clone()
+            ..subqueue.clone()
         };
         let mut count = 0;
         let mut bytes = 0;
-        for (_, load) in self.loads.range(&most_urgent..=lane) {
+        for (_, load) in self.loads.range(&most_urgent..=subqueue) {
             count += load.count;
             bytes += load.bytes;
         }
-        let is_restricted = lane.restriction != Restriction::default();
+        let is_restricted = subqueue.restriction != Restriction::default();
         let bytes_max = ALL_WINDOWS_BYTES - usize::from(is_restricted) * WINDOW_BYTES;
         count < self.window && bytes < WINDOW_BYTES && self.bytes < bytes_max
     }
@@ -700,7 +700,7 @@ impl Selected {
     fn new(stage: Stage) -> Self {
         Selected {
             stage,
-            lane: None,
+            subqueue: None,
             bytes: 0,
             kind: None,
             lease: None,
