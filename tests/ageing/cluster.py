@@ -78,7 +78,7 @@ class Cluster:
         """Run `rolecast` on the machine of a daemon, and return its output."""
         env = {"ROLECAST_ATTACH": str((at or self.gateway).socket)}
         command = [self.lab.rolecast, *arguments]
-        # The lane that has called this notices a hang.
+        # The workload that has called this notices a hang.
         ended = await aio.call(self.lab.run, *command, env=env, code=None, within=None)
         if ended.returncode not in range(10):
             raise Failure(f"{command} crashed with {ended.returncode}: {ended.stderr}")

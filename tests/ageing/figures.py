@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cluster import Daemon
 from harness import PATIENCE_S, Failure
-from turnover import Lane
+from turnover import Workload
 
 
 class Figure(NamedTuple):
@@ -66,11 +66,11 @@ async def measure_daemon(daemon: Daemon) -> Sample:
     return {Figure(SERIES, daemon.name): series, Figure(DISK, daemon.name): used_mb}
 
 
-async def measure_costs(lanes: list[Lane], pids: dict[str, int], rounds: int) -> Sample:
-    """Measure each kind of operation by itself. Without disturbances, each lane must work."""
+async def measure_costs(workloads: list[Workload], pids: dict[str, int], rounds: int) -> Sample:
+    """Measure each kind of operation by itself. Without disturbances, each workload must work."""
     sample = {}
-    for kind in dict.fromkeys(lane.kind for lane in lanes):
-        of_kind = [lane for lane in lanes if lane.kind == kind]
+    for kind in dict.fromkeys(workload.kind for workload in workloads):
+        of_kind = [workload for workload in workloads if workload.kind == kind]
         costs = []
         times = []
         for _ in range(rounds):
@@ -82,15 +82,15 @@ async def measure_costs(lanes: list[Lane], pids: dict[str, int], rounds: int) ->
     return sample
 
 
-async def _time_success_ms(lane: Lane) -> float:
+async def _time_success_ms(workload: Workload) -> float:
     deadline = time.monotonic() + PATIENCE_S / 2
-    errors_before = Counter(lane.errors)
+    errors_before = Counter(workload.errors)
     while (began := time.monotonic()) < deadline:
-        if await lane.attempt():
+        if await workload.attempt():
             return 1000 * (time.monotonic() - began)
         await asyncio.sleep(0.2)
-    reason = (lane.errors - errors_before).most_common()[0][0]
-    raise Failure(f"{lane.kind} from {lane.source} fail in a quiet mesh: {reason}")
+    reason = (workload.errors - errors_before).most_common()[0][0]
+    raise Failure(f"{workload.kind} from {workload.source} fail in a quiet mesh: {reason}")
 
 
 def _cpu_ms(pid: int) -> float:

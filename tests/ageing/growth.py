@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from figures import COST, DESCRIPTORS, DISK, IDLE, MEMORY, SERIES, THREADS, Figure, Sample
 from residents import NURSERY, RUST
-from turnover import Lane
+from turnover import Workload
 
 
 class Tenth(NamedTuple):
@@ -33,9 +33,9 @@ class Noise(NamedTuple):
 
 
 class Retention(NamedTuple):
-    """What stays after each operation of some lanes, which are named as in `ids.*`."""
+    """What stays after each operation of some workloads, which are named as in `ids.*`."""
 
-    lanes: tuple[str, ...]
+    workloads: tuple[str, ...]
     subjects: tuple[str, ...]
     each: dict[str, float]
     seconds: float = math.inf
@@ -82,15 +82,17 @@ RETAINED = [
 ]
 
 
-def retained_now(lanes: list[Lane]) -> Sample:
+def retained_now(workloads: list[Workload]) -> Sample:
     """Return the part of each figure that the product retains by design."""
     sample = defaultdict[Figure, float](float)
     for retention in RETAINED:
         since = time.monotonic() - retention.seconds
         count = sum(
-            lane.done - bisect(lane.done_at, since)
-            for lane in lanes
-            if any(fnmatch(f"{lane.kind}.{lane.source}", name) for name in retention.lanes)
+            workload.done - bisect(workload.done_at, since)
+            for workload in workloads
+            if any(
+                fnmatch(f"{workload.kind}.{workload.source}", name) for name in retention.workloads
+            )
         )
         for subject in retention.subjects:
             for quantity, each in retention.each.items():

@@ -4,7 +4,7 @@ from collections import Counter
 
 from growth import Tenth
 from ledger import Ledger
-from turnover import Lane
+from turnover import Workload
 
 
 def print_figures(tenths: list[Tenth]) -> None:
@@ -21,14 +21,14 @@ def print_figures(tenths: list[Tenth]) -> None:
                 _print_row("  retained by design", by_design)
 
 
-def print_counts(lanes: list[Lane], ledger: Ledger, hours: float) -> None:
+def print_counts(workloads: list[Workload], ledger: Ledger, hours: float) -> None:
     """Print what was done, and the errors that the product reported."""
     print(f"\n{'operations':<20}{'planned':>10}{'succeeded':>10}{'failed':>10}")
-    for kind in dict.fromkeys(lane.kind for lane in lanes):
-        of_kind = [lane for lane in lanes if lane.kind == kind]
-        planned = sum(lane.plan(hours) for lane in of_kind)
-        done = sum(lane.done for lane in of_kind)
-        errors = sum((lane.errors for lane in of_kind), Counter[str]())
+    for kind in dict.fromkeys(workload.kind for workload in workloads):
+        of_kind = [workload for workload in workloads if workload.kind == kind]
+        planned = sum(workload.plan(hours) for workload in of_kind)
+        done = sum(workload.done for workload in of_kind)
+        errors = sum((workload.errors for workload in of_kind), Counter[str]())
         print(f"  {kind:<18}{planned:10.0f}{done:10}{errors.total():10}")
         for reason, count in errors.most_common(3):
             print(f"      {count} times: {reason}")

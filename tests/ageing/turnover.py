@@ -1,4 +1,4 @@
-"""The plan of a year in an hour, and the lanes that carry it out at an even pace."""
+"""The plan of a year in an hour, and the workloads that carry it out at an even pace."""
 
 import asyncio
 import math
@@ -47,7 +47,7 @@ Operation = Callable[[str], Awaitable[list[str]]]
 
 
 @dataclass
-class Lane:
+class Workload:
     """The operations of one kind from one source."""
 
     ledger: Ledger
@@ -106,13 +106,13 @@ class Lane:
         return has_succeeded
 
 
-def resident_lanes(ledger: Ledger, residents: dict[str, Resident]) -> list[Lane]:
+def resident_workloads(ledger: Ledger, residents: dict[str, Resident]) -> list[Workload]:
     """Divide the traffic among the residents."""
-    lanes = []
+    workloads = []
 
     def add(kind: str, source: str, peers: list[str], share: float, at_once: int) -> None:
         operation = partial(_order, residents[source], kind, cycle(peers).__next__)
-        lanes.append(Lane(ledger, kind, source, operation, share, at_once))
+        workloads.append(Workload(ledger, kind, source, operation, share, at_once))
 
     for source in RECEIVERS:
         others = [name for name in RECEIVERS if name != source]
@@ -127,10 +127,10 @@ def resident_lanes(ledger: Ledger, residents: dict[str, Resident]) -> list[Lane]
     for source in RUST:
         add("requests", source, ["echo:rust", "echo:python", "echo:typescript"], 0.5, 16)
     add("members", NURSERY, list(RUST), 0.4, 8)
-    return lanes
+    return workloads
 
 
-def operator_lanes(ledger: Ledger, operator: Operator) -> list[Lane]:
+def operator_workloads(ledger: Ledger, operator: Operator) -> list[Workload]:
     """List what is done from the command line, and to the processes."""
     peers = cycle(RECEIVERS)
 
@@ -150,16 +150,16 @@ def operator_lanes(ledger: Ledger, operator: Operator) -> list[Lane]:
         return operation
 
     return [
-        Lane(ledger, "members", "attaching", sending(operator.send_attached), 0.3, 8),
-        Lane(ledger, "members", "joining", sending(operator.send_as_full_node), 0.3, 8),
-        Lane(ledger, "credentials", "operator", sending(operator.use_credential), at_once=2),
-        Lane(ledger, "crashed-members", "operator", silent(operator.crash_member)),
-        Lane(ledger, "deploys", "operator", silent(operator.deploy), at_once=3),
-        Lane(ledger, "rotation-steps", "operator", silent(operator.rotate)),
-        Lane(ledger, "program-restarts", "operator", silent(operator.restart_program)),
-        Lane(ledger, "keeper-restarts", "operator", silent(operator.restart_keeper)),
-        Lane(ledger, "daemon-restarts", "operator", silent(operator.restart_daemon)),
-        Lane(ledger, "shortages", "operator", silent(operator.cause_shortage)),
+        Workload(ledger, "members", "attaching", sending(operator.send_attached), 0.3, 8),
+        Workload(ledger, "members", "joining", sending(operator.send_as_full_node), 0.3, 8),
+        Workload(ledger, "credentials", "operator", sending(operator.use_credential), at_once=2),
+        Workload(ledger, "crashed-members", "operator", silent(operator.crash_member)),
+        Workload(ledger, "deploys", "operator", silent(operator.deploy), at_once=3),
+        Workload(ledger, "rotation-steps", "operator", silent(operator.rotate)),
+        Workload(ledger, "program-restarts", "operator", silent(operator.restart_program)),
+        Workload(ledger, "keeper-restarts", "operator", silent(operator.restart_keeper)),
+        Workload(ledger, "daemon-restarts", "operator", silent(operator.restart_daemon)),
+        Workload(ledger, "shortages", "operator", silent(operator.cause_shortage)),
     ]
 
 
