@@ -255,7 +255,6 @@ impl Sender {
     /// Whether a flow has room for another batch.
     /// If not, the flow emits `Event::Writable` when it has room again.
     pub(crate) fn has_room(&mut self, cx: &mut Context, id: FlowId) -> bool {
-        let window = self.window_of(cx, id);
         let Some(flow) = self.flows.get(&id) else {
             return false;
         };
@@ -263,12 +262,18 @@ impl Sender {
             return true;
         }
         let max = cx.limits.session_bytes_max;
-        let is_full = |node| {
-            let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
-            session.is_some_and(|session| session.bytes_max() > max)
-        };
-        let members = flow.members().map(|(node, _)| node);
-        let full: Vec<NodeId> = members.filter(|&node| is_full(node)).collect();
+        // This runs for every batch, so one lookup of each member serves both the window and the sessions.
+        let mut window = cx.limits.flow_window_bytes;
+        let mut full = Vec::new();
+        for (node, _) in flow.members() {
+            let Some(peer) = cx.links.get(node) else {
+                continue;
+            };
+            window = window.min(peer.window_bytes.unwrap_or(usize::MAX));
+            if (peer.session.as_ref()).is_some_and(|session| session.bytes_max() > max) {
+                full.push(node);
+            }
+        }
         let stream = StreamName::of_flow(id);
         if flow.has_room(window)
             && full
