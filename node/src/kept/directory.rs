@@ -24,8 +24,6 @@ const RETIRED: &str = "retired-";
 
 pub(super) struct Directory {
     path: PathBuf,
-    /// The same without links, as the kernel names it.
-    real_path: PathBuf,
     /// The directory itself.
     handle: File,
     spares: Vec<File>,
@@ -46,8 +44,7 @@ impl Directory {
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
         let mut directory = Directory {
             handle: open_directory(&path)?,
-            real_path: fs::canonicalize(&path)?,
-            path,
+            path: std::path::absolute(path)?,
             spares: Vec::new(),
             open: BTreeMap::new(),
             uses: 0,
@@ -198,7 +195,8 @@ impl Disk for Directory {
         if is_stat_due {
             self.stat_due_at = now + STAT_EVERY;
         }
-        let path = self.real_path.join(name);
+        // The next start follows this path, whose links may have been switched.
+        let path = self.path.join(name);
         let file = self.file(name)?;
         file.sync_data()?;
         // Writes to a file that was deleted or moved succeed, and are gone after a restart.
@@ -310,7 +308,7 @@ fn is_at(_: &File, _: &Path) -> io::Result<bool> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Whether the kernel's name for an open file is still this path.
+/// Whether the kernel's name for an open file is still this path. That name has no symbolic links.
 ///
 /// This avoids a `stat`, after which Linux 6.13 and later give the next write a fresh timestamp, so that the next sync may write the inode too.
 #[cfg(target_os = "linux")]
@@ -391,6 +389,24 @@ mod tests {
         let [log, moved] = ["log", "moved"].map(|name| folder.path().join(name));
         fs::rename(&log, &moved).unwrap();
         fs::copy(&moved, &log).unwrap();
+        directory.write("log", 0, b"order").unwrap();
+        let error = directory.sync("log").unwrap_err();
+        assert!(error.to_string().contains("moved"), "{error}");
+    }
+
+    #[test]
+    fn a_write_behind_a_link_that_was_switched_is_not_confirmed() {
+        let folder = tempfile::tempdir().unwrap();
+        let [link, old, new] = ["data", "old", "new"].map(|name| folder.path().join(name));
+        fs::create_dir(&old).unwrap();
+        std::os::unix::fs::symlink(&old, &link).unwrap();
+        let mut directory = Directory::open(link.clone()).unwrap();
+        directory.create("log", 16).unwrap();
+        directory.sync("log").unwrap();
+        fs::create_dir(&new).unwrap();
+        fs::copy(old.join("log"), new.join("log")).unwrap();
+        fs::remove_file(&link).unwrap();
+        std::os::unix::fs::symlink(&new, &link).unwrap();
         directory.write("log", 0, b"order").unwrap();
         let error = directory.sync("log").unwrap_err();
         assert!(error.to_string().contains("moved"), "{error}");
