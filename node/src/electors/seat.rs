@@ -14,10 +14,10 @@ use super::local::Seating;
 use super::size::{self, Size};
 use super::voting::{ElectorTask, End};
 use super::{Store, elector_role};
-use crate::Inbox;
 use crate::error::{RegisterError, StartError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
+use crate::{HolderChange, Inbox, NodeId};
 
 /// How long a starting node looks for the mesh before it takes its seat, which may be taken there.
 const JOINED_WITHIN: Duration = Duration::from_secs(3);
@@ -101,7 +101,8 @@ async fn vote(core: Core, seat: u8, mut store: Option<Store>, mut seed: u64) {
     }
     // The epoch exceeds that of every process that had the seat before.
     let mut started = core.epoch().0;
-    while let Some((inbox, only_joins)) = take_seat(&core, seat).await {
+    let mut is_contested = false;
+    while let Some((inbox, only_joins)) = take_seat(&core, seat, is_contested).await {
         let local = &core.electors().local;
         local.set_seating(Seating::Seated);
         let seats = local.seat.borrow().elector_seats;
@@ -113,7 +114,7 @@ async fn vote(core: Core, seat: u8, mut store: Option<Store>, mut seed: u64) {
             ..ElectorConfig::new(seat, seats, started, seed)
         };
         match ElectorTask::new(&core, config, store.as_mut())
-            .run(inbox)
+            .run(inbox, retired_and_contested(&core, seat))
             .await
         {
             End::Closed => return,
@@ -121,17 +122,50 @@ async fn vote(core: Core, seat: u8, mut store: Option<Store>, mut seed: u64) {
                 seat,
                 "another node has this elector's seat: this one stops voting until that node is gone"
             ),
+            End::Retired => tracing::warn!(seat, "this elector stops voting: {RETIRED}"),
         }
         local.set_seating(Seating::Waiting);
+        is_contested = true;
         started += 1;
         seed = seed.wrapping_add(1);
     }
 }
 
+/// Resolves once this node's keeper is retired and another node claims its seat.
+///
+/// A machine that was replaced learns so only from the other keepers, and may have taken the empty seat by then.
+async fn retired_and_contested(core: &Core, seat: u8) {
+    let mut keeper = core.electors().local.keeper_needs.subscribe();
+    while keeper.wait_for(|needs| needs.is_retired).await.is_ok()
+        && await_other_claimant(core, seat).await.is_some()
+    {
+        // It may have been readmitted meanwhile.
+        if keeper.borrow().is_retired {
+            return;
+        }
+    }
+    // The node is closed, which the elector notices by itself.
+    std::future::pending::<()>().await;
+}
+
+/// `None` if the node is closed.
+async fn await_other_claimant(core: &Core, seat: u8) -> Option<NodeId> {
+    let claims = core.channel(Ok(size::claim_role(seat)));
+    let mut changes = claims.holder_changes().ok()?;
+    loop {
+        if let HolderChange::Came(node) = changes.next().await?
+            && node != core.id()
+        {
+            return Some(node);
+        }
+    }
+}
+
 /// Waits until no other node has the seat, and takes it; `None` if the node is closed.
 ///
+/// A node whose keeper is retired leaves an empty seat alone once it has seen another node claim that, which `is_contested` says.
 /// The flag says whether that node may still be voting: it answered during the wait, and was declared failed instead of leaving.
-async fn take_seat(core: &Core, seat: u8) -> Option<(Inbox, bool)> {
+async fn take_seat(core: &Core, seat: u8, mut is_contested: bool) -> Option<(Inbox, bool)> {
     let local = &core.electors().local;
     let mut keeper = local.keeper_needs.subscribe();
     let role = elector_role(seat);
@@ -142,7 +176,7 @@ async fn take_seat(core: &Core, seat: u8) -> Option<(Inbox, bool)> {
     loop {
         let holders = channel.holders().await.ok()?;
         let Some(holder) = holders.iter().find(|holder| **holder != core.id()) else {
-            if holders.is_empty() && has_warned && keeper.borrow_and_update().is_retired {
+            if holders.is_empty() && is_contested && keeper.borrow_and_update().is_retired {
                 local.wait(RETIRED.to_owned());
                 tokio::select! {
                     biased;
@@ -167,6 +201,7 @@ async fn take_seat(core: &Core, seat: u8) -> Option<(Inbox, bool)> {
         }
         local.wait_for_seat(*holder);
         has_warned = true;
+        is_contested = true;
         tokio::select! {
             biased;
             change = changes.next() => drop(change?),

@@ -9,13 +9,17 @@
 //! flag 3
 //! seats 5
 //! requested
+//! earlier 7
 //! ```
 //!
-//! The last line is there until the group has that size.
+//! `requested` is there until the group has that size.
+//! `earlier` lists the other numbers that the node has had since it started.
+//! An operator may have copied any of them into the configuration, so such a flag is no request.
 
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
+use rolecast_quorum::SEATS_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::{SeatNumber, Store};
@@ -25,6 +29,7 @@ use crate::{Inbox, InboxItem};
 
 const HEADER: &str = "rolecast seats 1";
 const REQUESTED: &str = "requested";
+const EARLIER: &str = "earlier ";
 /// The prefix of the role that every node with `--elector` holds, whether it has its seat or waits for it.
 const CLAIM_PREFIX: &str = "rolecast:seat:";
 /// A request may have to wait for a sync.
@@ -38,6 +43,8 @@ pub(crate) struct Size {
     pub(crate) seats: u8,
     /// Whether an operator has asked for that number, and the group does not have it yet.
     is_requested: bool,
+    /// A bit for each number other than the flag that `seats` has had since the node started.
+    earlier: u8,
 }
 
 /// What a node that claims a seat is asked. Only append variants.
@@ -59,20 +66,34 @@ impl Size {
     /// The size for a node that starts with this flag.
     pub(crate) fn at_start(number: SeatNumber, store: Option<&Store>) -> Self {
         let flag = number.seats;
-        match store.and_then(Store::size) {
-            Some(stored) if stored.flag == flag && number.seat <= stored.seats => stored,
+        let (seats, is_requested) = match store.and_then(Store::size) {
+            Some(stored) if !stored.has_had(flag) => (flag, true),
+            Some(stored) if number.seat <= stored.seats => (stored.seats, stored.is_requested),
             // A node whose seat was removed waits for it like a new one.
-            Some(stored) if stored.flag == flag => Size {
-                flag,
-                seats: flag,
-                is_requested: false,
-            },
-            stored => Size {
-                flag,
-                seats: flag,
-                // An empty directory has no earlier flag. That of an earlier release may have had another.
-                is_requested: stored.is_some() || store.is_none_or(Store::has_group),
-            },
+            Some(_) => (flag, false),
+            // An empty directory has no earlier flag. That of an earlier release may have had another.
+            None => (flag, store.is_none_or(Store::has_group)),
+        };
+        Size {
+            flag,
+            seats,
+            is_requested,
+            earlier: 0,
+        }
+    }
+
+    /// Whether a flag with this number only repeats what the node has had since its last start.
+    fn has_had(self, seats: u8) -> bool {
+        seats == self.flag || self.earlier & 1 << seats != 0
+    }
+
+    fn changed_to(self, seats: u8, is_requested: bool) -> Size {
+        let is_news = seats != self.seats && self.seats != self.flag;
+        Size {
+            flag: self.flag,
+            seats,
+            is_requested,
+            earlier: self.earlier | u8::from(is_news) << self.seats,
         }
     }
 
@@ -87,24 +108,27 @@ impl Size {
 
     pub(super) fn render(self) -> String {
         let Size { flag, seats, .. } = self;
-        let text = format!("{HEADER}\nflag {flag}\nseats {seats}\n");
-        if self.is_requested {
-            text + REQUESTED + "\n"
-        } else {
-            text
-        }
+        let mut lines = vec![format!("{HEADER}\nflag {flag}\nseats {seats}")];
+        lines.extend(self.is_requested.then(|| REQUESTED.to_owned()));
+        let earlier = (1..=SEATS_MAX).filter(|seats| self.earlier & 1 << seats != 0);
+        lines.extend(earlier.map(|seats| format!("{EARLIER}{seats}")));
+        lines.join("\n") + "\n"
     }
 
     pub(super) fn parse(text: &str) -> Option<Size> {
         let mut lines = text.strip_suffix('\n')?.lines();
         lines.next().filter(|line| *line == HEADER)?;
-        let mut number = |key: &str| {
-            let number = lines.next()?.strip_prefix(key)?.parse().ok()?;
+        let number = |line: &str, key: &str| {
+            let number = line.strip_prefix(key)?.parse().ok()?;
             Some(SeatNumber::new(1, number).ok()?.seats)
         };
+        let flag = number(lines.next()?, "flag ")?;
+        let seats = number(lines.next()?, "seats ")?;
+        let earlier = lines.clone().filter_map(|line| number(line, EARLIER));
         Some(Size {
-            flag: number("flag ")?,
-            seats: number("seats ")?,
+            flag,
+            seats,
+            earlier: earlier.fold(0, |bits, seats| bits | 1 << seats),
             is_requested: lines.next() == Some(REQUESTED),
         })
     }
@@ -113,11 +137,7 @@ impl Size {
     fn after(self, group: GroupSize) -> Size {
         // A member follows its group, unless an operator's request is still open.
         if group.seats == self.seats || group.is_member && !self.is_requested {
-            Size {
-                seats: group.seats,
-                is_requested: false,
-                ..self
-            }
+            self.changed_to(group.seats, false)
         } else {
             self
         }
@@ -217,11 +237,7 @@ impl SizeTask {
             (SizeQuery::Request(seats), Some(_)) if SeatNumber::new(1, seats).is_err() => return,
             (SizeQuery::Request(seats), Some(_)) if seats == self.size.seats => SizeReply::Accepted,
             (SizeQuery::Request(seats), Some(store)) => {
-                let size = Size {
-                    seats,
-                    is_requested: true,
-                    ..self.size
-                };
+                let size = self.size.changed_to(seats, true);
                 // A power cut must not leave a group whose size no member asks for.
                 match store.write_size(size).await {
                     Ok(()) => {
@@ -273,6 +289,9 @@ mod tests {
         let size = Size::parse(STORED).expect("it is whole");
         assert_eq!((size.flag, size.seats, size.is_requested), (3, 5, true));
         assert_eq!(size.render(), STORED);
+        let resized = size.changed_to(7, false).changed_to(3, true);
+        assert_eq!(Size::parse(&resized.render()), Some(resized));
+        assert!(resized.render().ends_with("earlier 5\nearlier 7\n"));
         assert_eq!(Size::parse(&STORED.replace('5', "4")), None);
     }
 }

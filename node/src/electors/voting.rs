@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,6 +60,8 @@ pub(super) enum End {
     Closed,
     /// Another node holds the seat.
     Displaced,
+    /// Its machine was replaced, and another node claims the seat.
+    Retired,
 }
 
 /// Something that the task has waited for.
@@ -158,10 +161,10 @@ impl<'a> ElectorTask<'a> {
         }
     }
 
-    /// Votes until the node is closed, or another one has the seat.
-    pub(super) async fn run(mut self, inbox: Inbox) -> End {
+    /// Votes until the node is closed, another one has the seat, or `retired` resolves.
+    pub(super) async fn run(mut self, inbox: Inbox, retired: impl Future<Output = ()>) -> End {
         let _shutdown_guard = self.core.delay_shutdown();
-        let end = self.vote(inbox).await;
+        let end = self.vote(inbox, retired).await;
         let is_working = end == End::Closed && self.elector.status().has_quorum;
         self.responders.clear();
         self.resume_shutdown();
@@ -182,7 +185,8 @@ impl<'a> ElectorTask<'a> {
         end
     }
 
-    async fn vote(&mut self, mut inbox: Inbox) -> End {
+    async fn vote(&mut self, mut inbox: Inbox, retired: impl Future<Output = ()>) -> End {
+        let mut retired = pin!(retired);
         let Ok(mut holders) = self.own.holder_changes() else {
             return End::Closed;
         };
@@ -195,6 +199,7 @@ impl<'a> ElectorTask<'a> {
             tokio::select! {
                 biased;
                 () = becomes_true(&mut stopping) => return End::Closed,
+                () = &mut retired => return End::Retired,
                 deferred = self.leaving.deferred() => self.begin_leaving(deferred),
                 written = self.writing.next() => {
                     written.into_iter().for_each(|done| self.on_written(done));

@@ -2,6 +2,7 @@
 
 use rolecast::{KeptError, Node, NodeBuilder, ResizeError};
 use rolecast_sim::{Sim, secs};
+use tokio::time::timeout;
 
 use crate::check;
 
@@ -100,6 +101,73 @@ fn an_interrupted_resize_is_repeated_and_outlasts_the_former_flags() {
         sim.crash(0);
         assert_eq!(send(&nodes[1], "three").await, Ok(3));
     });
+}
+
+#[test]
+fn a_flag_that_was_corrected_between_two_resizes_asks_for_nothing() {
+    check(|sim| async move {
+        let mut nodes = vec![keeper(sim.builder(), 1, 1, 0).await];
+        assert_eq!(send(&nodes[0], "one").await, Ok(1));
+        for seat in 2..=3 {
+            nodes.push(keeper(sim.builder(), seat, 3, seat.into()).await);
+        }
+        sim.meet(&nodes).await;
+        nodes[0].resize_electors(3).await.unwrap();
+        nodes[0].resize_electors(1).await.unwrap();
+        for node in nodes.iter().rev() {
+            node.shutdown().await;
+        }
+        // The second start finds the flag that the first has recorded.
+        for position in 2..=3 {
+            let node = keeper(sim.builder_at(0), 1, 3, 0).await;
+            assert!(timeout(secs(30), node.lock("x")).await.unwrap().is_ok());
+            assert_eq!(send(&node, "more").await, Ok(position));
+            node.shutdown().await;
+        }
+    });
+}
+
+#[test]
+fn retired_machines_that_boot_first_give_their_seats_back() {
+    for has_power_cut in [false, true] {
+        check(|sim| async move {
+            let mut nodes = Vec::new();
+            for seat in 1..=3 {
+                nodes.push(keeper(sim.builder(), seat, 3, usize::from(seat) - 1).await);
+            }
+            await_seats(&sim, &nodes[0], 3).await;
+            assert_eq!(send(&nodes[0], "one").await, Ok(1));
+            let boot = async |place, seat| keeper(sim.builder_at(place), seat, 3, place).await;
+            for (seat, place) in [(2, 3), (3, 4)] {
+                sim.crash(place - 2);
+                nodes.push(keeper(sim.builder(), seat, 3, place).await);
+                sim.sleep(secs(30)).await;
+                await_seats(&sim, &nodes[0], 3).await;
+            }
+            if has_power_cut {
+                [0, 3, 4].into_iter().for_each(|place| sim.crash(place));
+                for (place, seat) in [(0, 1), (1, 2), (2, 3)] {
+                    nodes[place] = boot(place, seat).await;
+                }
+                sim.sleep(secs(5)).await;
+                nodes[3] = boot(3, 2).await;
+            } else {
+                nodes[4].shutdown().await;
+                nodes[2] = boot(2, 3).await;
+                sim.sleep(secs(8)).await;
+            }
+            nodes[4] = boot(4, 3).await;
+            let in_use = [0, 3, 4].map(|place| nodes[place].id());
+            sim.until(secs(60), async || {
+                let electors = nodes[0].electors().await.into_iter();
+                let voting = electors.filter(|elector| elector.reason.is_none());
+                voting.map(|elector| elector.node).eq(in_use)
+            })
+            .await;
+            assert!(timeout(secs(30), nodes[0].lock("x")).await.unwrap().is_ok());
+            assert_eq!(send(&nodes[0], "two").await, Ok(2));
+        });
+    }
 }
 
 #[test]
