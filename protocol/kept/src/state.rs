@@ -175,7 +175,7 @@ impl State {
             .filter(|_| self.format >= Format::V3)
         {
             for name in Vec::from_iter(role.consumers.keys().cloned()) {
-                role.doubt_attempts(&name, self.era.first_position, now_ms);
+                role.doubt_attempts(&name, self.era.first_position, self.head.stamp);
             }
         }
     }
@@ -335,13 +335,13 @@ impl State {
         if reserves_filter {
             consumer.reserve(former, until_ms);
         }
-        // A restore may have forgotten the consumer, with all its attempts.
+        // A restore may have forgotten the consumer, with all its attempts, however late its worker returns.
         if is_new
             && format >= Format::V3
-            && self.era.hold != Hold::Over
+            && self.era.first_position > 0
             && let Some(role) = self.roles.get_mut(&id.role)
         {
-            role.doubt_attempts(&id.name, self.era.first_position, self.head.stamp.now_ms);
+            role.doubt_attempts(&id.name, self.era.first_position, self.head.stamp);
         }
         Effect::Count(1)
     }

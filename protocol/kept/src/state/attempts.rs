@@ -15,7 +15,7 @@ use super::ends::{Cause, JobEnd};
 use super::ranges::Ranges;
 use super::role::Role;
 use super::slots::Slot;
-use crate::command::{DEFAULT_CONSUMER, Next};
+use crate::command::{DEFAULT_CONSUMER, Next, Stamp};
 use crate::lease::SECRET_MARK;
 
 /// How many attempts a backup is assumed to lack.
@@ -320,13 +320,29 @@ impl Role {
         }
     }
 
+    /// The same job may have run at another position, in entries that a restore has lost.
+    pub(super) fn doubt_job(&mut self, position: u64) {
+        for consumer in self.consumers.values_mut() {
+            if consumer.pending.contains(position) {
+                consumer.attempts.restored.insert(position);
+                consumer.attempts.repeated.insert(position);
+            }
+        }
+    }
+
     /// After a recovery, any message below `end` that is due may have had attempts of which a consumer knows nothing.
     /// One may still run, so each group waits for a lease.
-    pub(super) fn doubt_attempts(&mut self, name: &str, end: u64, now_ms: u64) {
+    pub(super) fn doubt_attempts(&mut self, name: &str, end: u64, now: Stamp) {
         let Some(consumer) = self.consumers.get_mut(name) else {
             return;
         };
-        let lease_end_ms = now_ms.saturating_add(consumer.lease_ms());
+        let lease_end_ms = now.now_ms.saturating_add(consumer.lease_ms());
+        // While the wall clocks are in doubt, the store cannot tell how old a backup is, and so what has been due since.
+        let due_ms_max = if now.is_doubtful() {
+            u64::MAX
+        } else {
+            now.now_ms
+        };
         let is_in_order = consumer.settings.is_in_order == Some(true);
         let mut groups = BTreeSet::new();
         let attempts = &mut consumer.attempts;
@@ -336,7 +352,7 @@ impl Role {
             .max(numbering.highest)
             .saturating_add(RESTORE_JUMP);
         let earlier = self.messages.from(0).take_while(|(at, _)| *at < end);
-        for (position, _) in earlier.filter(|(_, slot)| slot.due_ms <= now_ms) {
+        for (position, _) in earlier.filter(|(_, slot)| slot.due_ms <= due_ms_max) {
             if consumer.pending.contains(position) {
                 attempts.restored.insert(position);
                 attempts.repeated.insert(position);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::progress::Progress;
 use super::{Effect, State};
+use crate::command::DEFAULT_CONSUMER;
 use crate::message;
 use crate::query::{Outcome, Stored};
 use crate::schedule::{Run, ScheduleSpec};
@@ -168,6 +169,14 @@ impl State {
                     position,
                     time_ms: job.time_ms,
                 });
+                // The number of attempts may be a consumer's setting, which the leader applies when the job starts.
+                if let Some(run) = &run
+                    && !is_extra
+                    && recovered_ms.is_some_and(|ms| run.time_ms <= ms)
+                    && let Some(role) = self.roles.get_mut(&run.queue)
+                {
+                    role.doubt_job(run.position);
+                }
                 schedule.on_job(run, job.is_extra);
             }
             self.schedules.insert(step.name.into(), schedule);
@@ -184,9 +193,11 @@ impl State {
         self.is_attempted(run) || self.outcome_of(run) == Some(Outcome::Waiting)
     }
 
+    /// Only the queue's workers count: other consumers get a copy of the job, and hold up no schedule.
     pub(crate) fn is_attempted(&self, run: &Run) -> bool {
         let role = self.roles.get(&run.queue);
-        role.is_some_and(|role| role.attempts_at(run.position).next().is_some())
+        let workers = role.and_then(|role| role.consumers.get(DEFAULT_CONSUMER));
+        workers.is_some_and(|workers| workers.attempts.open.contains_key(&run.position))
     }
 
     /// The job that keeps a schedule from submitting another. One that waits in a former queue, perhaps a mistyped one, does not.

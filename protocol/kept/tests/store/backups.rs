@@ -3,7 +3,8 @@
 use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
-    Backup, BackupError, BackupProgress, Config, Format, Keeper, Message, Properties, Query, Reply,
+    Backup, BackupError, BackupProgress, Config, ConsumerId, ConsumerSettings, Format, Keeper,
+    Message, Properties, Query, Reply,
 };
 
 use crate::cluster::Cluster;
@@ -13,6 +14,23 @@ use crate::sweep;
 const BYTES_MAX: u64 = 4 << 20;
 
 impl Cluster {
+    /// Replaces the disk of a single keeper with a backup, and recovers the store.
+    pub(crate) fn restore(&mut self, backup: &SimDisk) {
+        let image = backup.lock().image();
+        self.replace_disk(0, image);
+        self.run_for(5_000);
+        self.recover();
+    }
+
+    pub(crate) fn allow_one_attempt(&mut self, id: &ConsumerId) {
+        let settings = ConsumerSettings {
+            attempts: Some(1),
+            ..ConsumerSettings::default()
+        };
+        let reply = self.ask(Query::Subscribe(id.clone(), settings));
+        assert_eq!(reply, Reply::Count(1));
+    }
+
     /// Takes a backup, and does something before each of its queries.
     pub(crate) fn back_up(
         &mut self,
@@ -145,4 +163,44 @@ fn a_backup_fails_if_the_leader_lacks_a_message() {
     ));
     let error = cluster.back_up(&SimDisk::new(1), |_| {}).unwrap_err();
     assert!(matches!(error, BackupError::Unreadable), "{error}");
+}
+
+#[test]
+fn a_consumer_that_a_restore_has_forgotten_repeats_nothing_however_late_it_returns() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let billing = consumer("a", "billing");
+    cluster.store("a", b"charged");
+    let backup = SimDisk::new(1);
+    cluster.back_up(&backup, |_| {}).unwrap();
+    cluster.restore(&backup);
+    cluster.run_for(600_000);
+    cluster.store("a", b"new");
+    cluster.allow_one_attempt(&billing);
+    assert_ne!(cluster.take(&billing, 1)[0].attempt.position, 1);
+    cluster.run_for(1_000);
+    assert_eq!(cluster.consumer_of("a").dead, 1);
+}
+
+#[test]
+fn a_restore_repeats_no_delayed_job_although_the_clock_was_once_ahead() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let billing = consumer("a", "billing");
+    cluster.allow_one_attempt(&billing);
+    for lead_ms in [86_400_000, 0] {
+        cluster.set_wall_clocks(lead_ms);
+        cluster.run_for(4_000);
+    }
+    let delayed = Properties {
+        delay_ms: 60_000,
+        ..PLAIN
+    };
+    cluster.store_all("a", &[Message::new(&delayed, b"payout")]);
+    let backup = SimDisk::new(1);
+    cluster.back_up(&backup, |_| {}).unwrap();
+    cluster.run_for(60_000);
+    cluster.finish(&billing, 1);
+    cluster.restore(&backup);
+    cluster.run_for(60_000);
+    cluster.store("a", b"new");
+    assert_ne!(cluster.take(&billing, 1)[0].attempt.position, 1);
 }

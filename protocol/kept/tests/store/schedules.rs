@@ -390,14 +390,45 @@ fn a_restored_backup_runs_the_latest_time_unless_its_job_has_one_attempt() {
         let disk = SimDisk::new(1);
         cluster.back_up(&disk, |_| {}).unwrap();
         cluster.run_to(10 * MINUTE_MS + 5_000);
-        let image = disk.lock().image();
-        cluster.replace_disk(0, image);
-        cluster.run_for(5_000);
-        cluster.recover();
+        cluster.restore(&disk);
         cluster.run_to(15 * MINUTE_MS + 5_000);
         assert_eq!(cluster.minutes(), expected);
         assert_eq!(cluster.schedule().spec, spec);
     }
+}
+
+#[test]
+fn a_restored_time_does_not_run_again_if_its_consumer_allows_one_attempt() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let jobs = consumer("jobs", "default");
+    cluster.change(set(&every(5 * MINUTE_MS)));
+    let disk = SimDisk::new(1);
+    cluster.back_up(&disk, |_| {}).unwrap();
+    cluster.run_to(10 * MINUTE_MS + 5_000);
+    cluster.restore(&disk);
+    cluster.run_to(15 * MINUTE_MS + 5_000);
+    cluster.allow_one_attempt(&jobs);
+    let taken = cluster.take(&jobs, 1);
+    let time = taken[0].message.headers();
+    let time = parse_time(time.get(SCHEDULED_FOR_HEADER).unwrap());
+    assert_eq!(time, Some(EPOCH_MS + 15 * MINUTE_MS));
+}
+
+#[test]
+fn a_second_consumer_that_hangs_holds_up_no_schedule() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let archive = consumer("jobs", "archive");
+    cluster.subscribe(&archive);
+    cluster.change(set(&ScheduleSpec {
+        overlaps: false,
+        ..every(2_000)
+    }));
+    cluster.run_to(cluster.now_ms / 2_000 * 2_000 + 2_100);
+    cluster.take(&archive, 1);
+    cluster.finish(&consumer("jobs", "default"), 1);
+    cluster.run_for(2_000);
+    let status = cluster.schedule();
+    assert_eq!((status.runs, status.skips.overlapping), (2, 0));
 }
 
 #[test]
