@@ -244,13 +244,19 @@ class BaseJob(Readable):
         if self.has_ended:
             raise ValueError("the job has ended already")
         what = f"{how!r} of a job of {self.queue}"
-        until = 0.0 if is_hurried else time.monotonic() + self._alive
+        until = time.monotonic() + self._alive
         timeout = LEAVE_WITHIN_S if is_hurried else _TELL_WITHIN_S
+
+        def persists() -> bool:
+            # Keepers that return grant full leases, however long they were away.
+            is_awaited = self.position is not None and not self._worker.is_draining
+            return not is_hurried and (is_awaited or time.monotonic() < until)
+
         # First, so that a heartbeat on its way is not told that the job is lost.
         self.has_ended = True
         try:
             call = operations.telling(f"{self._path}/{how}", body, timeout, self._via)
-            was_taken = yield from operations.tell(call, what, until)
+            was_taken = yield from operations.tell(call, what, persists)
         except BaseException:
             self.has_ended = False
             raise

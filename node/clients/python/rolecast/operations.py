@@ -583,21 +583,17 @@ def is_discarded(error: RolecastError) -> bool:
     return error.status in _GONE or error.is_temporary
 
 
-def tell(call: Call, what: str, until: float = 0.0) -> Steps[bool]:
+def tell(call: Call, what: str, persists: Callable[[], bool] = lambda: False) -> Steps[bool]:
     """Bring the node a reply or a result; say whether it took it.
 
     A program that serves others goes on when one of them is gone, or the node has restarted:
-    that is logged, and not raised. It waits for a busy or absent node `until` a monotonic time.
+    that is logged, and not raised. It waits for a busy or absent node while `persists` says so.
     """
     while True:
         try:
             yield call
         except RolecastError as error:
-            if (
-                error.is_temporary
-                and may_repeat(call, call.body, error)
-                and time.monotonic() < until
-            ):
+            if error.is_temporary and may_repeat(call, call.body, error) and persists():
                 call.pause = _TELL_AGAIN_AFTER_S
                 continue
             if is_discarded(error):

@@ -193,6 +193,24 @@ class Jobs(NodeCase):
         self.mesh.close()
         eventually(lambda: self.node.peers[0].has_left, "nothing outlasts the worker")
 
+    def test_only_the_result_of_a_kept_job_waits_for_longer_than_alive(self):
+        self.node.on(WORK, Feed(job(1, position=1), job(2), job(3, position=2)))
+        self.accept(1, 2, 3)
+        mesh = Mesh(self.node.url, patience=0)
+        self.addCleanup(mesh.close)
+        taken = []
+        with (
+            closing(mesh.work("resize", alive=600)) as jobs,
+            self.assertLogs("rolecast", "WARNING"),
+        ):
+            for number, current in zip((1, 2, 3), jobs, strict=False):
+                self.node.on(f"POST /v1/jobs/{number}/reject", problem(503, "busy"), Respond(204))
+                current._alive = 0
+                if number == 3:
+                    mesh.drain()
+                taken.append(current.reject("no photo"))
+        self.assertEqual(taken, [True, False, False])
+
     def test_an_asyncio_worker_takes_one_job_ahead_of_its_unconfirmed_results(self):
         async def main():
             async with aio.Mesh(self.node.url) as mesh:

@@ -298,8 +298,10 @@ export class Attempt {
     if (await batched) return true;
     const isBack = end.startsWith("back");
     const until = now() + aliveMs;
+    // Keepers that return grant full leases, however long they were away.
+    const isAwaited = () => now() < until || (!this.#needsNode && !draining.aborted);
     // A job that is not given back only comes later, but a lost result has it run again.
-    const persists = () => now() < until && !(isBack && draining.aborted);
+    const persists = () => isAwaited() && !(isBack && draining.aborted);
     const call = {
       path: `/v1/jobs/${this.#number}/${end}`,
       body,

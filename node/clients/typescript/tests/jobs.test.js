@@ -97,6 +97,23 @@ test("a draining worker keeps a result until its node is back", async (t) => {
   assert.deepEqual(ends, ["paid", "paid"]);
 });
 
+test("the result of a kept job waits for longer than alive", async (t) => {
+  const serve = simpleNode({ job: { position: 1 } });
+  let refusals = 0;
+  const url = await mockNode(t, (request, response) => {
+    if (request.url.endsWith("/done") && refusals++ < 10) sendProblem(response, 503, "busy");
+    else serve(request, response);
+  });
+  const mesh = new Mesh({ url, patience: 0, onWarning() {} });
+  let isTaken;
+  const handler = async (job) => {
+    isTaken = await job.done("paid");
+    mesh.drain();
+  };
+  await mesh.work("jobs", handler, { alive: "1.5s" });
+  assert.equal(isTaken, true);
+});
+
 test("a slot is granted with the end of its job, but unconfirmed ends do not pile up", async (t) => {
   const serve = simpleNode({ jobs: 3 });
   const held = [];
