@@ -4,8 +4,11 @@ import asyncio
 import contextlib
 import itertools
 import signal
+import subprocess
+import sys
 import threading
 import time
+from pathlib import Path
 
 from rolecast import (
     Event,
@@ -20,7 +23,7 @@ from rolecast.session import SILENT_MAX_S
 
 from .case import NodeCase
 from .clients import ClientCase
-from .harness import eventually
+from .harness import PATIENCE_S, eventually
 from .mock_node import (
     BATCH,
     BreakOff,
@@ -35,6 +38,7 @@ from .mock_node import (
 
 READ = "GET /v1/roles/chat/messages"
 CONFIRM = "POST /v1/roles/chat/ack"
+HAND_BACK = "DELETE /v1/roles/chat/messages"
 
 
 class Listening(NodeCase):
@@ -318,6 +322,44 @@ class ListeningWithAsyncio(NodeCase):
 
         self.serve(3)
         self.assertEqual([type(read) for read in asyncio.run(main())], [aio.Message, RuntimeError])
+
+    def test_a_dropped_stream_does_not_block_the_event_loop(self):
+        has_gone_on = threading.Event()
+        self.addCleanup(has_gone_on.set)
+
+        class Held(Respond):
+            def send(self, call):
+                has_gone_on.wait(PATIENCE_S)
+                super().send(call)
+
+        async def main():
+            async with aio.Mesh(self.node.url) as mesh:
+                stream = await mesh.listen("chat")
+                subscription = stream._source._subscription
+                del stream
+                self.assertFalse(subscription.poll_ended())
+                has_gone_on.set()
+            return subscription
+
+        self.serve(1)
+        self.node.on(HAND_BACK, Held(204))
+        eventually(asyncio.run(main()).poll_ended)
+        self.assertEqual(self.node.wait_for(HAND_BACK).query["after"], "1")
+
+    def test_a_program_that_drops_a_stream_and_exits_hands_its_messages_back(self):
+        program = f"""if True:
+            import asyncio, sys, rolecast.aio
+            async def main():
+                async for _ in rolecast.aio.Mesh({self.node.url!r}).listen("chat"):
+                    sys.setswitchinterval(60)
+                    break
+            asyncio.run(main())
+        """
+        self.serve(2)
+        self.node.on(HAND_BACK, Respond(204))
+        client = Path(aio.__file__).parents[2]
+        subprocess.run([sys.executable, "-B", "-c", program], cwd=client, check=True)
+        self.assertEqual([request.query["after"] for request in self.node.of(HAND_BACK)], ["2"])
 
     def test_a_backlog_leaves_turns_to_the_event_loop(self):
         async def main(method):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
@@ -10,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from .. import events
+from ..caller import Watched
 from ..claimant import BaseOwnership, Claimant, verdict_within
 from ..events import Event, RoleParser, log_event
 from ..frames import Item
@@ -20,6 +22,7 @@ from .caller import Caller
 from .threads import Closing
 
 S = TypeVar("S", bound="_Stream")
+W = TypeVar("W", bound=Watched)
 
 # For how long a backlog may keep the event loop from its other work, such as writing the replies.
 # Those of one turn share a call. This is a guess.
@@ -122,7 +125,8 @@ class EventSource:
 
     def abandon(self) -> None:
         """Close it from a finalizer, which may be the last thing that the program does."""
-        self._subscription.finish(is_interrupted=True)
+        self._subscription.end(is_interrupted=True)
+        _await_end(self._subscription, Subscription.poll_ended)
 
 
 class ClaimSource:
@@ -161,7 +165,8 @@ class ClaimSource:
     def abandon(self) -> None:
         """Close it from a finalizer, which may be the last thing that the program does."""
         if self._claimant is not None:
-            self._claimant.close()
+            self._claimant.release()
+            _await_end(self._claimant, Claimant.poll_released)
 
 
 class _Stream:
@@ -328,3 +333,24 @@ class Owning:
 def _release(caller: Caller, claimant: Claimant) -> Awaitable[None]:
     claimant.release()
     return Closing(partial(caller.until, claimant, claimant.poll_released, ENDED_WITHIN_S))
+
+
+def _await_end(source: W, poll_ended: Callable[[W], bool | None]) -> None:
+    """Block until the node knows of a dropped stream's end; on an event loop, only at the exit."""
+    if asyncio._get_running_loop() is None:
+        source.until(partial(poll_ended, source), ENDED_WITHIN_S)
+    elif not poll_ended(source):
+        _ending[source] = poll_ended
+
+
+@atexit.register
+def _await_ends() -> None:
+    until = time.monotonic() + ENDED_WITHIN_S
+    for source, poll_ended in list(_ending.items()):
+        source.until(partial(poll_ended, source), until - time.monotonic())
+
+
+# The session refers to each of these for as long as it has something to tell the node.
+_ending: weakref.WeakKeyDictionary[Watched, Callable[[Any], bool | None]] = (
+    weakref.WeakKeyDictionary()
+)
