@@ -80,16 +80,33 @@ export async function openTransport(endpoint: Endpoint): Promise<Transport> {
   // The WebSocket of jsdom sends an origin that the node does not allow.
   const hasWebSocket = typeof WebSocket !== "undefined" && !(nodeProcess && isPage);
   const platform = hasWebSocket ? (url: string) => new WebSocket(url) : undefined;
-  const openPlatform = () => openWith(platform, withFetch, endpoint);
-  if (!nodeProcess || fetchKind() === "proxy") return openPlatform();
+  const openPlatform = (at: Endpoint) => openWith(platform, withFetch, at);
+  if (!nodeProcess || fetchKind() === "proxy") return openPlatform(endpoint);
   library ??= loadLibrary();
   const connect = (await library) ?? platform;
   const openOwn = () => openWith(connect, withOwnSockets, endpoint);
   return openEither(
     openOwn,
-    openPlatform,
+    () => openBriefly(openPlatform, endpoint),
     (error) => !(error instanceof NoConnection || endpoint.signal.aborted),
   );
+}
+
+/**
+ * Gives up a last resort after the time for two handshakes, so that the next attempt is not late.
+ *
+ * The first `fetch` of Node.js 20 never settles if its connection is closed at once, as a TCP
+ * balancer does while it has no node.
+ */
+function openBriefly(
+  open: (endpoint: Endpoint) => Promise<Transport>,
+  endpoint: Endpoint,
+): Promise<Transport> {
+  const givingUp = new AbortController();
+  const giveUp = () => givingUp.abort();
+  onAbort(endpoint.signal, giveUp);
+  const cancelTimer = afterSilence(2 * endpoint.upgradeWithinMs, giveUp);
+  return open({ ...endpoint, signal: givingUp.signal }).finally(cancelTimer);
 }
 
 /** Opens a WebSocket, or else plain HTTP, whose response also says why a node cannot be used. */

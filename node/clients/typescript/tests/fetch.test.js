@@ -1,4 +1,6 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:net";
 import { test } from "node:test";
 import { Mesh } from "../dist/index.js";
 import { mockNode, simpleNode } from "./mock-node.js";
@@ -45,6 +47,20 @@ test("a dispatcher that is no proxy is not used while the node can be reached", 
   const calls = [];
   await redirectFetch(t, "Agent", await mockNode(t, simpleNode()));
   await checkDelivery(await mockNode(t, simpleNode({ calls })), calls);
+});
+
+test("a fetch that hangs does not hide why the node cannot be reached", async (t) => {
+  const { fetch } = globalThis;
+  globalThis.fetch = (_, { signal }) =>
+    new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+  t.after(() => {
+    globalThis.fetch = fetch;
+  });
+  const balancer = createServer((socket) => socket.destroy()).listen(0, "127.0.0.1");
+  t.after(() => balancer.close());
+  await once(balancer, "listening");
+  const mesh = new Mesh({ url: `http://127.0.0.1:${balancer.address().port}`, patience: 0 });
+  await assert.rejects(mesh.publish("chat"), /socket hang up|ECONNRESET|EPIPE/);
 });
 
 test("a mock of fetch gets a request for each call, until it is restored", async (t) => {
