@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import ssl
 import sys
 import time
@@ -44,6 +45,9 @@ _PATIENCE_S = 2.0
 
 _VISITOR_TOKEN_PREFIX = "rcv1."
 _PROGRAM_CHARS_MAX = 128
+# Many programs share these scripts, and differ in an argument such as `shop.web:app`.
+_WEB_SERVERS = {"daphne", "granian", "gunicorn", "hypercorn", "uvicorn"}
+_APPLICATION = re.compile(r"(?!unix:)[\w.]+:[^\W\d][\w.]*(\(.*\))?")
 # This leaves room in the first frame for the encoded headers of a message.
 _HEAD_BYTES_MAX = 38 << 10
 # Calls that differ in these parameters do not wait for each other.
@@ -257,11 +261,14 @@ def since_of(since: Seconds | datetime | None) -> Seconds | None:
 
 
 def _own_name() -> str | None:
-    """Name this program: as its daemon does, or by its module or script."""
+    """Name this program: as its daemon does, or by its module or script and its web application."""
     main = sys.modules.get("__main__")
     module = getattr(getattr(main, "__spec__", None), "name", "").removesuffix("__main__")
     script = (getattr(main, "__file__", None) or "").removesuffix(f"{os.sep}__main__.py")
-    name = os.environ.get("ROLECAST_PROGRAM") or module.rstrip(".") or os.path.basename(script)
+    name = module.rstrip(".") or os.path.basename(script)
+    if name in _WEB_SERVERS:
+        name = " ".join([name, *filter(_APPLICATION.fullmatch, sys.argv[1:])])
+    name = os.environ.get("ROLECAST_PROGRAM") or name
     return name.encode(errors="replace").decode()[:_PROGRAM_CHARS_MAX] or None
 
 
