@@ -41,6 +41,9 @@ export const LISTEN_OPTIONS: OptionNames<ListenOptions> = {
   signal: true,
 };
 
+/** The key of an option for this package's adapters: a program's name that no other reader has. */
+export const SOLE_PROGRAM = Symbol.for("rolecast.soleProgram");
+
 const HAND_BACK_WITHIN_MS = 1000;
 
 /** The events of a role or a pattern. */
@@ -50,6 +53,7 @@ export class RoleReader implements Source {
   readonly #path: string;
   readonly #reader: EventReader;
   readonly #handsBack: boolean;
+  readonly #hasNoSuccessor: boolean;
   #taken: Arrival | undefined;
   /** The last event after which the program has asked for another. */
   #handledId = "";
@@ -59,12 +63,13 @@ export class RoleReader implements Source {
   constructor(caller: Caller, role: string, options: ListenOptions) {
     const { slow, release, observe } = options;
     const where = conditionsOf(options.where);
+    const soleProgram: string | undefined = Reflect.get(options, SOLE_PROGRAM);
     const query = {
       where,
       slow,
       release: release || undefined,
       observe: observe || undefined,
-      program: observe ? undefined : caller.program,
+      program: observe ? undefined : (soleProgram ?? caller.program),
     };
     this.#caller = caller;
     this.#path = rolePath(caller, role);
@@ -76,6 +81,7 @@ export class RoleReader implements Source {
     );
     this.confirms = slow === "wait";
     this.#handsBack = this.confirms || !release;
+    this.#hasNoSuccessor = soleProgram !== undefined;
   }
 
   get isHeldForEvent(): boolean {
@@ -127,7 +133,7 @@ export class RoleReader implements Source {
     const call: Call = {
       method: "DELETE",
       path: `${this.#path}/messages`,
-      query: { after },
+      query: { after, release: this.#hasNoSuccessor || undefined },
       timeoutMs: HAND_BACK_WITHIN_MS,
       patienceMs: 0,
       kind: "unlimited",

@@ -10,6 +10,7 @@ import { fork } from "node:child_process";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { createRequire } from "node:module";
+import * as net from "node:net";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Mesh } from "rolecast";
@@ -257,6 +258,41 @@ await step("the handlers of disconnect can ask the others while a server closes"
   assert.deepEqual(await remaining, ALL);
   await mesh.close();
   await assertWhole();
+});
+
+await step("a server whose connection is cut misses nothing, and a new one is spared", async () => {
+  const sockets = new Set();
+  let isDown = false;
+  const proxy = net.createServer((client) => {
+    const { port, hostname } = new URL(firstNode);
+    const node = net.connect(port, hostname);
+    for (const socket of [client, node]) sockets.add(socket.on("error", () => {}));
+    client.pipe(node).pipe(client);
+    if (isDown) client.pause();
+  });
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  const heard = [];
+  const start = async (name, url) => {
+    const mesh = new Mesh({ url, onWarning() {} });
+    const io = new Server({ adapter: await createAdapter(mesh, { name: "cut" }) });
+    io.on("news", (value) => heard.push([name, value]));
+    return { mesh, io };
+  };
+  const sender = await start("sender", firstNode);
+  const cut = await start("cut", `http://127.0.0.1:${proxy.address().port}`);
+  isDown = true;
+  for (const socket of sockets) socket.destroy();
+  await eventually(async () => assert.equal(await sender.io.of("/").adapter.serverCount(), 1));
+  sender.io.serverSideEmit("news", "meanwhile");
+  await sender.io.of("/").adapter.serverCount();
+  const later = await start("later", firstNode);
+  isDown = false;
+  for (const socket of sockets) socket.resume();
+  await eventually(async () => assert.equal(await sender.io.of("/").adapter.serverCount(), 3));
+  await sender.io.fetchSockets();
+  assert.deepEqual(heard, [["cut", "meanwhile"]]);
+  for (const { mesh } of [sender, cut, later]) await mesh.close();
+  proxy.close();
 });
 
 await step("requests that wait share their probes", async () => {
