@@ -91,7 +91,7 @@ class Call:
 
     head: bytes = field(default=b"", init=False)
     destination: str = field(default="", init=False)
-    """The name of its lane."""
+    """The name of its send queue."""
     silence_max: float = field(default=inf, init=False)
     """After how many seconds without progress it is given up."""
 

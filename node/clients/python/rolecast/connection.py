@@ -25,7 +25,7 @@ from .payload import Body
 from .retry import Retry
 
 if TYPE_CHECKING:
-    from .lanes import Lane
+    from .send_queues import SendQueue
 
 Outcome: TypeAlias = Answer | Exception
 
@@ -61,8 +61,8 @@ class Exchange:
     read_file: Callable[[Upload], None] | None = None
     """What reads the next block of its file, if that is not left to a thread."""
     is_ordered = False
-    """Whether it fails rather than arrive after a later call of its lane."""
-    lane: Lane | None = None
+    """Whether it fails rather than arrive after a later call of its send queue."""
+    send_queue: SendQueue | None = None
     place = 0
     is_admitted = False
     connection: Connection | None = None
@@ -159,7 +159,7 @@ class Connection:
         body = exchange.body
         data = b"" if body is None else body.data
         is_short = data is not None and len(data) <= SHORT_BYTES_MAX
-        if is_short and not (self._backlog and exchange.lane):
+        if is_short and not (self._backlog and exchange.send_queue):
             self._write_call(exchange)
         else:
             self._backlog.append(exchange)

@@ -54,14 +54,14 @@ class Detached(Connection):
         self._advance()
 
     def _advance(self) -> None:
-        busy = {exchange.lane for exchange in self._running if exchange.is_ordered}
+        busy = {exchange.send_queue for exchange in self._running if exchange.is_ordered}
         for exchange in list(self._backlog):
             if len(self._running) >= _OPEN_MAX:
                 return
             if exchange.is_ordered:
-                if exchange.lane in busy:
+                if exchange.send_queue in busy:
                     continue
-                busy.add(exchange.lane)
+                busy.add(exchange.send_queue)
             self._backlog.remove(exchange)
             exchange.number = 1
             channels = self._running[exchange] = []

@@ -18,7 +18,7 @@ from typing import TypeVar
 from .calls import Answer, Call, Endpoint, Steps, may_repeat
 from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError
-from .lanes import Lanes
+from .send_queues import SendQueues
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ class Session:
         self.current: Connection | None = None
         """Where calls go that belong to no other connection."""
         self._endpoint = endpoint
-        self._lanes = Lanes(self._on_turn)
+        self._send_queues = SendQueues(self._on_turn)
         self._unconnected: dict[Exchange, None] = {}
         """The calls that wait for a connection, or for the end of a doubt about the current one."""
         self._dial_after = self._move_after = 0.0
@@ -51,7 +51,7 @@ class Session:
     def start(self, exchange: Exchange) -> None:
         """Begin a call."""
         self.exchanges.add(exchange)
-        if exchange.call.kind is None or self._lanes.enter(exchange):
+        if exchange.call.kind is None or self._send_queues.enter(exchange):
             self._send(exchange)
         else:
             self._limit(exchange, exchange.began + exchange.call.queued_max)
@@ -160,8 +160,8 @@ class Session:
         if exchange not in self.exchanges:
             return
         if isinstance(outcome, Answer):
-            if (lane := exchange.lane) and exchange.place > lane.last_success:
-                lane.last_success = exchange.place
+            if (send_queue := exchange.send_queue) and exchange.place > send_queue.last_success:
+                send_queue.last_success = exchange.place
         elif isinstance(outcome, RolecastError):
             try:
                 self._repeat(exchange, outcome)
@@ -173,11 +173,11 @@ class Session:
 
     def _repeat(self, exchange: Exchange, error: RolecastError) -> None:
         """Plan the next attempt, or raise the error."""
-        call, lane, earlier = exchange.call, exchange.lane, exchange.error
+        call, send_queue, earlier = exchange.call, exchange.send_queue, exchange.error
         if error.type == "closed" and self.current and exchange.connection is self.current:
             self.current.is_stopping, self._move_after = True, 0.0
         # A send that may have arrived once must never be reported as not sent.
-        if not (lane and earlier and earlier.may_have_arrived) or error.may_have_arrived:
+        if not (send_queue and earlier and earlier.may_have_arrived) or error.may_have_arrived:
             exchange.error = error
         if not may_repeat(call, exchange.body, error):
             raise error
@@ -185,18 +185,20 @@ class Session:
         pause = exchange.retry.pause_after(error)
         exchange.connection, exchange.number = None, 0
         self._limit(exchange, max(exchange.began + call.queued_max, time.monotonic() + pause))
-        if lane is None:
+        if send_queue is None:
             self.call_later(pause, partial(self._send, exchange))
             return
-        if not lane.is_paused:
-            self.call_later(pause, partial(self._lanes.resume, lane))
-        self._lanes.pause(lane, exchange)
+        if not send_queue.is_paused:
+            self.call_later(pause, partial(self._send_queues.resume, send_queue))
+        self._send_queues.pause(send_queue, exchange)
 
     def _on_turn(self, exchange: Exchange) -> None:
-        lane, waited_s = exchange.lane, time.monotonic() - exchange.began
-        is_overtaken = exchange.is_ordered and lane and lane.last_success > exchange.place
+        send_queue, waited_s = exchange.send_queue, time.monotonic() - exchange.began
+        is_overtaken = (
+            exchange.is_ordered and send_queue and send_queue.last_success > exchange.place
+        )
         if is_overtaken or waited_s >= exchange.call.queued_max:
-            # The lanes are in the middle of a change.
+            # The send queues are in the middle of a change.
             self.call_later(0, partial(self._on_overdue, exchange))
             return
         exchange.head = exchange.call.after_waiting(waited_s).encode()
@@ -249,8 +251,8 @@ class Session:
 
     def _remove(self, exchange: Exchange) -> None:
         self.exchanges.remove(exchange)
-        if exchange.lane is not None:
-            self._lanes.leave(exchange.lane, exchange)
+        if exchange.send_queue is not None:
+            self._send_queues.leave(exchange.send_queue, exchange)
 
     def _dial_at(self) -> float:
         current = self.current

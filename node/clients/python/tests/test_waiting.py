@@ -9,7 +9,7 @@ from unittest import mock
 from rolecast import MayHaveArrived, NotSent
 from rolecast.calls import Call
 from rolecast.connection import Exchange
-from rolecast.lanes import Lanes
+from rolecast.send_queues import SendQueues
 
 from .clients import ClientCase, in_thread
 from .harness import PATIENCE_S
@@ -86,7 +86,7 @@ class Waiting(ClientCase):
             self.mesh.work("q", lambda _: "done")
         self.assertEqual(len(self.node.of("POST /v1/jobs/1/done")), 3)
 
-    @mock.patch.dict("rolecast.lanes._LIMITS", request=2)
+    @mock.patch.dict("rolecast.send_queues._LIMITS", request=2)
     def test_the_wait_behind_other_calls_counts_towards_the_timeout(self):
         mesh, held = self.connect(self.node.url), Held()
         self.node.on(ASK, held)
@@ -109,17 +109,17 @@ class AioWaiting(Waiting):
 class Limits(unittest.TestCase):
     def make(self, limit):
         self.open = []
-        with mock.patch.dict("rolecast.lanes._LIMITS", short=limit):
-            self.lanes = Lanes(self.open.append)
+        with mock.patch.dict("rolecast.send_queues._LIMITS", short=limit):
+            self.send_queues = SendQueues(self.open.append)
 
     def enter(self, names):
         exchanges = [Exchange(Call("POST", name, kind="short"), None, print) for name in names]
-        self.open.extend(filter(self.lanes.enter, exchanges))
+        self.open.extend(filter(self.send_queues.enter, exchanges))
         return exchanges
 
     def end_oldest(self):
         exchange = self.open.pop(0)
-        self.lanes.leave(exchange.lane, exchange)
+        self.send_queues.leave(exchange.send_queue, exchange)
         return exchange.call.path
 
     def test_a_limit_is_shared_and_forgets_its_calls(self):
@@ -127,12 +127,13 @@ class Limits(unittest.TestCase):
         for _ in range(2):
             *others, last = self.enter("a" * 9 + "b" * 9 + "cdef")
             self.assertEqual("".join(exchange.call.path for exchange in self.open), "aaaabbcd")
-            self.lanes.leave(last.lane, last)
+            self.send_queues.leave(last.send_queue, last)
             for _ in others:
                 self.assertLessEqual(len(self.open), 8)
                 self.end_oldest()
             self.assertEqual(
-                (self.open, self.lanes._lanes, self.lanes._crowded["short"]), ([], {}, [])
+                (self.open, self.send_queues._send_queues, self.send_queues._crowded["short"]),
+                ([], {}, []),
             )
 
     def test_the_oldest_call_with_room_is_next(self):
