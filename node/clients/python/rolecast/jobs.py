@@ -91,7 +91,8 @@ class WorkerConfig:
             "parts": True,
             "alive": float(self.alive),
             "time_limit": self.time_limit,
-            "rate": self.rate,
+            # Other numbers are times, which a query rounds to milliseconds.
+            "rate": None if self.rate is None else str(self.rate),
             "as": self.consumer.get("kept_as"),
             **query_of_settings(self.consumer),
         }

@@ -47,6 +47,13 @@ class Jobs(NodeCase):
         (line,) = logs.output
         self.assertRegex(line, "another filter.*kept_as")
 
+    def test_an_hourly_rate_is_not_rounded(self):
+        self.node.on(WORK, Feed(job(1)))
+        self.accept(1)
+        with closing(self.mesh.work("resize", rate=5 / 3600)) as jobs:
+            next(jobs).done()
+        self.assertEqual(float(self.node.of(WORK)[0].query["rate"]), 5 / 3600)
+
     def test_jobs_are_done_one_after_the_other(self):
         self.node.on(WORK, Feed(job(1), job(2, b"\xff", attempt=2), job(3)))
         self.accept(1, 2, 3)
