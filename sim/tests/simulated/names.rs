@@ -1,6 +1,7 @@
 //! A sender that uses a role for each user.
 
-use rolecast_sim::secs;
+use rolecast::{NotSent, SendError, SlowReceivers};
+use rolecast_sim::{Check, secs};
 
 use crate::check;
 
@@ -29,5 +30,28 @@ fn first_messages_to_many_roles_share_packets_and_none_is_held_back() {
             let message = inbox.next().await.unwrap().into_message().unwrap();
             assert_eq!(message.role().as_str(), format!("user:{number}"));
         }
+    });
+}
+
+#[test]
+fn a_sender_that_does_not_wait_hears_of_a_stuck_holder_also_in_a_role_that_it_has_used() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let nodes = sim.start(2).await;
+        let mut inbox = nodes[1].register("price:*").await.unwrap();
+        inbox.announced().await.unwrap();
+        let price = |number: u32| nodes[0].channel(format!("price:{number}"));
+        let used = price(0).slow_receivers(SlowReceivers::KeepLast);
+        let receipt = used.multicast("first").await.unwrap();
+        inbox.next().await.unwrap();
+        receipt.acked().await.unwrap();
+        // These end the first flow, and use up the holder's room for flows.
+        for number in 1..=4_096 {
+            price(number).multicast("unread").await.unwrap();
+        }
+        let node = nodes[1].id();
+        assert_eq!(
+            used.multicast("second").await.unwrap_err(),
+            SendError::NotSent(NotSent::StuckHolder { node })
+        );
     });
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use rolecast_protocol::{Engine, FlowId, OpenFlowError};
+use rolecast_protocol::{Engine, FlowId, OpenFlowError, SlowMembers};
 use tokio::sync::oneshot;
 
 use super::Outbox;
@@ -59,9 +59,12 @@ pub(super) async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), No
 }
 
 /// Whether a message may enter an outbox whose flow has ended. An earlier sender has checked its settings.
+///
+/// A sender that does not wait for slow holders asks the driver, since it must hear if one of them blocks the flow.
 #[inline(never)]
 pub(super) fn may_defer(shared: &Shared, outbox: &Outbox) -> bool {
     matches!(outbox.stage(), Stage::Idle)
+        && outbox.policy == SlowMembers::Wait
         && shared.restrictions.check_sending(&outbox.role.name).is_ok()
         && shared.openings.defer()
 }
