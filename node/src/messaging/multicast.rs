@@ -420,6 +420,7 @@ pub(crate) async fn reserve_for<'a>(
             shared
                 .excuse_no_receiver(why.clone().into())
                 .map_err(|_| why)?;
+            outbox.role.was_only_observed.store(true, Ordering::Release);
         }
         outbox.reserve(bytes).await
     };

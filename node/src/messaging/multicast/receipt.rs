@@ -5,6 +5,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
@@ -153,9 +154,17 @@ impl Receipt {
         if self.is_for_nobody() {
             return Ok(Outcome::default());
         }
-        if let Some(upload) = &self.upload {
-            return self.acked_large(upload).await;
-        }
+        let mut outcome = match &self.upload {
+            Some(upload) => self.acked_large(upload).await?,
+            None => self.acked_whole().await?,
+        };
+        // A message gets its holders when it leaves the outbox, and they may all have gone while it waited there.
+        let had_holders = !self.sequence.role.was_only_observed.load(Ordering::Acquire);
+        outcome.refused |= had_holders && outcome.acknowledged == 0 && outcome.is_complete();
+        Ok(outcome)
+    }
+
+    async fn acked_whole(&self) -> Result<Outcome, Unknown> {
         let settlement = &self.sequence.settlement;
         let k_safe = self.sequence.k_safe;
         let settled = match settlement.wait(self.seq).await {
@@ -342,7 +351,7 @@ pub struct Outcome {
     pub superseded: Vec<NodeId>,
     /// The holders at which a subscription, an inbox or an HTTP reader was too slow for the message, refused its length, or ended without it.
     pub skipped: Vec<NodeId>,
-    /// Whether the message was not sent after all, because fewer nodes held the role when its turn came than the channel's [`k_safe`](crate::Channel::k_safe) asks for.
+    /// Whether the message was not sent after all, because no node held the role when its turn came, or fewer than the channel's [`k_safe`](crate::Channel::k_safe) asks for.
     pub refused: bool,
     /// The holders that refused the payload because of its length.
     pub too_large: Vec<NodeId>,
