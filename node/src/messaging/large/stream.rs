@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_core::Stream;
 use rolecast_protocol::Headers;
 use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::upload::{AbortOutcome, CHUNK_BYTES_MAX, Upload, UploadError};
@@ -48,7 +49,7 @@ use crate::runtime::clock::deadline_in;
 #[must_use = "nothing is sent before this is awaited"]
 pub struct MulticastStream<'a> {
     channel: &'a Channel,
-    source: ByteStream<'a>,
+    source: Source<'a>,
     length: Option<u64>,
     headers: Draft,
     timeout: Option<Duration>,
@@ -56,6 +57,11 @@ pub struct MulticastStream<'a> {
 }
 
 /// Where the bytes come from.
+enum Source<'a> {
+    Memory(Bytes),
+    Stream(ByteStream<'a>),
+}
+
 type ByteStream<'a> = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send + 'a>>;
 
 impl<'a> MulticastStream<'a> {
@@ -68,7 +74,7 @@ impl<'a> MulticastStream<'a> {
             buffer,
             end,
         };
-        MulticastStream::new(channel, Box::pin(chunks))
+        MulticastStream::new(channel, Source::Stream(Box::pin(chunks)))
     }
 
     pub(crate) fn from_stream<S, E>(channel: &'a Channel, stream: S) -> Self
@@ -77,7 +83,7 @@ impl<'a> MulticastStream<'a> {
         E: Into<io::Error>,
     {
         let stream = Box::pin(stream);
-        MulticastStream::new(channel, Box::pin(Converted(stream)))
+        MulticastStream::new(channel, Source::Stream(Box::pin(Converted(stream))))
     }
 
     /// A payload in memory, cut into chunks without being copied.
@@ -90,11 +96,11 @@ impl<'a> MulticastStream<'a> {
         MulticastStream {
             length,
             timeout,
-            ..MulticastStream::new(channel, Box::pin(Whole(payload)))
+            ..MulticastStream::new(channel, Source::Memory(payload))
         }
     }
 
-    fn new(channel: &'a Channel, source: ByteStream<'a>) -> Self {
+    fn new(channel: &'a Channel, source: Source<'a>) -> Self {
         MulticastStream {
             channel,
             source,
@@ -131,7 +137,7 @@ impl<'a> MulticastStream<'a> {
         MulticastStream { timeout, ..self }
     }
 
-    pub(crate) async fn run(mut self, is_published: bool) -> Result<Receipt, SendError> {
+    pub(crate) async fn run(self, is_published: bool) -> Result<Receipt, SendError> {
         let outbox = match &self.channel.outbox {
             Ok(outbox) => Arc::clone(outbox),
             Err(error) => return Err(NotSent::from(error.clone()).into()),
@@ -162,7 +168,13 @@ impl<'a> MulticastStream<'a> {
             // A timeout for the whole payload replaces the timeout for each chunk.
             chunk_timeout: chunk_timeout.filter(|_| deadline.is_none()),
         };
-        match within(self.channel, deadline, sending.send(&mut self.source)).await {
+        let sent = match self.source {
+            Source::Memory(payload) => sending.send_in_task(payload, deadline).await,
+            Source::Stream(mut stream) => {
+                within(self.channel, deadline, sending.send(&mut stream)).await
+            }
+        };
+        match sent {
             Some(Ok(())) => Ok(receipt),
             Some(Err(UploadError::NotSent(NotSent::Closed(_)))) => {
                 Err(NotSent::Closed(self.channel.shared.closed_reason()).into())
@@ -216,6 +228,36 @@ struct Sending<'a> {
 }
 
 impl Sending<'_> {
+    /// Sends a payload whether or not the caller polls, because subscriptions get no later message before it. `None` on timeout.
+    async fn send_in_task(
+        &self,
+        payload: Bytes,
+        deadline: Option<Instant>,
+    ) -> Option<Result<(), UploadError>> {
+        let channel = self.channel.clone();
+        let upload = Arc::clone(&self.upload);
+        let chunk_timeout = self.chunk_timeout;
+        let (mut done, sent) = oneshot::channel();
+        let shared = &self.channel.shared;
+        shared.spawn(async move {
+            let sending = Sending {
+                channel: &channel,
+                upload,
+                chunk_timeout,
+            };
+            let mut source: ByteStream<'_> = Box::pin(Whole(payload));
+            tokio::select! {
+                biased;
+                () = done.closed() => {}
+                result = within(&channel, deadline, sending.send(&mut source)) => {
+                    drop(done.send(result));
+                }
+            }
+        });
+        let closed = || UploadError::NotSent(NotSent::Closed(shared.closed_reason()));
+        sent.await.unwrap_or_else(|_| Some(Err(closed())))
+    }
+
     async fn send(&self, source: &mut ByteStream<'_>) -> Result<(), UploadError> {
         let mut sent = 0u64;
         let chunk_bytes = self.chunk_bytes();
