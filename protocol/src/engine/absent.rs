@@ -111,8 +111,16 @@ impl Absent {
         for name in names {
             let name = name.observed().unwrap_or_else(|| name.clone());
             let mut add = |(role, at): (&RoleName, &Time)| {
-                missed.push((Some(role.clone()), before_announcement(*at)));
+                // The frame cannot name a pattern, so one stands for all roles.
+                let role = (!role.is_pattern()).then(|| role.clone());
+                missed.push((role, before_announcement(*at)));
             };
+            // It may be among the forgotten roles. A later entry of `sent` replaces this time.
+            if let Some(at) = &self.sent_to_others
+                && !name.as_str().starts_with(INTERNAL_PREFIX)
+            {
+                add((&name, at));
+            }
             if name.is_pattern() {
                 let sent = self.sent.iter();
                 sent.filter(|(role, _)| name.subscribes_to(role))
