@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use rolecast::{InboxItem, Loss, LostReason, SlowReceivers};
+use rolecast::{InboxItem, Loss, LostReason, MeshEvent, SlowReceivers};
 use rolecast_sim::{Check, millis, secs};
 use tokio::time::timeout;
 
@@ -117,6 +117,77 @@ fn a_subscriber_hears_of_a_publish_to_a_pattern_although_one_to_its_role_was_too
             matches!(told, Ok(Some(Err(Loss::PassedOver { .. })))),
             "{told:?}"
         );
+    });
+}
+
+#[test]
+fn a_subscriber_hears_of_a_publish_although_its_sender_has_used_thousands_of_names_since() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let publish = async |role: String| {
+            nodes[0].channel(role).publish("mail").await.unwrap();
+        };
+        for number in 0..4_090 {
+            publish(format!("guest:{number}")).await;
+        }
+        sim.sleep(secs(5)).await;
+        let mut events = nodes[0].watch();
+        sim.isolate(0);
+        let exact = nodes[1].subscribe("user:ada").await.unwrap();
+        let pattern = nodes[1].subscribe("user:a*").await.unwrap();
+        sim.sleep(millis(1_500)).await;
+        while !matches!(events.next().await.unwrap(), MeshEvent::Suspected(_)) {}
+        publish("user:ada".to_owned()).await;
+        for number in 4_090..4_100 {
+            publish(format!("guest:{number}")).await;
+        }
+        sim.heal();
+        for mut subscription in [exact, pattern] {
+            let told = timeout(secs(60), subscription.next()).await;
+            assert!(
+                matches!(told, Ok(Some(Err(Loss::PassedOver { .. })))),
+                "{told:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn no_receipt_is_complete_for_what_waited_at_the_sender_when_its_holder_went() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let unread = nodes[1].subscribe("orders").await.unwrap();
+        unread.announced().await.unwrap();
+        let orders = nodes[0].channel("orders");
+        let mut receipts = Vec::new();
+        while let Ok(receipt) = orders.multicast(vec![0; 30_000]).timeout(secs(5)).await {
+            receipts.push(receipt);
+        }
+        drop(unread);
+        for receipt in receipts {
+            let outcome = receipt.acked().await.unwrap();
+            assert!(!outcome.is_complete(), "{:?}: {outcome:?}", receipt.seq());
+        }
+    });
+}
+
+#[test]
+fn a_large_message_whose_future_is_not_polled_holds_up_no_later_one() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let mut room = nodes[1].subscribe("room").await.unwrap();
+        room.announced().await.unwrap();
+        let channel = nodes[0].channel("room");
+        channel.multicast("first").await.unwrap();
+        // It exceeds the window, so one poll cannot hand all of it over.
+        let mut picture = channel.multicast(vec![7; 5 << 20]).into_future();
+        assert!(timeout(millis(0), &mut picture).await.is_err());
+        channel.multicast("notice").await.unwrap();
+        for length in [5, 5 << 20, 6] {
+            let message = timeout(secs(600), room.next()).await.unwrap();
+            assert_eq!(message.unwrap().unwrap().payload().len(), length);
+        }
+        picture.await.unwrap();
     });
 }
 
