@@ -98,14 +98,10 @@ fn running_jobs_outlive_their_leader_and_none_runs_twice() {
             let long = timeout(secs(60), long.result()).await.unwrap();
             assert_eq!(long.unwrap().attempts, 1, "{end:?}");
             timeout(secs(10), next.result()).await.unwrap().unwrap();
-            let times = sender.await.unwrap();
-            let sent = times.len();
-            let usual = times[sent / 2];
-            let pause = times[sent - 1];
-            // With some seeds, every send takes 200 ms. One that meets the hand-over is made twice, around an election.
+            let (sent, pause) = sender.await.unwrap();
             assert!(
-                (end, seats) != (End::Shutdown, 3) || pause <= (300 * MS).max(4 * usual),
-                "sends pause for {pause:?}, and usually take {usual:?}"
+                (end, seats) != (End::Shutdown, 3) || pause <= 300 * MS,
+                "sends pause for {pause:?}"
             );
             sim.until(secs(30), async || runs.lock().unwrap().len() >= sent + 2)
                 .await;
@@ -143,9 +139,9 @@ async fn work(node: Node, runs: Arc<Mutex<Vec<(u64, Instant)>>>) {
     }
 }
 
-/// Returns the time that it took to store each job, the shortest first.
-async fn send_steadily(client: Node) -> Vec<Duration> {
-    let mut times = Vec::new();
+/// Returns how many jobs it has stored, and the longest time that one took.
+async fn send_steadily(client: Node) -> (usize, Duration) {
+    let mut longest = Duration::ZERO;
     for number in 0..300 {
         let began = Instant::now();
         job(&client, number % 30)
@@ -153,11 +149,10 @@ async fn send_steadily(client: Node) -> Vec<Duration> {
             .later()
             .await
             .unwrap();
-        times.push(began.elapsed());
+        longest = longest.max(began.elapsed());
         sleep(10 * MS).await;
     }
-    times.sort();
-    times
+    (300, longest)
 }
 
 /// Stores so many messages for the role `orders`, side by side.
