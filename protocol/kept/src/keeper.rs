@@ -519,7 +519,7 @@ impl Keeper {
         };
         let leading = self.leading.as_mut();
         let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.may_make_way));
-        // A replica that is made anew is a follower, so this leaves the lead to a keeper with room.
+        // A new replica starts as a follower, so a keeper with room can become the leader.
         if is_unfit && has_refused {
             self.follow_replica();
             self.vote();
