@@ -227,6 +227,21 @@ pub(crate) fn deploy(args: &DeployArgs, output: &Output) -> Result<(), Failure> 
 
 /// Has the daemon read its configuration again.
 pub(crate) fn reload(daemon: &HostOptions, output: &Output) -> Result<(), Failure> {
+    let HostOptions { local, others } = daemon;
+    if let Some(path) = local.config.as_deref().filter(|_| !others.is_any())
+        && let Err(mistake) = ConfigFile::read(path)
+    {
+        // The daemon reads its tokens all the same, and a mistake here must not keep a leaked one valid.
+        if let Some(socket) = ConfigFile::guess_socket(path) {
+            let ask = async {
+                // It fails for the same mistake, which is reported below.
+                let _ = control::ask(&socket, &Request::Reload).await;
+                Ok(())
+            };
+            until_interrupted(ask, Ok(()))?;
+        }
+        return Err(mistake);
+    }
     ask_for_change(daemon, &Request::Reload, output)
 }
 

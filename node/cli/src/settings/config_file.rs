@@ -113,6 +113,16 @@ impl ConfigFile {
         self.attach.clone().or_else(usual)
     }
 
+    /// Where the daemon of a file with mistakes probably listens.
+    pub(crate) fn guess_socket(path: &Path) -> Option<PathBuf> {
+        let text = decode(read_bytes(path).ok()?).ok()?;
+        let (table, _mistakes) = DeTable::parse_recoverable(&text);
+        let Some(attach) = table.get_ref().get("attach") else {
+            return find_socket();
+        };
+        Some(path.parent()?.join(attach.get_ref().as_str()?))
+    }
+
     /// Reads the text of a file; an error is the end of a sentence.
     fn parse(text: &str) -> Result<Self, String> {
         let table = DeTable::parse(text).map_err(|error| syntax_problem(text, &error))?;

@@ -369,6 +369,29 @@ fn http_shows_programs_and_changes_them_with_a_token_only() {
 }
 
 #[test]
+fn a_reload_withdraws_a_token_despite_a_mistake_in_the_configuration() {
+    let mut machine = Machine::new();
+    let http = "http = '127.0.0.1:0'\nhttp-token-file = 'token'\n";
+    machine.place.write("token", "the-token-that-has-leaked\n");
+    machine.start(http);
+    for (mistake, token) in [
+        ("store-maximum = 1", "a-token-of-sixteen-letters"),
+        ("site = 'unclosed", "another-of-sixteen-letters"),
+    ] {
+        machine.place.write("token", token);
+        machine.configure(&format!("{http}{mistake}\n"));
+        let reload = machine.run(&["reload", "--config", "node.toml"]);
+        reload.assert_error(2, &["node.toml", "line 9"]);
+        let mut curl = std::process::Command::new("curl");
+        curl.args(["-s", "--noproxy", "*", "-w", "%{http_code}"]);
+        curl.args(["-H", &format!("Authorization: Bearer {token}")]);
+        curl.arg(format!("{}v1/node", machine.page));
+        let answer = run(curl, "").stdout;
+        assert!(answer.ends_with("200"), "{answer}");
+    }
+}
+
+#[test]
 fn the_crash_of_an_attached_process_is_known_behind_another_daemon_at_once() {
     let mut far = Machine::new();
     far.node = far.node.replace("'local'", "'wan'");
