@@ -159,6 +159,9 @@ def chords(it: Deployment) -> None:
     with raises(ChordError, "Dependency .* raised ValueError"):
         # Otherwise Celery raises the error of the part itself, if that has ended by now.
         failed.get(timeout=PATIENCE_S, follow_parents=False)
+    for _ in range(3):
+        with raises(ValueError, "part"):
+            join(it.task("fail", "part")).get(timeout=PATIENCE_S)
 
     repeated = join(it.task("count_twice"), it.task("note", "chord", "chord"))
     it.await_runs("chord", 1)

@@ -123,6 +123,9 @@ class Backend(KeyValueStoreBackend):
         self._ensure_not_eager()
         for _, meta in self.get_many([result.id], timeout, **options):
             result._maybe_set_cache(meta)
+            # Celery's callback raises the error of a parent, such as the failed part of a chord.
+            if meta["status"] in states.PROPAGATE_STATES and options.get("on_interval"):
+                options["on_interval"]()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def get_many(
