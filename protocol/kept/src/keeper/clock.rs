@@ -5,6 +5,7 @@
 //!
 //! - Clocks that show an earlier time than the last entry, or that disagree, are not believed.
 //! - When the clocks jump ahead, the leader writes an entry at once, or its successor would take the jump for downtime.
+//!   If they return to their earlier course while it leads, they are believed again.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub(super) struct Clock {
     last: Stamp,
     /// The store's time at the last reading of the wall clocks that was believed.
     believed_at_ms: u64,
+    /// The last entry before the wall clocks last jumped ahead.
+    before_jump: Option<Stamp>,
 }
 
 impl Clock {
@@ -45,11 +48,26 @@ impl Clock {
     }
 
     pub(super) fn on_proposed(&mut self, stamp: Stamp) {
+        if !stamp.is_doubtful() && has_jumped(self.last, stamp) {
+            self.before_jump = Some(self.last).filter(|last| !last.is_doubtful());
+        }
         self.last = stamp;
         if !stamp.is_doubtful() {
             self.believed_at_ms = stamp.now_ms;
         }
     }
+}
+
+/// Whether the wall clocks have gained on the store's time between two entries.
+fn has_jumped(earlier: Stamp, later: Stamp) -> bool {
+    let expected_ms = wall_ms_at(earlier, later.now_ms);
+    later.wall_ms.saturating_sub(expected_ms) > JUMP_MS
+}
+
+/// What the wall clocks show at this time of the store, if they have run evenly since an entry.
+fn wall_ms_at(since: Stamp, now_ms: u64) -> u64 {
+    let passed_ms = now_ms.saturating_sub(since.now_ms);
+    since.believed_wall_ms().saturating_add(passed_ms)
 }
 
 impl Leader<'_> {
@@ -61,6 +79,7 @@ impl Leader<'_> {
             origin_ms: last.now_ms.saturating_add(passed_ms),
             last,
             believed_at_ms: last.now_ms,
+            before_jump: None,
         });
     }
 
@@ -79,11 +98,14 @@ impl Leader<'_> {
 
     /// The stamp for the next entry.
     pub(super) fn stamp(&self) -> Stamp {
-        let believed_ms = self
-            .state
-            .clock
-            .map_or(0, |clock| clock.last.believed_wall_ms());
         let wall = self.wall_ms();
+        let believed_ms = self.state.clock.map_or(0, |clock| {
+            // Otherwise no downtime would count until real time had caught up with the jump.
+            let has_returned =
+                |before: &Stamp| wall_ms_at(*before, self.now_ms()).abs_diff(wall.end) <= JUMP_MS;
+            let before_jump = clock.before_jump.filter(has_returned);
+            before_jump.unwrap_or(clock.last).believed_wall_ms()
+        });
         let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(believed_ms);
         Stamp {
             leader: self.state.id,
@@ -109,8 +131,8 @@ impl Leader<'_> {
         if next.is_doubtful() {
             return passed_ms >= DOUBTFUL_INTERVAL_MS && self.store.size().bytes > 0;
         }
-        let expected_ms = last.wall_ms.saturating_add(passed_ms);
-        last.is_doubtful() || next.wall_ms.saturating_sub(expected_ms) > JUMP_MS
+        let has_returned = next.wall_ms.saturating_add(JUMP_MS) < last.wall_ms;
+        last.is_doubtful() || has_jumped(last, next) || has_returned
     }
 
     /// The store's time when the wall clocks showed this, as far as this leader can tell.

@@ -75,3 +75,19 @@ fn messages_age_across_restarts_while_the_clock_is_in_doubt() {
         assert_eq!(cluster.payloads("a").len(), usize::from(is_stored));
     }
 }
+
+#[test]
+fn downtime_counts_again_when_clocks_that_were_ahead_have_returned() {
+    for seats in [1, 3] {
+        let mut cluster = Cluster::founded(seats, BYTES_MAX, 1);
+        cluster.store("a", b"before");
+        for lead_ms in [365 * DAY_MS, 0] {
+            cluster.set_wall_clocks(lead_ms);
+            cluster.run_for(4_000);
+        }
+        cluster.rest_for(6 * DAY_MS as u64);
+        assert_eq!(cluster.payloads("a"), ["before"]);
+        cluster.rest_for(2 * DAY_MS as u64);
+        assert!(cluster.payloads("a").is_empty());
+    }
+}
