@@ -453,6 +453,9 @@ impl Keeper {
             self.tick_at = now.time + TICK;
             self.tick()?;
         }
+        if self.store.verify_some() {
+            self.report_to_all();
+        }
         self.lead_on()
     }
 
@@ -477,7 +480,8 @@ impl Keeper {
     /// When to call [`advance`](Self::advance) and [`flush`](Self::flush) again, even without any input.
     #[must_use]
     pub fn poll_timeout(&self) -> Time {
-        if self.store.is_dirty() || self.store.is_cleaning() || !self.held.is_empty() {
+        let has_work = self.store.is_cleaning() || self.store.is_verifying();
+        if self.store.is_dirty() || has_work || !self.held.is_empty() {
             return self.now.time;
         }
         let leading = self.leading.as_ref().and_then(LeaderState::poll_timeout);

@@ -191,6 +191,19 @@ impl Directory {
         }
     }
 
+    /// Flips a bit where these bytes first occur, without the keeper noticing. Returns false if they do not occur.
+    pub fn rot(&mut self, bytes: &[u8]) -> bool {
+        for file in self.files.values_mut() {
+            let mut windows = file.durable.windows(bytes.len());
+            if let Some(offset) = windows.position(|window| window == bytes) {
+                file.cache[offset] ^= 1;
+                file.durable[offset] ^= 1;
+                return true;
+            }
+        }
+        false
+    }
+
     /// Deletes or truncates one file.
     pub fn lose_file(&mut self) {
         let mut image = self.image();

@@ -12,6 +12,7 @@
 //! | `salvage.rs` | what a damaged log still says |
 //! | `parity.rs` | rebuilding a damaged record of a checkpoint |
 //! | `messages.rs` | reading single messages, and keeping those that are unreadable |
+//! | `verifying.rs` | reading all messages before other keepers are removed |
 //! | `cleaning.rs` | checkpoints, and how space is bounded and reused |
 
 mod anchor;
@@ -22,6 +23,7 @@ mod opening;
 mod parity;
 mod salvage;
 mod segments;
+mod verifying;
 
 use std::collections::VecDeque;
 use std::hash::Hasher as _;
@@ -154,6 +156,7 @@ pub(crate) struct Store {
     damage: Option<Damage>,
     cleaner: Cleaner,
     unreadable: Unreadable,
+    verification: Option<verifying::Verification>,
 }
 
 impl Store {

@@ -23,6 +23,11 @@ impl Keeper {
         if self.store.state.members.is_none() {
             self.compare_again();
         }
+        // The keepers that go may have the only intact copy of a message that nobody has read since the start.
+        let members = self.store.state.members;
+        if members.is_some_and(|members| (self.config.seat..members.seats()).contains(&seats)) {
+            self.store.begin_verifying();
+        }
         self.report_to_all();
     }
 
@@ -133,7 +138,7 @@ impl Leader<'_> {
     fn up_to_date_member(&self, seat: u8) -> Option<DirectoryId> {
         if seat == self.config.seat {
             let has_all = self.store.size().missing == 0 || self.is_repair_exhausted;
-            return has_all.then(|| self.store.directory());
+            return (has_all && !self.store.is_verifying()).then(|| self.store.directory());
         }
         let (_, report) = self.peers.holder(seat)?;
         self.directory_of_copy(&report)

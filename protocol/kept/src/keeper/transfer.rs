@@ -382,9 +382,12 @@ impl Keeper {
 
     /// Whether every other seat was asked in vain for what is missing, or has no store to ask.
     pub(super) fn is_repair_exhausted(&self) -> bool {
-        let tried = &self.transfers.repair.tried;
-        let is_settled = |seat| tried.contains(&seat) || self.peers.answer_for(seat).is_some();
-        self.other_seats().all(is_settled) && self.sources().all(|(seat, _)| tried.contains(&seat))
+        let repair = &self.transfers.repair;
+        // No seat was asked for what has gone missing since the last tick.
+        let is_tried =
+            |seat| repair.tried.contains(&seat) && self.store.size().missing <= repair.missing;
+        let is_settled = |seat| is_tried(seat) || self.peers.answer_for(seat).is_some();
+        self.other_seats().all(is_settled) && self.sources().all(|(seat, _)| is_tried(seat))
     }
 }
 

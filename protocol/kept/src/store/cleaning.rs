@@ -107,7 +107,7 @@ impl Store {
         self.measure();
     }
 
-    fn measure(&mut self) {
+    pub(super) fn measure(&mut self) {
         self.cleaner.measure(&self.state);
         self.cleaner.free_bytes = self.journal.segments.disk.free_bytes();
         self.cleaner.measured_at = self.journal.end;

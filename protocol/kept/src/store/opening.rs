@@ -202,6 +202,7 @@ impl Store {
             damage: None,
             cleaner: Cleaner::default(),
             unreadable: Unreadable::default(),
+            verification: None,
         }
     }
 

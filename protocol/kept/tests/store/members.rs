@@ -123,6 +123,24 @@ fn seats_come_and_go_and_positions_go_on() {
 }
 
 #[test]
+fn a_keeper_that_remains_alone_first_repairs_damage_that_nobody_has_read() {
+    sweep(4, |seed| {
+        let mut cluster = Cluster::founded(3, 64 << 20, seed);
+        // These take more than one step to verify.
+        for _ in 0..3 {
+            cluster.store("a", &vec![0; 600_000]);
+        }
+        cluster.store("b", b"precious");
+        cluster.run_for(1_000);
+        assert!(cluster.nodes[0].disk.lock().rot(b"precious"));
+        cluster.resize_to(1);
+        cluster.kill(1);
+        cluster.kill(2);
+        assert_eq!(cluster.payloads("b"), ["precious"]);
+    });
+}
+
+#[test]
 fn removed_keepers_return_when_all_members_ask_for_their_seats() {
     let mut cluster = filled(3, 1);
     cluster.resize_to(1);
