@@ -1,7 +1,12 @@
 //! Whether a node is a good place for a program. Its clients learn of each change, so that they can move to another node.
 
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
-use rolecast::{LinkState, MemberInfo, MeshEvent};
+use rolecast::{
+    ElectorInfo, ElectorState, LinkState, MemberInfo, MeshEvent, MeshEvents, NodeId, RoleName,
+};
+use tokio::time::timeout;
 
 use super::Api;
 
@@ -10,12 +15,32 @@ use super::Api;
 pub(crate) struct Standing {
     /// Whether it has seeds and sees no other node, so that a publish would reach only its own programs.
     pub(crate) is_cut_off: bool,
+    /// Whether it sees no majority of the electors, so that locks and kept messages would fail.
+    pub(crate) is_in_minority: bool,
     pub(crate) is_stopping: bool,
 }
 
+/// How often a node asks the electors again while it is in a minority or some do not answer. A resize or a recovery changes no member.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const SEAT_ROLES: &str = "rolecast:elector:";
+
+impl Standing {
+    pub(crate) fn is_ready(self) -> bool {
+        !self.is_cut_off && !self.is_in_minority
+    }
+}
+
 impl Api {
-    /// Keeps [`Standing::is_cut_off`] up to date until the node closes.
+    /// Keeps the standing up to date until the node closes.
     pub(crate) async fn follow_standing(&self) {
+        tokio::select! {
+            biased;
+            () = self.follow_members() => {}
+            () = self.follow_electors() => {}
+        }
+    }
+
+    async fn follow_members(&self) {
         if !self.expects_others {
             return std::future::pending().await;
         }
@@ -41,6 +66,45 @@ impl Api {
         }
     }
 
+    async fn follow_electors(&self) {
+        let mut events = self.node.watch();
+        let mut has_elector_failed = false;
+        loop {
+            let members = self.node.members_with(|_, role| is_seat(role)).await;
+            let seated =
+                Vec::from_iter(members.iter().filter(|own| has_seat(own)).map(|own| own.id));
+            let electors = if seated.is_empty() {
+                Vec::new()
+            } else {
+                Box::pin(self.node.electors()).await
+            };
+            let seats = electors.iter().map(seats_of).max();
+            // A mesh may have no electors, and those that have left are gone for every node.
+            let is_in_minority =
+                seats.map_or(has_elector_failed, |seats| electors.len() <= seats / 2);
+            self.standing.send_if_modified(|standing| {
+                std::mem::replace(&mut standing.is_in_minority, is_in_minority) != is_in_minority
+            });
+            let is_silent = |elector: &ElectorInfo| elector.state == ElectorState::Silent;
+            let asks_again =
+                !seated.is_empty() && (is_in_minority || electors.iter().any(is_silent));
+            let change = next_change_of_seats(&mut events, &seated);
+            let event = if asks_again {
+                match timeout(ASK_AGAIN_AFTER, change).await {
+                    Ok(event) => event,
+                    Err(_) => continue,
+                }
+            } else {
+                change.await
+            };
+            match event {
+                Some(MeshEvent::Lagged(_) | MeshEvent::Renewed(_)) => {}
+                Some(event) => has_elector_failed = matches!(event, MeshEvent::Down(_)),
+                None => return,
+            }
+        }
+    }
+
     pub(crate) fn announce_stop(&self) {
         self.standing
             .send_if_modified(|standing| !std::mem::replace(&mut standing.is_stopping, true));
@@ -51,5 +115,42 @@ impl Api {
         members
             .iter()
             .all(|member| member.link == LinkState::Myself || member.daemon == Some(self.node.id()))
+    }
+}
+
+/// The next event after which other nodes than these may hold the seats.
+async fn next_change_of_seats(events: &mut MeshEvents, seated: &[NodeId]) -> Option<MeshEvent> {
+    loop {
+        let event = events.next().await?;
+        let is_change = match &event {
+            MeshEvent::Joined(member) | MeshEvent::Restarted(member) => {
+                has_seat(member) || seated.contains(&member.id)
+            }
+            MeshEvent::RoleTakenUp { role, .. } | MeshEvent::RoleDropped { role, .. } => {
+                is_seat(role)
+            }
+            MeshEvent::Left(node) | MeshEvent::Down(node) => seated.contains(node),
+            MeshEvent::Lagged(_) | MeshEvent::Renewed(_) => true,
+            _ => false,
+        };
+        if is_change {
+            return Some(event);
+        }
+    }
+}
+
+fn is_seat(role: &RoleName) -> bool {
+    role.as_str().starts_with(SEAT_ROLES)
+}
+
+fn has_seat(member: &MemberInfo) -> bool {
+    member.roles.iter().any(is_seat)
+}
+
+/// The size of an elector's group, or of the group that it waits for.
+fn seats_of(elector: &ElectorInfo) -> usize {
+    match elector.group.len() {
+        0 => usize::from(elector.seats),
+        seats => seats,
     }
 }

@@ -355,7 +355,7 @@ impl Caller<'_> {
             "protocol": PROTOCOL,
             "node": self.session.connection.api.node.id().to_hex(),
             "version": env!("CARGO_PKG_VERSION"),
-            "ready": !standing.is_cut_off,
+            "ready": standing.is_ready(),
             "stopping": standing.is_stopping,
         });
         if let Some(left) = self.token_time_left() {
