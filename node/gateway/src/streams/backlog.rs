@@ -74,6 +74,8 @@ struct Reader {
     unconfirmed: Option<u64>,
     /// The number of the first event that it may ask for again. It has said that it has handled the earlier ones.
     resumable: u64,
+    /// Whether its program's name is a client's default, such as `main.py`, which other programs may have too.
+    has_default_name: bool,
 }
 
 struct Absence {

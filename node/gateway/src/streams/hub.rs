@@ -364,6 +364,7 @@ impl Hub {
         let program = state
             .program_of(cursor.reader)
             .expect("a reader joins its program before it connects");
+        (program.backlog).set_default_name(cursor.reader, !reading.has_chosen_name);
         if let Some(calls) = program.calls.get_mut(&cursor.reader) {
             calls.exchange = reading.exchange.cloned();
             calls.has_chosen_name = reading.has_chosen_name && program.backlog.is_named();

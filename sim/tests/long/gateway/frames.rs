@@ -139,6 +139,26 @@ fn a_sibling_takes_over_at_once_what_a_lost_connection_has_not_confirmed() {
 }
 
 #[test]
+fn a_program_gets_what_it_has_missed_although_another_has_the_same_default_name() {
+    check(async |sim, _, connect| {
+        let hello = json!({ "program": "main.py" });
+        let [billing, mail] = [(); 2].map(|()| connect(hello.clone()));
+        let head = "GET /v1/roles/orders/messages?slow=wait";
+        let (_lost, _) = stream(&billing, head, 1 << 20, 1).await;
+        let (mut other, _) = stream(&mail, head, 1 << 20, 1).await;
+        drop(billing);
+        sim.sleep(secs(1)).await;
+        let _sent = mail.call("POST /v1/roles/orders/messages", "17");
+        let id = other.next().await.unwrap()["id"].clone();
+        let ack = format!("POST /v1/roles/orders/ack?upto={}", id.as_str().unwrap());
+        assert!(mail.call(&ack, "").response().await.status < 300);
+        let billing = connect(hello);
+        let (mut returned, _) = stream(&billing, head, 1 << 20, 1).await;
+        assert_eq!(payloads(&mut returned).await, ["17"]);
+    });
+}
+
+#[test]
 fn a_visitor_sends_within_its_names_and_its_rate_until_its_token_expires() {
     check(async |sim, nodes, connect| {
         let token =
@@ -226,6 +246,40 @@ fn a_client_hears_when_its_node_is_cut_off_is_back_or_stops() {
         says(true, false).await;
         client.begin_drain();
         says(true, true).await;
+    });
+}
+
+#[test]
+fn a_client_hears_when_its_node_has_company_but_no_majority_of_the_electors() {
+    Check::new().seeds(0..effort(1, 10)).run(async |sim| {
+        let mut nodes = Vec::new();
+        for seat in 1..=3 {
+            nodes.push(sim.builder().elector(seat, 3).start().await.unwrap());
+        }
+        nodes.extend(sim.start(2).await);
+        sim.meet(&nodes).await;
+        let connect =
+            |node| Connection::open(serve(&sim, &nodes, node), Transport::WebSocket, json!({}));
+        let connections = [1, 3].map(connect);
+        let say = async |ready: [bool; 2]| {
+            let is_ready =
+                |own: &Connection| own.hellos().pop().unwrap_or_default()["ready"] == true;
+            sim.until(secs(60), async || {
+                connections.each_ref().map(is_ready) == ready
+            })
+            .await;
+        };
+        say([true, true]).await;
+        // The small side has one elector, or none.
+        for (small, large) in [([0, 3], [1, 2, 4]), ([3, 4], [0, 1, 2])] {
+            sim.partition(small, large);
+            say([true, false]).await;
+            sim.sleep(secs(30)).await;
+            say([true, false]).await;
+            sim.heal();
+            say([true, true]).await;
+            sim.meet(&nodes).await;
+        }
     });
 }
 

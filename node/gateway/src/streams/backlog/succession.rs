@@ -35,6 +35,7 @@ impl Backlog {
             next,
             unconfirmed: confirms.then_some(next),
             resumable: 0,
+            has_default_name: false,
         };
         self.readers.insert(number, reader);
         let cursor = Cursor {
@@ -78,6 +79,13 @@ impl Backlog {
         }
     }
 
+    /// Says whether a reader's program has only a default name.
+    pub(crate) fn set_default_name(&mut self, reader: u64, is_default: bool) {
+        if let Some(reader) = self.readers.get_mut(&reader) {
+            reader.has_default_name = is_default;
+        }
+    }
+
     /// Gives a holder another filter for the events to come.
     pub(crate) fn select(&mut self, reader: u64, selection: &Selection) {
         self.log_mut(reader).selection.clone_from(selection);
@@ -111,8 +119,8 @@ impl Backlog {
         };
         let is_owed = self.readership.are_holders && !self.readers.keys().any(is_relieved_by);
         let reader = &self.readers[&number];
-        // Without names, the reader that goes on may belong to another program, so this one still needs a successor.
-        let is_vacant = reader.unconfirmed.is_some() && (is_owed || !self.readership.is_named);
+        let is_vacant =
+            reader.unconfirmed.is_some() && (is_owed || !self.knows_siblings_of(number));
         self.log_mut(reader.log).wake_reader(number);
         let absence = Absence {
             since: now,
@@ -296,12 +304,13 @@ impl Backlog {
         let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
         let owed = owed.map(|(other, _)| *other);
         for other in Vec::from_iter(owed.filter(|other| self.can_stand_in(number, *other))) {
+            let is_replaced = self.knows_siblings_of(other);
             let absence = self
                 .absences
                 .get_mut(&other)
                 .expect("the reader was listed from `absences`");
             absence.is_owed = false;
-            absence.is_vacant &= !self.readership.is_named;
+            absence.is_vacant &= !is_replaced;
             self.review(other);
         }
     }
@@ -332,6 +341,11 @@ impl Backlog {
                 self.review(number);
             }
         }
+    }
+
+    /// Whether the other readers surely belong to this one's program. If not, it needs a successor although one of them goes on.
+    fn knows_siblings_of(&self, reader: u64) -> bool {
+        self.readership.is_named && !self.readers[&reader].has_default_name
     }
 
     /// Whether a program has a multicast for one reader once another reader has it.
