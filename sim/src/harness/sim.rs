@@ -425,6 +425,18 @@ impl Sim {
         self.break_edges(None, narrow);
     }
 
+    /// Gives every path this latency instead of one that follows from the seed. Call it before any node starts.
+    ///
+    /// For tests that assert a delay; not part of the interface for programs.
+    #[doc(hidden)]
+    pub fn fix_latency(&self, latency: Duration) {
+        let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX / 4);
+        self.0.network.reshape(Shape {
+            latency_us: (us, us),
+            jitter_us: us,
+        });
+    }
+
     /// Mends this and nothing else.
     pub fn mend(&self, broken: Outage) {
         self.state().broken.retain(|rule| *rule != broken.0);

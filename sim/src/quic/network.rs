@@ -147,6 +147,11 @@ impl Network {
         self.state().ports.remove(&addr);
     }
 
+    /// Changes the shape of the paths that have not been used yet.
+    pub(crate) fn reshape(&self, shape: Shape) {
+        self.state().shape = shape;
+    }
+
     /// Puts a rule in force.
     pub(crate) fn impose(&self, id: RuleId, rule: Rule) {
         self.state().rules.insert(id, rule);

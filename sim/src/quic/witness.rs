@@ -193,6 +193,7 @@ impl ProcessWitness {
                 first,
                 batch,
                 ticket,
+                ..
             } => {
                 let upto = first.0 + u64::from(batch.count()) - 1;
                 let inbox = self.seen_in(inbox, *origin, *flow);

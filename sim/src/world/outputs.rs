@@ -205,6 +205,7 @@ impl World<'_> {
                 first,
                 batch,
                 ticket,
+                ..
             } => {
                 self.note_delivery_path(process, origin);
                 self.note_hop(process, origin, flow);

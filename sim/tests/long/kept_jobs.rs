@@ -65,14 +65,19 @@ enum End {
 
 #[test]
 fn running_jobs_outlive_their_leader_and_none_runs_twice() {
-    for (end, seats) in [
-        (End::Shutdown, 3),
-        (End::Crash, 3),
-        (End::Stall, 3),
-        (End::Shutdown, 1),
-        (End::Crash, 1),
+    for (end, seats, is_timed) in [
+        (End::Shutdown, 3, true),
+        (End::Shutdown, 3, false),
+        (End::Crash, 3, false),
+        (End::Stall, 3, false),
+        (End::Shutdown, 1, false),
+        (End::Crash, 1, false),
     ] {
         Check::new().seeds(0..effort(1, 32)).run(|sim| async move {
+            // On some seeds' networks, a send takes 200 ms even without a hand-over.
+            if is_timed {
+                sim.fix_latency(2 * MS);
+            }
             let mut nodes = start(&sim, seats).await;
             let client = nodes[seats].clone();
             let runs = Arc::new(Mutex::new(Vec::new()));
@@ -99,10 +104,7 @@ fn running_jobs_outlive_their_leader_and_none_runs_twice() {
             assert_eq!(long.unwrap().attempts, 1, "{end:?}");
             timeout(secs(10), next.result()).await.unwrap().unwrap();
             let (sent, pause) = sender.await.unwrap();
-            assert!(
-                (end, seats) != (End::Shutdown, 3) || pause <= 300 * MS,
-                "sends pause for {pause:?}"
-            );
+            assert!(!is_timed || pause <= 300 * MS, "sends pause for {pause:?}");
             sim.until(secs(30), async || runs.lock().unwrap().len() >= sent + 2)
                 .await;
             sim.sleep(secs(15)).await;
