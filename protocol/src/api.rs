@@ -314,6 +314,8 @@ pub enum Delivery {
         first: Seq,
         /// The messages.
         batch: Batch,
+        /// Whether the flow has causal order, so that the role's other causal messages must not overtake these.
+        is_causal: bool,
         /// To be handed back when the program has taken all of the messages.
         ticket: Ticket,
     },
@@ -351,6 +353,8 @@ pub enum Delivery {
         length: Option<u64>,
         /// The message's headers.
         headers: Headers,
+        /// Whether the flow has causal order, so that the role's other causal messages must not overtake this one.
+        is_causal: bool,
         /// To be handed back when the program has taken the announcement.
         ticket: Ticket,
     },

@@ -2,6 +2,7 @@
 
 mod buffers;
 pub(crate) mod fan_out;
+mod holes;
 mod observers;
 
 use std::collections::VecDeque;

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `register.rs` | taking up a role, which creates the inbox |
 //! | `subscription.rs` | whole messages for one of several tasks |
+//! | `gathering.rs` | large payloads for a program that wants whole messages |
 //! | `calls.rs` | the calls that the subscriptions of a role share |
 //! | `arrival.rs` | what the driver puts into an inbox |
 //! | `reader.rs` | what a shutdown has to know of the reading task |
@@ -16,6 +17,7 @@
 
 pub(crate) mod arrival;
 pub(crate) mod calls;
+mod gathering;
 pub(crate) mod message;
 pub(crate) mod reader;
 pub(crate) mod register;
@@ -45,6 +47,7 @@ use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
 use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
+use crate::messaging::inbox::gathering::Gathering;
 use crate::messaging::inbox::message::{Addressing, Message, Source};
 use crate::messaging::inbox::reader::{InUse, Reader};
 use crate::messaging::inbox::relaying::DeferredAck;
@@ -103,6 +106,8 @@ pub struct Inbox {
     current: Option<CurrentBatch>,
     /// The totally ordered batch that is being unpacked.
     ordered: Option<OrderedBatch>,
+    /// Only while a payload is gathered for [`Inbox::poll_whole`].
+    gathering: Option<Box<Gathering>>,
     /// The lease, if the node owns the role.
     lease: Option<Arc<dyn InboxLease>>,
     ended: bool,
@@ -177,6 +182,7 @@ impl Inbox {
             arrived,
             current: None,
             ordered: None,
+            gathering: None,
             lease: None,
             ended: false,
             defers_acks: false,
@@ -460,6 +466,16 @@ impl Inbox {
 
     #[inline]
     fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
+        self.poll_admitted(cx, |_, arrival| Some(arrival))
+    }
+
+    /// The next item among the arrivals that `admit` gives back.
+    #[inline]
+    fn poll_admitted(
+        &mut self,
+        cx: &mut Context<'_>,
+        admit: impl Fn(&mut Self, Arrival) -> Option<Arrival>,
+    ) -> Poll<Option<InboxItem>> {
         if let Some(closed) = self.check_lease() {
             return Poll::Ready(closed);
         }
@@ -482,6 +498,9 @@ impl Inbox {
                     return Poll::Pending;
                 };
                 self.ended = !has_more;
+                continue;
+            };
+            let Some(arrival) = admit(self, arrival) else {
                 continue;
             };
             self.matched = None;
@@ -511,18 +530,6 @@ impl Inbox {
         if self.shared.is_stopping() {
             // A closed node waits for nothing.
             let _ = self.shared.submit(Command::Review);
-        }
-    }
-
-    /// Keeps the large payloads behind the current one flowing while the current one is awaited, and wakes the task for further ones.
-    ///
-    /// Otherwise two holders that start with payloads of different senders would deadlock.
-    pub(crate) fn gather_ahead(&mut self, cx: &mut Context<'_>) {
-        self.take_arrivals(cx);
-        for arrival in &self.arrived {
-            if let Arrival::Large(announced) = arrival.content() {
-                announced.download.gather(&self.shared);
-            }
         }
     }
 
@@ -566,6 +573,7 @@ impl Inbox {
             return None;
         }
         self.ended = true;
+        self.gathering.iter().for_each(|own| own.report_skips());
         self.refuse_rest();
         Some(Some(InboxItem::Closed(ClosedReason::NotOwner)))
     }
@@ -602,6 +610,7 @@ impl Inbox {
                 first,
                 batch,
                 ticket,
+                ..
             }) => {
                 let addressing = Addressing::ToAll(flow);
                 let source = self.source(origin, addressing, first, batch.headers().cloned());
@@ -717,6 +726,7 @@ impl Inbox {
             large,
             length,
             headers,
+            is_causal,
             download,
             ticket,
         } = announced;
@@ -729,6 +739,7 @@ impl Inbox {
             seq: Some(seq),
             payload_flow: large,
             length,
+            is_causal,
             reader,
         }
     }
@@ -766,6 +777,8 @@ impl Stream for Inbox {
 
 impl Drop for Inbox {
     fn drop(&mut self) {
+        // The engine takes a skip only while it has the inbox.
+        self.gathering.iter().for_each(|own| own.report_skips());
         if self.held {
             // A closed node has given up every role already.
             let _ = self.release(None);
@@ -785,6 +798,9 @@ impl Inbox {
             if is_kept {
                 self.shared.consume(current.ticket);
             }
+        }
+        if let Some(mut gathering) = self.gathering.take() {
+            gathering.restore(&mut self.arrived);
         }
         let arrived = std::mem::take(&mut self.arrived);
         let queued = self.queue.close_and_drain();

@@ -93,6 +93,7 @@ pub struct LargeMessage {
     pub(crate) seq: Option<Seq>,
     pub(crate) payload_flow: FlowId,
     pub(crate) length: Option<u64>,
+    pub(crate) is_causal: bool,
     pub(crate) reader: PayloadReader,
 }
 
@@ -183,13 +184,21 @@ impl LargeMessage {
     }
 }
 
-/// For subscriptions.
+/// For programs that want whole messages.
 impl LargeMessage {
-    /// Gathers the payload until it has ended, or is skipped because it exceeds the limit. Its last chunk stays unacknowledged.
+    /// Gathers the payload until it has ended, or is skipped because it exceeds the limit.
+    ///
+    /// If the receipt counts this reader, the last chunk stays unacknowledged until the program has the message.
     pub(crate) fn poll_whole(&self, cx: &Context<'_>, bytes_max: u64) -> Poll<()> {
         let shared = self.source.shared();
         let skip = || self.skip_report().send();
-        (self.reader.download).poll_whole(shared, cx, self.length, bytes_max, skip)
+        let download = &self.reader.download;
+        let ended = download.poll_whole(shared, cx, self.length, bytes_max, skip);
+        if ended.is_pending() && !self.source.is_in_receipts {
+            // While the sender pauses, that chunk would occupy the buffer in which other senders' messages need room.
+            download.take_last_chunk(shared);
+        }
+        ended
     }
 
     /// Takes a payload that [`poll_whole`](Self::poll_whole) has gathered.
@@ -356,13 +365,13 @@ impl fmt::Debug for PayloadReader {
 }
 
 /// A large payload that is being collected in memory.
-pub(crate) struct PayloadBuffer {
+struct PayloadBuffer {
     reader: PayloadReader,
     gathered: BytesMut,
 }
 
 impl PayloadBuffer {
-    pub(crate) fn new(reader: PayloadReader, length: Option<u64>) -> Self {
+    fn new(reader: PayloadReader, length: Option<u64>) -> Self {
         // The length is only the sender's claim, so the allocation is capped.
         let capacity = length.unwrap_or(0).min(PREALLOCATED_BYTES_MAX);
         PayloadBuffer {
@@ -371,7 +380,7 @@ impl PayloadBuffer {
         }
     }
 
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, PayloadError>> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, PayloadError>> {
         while let Some(chunk) = ready!(self.reader.poll_chunk(cx)) {
             self.gathered.extend_from_slice(&chunk?);
         }
@@ -420,7 +429,7 @@ impl Download {
     }
 
     /// Keeps the payload flowing before it is read: from here on, all chunks but the last count as taken.
-    pub(crate) fn gather(&self, shared: &Shared) {
+    fn gather(&self, shared: &Shared) {
         let mut state = self.lock();
         if std::mem::replace(&mut state.gathers, true) {
             return;
@@ -430,6 +439,14 @@ impl Download {
         let tickets: Vec<Ticket> = chunks.filter_map(|(_, ticket)| ticket.take()).collect();
         drop(state);
         for ticket in tickets {
+            shared.consume(ticket);
+        }
+    }
+
+    /// Lets the last chunk that has arrived count as taken.
+    fn take_last_chunk(&self, shared: &Shared) {
+        let ticket = (self.lock().chunks.back_mut()).and_then(|(_, ticket)| ticket.take());
+        if let Some(ticket) = ticket {
             shared.consume(ticket);
         }
     }

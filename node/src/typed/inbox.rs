@@ -3,21 +3,20 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::{Epoch, NodeId, RoleName};
 use rolecast_protocol::{Gap, Headers, Lagged, Seq, Started};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::coop;
 
 use super::{DecodeError, Encoding};
 use crate::error::{ClosedReason, ReplyError};
 use crate::messaging::headers::header_getter;
-use crate::messaging::inbox::message::{Message, MessageId, Source};
-use crate::messaging::large::{LargeMessage, PayloadBuffer, PayloadError};
+use crate::messaging::inbox::message::{Message, MessageId};
+use crate::messaging::large::PayloadError;
 use crate::{Inbox, InboxItem};
 
 /// An item of a [`TypedInbox`].
@@ -219,8 +218,6 @@ impl Message {
 pub struct TypedInbox<T> {
     inbox: Inbox,
     encoding: Encoding,
-    /// The item that comes next, if it is large: whatever comes after it waits until it is whole.
-    large: Option<Large>,
     marker: PhantomData<fn() -> T>,
 }
 
@@ -231,7 +228,6 @@ impl Inbox {
         TypedInbox {
             inbox: self,
             encoding: Encoding::Postcard,
-            large: None,
             marker: PhantomData,
         }
     }
@@ -287,32 +283,26 @@ impl<T: DeserializeOwned> Stream for TypedInbox<T> {
     type Item = TypedItem<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<TypedItem<T>>> {
-        loop {
-            if let Some(large) = &mut self.large {
-                let Poll::Ready(gathered) = large.buffer.poll(cx) else {
-                    self.inbox.gather_ahead(cx);
-                    return Poll::Pending;
-                };
-                let large = self
-                    .large
-                    .take()
-                    .expect("the large message was polled above");
-                return Poll::Ready(Some(large.into_item(gathered, self.encoding)));
-            }
-            return Poll::Ready(match ready!(Pin::new(&mut self.inbox).poll_next(cx)) {
-                None => None,
-                Some(InboxItem::Message(message)) => Some(decoded(message, self.encoding)),
-                Some(InboxItem::Large(large)) => {
-                    self.large = Some(Large::new(large));
-                    continue;
+        // An inbox that always has a message would otherwise never yield to other tasks.
+        let budget = ready!(coop::poll_proceed(cx));
+        // The engine enforces the node's limit for large payloads.
+        let item = ready!(self.inbox.poll_whole(cx, u64::MAX));
+        budget.made_progress();
+        Poll::Ready(item.map(|item| match item {
+            InboxItem::Message(message) => decoded(message, self.encoding),
+            InboxItem::Large(large) => {
+                let origin = large.origin();
+                match large.into_whole() {
+                    Ok(message) => decoded(message, self.encoding),
+                    Err(error) => TypedItem::Incomplete { origin, error },
                 }
-                Some(InboxItem::Gap(gap)) => Some(TypedItem::Gap(gap)),
-                Some(InboxItem::Started(started)) => Some(TypedItem::Started(started)),
-                Some(InboxItem::Lagged(lagged)) => Some(TypedItem::Lagged(lagged)),
-                Some(InboxItem::Missed(positions)) => Some(TypedItem::Missed(positions)),
-                Some(InboxItem::Closed(reason)) => Some(TypedItem::Closed(reason)),
-            });
-        }
+            }
+            InboxItem::Gap(gap) => TypedItem::Gap(gap),
+            InboxItem::Started(started) => TypedItem::Started(started),
+            InboxItem::Lagged(lagged) => TypedItem::Lagged(lagged),
+            InboxItem::Missed(positions) => TypedItem::Missed(positions),
+            InboxItem::Closed(reason) => TypedItem::Closed(reason),
+        }))
     }
 }
 
@@ -320,46 +310,6 @@ fn decoded<T: DeserializeOwned>(message: Message, encoding: Encoding) -> TypedIt
     match encoding.decode(message.payload(), message.headers()) {
         Ok(value) => TypedItem::Message(TypedMessage::new(value, message, encoding)),
         Err(error) => TypedItem::Undecodable { message, error },
-    }
-}
-
-/// A large value that is still arriving.
-struct Large {
-    buffer: PayloadBuffer,
-    source: Arc<Source>,
-    seq: Option<Seq>,
-}
-
-impl Large {
-    fn new(large: LargeMessage) -> Self {
-        Large {
-            buffer: PayloadBuffer::new(large.reader, large.length),
-            source: large.source,
-            seq: large.seq,
-        }
-    }
-
-    fn into_item<T: DeserializeOwned>(
-        self,
-        gathered: Result<Bytes, PayloadError>,
-        encoding: Encoding,
-    ) -> TypedItem<T> {
-        let Large { source, seq, .. } = self;
-        match gathered {
-            Ok(payload) => decoded(
-                Message {
-                    payload,
-                    source,
-                    seq,
-                    responder: None,
-                },
-                encoding,
-            ),
-            Err(error) => TypedItem::Incomplete {
-                origin: source.origin().node,
-                error,
-            },
-        }
     }
 }
 

@@ -6,18 +6,17 @@
 //! From the first message that does not fit, the inbox gets none until it has read half of its buffer. Then it is told what it has missed.
 //! Of a `KeepLast` flow, the last message of each key is kept for it meanwhile, as the origin does for a node that lags.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use rolecast_membership::{NodeId, RoleName};
+use rolecast_membership::RoleName;
 
 use crate::api::mode::SlowMembers;
 use crate::api::{
     Delivery, Event, Gap, InboxId, LagReason, Lagged, LargeEnd, Seq, Started, Ticket, TicketKind,
 };
 use crate::context::fan_out::{cost_bytes, span_of, ticket_of};
+use crate::context::holes::{Hole, Holes};
 use crate::context::{Context, Notice};
-use crate::flow::kept::KeptLast;
 use crate::wire::FlowKey;
 use crate::wire::digest::Span;
 
@@ -30,9 +29,7 @@ struct Buffer {
     /// What the inbox has got for its buffer, and not taken.
     bytes: usize,
     bytes_max: usize,
-    holes: BTreeMap<FlowKey, Hole>,
-    /// The origins of the flows for which `holes` had no room.
-    unlisted: BTreeSet<NodeId>,
+    holes: Holes,
     /// The large payloads that were cut short for it, and have not ended yet.
     cut: BTreeSet<FlowKey>,
     /// The one large payload that may exceed `bytes_max`, because the buffer had room when it came.
@@ -52,15 +49,6 @@ enum Cause {
     },
 }
 
-/// The messages of one flow that an inbox has not got.
-#[derive(Debug)]
-struct Hole {
-    role: RoleName,
-    messages: Span,
-    reason: LagReason,
-    kept: KeptLast,
-}
-
 /// The flow that a delivery belongs to.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
@@ -75,8 +63,7 @@ impl Buffer {
             cause,
             bytes: 0,
             bytes_max,
-            holes: BTreeMap::new(),
-            unlisted: BTreeSet::new(),
+            holes: Holes::default(),
             cut: BTreeSet::new(),
             admitted: None,
         }
@@ -98,9 +85,10 @@ impl Buffer {
     }
 
     fn leave_out(&mut self, source: Source<'_>, part: &Delivery, kept_bytes_max: usize) {
+        let Source { key, role, slow } = source;
         let (messages, reason) = match *part {
-            Delivery::Messages { .. } if source.slow == SlowMembers::KeepLast => {
-                (span_of(part), LagReason::Superseded)
+            Delivery::Messages { ref batch, .. } if slow == SlowMembers::KeepLast => {
+                return (self.holes).keep(key, role, span_of(part), batch, kept_bytes_max);
             }
             Delivery::Messages { .. } | Delivery::Large { .. } => {
                 (span_of(part), LagReason::Evicted)
@@ -112,28 +100,7 @@ impl Buffer {
             // The report of a hole says where the flow continues.
             _ => return,
         };
-        let has_room = self.holes.len() < HOLES_MAX;
-        let hole = match self.holes.entry(source.key) {
-            Entry::Occupied(hole) => hole.into_mut(),
-            Entry::Vacant(hole) if has_room => hole.insert(Hole {
-                role: source.role.clone(),
-                messages,
-                reason,
-                kept: KeptLast::default(),
-            }),
-            Entry::Vacant(_) => {
-                self.unlisted.insert(source.key.origin);
-                return;
-            }
-        };
-        hole.messages.first = hole.messages.first.min(messages.first);
-        hole.messages.last = hole.messages.last.max(messages.last);
-        // A hole has one reason, and `Superseded` would hide that some of its messages are really lost.
-        if reason == LagReason::Evicted {
-            hole.reason = reason;
-        } else if let Delivery::Messages { batch, .. } = part {
-            hole.kept.keep(messages.first, batch, kept_bytes_max);
-        }
+        self.holes.add(key, role, messages, reason);
     }
 }
 
@@ -234,7 +201,7 @@ impl Context {
                 part
             }
             // While a hole is unreported, even a part that fits is left out, or it would overtake the report.
-            _ if fits && buffer.holes.is_empty() => part,
+            _ if fits && buffer.holes.by_flow.is_empty() => part,
             Delivery::Messages { ref batch, .. } if batch.has_requests() => return false,
             _ => {
                 buffer.leave_out(source, &part, self.limits.session_bytes_max);
@@ -264,10 +231,10 @@ impl Context {
         buffer.bytes = buffer.bytes.saturating_sub(bytes);
         if buffer.bytes <= buffer.bytes_max / 2 {
             let holes = std::mem::take(&mut buffer.holes);
-            for origin in std::mem::take(&mut buffer.unlisted) {
+            for origin in holes.unlisted {
                 self.event(Event::PassedOver { inbox, origin });
             }
-            for (key, hole) in holes {
+            for (key, hole) in holes.by_flow {
                 self.report_hole(inbox, key, &hole);
             }
         }
@@ -330,6 +297,7 @@ impl Context {
                 flow,
                 first: Seq(run.first),
                 batch: run.batch,
+                is_causal: false,
                 ticket: Ticket { kind },
             };
             self.deliver_part(inbox, &hole.role, messages);
@@ -353,6 +321,3 @@ impl Context {
 fn span(Seq(first): Seq, Seq(last): Seq) -> Span {
     Span { first, last }
 }
-
-/// The most flows whose holes one inbox lists. Of further ones, it is only told the origins.
-const HOLES_MAX: usize = 4_096;

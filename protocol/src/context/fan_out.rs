@@ -471,6 +471,7 @@ impl Context {
             Delivery::Messages {
                 first,
                 batch,
+                is_causal,
                 ticket,
                 ..
             } if !inbox.filter.is_empty() => {
@@ -480,6 +481,7 @@ impl Context {
                     flow: key.flow,
                     first: Seq(first.0 + offset),
                     batch,
+                    is_causal: *is_causal,
                     ticket: *ticket,
                 }));
             }
@@ -525,6 +527,7 @@ impl Context {
     /// Stops waiting for an inbox that was dropped.
     pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
         self.buffers.remove(inbox);
+        self.copies.forget_inbox(inbox);
         self.fan_out.starts.retain(|(_, own), _| *own != inbox);
         for untaken in self.fan_out.untaken.values_mut().flatten() {
             untaken.take(inbox, usize::MAX);

@@ -36,6 +36,14 @@ impl Copies {
     pub(super) fn len(&self) -> usize {
         self.payloads.len()
     }
+
+    /// Forgets the payloads that only this inbox was getting. Their origins send no end to a node without observers.
+    pub(super) fn forget_inbox(&mut self, inbox: InboxId) {
+        self.payloads.retain(|_, payload| {
+            payload.inboxes.retain(|own| *own != inbox);
+            !payload.inboxes.is_empty()
+        });
+    }
 }
 
 /// Replaced when the delivery enters a buffer.
@@ -127,6 +135,7 @@ impl Context {
                     large,
                     length,
                     headers: batch.headers_of(0),
+                    is_causal: false,
                     ticket,
                 };
                 self.begin_copied(role, key, &announcement);
@@ -151,6 +160,7 @@ impl Context {
                     flow,
                     first: Seq(first),
                     batch,
+                    is_causal: false,
                     ticket,
                 };
                 self.deliver_copy(&self.group.own_observers(role), role, key, &messages);
@@ -172,6 +182,9 @@ impl Context {
         }
         let mut inboxes = self.group.own_observers(role);
         inboxes.retain(|inbox| self.group.inboxes[inbox].filter.accepts(headers));
+        if inboxes.is_empty() {
+            return;
+        }
         for &inbox in &inboxes {
             self.deliver_buffered(inbox, source(key, role), announcement.clone());
         }

@@ -88,6 +88,17 @@ impl KeptLast {
         }
     }
 
+    /// Drops the messages whose keys are not wanted.
+    pub(crate) fn retain(&mut self, mut is_wanted: impl FnMut(&Bytes) -> bool) {
+        self.by_key.retain(|key, seq| {
+            let is_wanted = is_wanted(key);
+            if !is_wanted && let Some(message) = self.messages.remove(seq) {
+                self.bytes -= message.cost_bytes();
+            }
+            is_wanted
+        });
+    }
+
     /// Drops the messages up to `upto`, which no member needs.
     pub(crate) fn forget_upto(&mut self, upto: u64) {
         while self

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
+use crate::api::mode::Order;
 use crate::api::{Delivery, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::Context;
@@ -45,6 +46,7 @@ impl Receiver {
                         },
                     };
                     let announced = batch.as_note().copied();
+                    let is_causal = flow.mode.order == Order::Causal;
                     let flow = key.flow;
                     let first = Seq(first);
                     let delivery = match batch.as_note() {
@@ -58,6 +60,7 @@ impl Receiver {
                             large,
                             length,
                             headers: batch.headers_of(0),
+                            is_causal,
                             ticket,
                         },
                         _ => Delivery::Messages {
@@ -65,6 +68,7 @@ impl Receiver {
                             flow,
                             first,
                             batch,
+                            is_causal,
                             ticket,
                         },
                     };

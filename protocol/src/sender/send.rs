@@ -3,7 +3,7 @@
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::MulticastError;
-use crate::api::mode::{Mode, SlowMembers};
+use crate::api::mode::{Mode, Order, SlowMembers};
 use crate::api::{Accepted, Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::{Context, Notice};
@@ -338,6 +338,7 @@ impl Sender {
             .flows
             .get_mut(&id)
             .expect("the flow was looked up above, and nothing has closed it");
+        let is_causal = flow.mode.order == Order::Causal;
         flow.delivered_own = last;
         if let (Some(&Note::End { .. }), Some(large)) = (batch.as_note(), &mut flow.large) {
             large.ended_locally = true;
@@ -363,6 +364,7 @@ impl Sender {
                 large: flow,
                 length,
                 headers: batch.headers_of(0),
+                is_causal,
                 ticket,
             },
             Some(&Note::End { complete }) => Delivery::LargeEnd {
@@ -385,6 +387,7 @@ impl Sender {
                 flow: id,
                 first: Seq(first),
                 batch,
+                is_causal,
                 ticket,
             },
         };

@@ -68,6 +68,21 @@ fn programs_with_many_tasks_get_what_they_are_promised() {
     });
 }
 
+#[test]
+fn senders_that_leave_their_payloads_unfinished_hold_up_no_other() {
+    let check = Check::new().seeds(0..effort(2, 100)).within(secs(900));
+    check.run(|sim| async move {
+        let run = Run::start(sim, true).await;
+        for (place, (node, process)) in run.running.iter().enumerate() {
+            run.program(place, node, *process).abandon_uploads();
+        }
+        run.sim.sleep(secs(4)).await;
+        run.come_to_rest().await;
+        model::check(&run.history.lock());
+        run.assert_nothing_is_left().await;
+    });
+}
+
 fn limited(builder: NodeBuilder) -> NodeBuilder {
     builder.limits(Limits {
         flow_window_bytes: WINDOW_BYTES,
@@ -105,16 +120,19 @@ impl Run {
 
     fn launch(&self, place: usize, node: &Node) -> usize {
         let process = self.history.begin_process(node.id(), place == OBSERVER);
-        let program = Program {
+        self.program(place, node, process).start();
+        process
+    }
+
+    fn program(&self, place: usize, node: &Node, process: usize) -> Program {
+        Program {
             sim: self.sim.clone(),
             node: node.clone(),
             place,
             process,
             history: Arc::clone(&self.history),
             phase: Arc::clone(&self.phase),
-        };
-        program.start();
-        process
+        }
     }
 
     async fn stall_the_observer(&self) {

@@ -1,12 +1,17 @@
 //! The subscriptions and locks of a node's tasks, while they come and go or the node is cut off.
 
+use std::collections::BTreeMap;
 use std::future::IntoFuture as _;
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use rolecast::{InboxItem, Loss, LostReason, MeshEvent, SlowReceivers};
+use rolecast::{
+    Bytes, Channel, InboxItem, Loss, LostReason, MeshEvent, Order, SlowReceivers, Subscription,
+};
 use rolecast_sim::{Check, millis, secs};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::check;
@@ -340,5 +345,101 @@ fn a_request_does_not_wait_for_subscriptions_that_have_stopped_asking() {
         tokio::spawn(async move { asking.next().await.unwrap().unwrap().reply("17").await });
         let reply = nodes[0].channel("price").request("shoes").await.unwrap();
         assert_eq!(reply.payload, "17");
+    });
+}
+
+/// Begins a large multicast, which goes on when the returned sender is dropped.
+fn paused_upload(channel: Channel) -> oneshot::Sender<()> {
+    let (resume, resumed) = oneshot::channel();
+    let part = || Ok::<_, io::Error>(Bytes::from(vec![0; 100_000]));
+    let rest = stream::once(resumed).map(move |_| part());
+    let source = stream::iter([part()]).chain(rest);
+    tokio::spawn(async move { channel.multicast_stream(source).await.map(drop) });
+    resume
+}
+
+/// The lengths of the messages that come without a pause of ten seconds.
+async fn lengths(subscription: &mut Subscription) -> Vec<usize> {
+    let mut lengths = Vec::new();
+    while let Ok(item) = timeout(secs(10), subscription.next()).await {
+        lengths.push(item.unwrap().unwrap().payload().len());
+    }
+    lengths
+}
+
+#[test]
+fn a_paused_upload_holds_back_only_what_has_to_follow_it() {
+    Check::new().seeds(0..2).run(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        for (order, passing, following) in [
+            (Order::Fifo, &[2, 3, 4][..], &[200_000, 1][..]),
+            (Order::Causal, &[2], &[200_000, 1, 3, 4]),
+        ] {
+            let mut rooms = nodes[0].subscribe("room:*").await.unwrap();
+            rooms.announced().await.unwrap();
+            let room = |node: usize, name| nodes[node].channel(name).order(order);
+            let resume = paused_upload(room(1, "room:a"));
+            sim.sleep(secs(2)).await;
+            let fifo = nodes[2].channel("room:a");
+            let channels = [
+                room(1, "room:a"),
+                room(1, "room:b"),
+                room(2, "room:a"),
+                fifo,
+            ];
+            for (bytes, channel) in (1..).zip(channels) {
+                channel.multicast(vec![0; bytes]).await.unwrap();
+                sim.sleep(secs(2)).await;
+            }
+            assert_eq!(lengths(&mut rooms).await, passing);
+            drop(resume);
+            assert_eq!(lengths(&mut rooms).await, following);
+        }
+    });
+}
+
+#[test]
+fn a_paused_upload_leaves_a_small_buffer_and_a_typed_inbox_to_other_senders() {
+    Check::new().seeds(0..2).run(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut typed = nodes[1].register("room").await.unwrap().of::<u8>();
+        let skipping = nodes[0].subscribe("room").skip_when_behind(10_000);
+        let mut skipping = skipping.await.unwrap();
+        sim.sleep(secs(5)).await;
+        let _resume = paused_upload(nodes[1].channel("room"));
+        assert_eq!(lengths(&mut skipping).await, [0; 0]);
+        nodes[2].channel("room").multicast(vec![7]).await.unwrap();
+        assert_eq!(lengths(&mut skipping).await, [1]);
+        let item = timeout(secs(10), typed.next()).await.unwrap().unwrap();
+        assert_eq!(item.into_message().unwrap().value, 7);
+    });
+}
+
+#[test]
+fn a_skipping_subscription_gets_the_last_values_of_flows_that_have_ended() {
+    const ROLES: usize = 2_500;
+    Check::new().seeds(0..1).run(|sim| async move {
+        let nodes = sim.start(2).await;
+        let prices = nodes[1].subscribe("price:*").skip_when_behind(10_000);
+        let mut prices = prices.await.unwrap();
+        prices.announced().await.unwrap();
+        for round in 0..2 {
+            for first in (0..ROLES).step_by(250) {
+                let sends = (first..first + 250).map(|number| {
+                    let channel = nodes[0].channel(format!("price:{number}"));
+                    let channel = channel.slow_receivers(SlowReceivers::KeepLast);
+                    async move { channel.publish(vec![round]).await.unwrap().acked().await }
+                });
+                join_all(sends).await;
+            }
+        }
+        let mut last = BTreeMap::new();
+        while let Ok(item) = timeout(secs(5), prices.next()).await {
+            let message = item.unwrap().into_iter();
+            last.extend(message.map(|own| (own.role().clone(), own.payload()[0])));
+        }
+        assert_eq!(last.values().filter(|round| **round == 1).count(), ROLES);
     });
 }

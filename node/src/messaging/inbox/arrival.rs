@@ -75,6 +75,7 @@ pub(crate) struct Announced {
     pub(crate) large: FlowId,
     pub(crate) length: Option<u64>,
     pub(crate) headers: Headers,
+    pub(crate) is_causal: bool,
     pub(crate) download: Arc<Download>,
     pub(crate) ticket: Ticket,
 }

@@ -19,7 +19,7 @@ pub(crate) struct Reader {
     in_use: AtomicUsize,
     /// The longest large payload that the driver may gather before a subscription asks for it; 0 while it has one.
     gathers_bytes: AtomicU64,
-    /// Whether its next message is a large payload that has not arrived in full.
+    /// Whether it is gathering a large payload, for which other messages may be waiting.
     awaits_payload: AtomicBool,
 }
 

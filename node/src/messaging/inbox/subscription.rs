@@ -102,6 +102,7 @@ impl StartSubscription<'_> {
     ///
     /// Use it where one reader must not slow down the others, such as the task of a browser's connection.
     /// Receipts say nothing about this subscription. Of a channel with [`KeepLast`](crate::SlowReceivers::KeepLast), it gets the last message of each key.
+    /// Beyond 20,000 roles or 96 MiB of those, the oldest may be lost, which [`Loss::PassedOver`] reports.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -178,7 +179,6 @@ impl<'a> IntoFuture for StartSubscription<'a> {
             Ok(Subscription {
                 inbox,
                 bytes_max: self.bytes_max,
-                large: None,
                 calls_in_a_row: 0,
             })
         })
@@ -194,8 +194,6 @@ impl<'a> IntoFuture for StartSubscription<'a> {
 pub struct Subscription {
     inbox: Inbox,
     bytes_max: usize,
-    /// The next multicast, while its payload arrives.
-    large: Option<LargeMessage>,
     /// Calls and multicasts take turns.
     calls_in_a_row: u8,
 }
@@ -351,19 +349,12 @@ impl Subscription {
 
     fn poll_multicast(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         loop {
-            if self.large.is_some() {
-                return self.poll_large(cx).map(Some);
-            }
-            let loss = match ready!(self.inbox.poll_item(cx)) {
+            let loss = match ready!(self.inbox.poll_whole(cx, self.bytes_max as u64)) {
                 None | Some(InboxItem::Closed(_)) => return Poll::Ready(None),
                 Some(InboxItem::Message(message)) => {
                     return Poll::Ready(Some(self.check_length(message)));
                 }
-                Some(InboxItem::Large(large)) => {
-                    self.inbox.deferred = None;
-                    self.large = Some(large);
-                    continue;
-                }
+                Some(InboxItem::Large(large)) => return Poll::Ready(Some(self.take_whole(large))),
                 Some(InboxItem::Started(_)) => continue,
                 Some(InboxItem::Gap(gap)) => match self.inbox.passed_over_by.take() {
                     Some(origin) => Loss::PassedOver { origin },
@@ -415,37 +406,11 @@ impl Subscription {
         Loss::Payload { origin, error }
     }
 
-    /// Gathers the next payload and those behind it. Otherwise two holders that begin with different ones would wait for each other.
-    fn poll_large(&mut self, cx: &mut Context<'_>) -> Poll<Item> {
-        let bytes_max = self.bytes_max as u64;
-        let large = self
-            .large
-            .as_ref()
-            .expect("`poll_large` runs only with a large message");
-        let is_pending = large.poll_whole(cx, bytes_max).is_pending();
-        self.inbox.reader.set_awaits_payload(is_pending);
-        if is_pending {
-            self.inbox.take_arrivals(cx);
-            for arrival in &self.inbox.arrived {
-                if let Arrival::Large(later) = arrival.content() {
-                    // Its result is taken in its turn.
-                    let _ = later.poll_whole(
-                        &self.inbox.shared,
-                        cx,
-                        bytes_max,
-                        self.inbox.is_in_receipts,
-                    );
-                }
-            }
-            return Poll::Pending;
-        }
-        let large = self
-            .large
-            .take()
-            .expect("`poll_large` runs only with a large message");
+    #[inline(never)]
+    fn take_whole(&self, large: LargeMessage) -> Item {
         self.inbox.reader.gather_next(self.bytes_max);
         let origin = large.origin();
-        Poll::Ready(large.into_whole().map_err(|error| self.lose(origin, error)))
+        large.into_whole().map_err(|error| self.lose(origin, error))
     }
 }
 
@@ -454,15 +419,6 @@ impl Stream for Subscription {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll_fairly(cx)
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        // The reader would acknowledge what has arrived.
-        if let Some(large) = &self.large {
-            large.skip_report().send();
-        }
     }
 }
 

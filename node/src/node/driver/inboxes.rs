@@ -125,6 +125,7 @@ impl Driver {
                 large,
                 length,
                 headers,
+                is_causal,
                 ticket,
             } => {
                 self.counters.messages_delivered.increment(1);
@@ -136,6 +137,7 @@ impl Driver {
                     large,
                     length,
                     headers,
+                    is_causal,
                     download,
                     ticket,
                 };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rolecast::{NotSent, Refusal, SendError};
+use rolecast::{NotSent, Outcome, Refusal, SendError};
 use rolecast_sim::{millis, secs};
 
 use super::history::{Execution, Kind, Log, Multicast, Room, Step, Subscription};
@@ -18,6 +18,7 @@ pub(crate) fn check(log: &Log) {
         }
     }
     receipts_count_each_holder_once(log);
+    complete_receipts_have_a_holder(log);
     calls_begin_at_most_once(log);
     the_calls_of_a_key_do_not_overlap(log);
     observers_change_nothing(log);
@@ -101,6 +102,26 @@ fn receipts_count_each_holder_once(log: &Log) {
             && BTreeSet::from_iter(&named).len() == *holders
             && outcome.acknowledged == outcome.acknowledged_by.len();
         assert!(is_exact, "a receipt miscounts its holders: {multicast:?}");
+    }
+}
+
+/// Invariant 1. A multicast that has succeeded had a holder, so its receipt cannot be complete without one.
+fn complete_receipts_have_a_holder(log: &Log) {
+    // Receipts cannot tell this once their sender has published to observers alone.
+    let is_unheard = |multicast: &&Multicast| {
+        multicast.is_published
+            && (multicast.outcome.as_ref()).is_none_or(|(_, holders, _)| *holders == 0)
+    };
+    let unheard = log.multicasts.iter().filter(is_unheard);
+    let exempt = BTreeSet::from_iter(unheard.map(|multicast| (multicast.process, multicast.room)));
+    for multicast in &log.multicasts {
+        let is_empty =
+            |(outcome, ..): &(Outcome, _, _)| outcome.is_complete() && outcome.acknowledged == 0;
+        assert!(
+            exempt.contains(&(multicast.process, multicast.room))
+                || !multicast.outcome.as_ref().is_some_and(is_empty),
+            "a receipt is complete for nobody: {multicast:?}"
+        );
     }
 }
 

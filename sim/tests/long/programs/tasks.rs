@@ -1,12 +1,14 @@
 //! The tasks of one program.
 
 use std::future::IntoFuture as _;
+use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use rolecast::{Channel, Node, SlowReceivers};
+use futures_util::{StreamExt as _, stream};
+use rolecast::{Bytes, Channel, Node, SlowReceivers};
 use rolecast_sim::{Sim, millis, secs};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -70,6 +72,8 @@ struct Unfinished(Arc<History>);
 const HELD_ROOMS: [Room; 3] = [Room::Waits, Room::Evicts, Room::KeepsLast];
 /// How many rounds a task that sends has, which bounds the cost of a long partition.
 const ROUNDS: usize = 8;
+/// Several windows, so that the send has to wait for its holders.
+const FORGOTTEN_BYTES: usize = 8 * WINDOW_BYTES;
 
 impl Program {
     pub(crate) fn start(self) {
@@ -114,6 +118,34 @@ impl Program {
         for _ in 0..3 {
             self.spawn(Program::take_locks);
         }
+    }
+
+    /// Begins large multicasts that the program does not finish before the run is over.
+    pub(crate) fn abandon_uploads(self) {
+        if self.place == OBSERVER {
+            // Its own later messages would have to wait, and it sends none.
+            self.spawn(Program::pause_upload);
+        } else {
+            self.spawn(Program::forget_upload);
+        }
+    }
+
+    async fn pause_upload(self) -> Option<()> {
+        self.pause_up_to(secs(2)).await;
+        let beginning = Ok::<_, io::Error>(Bytes::from(vec![0; 3 * WHOLE_BYTES_MAX]));
+        let source = stream::iter([beginning]).chain(stream::pending());
+        let channel = self.node.channel(name_of(Room::Waits));
+        let _ = channel.multicast_stream(source).published().await;
+        None
+    }
+
+    /// Stops polling a send without dropping it, as `buffered` does while the loop's body runs.
+    async fn forget_upload(self) -> Option<()> {
+        self.pause_up_to(secs(2)).await;
+        let channel = self.node.channel(name_of(Room::Waits));
+        let mut send = pin!(self.multicast_of(&channel, Room::Waits, Some(FORGOTTEN_BYTES)));
+        let _ = timeout(millis(1), &mut send).await;
+        std::future::pending().await
     }
 
     fn spawn<Task>(&self, task: impl FnOnce(Program) -> Task)
@@ -264,6 +296,15 @@ impl Program {
     }
 
     async fn multicast(&self, channel: &Channel, room: Room) -> Option<(usize, rolecast::Receipt)> {
+        self.multicast_of(channel, room, None).await
+    }
+
+    async fn multicast_of(
+        &self,
+        channel: &Channel,
+        room: Room,
+        bytes: Option<usize>,
+    ) -> Option<(usize, rolecast::Receipt)> {
         let key = self.sim.below(4);
         let is_published = self.sim.below(3) > 0;
         let index = {
@@ -280,11 +321,11 @@ impl Program {
             };
             append(&mut log.multicasts, entry)
         };
-        let bytes = match self.sim.below(20) {
+        let bytes = bytes.unwrap_or_else(|| match self.sim.below(20) {
             0 if room != Room::KeepsLast => 3 * WHOLE_BYTES_MAX,
             0..10 => WHOLE_BYTES_MAX,
             _ => 8,
-        };
+        });
         let payload = payload_of(index, bytes);
         let send = if is_published {
             channel.publish(payload)
@@ -524,7 +565,7 @@ fn payload_of(index: usize, bytes: usize) -> Vec<u8> {
 /// Also checks that the payload is whole.
 fn index_in(payload: &[u8]) -> usize {
     let index = u64::from_le_bytes(payload[..8].try_into().unwrap()) as usize;
-    assert!([8, WHOLE_BYTES_MAX, 3 * WHOLE_BYTES_MAX].contains(&payload.len()));
+    assert!([8, WHOLE_BYTES_MAX, 3 * WHOLE_BYTES_MAX, FORGOTTEN_BYTES].contains(&payload.len()));
     assert_eq!(payload, payload_of(index, payload.len()));
     index
 }
