@@ -142,13 +142,18 @@ fn a_keeper_that_remains_alone_first_repairs_damage_that_nobody_has_read() {
 
 #[test]
 fn removed_keepers_return_when_all_members_ask_for_their_seats() {
-    let mut cluster = filled(3, 1);
-    cluster.resize_to(1);
-    cluster.run_for(15_000);
-    assert_eq!(cluster.participation(2), Some(Participation::Retired));
-    cluster.resize_to(3);
-    cluster.kill(0);
-    assert_eq!(cluster.payloads("a"), PAYLOADS);
+    sweep(4, |seed| {
+        let mut cluster = filled(3, seed);
+        cluster.resize_to(1);
+        cluster.run_for(15_000);
+        assert_eq!(cluster.participation(2), Some(Participation::Retired));
+        cluster.resize_to(3);
+        cluster.kill(0);
+        // Both may campaign at once, and the first winner then yields to the other, which a client follows by itself.
+        cluster.await_leader();
+        cluster.run_for(100);
+        assert_eq!(cluster.payloads("a"), PAYLOADS);
+    });
 }
 
 #[test]
