@@ -58,6 +58,12 @@ def call(url: str, line: str, body: bytes = b"", status: int = 200) -> Any:
         return json.loads(body_of(request(stack, url, line, body), status))
 
 
+def readers(url: str) -> int:
+    with ExitStack() as stack:
+        lines = body_of(request(stack, url, "GET metrics")).decode().splitlines()
+    return sum(int(line.split()[-1]) for line in lines if line.startswith("rolecast_http_readers"))
+
+
 def longest_task(browser: Browser) -> str:
     """The longest task since the last call. The browser reports only those of 50 ms or more."""
     longest = browser.run("return Math.max(0, ...tasks.splice(0))")
@@ -142,19 +148,18 @@ def check_flood(browser: Browser, url: str) -> None:
     browser.click("#tail-start")
     browser.shows("#tail-state", "Watching")
     for number, mebibytes in enumerate([7, 16] * 3, 1):
-        call(url, send, b"\xff" * (mebibytes << 20))
+        call(url, f"{send}?if_nobody=drop", b"\xff" * (mebibytes << 20))
         browser.shows("#tail-count", f"{number} message")
     passed(f"binary payloads of 7 and 16 MiB: {longest_task(browser)}")
 
+    expect("the readers", readers(url), 1)
     browser.run(
         "setTimeout(() => { for (const end = Date.now() + 5000; Date.now() < end; ); }, 200)"
     )
     for _ in range(20):
         call(url, f"{send}?if_nobody=drop", b"\xff" * (7 << 20))
     browser.shows("#tail-state", "messages arrive faster than this tab can read")
-    eventually(
-        lambda: call(url, "GET v1/roles/flood")["subscribers"], "the subscribers", until=[].__eq__
-    )
+    eventually(lambda: readers(url) == 0, "the node has no reader")
     passed("a tab that has fallen behind stops watching")
 
 

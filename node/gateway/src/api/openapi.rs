@@ -209,7 +209,8 @@ fn schema(kind: Kind) -> Value {
         Kind::Conditions => list(Kind::Pattern("^[^=]+=")),
         Kind::Texts => list(Kind::Text),
         Kind::Ticket => {
-            json!({ "anyOf": [schema(Kind::NUMBER), schema(Kind::Pattern("^[^*]+@[0-9]{1,18}$"))] })
+            let kept = Kind::Pattern(r"^[^\s\u0000-\u001f\u007f-\u009f*]{1,108}@[0-9]{1,18}$");
+            json!({ "anyOf": [schema(Kind::NUMBER), schema(kept)] })
         }
     }
 }
