@@ -134,6 +134,42 @@ fn a_store_of_version_2_opens_whole() {
     }
 }
 
+#[test]
+fn a_store_of_version_3_opens_whole() {
+    // The same was done before the last checkpoint and after it: a schedule was set, and of four messages one was rejected, one done and one begun.
+    for name in ["checkpointed", "logged"] {
+        let mut cluster = Cluster::new(1, BYTES_MAX, 1);
+        cluster.run_for(1_000);
+        cluster.replace_disk(0, stored(3));
+        cluster.await_members(1);
+        assert_eq!(cluster.payloads(name), ["rejected", "running", "waiting"]);
+        let Reply::Dead(dead) = cluster.ask(Query::Dead(role(name), 0)) else {
+            panic!("the dead letters are not found");
+        };
+        assert_eq!(dead.items[0].reason, "no stock");
+        let repeat = Message::new(
+            &Properties {
+                id: "done",
+                ..PLAIN
+            },
+            b"",
+        );
+        let duplicate = Reply::Stored(vec![Stored::Duplicate(2)]);
+        assert_eq!(cluster.try_store(name, &[repeat]), duplicate);
+
+        // The attempt that has begun keeps its lease, and then comes again with the next number.
+        let id = consumer(name, "default");
+        for expected in [(4, 1), (3, 2)] {
+            let attempt = cluster.take_beside(&id, 1, 1)[0].attempt;
+            assert_eq!((attempt.position, attempt.number), expected);
+        }
+
+        cluster.rest_for(3_600_000);
+        cluster.run_for(2_000);
+        assert_eq!(cluster.payloads(&format!("{name}-times")), ["first"]);
+    }
+}
+
 /// The command of that release wrote this store, and was killed while a worker ran the first job of each of two groups.
 #[test]
 fn a_store_of_release_0_1_3_opens_whole() {
