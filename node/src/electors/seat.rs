@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use rolecast_protocol::Limits;
-use rolecast_quorum::{ElectorConfig, Query, SEATS_MAX};
+use rolecast_quorum::{ElectorConfig, Query, SEATS_MAX, Status};
 use tokio::time::{sleep, timeout};
 
 use super::agent::ask;
 use super::local::Seating;
+use super::queries::statuses;
 use super::size::{self, Size};
 use super::voting::{ElectorTask, End};
 use super::{Store, elector_role};
@@ -27,6 +28,9 @@ const HEARD_WITHIN: Duration = Duration::from_millis(500);
 
 /// A living elector answers within this time.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
+
+/// More than an elector takes to leave its seat, and the others to notice that.
+const TURN_TO_LEAVE: Duration = Duration::from_secs(1);
 
 /// Fits the uncommitted tail of the log and the entries kept for a voter that lags a little, with a margin.
 const PACKET_BYTES_MAX: usize = 12 << 20;
@@ -131,7 +135,7 @@ async fn vote(core: Core, seat: u8, mut store: Option<Store>, mut seed: u64) {
     }
 }
 
-/// Resolves once this node's keeper is retired and another node claims its seat.
+/// Resolves once this node's keeper is retired, another node claims its seat, and the group can do without this elector.
 ///
 /// A machine that was replaced learns so only from the other keepers, and may have taken the empty seat by then.
 async fn retired_and_contested(core: &Core, seat: u8) {
@@ -139,13 +143,33 @@ async fn retired_and_contested(core: &Core, seat: u8) {
     while keeper.wait_for(|needs| needs.is_retired).await.is_ok()
         && await_other_claimant(core, seat).await.is_some()
     {
+        // Keepers are retired together. Their electors leave in turn, or they could take the majority with them.
+        sleep(TURN_TO_LEAVE * u32::from(seat)).await;
         // It may have been readmitted meanwhile.
-        if keeper.borrow().is_retired {
+        if !is_needed(core, seat).await && keeper.borrow().is_retired {
             return;
         }
     }
     // The node is closed, which the elector notices by itself.
     std::future::pending::<()>().await;
+}
+
+/// Whether this seat's group works, and would have no majority without it.
+async fn is_needed(core: &Core, seat: u8) -> bool {
+    let mut working = Vec::from_iter(statuses(core).await.into_iter().filter_map(|(_, own)| own));
+    working.retain(|status| status.has_quorum);
+    let Some(own) = working.iter().find(|status| status.voter.seat == seat) else {
+        return false;
+    };
+    let is_full_member = |status: &&Status| {
+        let is_waiting = status
+            .health
+            .as_ref()
+            .is_some_and(|own| own.wait_reason.is_some());
+        status.voter.seat != seat && !is_waiting
+    };
+    // Nobody can be admitted in place of a sole elector while it stays.
+    own.members.len() > 1 && working.iter().filter(is_full_member).count() <= own.members.len() / 2
 }
 
 /// `None` if the node is closed.

@@ -229,3 +229,38 @@ fn a_resize_that_cannot_last_is_refused() {
         assert_eq!(node.electors().await[0].group, [1]);
     });
 }
+
+#[test]
+fn a_former_majority_that_returns_after_a_recovery_hands_its_seats_over() {
+    check(|sim| async move {
+        let mut nodes = Vec::new();
+        for seat in 1..=3 {
+            nodes.push(keeper(sim.builder(), seat, 3, usize::from(seat) - 1).await);
+        }
+        await_seats(&sim, &nodes[0], 3).await;
+        assert_eq!(send(&nodes[0], "one").await, Ok(1));
+        for (seat, place) in [(2, 3), (3, 4)] {
+            sim.crash(place - 2);
+            nodes.push(keeper(sim.builder(), seat, 3, place).await);
+        }
+        sim.sleep(secs(30)).await;
+        nodes[0].recover_electors().await.unwrap();
+        nodes[0].recover_store().await.unwrap();
+        await_seats(&sim, &nodes[0], 3).await;
+
+        // Behind a firewall, the former machines form a later group of electors, which prevails.
+        sim.partition([1, 2], [0, 3, 4]);
+        let seeds = [1, 2].map(|place| nodes[place].addr());
+        for (place, seat) in [(1, 2), (2, 3)] {
+            nodes[place] = keeper(sim.builder_at(place).seeds(seeds), seat, 3, place).await;
+        }
+        drop(timeout(secs(60), nodes[1].lock("x")).await.unwrap());
+        sim.heal();
+        sim.meet(&nodes).await;
+        sim.sleep(secs(60)).await;
+        sim.crash(1);
+        sim.crash(2);
+        assert!(timeout(secs(30), nodes[0].lock("x")).await.unwrap().is_ok());
+        assert_eq!(stored(&nodes[0]).await, ["one"]);
+    });
+}
