@@ -100,11 +100,12 @@ impl Leader<'_> {
     pub(super) fn stamp(&self) -> Stamp {
         let wall = self.wall_ms();
         let believed_ms = self.state.clock.map_or(0, |clock| {
-            // Otherwise no downtime would count until real time had caught up with the jump.
-            let has_returned =
-                |before: &Stamp| wall_ms_at(*before, self.now_ms()).abs_diff(wall.end) <= JUMP_MS;
-            let before_jump = clock.before_jump.filter(has_returned);
-            before_jump.unwrap_or(clock.last).believed_wall_ms()
+            // Clocks that are back on their earlier course undo the jump. Otherwise no downtime would count until real time had caught up.
+            let on_course_ms = (clock.before_jump)
+                .map(|before| wall_ms_at(before, self.now_ms()))
+                .filter(|ms| ms.abs_diff(wall.end) <= JUMP_MS);
+            let last_ms = clock.last.believed_wall_ms();
+            on_course_ms.map_or(last_ms, |ms| ms.min(last_ms))
         });
         let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(believed_ms);
         Stamp {
