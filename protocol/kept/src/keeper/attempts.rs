@@ -489,7 +489,7 @@ impl Leader<'_> {
                 selected.lease = None;
             }
             (
-                event @ (AttemptEvent::Leased(worker) | AttemptEvent::Assigned(worker)),
+                ref event @ (AttemptEvent::Leased(worker) | AttemptEvent::Assigned(worker)),
                 Some(selected),
             ) => {
                 selected.stage = Stage::Running(attempt, worker);
