@@ -160,8 +160,9 @@ impl Responder {
     #[must_use]
     #[inline]
     pub fn is_cancelled(&self) -> bool {
-        self.source.shared().cancelled_requests.contains(&self.to())
-            || self.time_left() == Some(Duration::ZERO)
+        let cancelled = &self.source.shared().cancelled_requests;
+        // A subscription asks this of every request, and mostly none is cancelled.
+        !cancelled.is_empty() && cancelled.contains(&self.to()) || self.source.is_overdue()
     }
 
     /// The time until the request's deadline, for example as the timeout of a call that serves it.

@@ -135,6 +135,12 @@ impl Source {
         Some(self.deadline?.since(self.shared.clock.now()))
     }
 
+    #[inline]
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.deadline
+            .is_some_and(|at| at <= self.shared.clock.now())
+    }
+
     /// Adds the headers of the messages from `first` on.
     pub(crate) fn with_headers(self, first: Seq, headers: Option<Arc<[Headers]>>) -> Self {
         Source {
