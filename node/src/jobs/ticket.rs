@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use super::result::{JobError, JobResult};
 use super::submit::{Submit, closed};
-use crate::node::layer::Core;
 use crate::runtime::watch;
 
 impl Submit {
@@ -44,7 +43,7 @@ impl Submit {
         }
         let submitted = Instant::now();
         let permit = self.reserve(submitted).await?;
-        let (sender, ticket) = TicketSender::with_ticket(core.clone());
+        let (sender, ticket) = TicketSender::with_ticket();
         core.spawn(async move {
             let mut running =
                 pin!(self.run_attempts(submitted, |lifecycle, due| sender.report(lifecycle, due)));
@@ -125,14 +124,10 @@ struct TicketSender(watch::Sender<Progress>);
 
 impl TicketSender {
     /// Creates a sender and its ticket.
-    fn with_ticket(core: Core) -> (Self, Ticket) {
+    fn with_ticket() -> (Self, Ticket) {
         let state = watch::Sender::new(Progress::default());
-        let ticket = Ticket {
-            core,
-            progress: state.subscribe(),
-            cancelled: state.clone(),
-        };
-        (TicketSender(state), ticket)
+        let progress = state.clone();
+        (TicketSender(state), Ticket { progress })
     }
 
     fn report(&self, lifecycle: &Lifecycle, due: Option<Instant>) {
@@ -177,9 +172,8 @@ impl Drop for TicketSender {
 /// A job that was submitted; see [`Submit::later`]. Dropping the ticket does not cancel the job.
 #[derive(Clone)]
 pub struct Ticket {
-    core: Core,
-    progress: watch::Receiver<Progress>,
-    cancelled: watch::Sender<Progress>,
+    /// A single pointer, since a program may hold a million tickets. Cancelling writes to it.
+    progress: watch::Sender<Progress>,
 }
 
 impl Ticket {
@@ -224,10 +218,10 @@ impl Ticket {
     /// # Errors
     /// As for [`Queue::submit`](super::Queue::submit).
     pub async fn result(&self) -> Result<JobResult, JobError> {
-        let mut progress = self.progress.clone();
+        let mut progress = self.progress.subscribe();
         let ended = progress.wait_for(|progress| progress.result.is_some());
         let ended = ended.await.ok().and_then(|ended| ended.result.clone());
-        ended.map_or_else(|| Err(closed(&self.core)), |ended| *ended)
+        *ended.expect("the ticket is a sender too, so the wait ends only with a result")
     }
 
     /// Cancels the job. A worker that runs it is [notified](super::Job::cancelled).
@@ -245,7 +239,7 @@ impl Ticket {
     /// ```
     pub fn cancel(&self) {
         let mut task = None;
-        self.cancelled.send_modify(|progress| {
+        self.progress.send_modify(|progress| {
             progress.is_cancelled = true;
             task = progress.task.take();
         });
