@@ -7,11 +7,12 @@ use crate::context::{Context, TICK};
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, ROUND_MAX};
 use crate::link::Peer;
-use crate::link::session::Recipient;
+use crate::link::session::{Recipient, Session};
 use crate::link::stream::Cargo;
 use crate::ordering::Ordering;
 use crate::ordering::causal::deliver_ignoring_dependencies;
 use crate::receiver::dest_sets::Addressee;
+use crate::receiver::forgotten::Unaware;
 use crate::receiver::large::Stage;
 use crate::receiver::{FlowIn, Receiver};
 use crate::repair::fetch::pull;
@@ -373,31 +374,43 @@ pub(crate) fn notify_unaware(cx: &mut Context, receiver: &mut Receiver, now: Tim
 
 /// Records the addressees that may not know of messages from dead origins.
 fn note_unaware(cx: &Context, receiver: &mut Receiver, now: Time) {
+    let flows = receiver.flows.values_mut();
+    for flow in flows.filter(|flow| flow.dead_since.is_some()) {
+        note_unaware_of(cx, &mut receiver.forgotten.unaware, now, flow, |_| true);
+    }
+}
+
+/// The same for one flow. `is_reached` says whether this node's frames can be expected to reach a member.
+fn note_unaware_of(
+    cx: &Context,
+    unaware: &mut Unaware,
+    now: Time,
+    flow: &mut FlowIn,
+    is_reached: impl Fn(NodeId) -> bool,
+) {
+    if flow.large.is_some() || !dissemination::of(flow.mode).guarantees_agreement() {
+        return;
+    }
     let membership = &cx.group.membership;
     let incarnations = |(node, epoch)| {
         let member = membership.member(node);
         member.is_some_and(|member| member.record.identity.epoch == epoch)
     };
-    let flows = receiver.flows.values_mut();
-    let dead = flows.filter(|flow| flow.dead_since.is_some() && flow.large.is_none());
-    for flow in dead.filter(|flow| dissemination::of(flow.mode).guarantees_agreement()) {
-        let mut addressees = flow.take_addressees();
-        let same_incarnation = flow.own_epoch() == cx.me.epoch;
-        addressees.retain(|one| {
-            let (node, epoch) = one.incarnation;
-            let other = node != cx.me.id && node != flow.key.origin;
-            // A node that was a member throughout was forwarded the messages, or learns of them from digests.
-            // That does not hold if this node's incarnation has changed, since its earlier frames may not have arrived.
-            let there = one.is_present && incarnations(one.incarnation) && same_incarnation;
-            other && !there && flow.others.reported_by(node, epoch) < one.upto
-        });
-        let newest = flow.newest_dest_set().filter(|_| !addressees.is_empty());
-        let witnesses = newest.into_iter().flat_map(|known| &known.set.members);
-        let witnesses = witnesses.filter(|member| incarnations((member.node, member.epoch)));
-        let witnesses = witnesses.map(|member| member.node).collect();
-        let unaware = &mut receiver.forgotten.unaware;
-        unaware.note(now, flow.key, addressees, witnesses);
-    }
+    let mut addressees = flow.take_addressees();
+    let same_incarnation = flow.own_epoch() == cx.me.epoch;
+    addressees.retain(|one| {
+        let (node, epoch) = one.incarnation;
+        let other = node != cx.me.id && node != flow.key.origin;
+        // A node that was a member throughout was forwarded the messages, or learns of them from digests.
+        // That does not hold if this node's incarnation has changed, since its earlier frames may not have arrived.
+        let there = one.is_present && incarnations(one.incarnation) && same_incarnation;
+        other && !(there && is_reached(node)) && flow.others.reported_by(node, epoch) < one.upto
+    });
+    let newest = flow.newest_dest_set().filter(|_| !addressees.is_empty());
+    let witnesses = newest.into_iter().flat_map(|known| &known.set.members);
+    let witnesses = witnesses.filter(|member| incarnations((member.node, member.epoch)));
+    let witnesses = witnesses.map(|member| member.node).collect();
+    unaware.note(now, flow.key, addressees, witnesses);
 }
 
 /// Handles another member giving up messages that no live member has.
@@ -458,7 +471,20 @@ fn forget_dead_flows(
                 deliver_ignoring_dependencies(cx, receiver, now, key);
             }
         }
-        if let Some(flow) = receiver.flows.remove(&key) {
+        if let Some(mut flow) = receiver.flows.remove(&key) {
+            // Frames that are stuck now are dropped if either end is declared down, and no flow would be left to notice that.
+            let is_reached = |node| {
+                let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
+                session.is_none_or(Session::is_settled) || cx.links.is_making_progress(node)
+            };
+            flow.on_incarnation_over();
+            note_unaware_of(
+                cx,
+                &mut receiver.forgotten.unaware,
+                now,
+                &mut flow,
+                is_reached,
+            );
             let watermark = flow.watermark();
             let registration = flow.registration();
             if key.flow.is_large() {
