@@ -18,6 +18,7 @@
 pub(crate) mod arrival;
 pub(crate) mod calls;
 mod gathering;
+mod item;
 pub(crate) mod message;
 pub(crate) mod reader;
 pub(crate) mod register;
@@ -27,7 +28,6 @@ pub(crate) mod subscription;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -36,8 +36,8 @@ use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{
-    BatchMessage, Delivery, Filter, Gap, Headers, InboxId, Lagged, LastTaken, Messages, Origin,
-    Refusal, ReplyTo, Seq, Started, Ticket,
+    BatchMessage, Delivery, Filter, Gap, Headers, InboxId, LastTaken, Messages, Origin, Refusal,
+    ReplyTo, Seq, Ticket,
 };
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -48,6 +48,7 @@ use crate::messaging::calls::responder::Responder;
 use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
 use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
 use crate::messaging::inbox::gathering::Gathering;
+pub use crate::messaging::inbox::item::InboxItem;
 use crate::messaging::inbox::message::{Addressing, Message, Source};
 use crate::messaging::inbox::reader::{InUse, Reader};
 use crate::messaging::inbox::relaying::DeferredAck;
@@ -818,89 +819,6 @@ impl fmt::Debug for Inbox {
         f.debug_struct("Inbox")
             .field("role", &self.role)
             .finish_non_exhaustive()
-    }
-}
-
-/// An item of an [`Inbox`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::InboxItem;
-///
-/// /// Whether the copy that a program keeps is still good.
-/// async fn apply(item: InboxItem, copy: &mut Vec<String>) -> bool {
-///     let message = match item {
-///         InboxItem::Message(message) => message,
-///         InboxItem::Large(large) => match large.into_message().await {
-///             Ok(message) => message,
-///             Err(_) => return false,
-///         },
-///         // Something is missing from here on: ask for all of it again.
-///         InboxItem::Gap(_) | InboxItem::Lagged(_) | InboxItem::Missed(_) => return false,
-///         _ => return true,
-///     };
-///     copy.push(String::from_utf8_lossy(message.payload()).into_owned());
-///     true
-/// }
-///
-/// let mut inbox = node.register("user-list:listener").await?;
-/// node.channel("user-list:listener").multicast("user 17").await?;
-/// let mut copy = Vec::new();
-/// assert!(apply(inbox.next().await.expect("it was sent"), &mut copy).await);
-/// assert_eq!(copy, ["user 17"]);
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum InboxItem {
-    /// A message, or a request.
-    Message(Message),
-    /// A message of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min) of its sender), to be read as it comes, or gathered.
-    ///
-    /// If the program drops it, the sender's receipt counts it as acknowledged.
-    /// To treat messages of all sizes alike, use [`LargeMessage::into_message`].
-    Large(LargeMessage),
-    /// Messages that were addressed to this inbox and will never arrive.
-    ///
-    /// [`Gap::DeclaredDown`] also follows messages that a sender sent to the role while it could not reach this node.
-    Gap(Gap),
-    /// A sender had sent messages to the role before this node held it; they were not addressed to this inbox.
-    ///
-    /// This item precedes the sender's first message to this inbox, unless that is the first message of its [flow](crate::FlowId).
-    /// It is repeated when a sender that had declared this node down, and sent messages without it, is back.
-    Started(Started),
-    /// This program was so slow that a sender skipped messages for it; they will not arrive.
-    /// Everything that was sent before them comes before this item.
-    ///
-    /// With [`LagReason::Evicted`](crate::LagReason::Evicted) the sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)), and the inbox goes on with [`InboxItem::Started`] by itself.
-    /// With [`LagReason::Superseded`](crate::LagReason::Superseded) later messages took their place ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), and those come next.
-    Lagged(Lagged),
-    /// The messages at these positions of the role's total order ([`Channel::total_order`](crate::Channel::total_order)) will not arrive: this node was cut off or slow for so long that the electors have discarded them.
-    ///
-    /// This item also follows a restart of all electors: positions then continue far above the last one, and messages that had reached no holder are lost.
-    Missed(Range<u64>),
-    /// Nothing more will come; the inbox ends after this.
-    Closed(ClosedReason),
-}
-
-impl InboxItem {
-    /// The message, if it came in one piece; see [`LargeMessage::into_message`] for the others.
-    #[must_use]
-    #[inline]
-    pub fn into_message(self) -> Option<Message> {
-        match self {
-            InboxItem::Message(message) => Some(message),
-            InboxItem::Large(_)
-            | InboxItem::Gap(_)
-            | InboxItem::Started(_)
-            | InboxItem::Lagged(_)
-            | InboxItem::Missed(_)
-            | InboxItem::Closed(_) => None,
-        }
     }
 }
 
