@@ -37,6 +37,16 @@ async fn await_seats(sim: &Sim, node: &Node, seats: u8) {
     .await;
 }
 
+async fn three_keepers_with_a_message(sim: &Sim) -> Vec<Node> {
+    let mut nodes = Vec::new();
+    for seat in 1..=3 {
+        nodes.push(keeper(sim.builder(), seat, 3, usize::from(seat) - 1).await);
+    }
+    await_seats(sim, &nodes[0], 3).await;
+    assert_eq!(send(&nodes[0], "one").await, Ok(1));
+    nodes
+}
+
 #[test]
 fn two_stores_with_messages_stay_apart_when_they_meet() {
     check(|sim| async move {
@@ -131,12 +141,7 @@ fn a_flag_that_was_corrected_between_two_resizes_asks_for_nothing() {
 fn retired_machines_that_boot_first_give_their_seats_back() {
     for has_power_cut in [false, true] {
         check(|sim| async move {
-            let mut nodes = Vec::new();
-            for seat in 1..=3 {
-                nodes.push(keeper(sim.builder(), seat, 3, usize::from(seat) - 1).await);
-            }
-            await_seats(&sim, &nodes[0], 3).await;
-            assert_eq!(send(&nodes[0], "one").await, Ok(1));
+            let mut nodes = three_keepers_with_a_message(&sim).await;
             let boot = async |place, seat| keeper(sim.builder_at(place), seat, 3, place).await;
             for (seat, place) in [(2, 3), (3, 4)] {
                 sim.crash(place - 2);
@@ -233,12 +238,7 @@ fn a_resize_that_cannot_last_is_refused() {
 #[test]
 fn a_former_majority_that_returns_after_a_recovery_hands_its_seats_over() {
     check(|sim| async move {
-        let mut nodes = Vec::new();
-        for seat in 1..=3 {
-            nodes.push(keeper(sim.builder(), seat, 3, usize::from(seat) - 1).await);
-        }
-        await_seats(&sim, &nodes[0], 3).await;
-        assert_eq!(send(&nodes[0], "one").await, Ok(1));
+        let mut nodes = three_keepers_with_a_message(&sim).await;
         for (seat, place) in [(2, 3), (3, 4)] {
             sim.crash(place - 2);
             nodes.push(keeper(sim.builder(), seat, 3, place).await);
