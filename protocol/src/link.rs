@@ -469,7 +469,7 @@ impl Links {
                 });
                 bytes += link.hand_over(own_epoch, &mut exit, name, head, Bytes::new());
             }
-            let mut room = link.room(name, stream);
+            let mut room = link.room(name, stream, self.link_bytes_max);
             let waiting = first.waiting[name as usize];
             while link.stream_mut(name).waiting.own().max(waiting + bytes) < self.link_bytes_max
                 && room > 0

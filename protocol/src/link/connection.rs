@@ -90,14 +90,16 @@ impl Link {
     }
 
     /// How many more bytes of a stream may be sent before the peer acknowledges some.
-    pub(crate) fn room(&mut self, name: StreamName, stream: &Stream) -> usize {
+    /// `queue_bytes` is how much a relay is expected to queue for one link.
+    pub(crate) fn room(&mut self, name: StreamName, stream: &Stream, queue_bytes: usize) -> usize {
+        // A relay drops what exceeds its queue, and the next route would start with the same burst.
+        // Half of the queue is left for the envelopes and for the last frame, which may exceed the window.
+        let route_window = ROUTE_WINDOW_BYTES.min(queue_bytes.div_ceil(2));
         let window = match (name, &self.path) {
             (StreamName::Data, Path::Direct(_)) => return usize::MAX,
-            (StreamName::Data, Path::Over(_)) => ROUTE_WINDOW_BYTES,
+            (StreamName::Data, Path::Over(_)) => route_window,
             (StreamName::Bulk, Path::Direct(_)) => self.send_state().bulk.bytes(),
-            (StreamName::Bulk, Path::Over(_)) => {
-                self.send_state().bulk.bytes().min(ROUTE_WINDOW_BYTES)
-            }
+            (StreamName::Bulk, Path::Over(_)) => self.send_state().bulk.bytes().min(route_window),
             (_, Path::IdleClosed(_)) => 0,
         };
         window.saturating_sub(stream.in_flight_bytes())
