@@ -405,7 +405,7 @@ impl FlowOut {
 
     /// Marks the first delivery to a member; returns `None` on later calls.
     /// Returns the first message addressed to the member, and how many messages from there on are replayed.
-    fn mark_first_delivery(&mut self, node: NodeId) -> Option<(u64, u64)> {
+    pub(crate) fn mark_first_delivery(&mut self, node: NodeId) -> Option<(u64, u64)> {
         // The first delivery may come after the member was evicted.
         let (_, member) = self.members.of_mut(node)?;
         let begins = !std::mem::replace(&mut member.begun, true);

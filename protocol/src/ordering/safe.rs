@@ -376,6 +376,9 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         return;
     };
     flow.delivered_own = last;
+    if let Some((start, replayed)) = flow.mark_first_delivery(cx.me.id) {
+        cx.report_start(&inbox, cx.own_key(id), start, replayed);
+    }
     let origin = Origin {
         node: cx.me.id,
         epoch: cx.me.epoch,

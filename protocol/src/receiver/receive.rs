@@ -328,12 +328,14 @@ impl Receiver {
         restarted: bool,
     ) {
         let OwnEntry { member, inbox } = own;
+        // A forgotten flow that continues has had its beginning.
+        let is_resumed = self.forgotten.reported_upto(key, member.registration) >= member.start;
         let (key_of_first, first, replayed, begins) = match member.undelivered.first() {
             None => (
                 key,
                 member.start,
                 member.replayed,
-                restarted || !before.goes_on,
+                restarted || !(before.goes_on || is_resumed),
             ),
             Some(&Undelivered { epoch, first, .. }) => (
                 FlowKey { epoch, ..key },
@@ -412,13 +414,19 @@ impl Receiver {
         Ok(())
     }
 
-    /// Whether a destination set addresses the current registration from a message beyond the forgotten flow's watermark.
+    /// Whether a destination set addresses the current registration, and shows that the forgotten flow went on beyond its watermark.
     /// In that case this node had declared the origin down, and other nodes know that it is back.
     fn revives_forgotten_flow(&self, cx: &Context, set: &DestSet) -> bool {
         let FlowKey { origin, flow, .. } = set.key;
+        let Some(own) = set.member(cx.me.id) else {
+            return false;
+        };
         let heard = self.forgotten.watermark(origin, flow, set.first_epoch);
-        let later = set.member(cx.me.id).is_some_and(|own| own.start > heard);
-        later && !flow.is_large() && inbox_for(cx, set).is_some()
+        // A member that joined later knows nothing of the origin's absence, and delivers what follows.
+        // Continuing with it is safe only where this registration's exact position is remembered.
+        let reported = self.forgotten.reported_upto(set.key, own.registration);
+        let has_newcomer = reported > 0 && set.members.iter().any(|member| member.start > reported);
+        (own.start > heard || has_newcomer) && !flow.is_large() && inbox_for(cx, set).is_some()
     }
 
     /// Creates the state for a flow if there is none and `announcer` may announce another flow.

@@ -369,6 +369,10 @@ pub(crate) fn notify_unaware(cx: &mut Context, receiver: &mut Receiver, now: Tim
         let to = Recipient { node, epoch };
         receiver.announce_known(cx, to, &known, false);
         cx.push(to, &skipped(key, upto), Bytes::new(), Cargo::Plain);
+        if !receiver.flows.contains_key(&key) {
+            // The flow is closed or forgotten, so nothing would remove the session's record of the set later.
+            cx.links.forget_sets_at(node, epoch, key);
+        }
     }
 }
 

@@ -301,7 +301,7 @@ pub enum Broken {
     },
     /// An inbox that was told a wrong first message of a flow.
     #[error(
-        "beginnings: {started:?} was put into an inbox of {role:?}, to which an earlier message is due"
+        "beginnings: {started:?} was put into an inbox of {role:?}, to which an earlier message is due, or which is past that one"
     )]
     StartWrong {
         /// What it was told.

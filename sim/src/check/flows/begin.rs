@@ -33,6 +33,13 @@ impl Flows {
         }) {
             return Err(wrong);
         }
+        let has_had_first = |flow: &Flow| {
+            let is_due = flow.due(seat, first, first).next().is_some();
+            is_due && flow.missing(seat, first, first).next().is_none()
+        };
+        if flow.is_some_and(has_had_first) {
+            return Err(wrong);
+        }
         self.begin_with_past(
             (incarnation, started.flow),
             seat,
