@@ -1,6 +1,6 @@
 //! A sender that uses a role for each user.
 
-use rolecast::{NotSent, SendError, SlowReceivers};
+use rolecast::{NotSent, SendError, SlowReceivers, TrySendError};
 use rolecast_sim::{Check, secs};
 
 use crate::check;
@@ -53,5 +53,38 @@ fn a_sender_that_does_not_wait_hears_of_a_stuck_holder_also_in_a_role_that_it_ha
             used.multicast("second").await.unwrap_err(),
             SendError::NotSent(NotSent::StuckHolder { node })
         );
+    });
+}
+
+#[test]
+fn what_try_send_accepts_for_a_stuck_holder_arrives_late_and_the_next_is_refused() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let nodes = sim.start(3).await;
+        let mut stuck = nodes[1].register("price:*").await.unwrap();
+        let mut healthy = nodes[2].register("price:0").await.unwrap();
+        stuck.announced().await.unwrap();
+        healthy.announced().await.unwrap();
+        let price = |number: u32| nodes[0].channel(format!("price:{number}"));
+        let used = price(0).slow_receivers(SlowReceivers::KeepLast);
+        let receipt = used.multicast("first").await.unwrap();
+        stuck.next().await.unwrap();
+        healthy.next().await.unwrap();
+        receipt.acked().await.unwrap();
+        for number in 1..=4_096 {
+            price(number).multicast("unread").await.unwrap();
+        }
+        sim.sleep(secs(1)).await;
+
+        // Only the driver knows that the flow cannot be opened again.
+        let _receipt = used.try_send("second").unwrap();
+        sim.sleep(secs(5)).await;
+        let Err(TrySendError::Full { slowest, .. }) = used.try_send("third") else {
+            panic!("the third message was not refused for want of room");
+        };
+        assert_eq!(slowest, Some(nodes[1].id()));
+
+        drop(stuck);
+        let message = healthy.next().await.unwrap().into_message().unwrap();
+        assert_eq!(message.payload(), "second");
     });
 }
