@@ -602,3 +602,7 @@ impl IntoFuture for Purge {
         })
     }
 }
+
+// The receiver of the next page is only polled, so a list may be used where a panic is caught.
+impl<T: std::panic::UnwindSafe> std::panic::UnwindSafe for Pages<T> {}
+impl<T: std::panic::RefUnwindSafe> std::panic::RefUnwindSafe for Pages<T> {}

@@ -120,4 +120,6 @@ fn a_node_may_be_used_where_a_panic_is_caught() {
     may_be_used::<Node>();
     may_be_used::<Register<'_>>();
     may_be_used::<Describe<'_>>();
+    may_be_used::<rolecast::KeptMessages>();
+    may_be_used::<rolecast::DeadLetters>();
 }
