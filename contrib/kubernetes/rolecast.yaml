@@ -1,4 +1,4 @@
-# Three keepers. They need the secret `rolecast`: see "Kubernetes" in docs/operations.md.
+# Three keepers. They need the secret `rolecast`: see "Kubernetes" in docs/operating/operations.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

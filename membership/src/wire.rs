@@ -1,4 +1,4 @@
-//! What travels between the memberships of two nodes; docs/wire.md has the formats.
+//! What travels between the memberships of two nodes; docs/internals/wire.md has the formats.
 
 pub(crate) mod codec;
 pub(crate) mod entry;

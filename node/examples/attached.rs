@@ -1,6 +1,6 @@
 //! A program for the daemon of its machine: it needs no secret, seed or port, and answers requests to the role `upper`.
 //!
-//! `docs/host.md` has the daemon's configuration.
+//! `docs/operating/supervising.md` has the daemon's configuration.
 
 use rolecast::{InboxItem, Node};
 

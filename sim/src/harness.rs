@@ -1,4 +1,4 @@
-//! The test harness for programs that use Rolecast; `docs/testing-your-app.md` is its guide.
+//! The test harness for programs that use Rolecast; `docs/guides/testing.md` is its guide.
 //!
 //! Begin with [`runner`]: [`check`] runs a test once for each seed, and prints the command that replays a failure.
 //! [`sim`] has [`Sim`], the handle through which the test starts nodes and injects faults.

@@ -54,7 +54,7 @@ pub use search::{exhaust, pool};
 
 /// The examples of the guide are run as they stand there.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/testing-your-app.md")]
+#[doc = include_str!("../../docs/guides/testing.md")]
 mod testing_your_app {}
 
 /// Seeds, each with its family if it needs one, and replay lines at which a promise was once broken, one on a line; what follows a `#` says which.

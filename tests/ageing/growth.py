@@ -69,13 +69,13 @@ _HTTP_WORKERS = ("queues.python", "queues.typescript", "consumers.python", "cons
 
 # None of these times has a setting. The sizes in bytes are generous estimates.
 RETAINED = [
-    # The keepers deduplicate by id for a day (docs/kept.md).
+    # The keepers deduplicate by id for a day (docs/reference/kept-messages.md).
     Retention(("ids.*",), ("keeper-1",), {MEMORY: 150e-6, DISK: 100e-6}, count_max=100_000),
     # A message with a key stays for the time to live that the residents give it.
     Retention(("ids.*",), ("keeper-1",), {MEMORY: 300e-6, DISK: 150e-6}, seconds=60),
-    # A node remains a queue's worker for a minute after the last poll (docs/http.md).
+    # A node remains a queue's worker for a minute after the last poll (docs/reference/http.md).
     Retention(_HTTP_WORKERS, _DAEMONS, {SERIES: 8}, seconds=60),
-    # Each of the two Rust senders keeps its last 1,536 flows open (docs/guarantees.md).
+    # Each of the two Rust senders keeps its last 1,536 flows open (docs/reference/guarantees.md).
     Retention(("names.*", "subscriptions.*"), RUST, {MEMORY: 4500e-6}, count_max=2 * 1536),
     # A member leaves a tombstone for a day, and its last epoch in tables of limited size.
     Retention(("members.*",), _NODES, {MEMORY: 500e-6}, count_max=16_384),

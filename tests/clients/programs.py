@@ -1,4 +1,4 @@
-"""The runner's side of the driver protocol, which docs/clients.md describes."""
+"""The runner's side of the driver protocol, which docs/reference/client-protocol.md describes."""
 
 import asyncio
 import itertools

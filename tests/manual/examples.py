@@ -1,4 +1,4 @@
-"""Runs the examples of README.md and docs/recipes.md: `examples.py ROLECAST`, as root.
+"""Runs the examples of README.md and docs/guides/recipes.md: `examples.py ROLECAST`, as root.
 
 Each section of a page has a test, which pastes the section's blocks into a shell and
 then provokes the failure that the section is about. A comment `prints: X` in a block
@@ -45,7 +45,7 @@ ROOT = Path(__file__).resolve().parents[2]
 TYPESCRIPT = ROOT / "node/clients/typescript"
 BROWSER_TOOLS = ("node", "npm", "chromium", "chromedriver")
 README = "README.md"
-RECIPES = "docs/recipes.md"
+RECIPES = "docs/guides/recipes.md"
 BIN = Path("/run/bin")
 HOME = Path("/run/home")
 

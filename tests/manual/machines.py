@@ -1,4 +1,4 @@
-"""Three machines with the installation of docs/production.md, and a runner for steps on them.
+"""Three machines with the installation of docs/operating/production.md, and a runner for steps on them.
 
 A machine is a network namespace and a mount namespace. The commands come from the page.
 A small script stands in for systemctl, and runs the lines of the installed unit.
@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from harness import Lab, Process, eventually, isolate, run, run_tests, step
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/production.md").read_text()
+PAGE = (ROOT / "docs/operating/production.md").read_text()
 ALERTS = ROOT / "contrib/alerts.yml"
 SECRETS = ("mesh.secret", "admin.token", "tokens.toml")
 

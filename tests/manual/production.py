@@ -1,4 +1,4 @@
-"""Follows docs/production.md on three machines: `production.py ROLECAST`, as root.
+"""Follows docs/operating/production.md on three machines: `production.py ROLECAST`, as root.
 
 incidents.py stages what can go wrong on such machines.
 """

@@ -6,12 +6,12 @@ pub mod talk;
 
 /// Runs the examples in the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/guide.md")]
+#[doc = include_str!("../../docs/guides/rust.md")]
 pub struct Guide;
 
 /// Runs the examples in the page on queues.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/queues.md")]
+#[doc = include_str!("../../docs/guides/queues.md")]
 pub struct Queues;
 
 /// Runs the example in the README.
@@ -21,5 +21,5 @@ pub struct Readme;
 
 /// Compiles the example in the page on the host daemon.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/host.md")]
+#[doc = include_str!("../../docs/operating/supervising.md")]
 pub struct Host;

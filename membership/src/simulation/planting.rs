@@ -1,4 +1,4 @@
-//! How the pure crates declare and plant bugs for the simulator to find; see docs/canaries.md.
+//! How the pure crates declare and plant bugs for the simulator to find; see docs/internals/canaries.md.
 
 /// Declares a crate's `Canary`, and the functions that plant one. Its place is the crate's module `canary`.
 ///

@@ -1,4 +1,4 @@
-//! The client protocol of `docs/clients.md`: any number of calls as frames on one connection.
+//! The client protocol of `docs/reference/client-protocol.md`: any number of calls as frames on one connection.
 //!
 //! A call is a request to one of the API's routes, so both have the same options, rights and errors.
 //!

@@ -1,6 +1,6 @@
 //! The mesh over HTTP: an API for programs in any language, a live page and metrics.
 //!
-//! [`Gateway`] serves what `docs/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
+//! [`Gateway`] serves what `docs/reference/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
 //! A request passes through `server` (listeners and connections), `auth` and `api` (the resources).
 //! State that outlives a request is kept in `streams` and `jobs`. ARCHITECTURE.md has the layers.
 

@@ -1,6 +1,6 @@
 //! What the command needs from the operating system, where Linux offers more than POSIX.
 //!
-//! `linux.rs` uses `/proc` and `prctl`. `posix.rs` serves macOS, with the weaker promises that `docs/macos.md` states.
+//! `linux.rs` uses `/proc` and `prctl`. `posix.rs` serves macOS, with the weaker promises that `docs/start/macos.md` states.
 //! `ROLECAST_SYSTEM=posix` selects it on Linux too, so that it can be tested there.
 //! The code that supervises programs reads `/proc` itself, and runs only if [`System::can_supervise`] says so.
 

@@ -407,7 +407,7 @@ const SEEDS: u64 = 32;
 /// How much virtual time a test may take when it does not say.
 const WITHIN: Duration = Duration::from_secs(3600);
 /// The hint for a seed that ends differently when it is run again.
-const STRAYS: &str = "\nrun again, this seed ended differently: something in the test follows from more than the seed (docs/testing-your-app.md says what may)\n";
+const STRAYS: &str = "\nrun again, this seed ended differently: something in the test follows from more than the seed (docs/guides/testing.md says what may)\n";
 /// Part of tokio's panic message when a task opens a socket or waits for a signal here.
 const TOKIO_WITHOUT_IO: &str = "IO is disabled";
 /// The hint that is shown for that panic.

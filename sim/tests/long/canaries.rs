@@ -1,4 +1,4 @@
-//! Each checker can fail: it finds the bug that is planted for it in docs/canaries.md.
+//! Each checker can fail: it finds the bug that is planted for it in docs/internals/canaries.md.
 
 use rolecast_sim::canary::{self, SOON};
 use rolecast_sim::check::Broken;
@@ -6,13 +6,13 @@ use rolecast_sim::{Level, Scenario, regressions, run};
 
 use crate::planted::assert_found;
 
-const LIST: &str = include_str!("../../../docs/canaries.md");
+const LIST: &str = include_str!("../../../docs/internals/canaries.md");
 
 /// The promise that the list names for a bug of the engine.
 fn promise_of(bug: rolecast_protocol::Canary) -> &'static str {
     let start = format!("| `{bug:?}` | {} |", bug.about().trim_end_matches('.'));
     let rest = LIST.lines().find_map(|line| line.strip_prefix(&start));
-    let rest = rest.unwrap_or_else(|| panic!("docs/canaries.md has no {start:?}"));
+    let rest = rest.unwrap_or_else(|| panic!("docs/internals/canaries.md has no {start:?}"));
     rest.split('|').next().expect("it has a column").trim()
 }
 

@@ -33,12 +33,20 @@ fn links_and_anchors_are_found() {
 
 /// The Markdown files at the root and below `docs`.
 fn documents() -> Vec<PathBuf> {
+    let docs = root().join("docs");
     let mut found = Vec::new();
-    for dir in [root(), root().join("docs"), root().join("docs/decisions")] {
+    let mut dirs = vec![root()];
+    while let Some(dir) = dirs.pop() {
         let entries =
             std::fs::read_dir(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
-        let paths = entries.map(|entry| entry.expect("a directory can be listed").path());
-        found.extend(paths.filter(|path| path.extension().is_some_and(|ext| ext == "md")));
+        for entry in entries {
+            let path = entry.expect("a directory can be listed").path();
+            if path.is_dir() && path.starts_with(&docs) {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|ext| ext == "md") {
+                found.push(path);
+            }
+        }
     }
     found.sort();
     found

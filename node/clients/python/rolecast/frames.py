@@ -1,4 +1,4 @@
-"""The frames, heads and batches of the client protocol, which `docs/clients.md` specifies."""
+"""The frames, heads and batches of the client protocol, which `docs/reference/client-protocol.md` specifies."""
 
 from __future__ import annotations
 

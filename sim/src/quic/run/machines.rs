@@ -20,7 +20,7 @@ pub(super) const SPARES: Slot = 3;
 const FIREWALL: RuleId = RuleId(u64::MAX);
 /// Long enough for keepers to give up waiting for a seat, and to confirm messages.
 const APART: Duration = Duration::from_secs(20);
-/// docs/kept.md promises that a resize, or the stop of a leader, delays no send for longer.
+/// docs/reference/kept-messages.md promises that a resize, or the stop of a leader, delays no send for longer.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]

@@ -1,6 +1,6 @@
 //! An operator's mistakes with electors that have state directories.
 //!
-//! They follow the faults of the plan, one at a time, since docs/guarantees.md tolerates some of them only while the other electors are well.
+//! They follow the faults of the plan, one at a time, since docs/reference/guarantees.md tolerates some of them only while the other electors are well.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! What happens to a store after the faults of the plan: scarcity, wrong dates, idle hours, damage and restores.
 //!
-//! These come one at a time, since docs/kept.md tolerates some of them only while the other keepers are well.
+//! These come one at a time, since docs/reference/kept-messages.md tolerates some of them only while the other keepers are well.
 //! After each, the store has to drain, hold every confirmed message, and have the same state on all disks.
 
 use std::collections::{BTreeMap, BTreeSet};

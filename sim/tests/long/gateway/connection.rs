@@ -1,4 +1,4 @@
-//! A client of the protocol in `docs/clients.md`, which shares no code with the gateway.
+//! A client of the protocol in `docs/reference/client-protocol.md`, which shares no code with the gateway.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! The promises to programs, checked against a history. `docs/simulator.md` lists them with their numbers.
+//! The promises to programs, checked against a history. `docs/internals/simulator.md` lists them with their numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! An operator's mistakes. Each is made only where docs/guarantees.md says that it is tolerated.
+//! An operator's mistakes. Each is made only where docs/reference/guarantees.md says that it is tolerated.
 
 use rand::RngExt as _;
 use rolecast_quorum::{Directory, DirectoryId, DurableState};
