@@ -1,4 +1,4 @@
-# Prometheus alert rules for Rolecast. docs/operating/production.md explains each alert.
+# Prometheus alert rules for Rolecast. docs/operating/monitoring.md explains each alert.
 #
 # The rules expect the scrape job to be named "rolecast".
 # Every node reports the electors, keepers and queues of the whole mesh.

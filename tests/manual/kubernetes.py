@@ -1,4 +1,4 @@
-"""Runs contrib/kubernetes as docs/operating/operations.md says: `kubernetes.py ROLECAST`, as root.
+"""Runs contrib/kubernetes as docs/operating/kubernetes.md says: `kubernetes.py ROLECAST`, as root.
 
 etcd, the API server, the controllers, the scheduler and kubectl are the real programs.
 `Kubelet` stands in for the kubelets, the container runtime and the cluster's DNS: it starts
@@ -421,7 +421,7 @@ def await_healthy(kubelet: Kubelet, orders: Orders) -> None:
 
 
 def start_for_the_first_time(kubelet: Kubelet, orders: Orders) -> None:
-    section = (ROOT / "docs/operating/operations.md").read_text().split("\n## Kubernetes\n")[1]
+    section = (ROOT / "docs/operating/kubernetes.md").read_text().split("\n## Install\n")[1]
     shell(section.split("```console\n")[1].split("```")[0])
     await_healthy(kubelet, orders)
     machines = {it.pod["spec"]["nodeName"] for it in kubelet.containers.values()}

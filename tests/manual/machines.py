@@ -1,4 +1,4 @@
-"""Three machines with the installation of docs/operating/production.md, and a runner for steps on them.
+"""Three machines, installed as docs/operating/production.md says, and a runner for steps on them.
 
 A machine is a network namespace and a mount namespace. The commands come from the page.
 A small script stands in for systemctl, and runs the lines of the installed unit.

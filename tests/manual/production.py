@@ -25,6 +25,8 @@ from machines import (
     start,
 )
 
+MONITORING = (ROOT / "docs/operating/monitoring.md").read_text()
+
 
 def check_the_page_shows_the_files(_: list[Machine]) -> None:
     for heading, name in (
@@ -34,7 +36,7 @@ def check_the_page_shows_the_files(_: list[Machine]) -> None:
         shipped = (ROOT / "contrib" / name).read_text()
         assert blocks(heading) == [shipped], f"the page differs from contrib/{name}"
     rules = re.findall(r"alert: (\w+)", ALERTS.read_text())
-    assert re.findall(r"^\| `(Rolecast\w+)`", PAGE, re.MULTILINE) == rules
+    assert re.findall(r"^\| `(Rolecast\w+)`", MONITORING, re.MULTILINE) == rules
 
 
 def check_the_rules(_: list[Machine]) -> None:
