@@ -1,4 +1,4 @@
-# Three keepers. They need the secret `rolecast`: see "Kubernetes" in docs/operating/operations.md.
+# Three keepers. They need the secret `rolecast`: see docs/operating/kubernetes.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -45,7 +45,7 @@ kind: Service
 metadata:
   name: rolecast-http
 spec:
-  # For requests that contain an id from an earlier response. It ends when the pod stops being ready.
+  # Only the pod that issued an id knows it, so a client stays with one pod for as long as that pod is ready.
   sessionAffinity: ClientIP
   selector:
     app.kubernetes.io/name: rolecast
@@ -98,7 +98,7 @@ spec:
       # A node stops once its workers have finished their jobs. Make this longer than your longest job.
       terminationGracePeriodSeconds: 900
       automountServiceAccountToken: false
-      # The links would be variables named ROLECAST_*, like the command's own settings.
+      # Service links would add variables named ROLECAST_*, which could clash with the command's own settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -112,7 +112,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: rolecast
-          image: rolecast:0.1.4
+          image: rolecast:0.1.5
           args:
             - node
             - --config=/etc/rolecast/config/node.toml
