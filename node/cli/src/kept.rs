@@ -71,9 +71,9 @@ enum Action {
     Dead(DeadArgs),
     /// Create a consumer or change its settings, without running a worker
     Consumer(ConsumerArgs),
-    /// Let no further message of a consumer begin. Running ones go on, and waiting ones can still expire
+    /// Pause the delivery to a consumer. Running jobs continue, and waiting messages can still expire
     Pause(Named),
-    /// Let a paused consumer go on
+    /// Resume a paused consumer
     Resume(Named),
     /// Retry a consumer's failed messages now, instead of after their back-off
     Retry(Named),
@@ -254,7 +254,7 @@ const READMIT_EXAMPLES: &str = "Example:
   rolecast kept readmit 2
 
 A keeper is retired when another directory has replaced it, or its seat was removed. `rolecast doctor` names it.
-Its files are moved to the folder retired-N in its store, which you can delete once it follows.
+Its files are moved to the folder retired-N in its store, which you can delete once `rolecast kept` shows that the keeper follows the leader.
 To add a removed seat again, run `rolecast electors resize`.
 
 Without SEAT, the command shows the role named readmit.";

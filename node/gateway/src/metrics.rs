@@ -312,44 +312,48 @@ impl<Id: Display> MetricWriter<'_, Id> {
 /// The help text of one of the gateway's own metrics.
 fn help(name: &str) -> &'static str {
     match name.trim_start_matches("rolecast_") {
-        "queue_waiting" => "Jobs that wait for a worker.",
-        "queue_retrying" => "Jobs that pause between two attempts.",
-        "queue_running" => "Jobs that workers have.",
+        "queue_waiting" => "Jobs in memory that are waiting for a worker.",
+        "queue_retrying" => "Jobs in memory that are waiting for a retry.",
+        "queue_running" => "Jobs that workers are running.",
         "queue_kept_waiting" => {
             "Kept jobs that wait for a worker, or for an earlier job of their group."
         }
         "queue_kept_scheduled" => "Kept jobs whose delay is not over.",
-        "queue_kept_retrying" => "Kept jobs that pause between two attempts.",
-        "queue_kept_running" => "Kept jobs that workers have.",
+        "queue_kept_retrying" => "Kept jobs that are waiting for a retry.",
+        "queue_kept_running" => "Kept jobs that workers are running.",
         "queue_kept_dead" => "Kept jobs that have become dead letters.",
         "queue_workers" => "Workers of the queue.",
         "queue_oldest_seconds" => "How long the oldest job has waited.",
-        "queue_partial" => "1 if no dispatcher has answered, so that the gauges may be stale.",
-        "queue_done_total" => "Jobs done, as far as this node has seen them.",
-        "queue_failed_total" => "Attempts that failed, as far as this node has seen them.",
+        "queue_partial" => {
+            "1 if the queue's dispatcher has not answered, so its gauges may be stale."
+        }
+        "queue_done_total" => "Completed jobs of the queue that this node has learned of.",
+        "queue_failed_total" => "Failed attempts in the queue that this node has learned of.",
         "program_instances" => "Instances of the program.",
         "program_ready" => "Instances that are ready.",
         "program_version" => "The number of the program's current version.",
-        "program_restarts_total" => "Failures of instances.",
-        "program_state" => "1, with the program's state as a label.",
+        "program_restarts_total" => "Times that an instance of the program has failed.",
+        "program_state" => "Always 1. The label gives the program's state.",
         "elector_state" => "1 if the seat's elector votes, 0 if it does not or is gone.",
         "electors_leader" => "1 if the electors have a leader.",
         "electors_leader_changes_total" => "Changes of leader that this node's elector has seen.",
         "keeper_leader_changes_total" => "Changes of leader that the keeper has seen.",
-        "keeper_syncs_total" => "Syncs of the keeper's disk.",
-        "keeper_sync_seconds_total" => "The time of those syncs, with the writes before them.",
-        "keeper_recent_sync_seconds" => "The mean time of the keeper's last few syncs.",
+        "keeper_syncs_total" => "Times that the keeper has flushed its writes to disk (fsync).",
+        "keeper_sync_seconds_total" => "Time that the keeper has spent on writes and their fsyncs.",
+        "keeper_recent_sync_seconds" => "The mean duration of the keeper's last few fsyncs.",
         "keeper_disk_wait_seconds" => "How long the keeper has been waiting for a disk that hangs.",
-        "keepers_refusing" => "1 while the store has no room for a message that it has refused.",
+        "keepers_refusing" => "1 if the store has refused a message and still has no room for it.",
         "packet_loss" => "1 while more than a tenth of the packets between two members are lost.",
-        "kept_overdue_seconds" => "The longest time for which a waiting message has been due.",
-        "keeper_state" => "1 if the seat's keeper works, 0 if it waits or is gone.",
+        "kept_overdue_seconds" => {
+            "The longest wait of an unfinished message, counted from when it was due."
+        }
+        "keeper_state" => "1 if the seat's keeper is in service, 0 if it is not or is gone.",
         "keepers_leader" => "1 if the keepers have a leader.",
         "keeper_disk_bytes" => "The size of the keeper's files.",
         "keeper_limit_bytes" => "The keeper's limit for the size of its files.",
         "keeper_room_bytes" => "About how many more bytes of messages the keeper accepts.",
         "keeper_commit_index" => "How many entries of the log the keeper has applied.",
-        "build_info" => "1, with this node's version as a label.",
+        "build_info" => "Always 1. The label gives this node's version.",
         "members_by_version" => "Members that run this version of Rolecast.",
         "stuck_holder" => "1 while some member's multicasts wait for a holder that does not read.",
         "expiry_seconds" => "Time until a member's credential or certificate expires.",
@@ -364,18 +368,22 @@ fn help(name: &str) -> &'static str {
         "kept_consumer_oldest_seconds" => "The age of the consumer's oldest waiting message.",
         "kept_consumer_dead" => "Dead letters of the consumer.",
         "kept_consumer_expired_total" => {
-            "Messages that expired while they waited for the consumer, or as its dead letters."
+            "Messages that expired before the consumer finished them, including dead letters."
         }
-        "kept_consumer_discarded_total" => "Messages that the consumer's filter has left out.",
-        "kept_consumer_paused" => "Whether the consumer is paused.",
+        "kept_consumer_discarded_total" => "Messages that did not match the consumer's filter.",
+        "kept_consumer_paused" => "1 if the consumer is paused.",
         "schedule_trouble" => {
             "1 while a schedule's jobs fail, hang, find no worker, or are refused."
         }
         "http_requests_total" => "HTTP requests answered, by class of status.",
-        "http_events_skipped_total" => "Events that readers have missed.",
-        "http_evictions_total" => "Roles and filters without a reader that were released early.",
+        "http_events_skipped_total" => {
+            "Events that HTTP readers missed while slow or disconnected."
+        }
+        "http_evictions_total" => {
+            "Roles and filters of disconnected readers that were released early to make room."
+        }
         "http_connections" => "Open HTTP connections.",
-        "http_readers" => "Event streams of roles.",
+        "http_readers" => "Open event streams on which HTTP clients receive messages.",
         "http_requests_waiting" => "Requests that wait for the reply of an HTTP reader.",
         "http_tickets_waiting" => "Unfinished jobs that have a ticket at this node.",
         _ => "",

@@ -180,7 +180,7 @@ pub(super) fn count_skips(node: NodeId, skips: ScheduleSkips) {
     let name = "rolecast_schedule_skips_total";
     metrics::describe_counter!(
         name,
-        "Times of schedules that have given no job while this keeper led."
+        "Scheduled runs that were skipped while this node was the leading keeper."
     );
     for (cause, count) in skips.by_cause() {
         metrics::counter!(name, "node" => node.to_string(), "cause" => cause).increment(count);

@@ -51,7 +51,7 @@ pub(crate) struct NodeArgs {
     /// Run as an elector: 2/3 is the second of three. Electors decide who owns a unique role, and the total order of messages
     #[arg(long, value_name = "SEAT/SEATS")]
     elector: Option<ElectorNumber>,
-    /// Start nothing and change nothing, but read the files as a start would, and fail as it would. The node may be running
+    /// Check the configuration and the files that a start would read, and exit with the code of a failed start if any is invalid. Changes nothing, so it is safe while the node runs
     #[arg(long)]
     check: bool,
     #[command(flatten)]

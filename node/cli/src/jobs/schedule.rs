@@ -41,18 +41,18 @@ pub(crate) struct ScheduleArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the schedules with their next times and last jobs. This is the default
+    /// List the schedules with their next run times and last jobs. This is the default
     #[command(alias = "ls")]
     List,
-    /// Create or replace a schedule, and print its next three times
+    /// Create or replace a schedule, and print its next three run times
     Set(Box<SetArgs>),
-    /// Show all of one schedule
+    /// Show the settings, next runs and skipped runs of one schedule
     Show(Named),
-    /// Skip a schedule's times until it is resumed, also if it is set again
+    /// Skip a schedule's runs until it is resumed. `schedule set` does not resume it
     Pause(Named),
-    /// Let a paused schedule go on with its next time
+    /// Resume a paused schedule, starting with its next run
     Resume(Named),
-    /// Submit one further job now, and print its ticket for `rolecast result`. It counts as the previous job of the next time
+    /// Submit an extra job now, and print its ticket for `rolecast result`. Without --overlap, scheduled runs are skipped until that job has ended
     Run(Named),
     /// Remove a schedule. The jobs that it has submitted stay
     #[command(aliases = ["rm", "delete"])]
@@ -72,7 +72,7 @@ struct SetArgs {
     name: String,
     /// The file with the payload of its jobs, at most 64 KiB, or - for stdin [default: no payload]
     file: Option<PathBuf>,
-    /// The queue of its jobs
+    /// The queue to submit the jobs to
     #[arg(long, value_parser = one_role)]
     queue: RoleName,
     /// Run at these times: minute, hour, day of the month, month and day of the week, or a name such as @daily. Put it in quotes
@@ -92,10 +92,10 @@ struct SetArgs {
         allow_hyphen_values = true
     )]
     text: Option<OsString>,
-    /// Skip a time that is a minute late or more [default: after an outage, the latest missed time runs]
+    /// Skip a run that is a minute or more late [default: after an outage, the last missed run is made up]
     #[arg(long)]
     skip_missed: bool,
-    /// Submit a job even while the previous one is waiting or running [default: skip that time]
+    /// Submit a job even while the previous one is waiting or running [default: skip that run]
     #[arg(long)]
     overlap: bool,
     /// The time to live of each job and its result [default: 7d]
@@ -113,7 +113,7 @@ struct SetArgs {
     /// Cancel a job that is not done after this long, so that it cannot hold up the later ones
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Run its jobs one at a time with all others of this group
+    /// The message group of the jobs. The jobs of one group run one at a time
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
     #[command(flatten)]
@@ -283,18 +283,18 @@ const EXAMPLES: &str = "Examples:
   # Submit a job to the queue report every night, and run those jobs
   rolecast schedule set nightly --queue report --cron '0 3 * * *' --zone Europe/Amsterdam --text 'all shops'
   rolecast work report --with ./report
-  # List each schedule with its next time and its last job
+  # List each schedule with its next run and its last job
   rolecast schedule
   # Run it now, and wait for the result
   rolecast result \"$(rolecast schedule run nightly)\"
-  # Skip its times during maintenance
+  # Skip its runs during maintenance
   rolecast schedule pause nightly
   rolecast schedule resume nightly
 
 The examples need a mesh with a store: run `rolecast dev`, or pass --seed and --secret-file.
 
-The keepers store a schedule, and submit one kept job at each of its times.
-A time that gives no job is counted as skipped, and `rolecast schedule show` says why.";
+The keepers store a schedule, and submit one kept job for each scheduled run.
+A run that submits no job is counted as skipped, and `rolecast schedule show` says why.";
 
 const SET_EXAMPLES: &str = "Examples:
   # At 3:00 in Amsterdam, once a day also when the clocks change
@@ -305,5 +305,6 @@ const SET_EXAMPLES: &str = "Examples:
   rolecast schedule set remind --queue mail --cron '*/15 9-17 * * MON-FRI' --skip-missed
 
 Setting the same schedule again changes nothing, so a deploy can always do it. An option that you leave out returns to its default.
-With six fields, the first is the second. If both days are restricted, either one is enough.
+If a cron expression has six fields, the first gives the seconds.
+If it restricts both the day of the month and the day of the week, a day that matches either one counts.
 A worker's command gets the time, such as 2027-03-01T03:00:00+01:00, in ROLECAST_HEADER_SCHEDULED_FOR.";

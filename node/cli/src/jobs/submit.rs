@@ -56,13 +56,13 @@ pub(crate) struct SubmitArgs {
     /// Give up if no worker has started the job within this time. Retries may start later
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     deadline: Option<Duration>,
-    /// Give up after this long, even if the job is running. A kept job continues, and the exit code is 75; with --no-wait, it becomes a dead letter
+    /// Give up after this long, even if the job is running. With --keep, only this command gives up, with exit code 75, and the job continues. With --keep and --no-wait, the job becomes a dead letter after this long
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Maximum number of attempts if workers fail or die. With 1, the job runs at most once [default: 3, or 1 with --no-wait and without --keep]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
-    /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m]
+    /// The pause between attempts, such as 1s..10m. It doubles from FIRST to LONGEST, with jitter [default: 100ms, growing fourfold up to 1m; with --keep, the back-off of the queue's consumer]
     #[arg(long, value_name = "FIRST..LONGEST", value_parser = parse_back_off)]
     back_off: Option<Range<Duration>>,
     /// Exit once a worker has taken the job, without the result. The job is lost if that worker dies, and is retried only with --attempts or --back-off. With --keep, exit once the job is on disk, and print a ticket for `rolecast result`
@@ -84,7 +84,7 @@ pub(crate) struct SubmitArgs {
     headers: HeaderOptions,
     #[command(flatten)]
     kept: KeepArgs,
-    /// Replace the job with the same --id, unless it is running, done or a dead letter
+    /// Replace the stored job with the same --id, unless that job is running, done or a dead letter
     #[arg(long, help_heading = "Keeping on disk")]
     reschedule: bool,
     #[command(flatten)]

@@ -48,7 +48,7 @@ pub(super) struct ConsumerArgs {
     /// Undo --in-order
     #[arg(long, conflicts_with = "in_order", group = "settings")]
     any_order: bool,
-    /// How long the keepers wait for a worker that has gone silent, from 2s to 1d. It does not limit how long a job may take [initially: 15s]
+    /// How long a worker may be unreachable before its message goes to another worker, from 2s to 1d. It does not limit how long a job may take [initially: 15s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, group = "settings")]
     lease: Option<Duration>,
     /// Delete the result of a job this long after it is done [initially: when its time to live ends]
@@ -180,5 +180,5 @@ const EXAMPLES: &str = "Examples:
   # Keep the results of a queue's jobs for an hour
   rolecast kept consumer resize --keep-results 1h
 
-A setting that you leave out stays as it was. A worker that starts later overwrites those that it gives.
+A setting that you leave out stays as it was. A worker that starts later overwrites the settings for which it has flags.
 Without arguments, the command shows the role named consumer.";

@@ -62,7 +62,7 @@ struct VisitorArgs {
     /// Also allow sending messages and requests to the roles within this name or pattern. Can be repeated
     #[arg(long, value_name = "ROLE")]
     send: Vec<String>,
-    /// How often it may send at each node, such as 30/m
+    /// How often the browser may send through each node, such as 30/m [default: 10/s]
     #[arg(long, value_name = "RATE", default_value = "10/s", requires = "send", value_parser = parse_rate)]
     send_rate: Duration,
     /// How long the token is valid, at most 24h

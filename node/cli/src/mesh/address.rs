@@ -10,7 +10,7 @@ use crate::terminal::nearest::nearest;
 /// Whether a name may stand for many roles.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct Naming {
-    /// Refuse a ROLE with '*' instead of sending to many roles; for a name that comes from a user
+    /// Refuse a ROLE that contains '*', instead of treating it as a pattern. Use this if the name comes from a user's input
     #[arg(long)]
     exact: bool,
 }

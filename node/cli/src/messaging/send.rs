@@ -58,10 +58,10 @@ pub(crate) struct SendArgs {
     /// Deliver each message only after K holders have received it, so that it survives K-1 failures
     #[arg(long, value_name = "K", default_value_t = 1, conflicts_with_all = ["anycast", "to"], value_parser = clap::value_parser!(u8).range(1..))]
     k_safe: u8,
-    /// Do not wait for slow holders: they get only the latest line for each first word. The receipt lists them, and the send still succeeds
+    /// Do not wait for slow holders. The first word of each line is its key, and a slow holder gets only the latest line with each key. The receipt lists such holders, and the send still succeeds
     #[arg(long, conflicts_with_all = ["anycast", "to", "file", "unordered", "causal", "k_safe"])]
     keep_last: bool,
-    /// Deliver the messages of all senders in the same order to every holder, including later ones. Needs electors, but no holder: see `rolecast electors --help`
+    /// Deliver the messages of all senders in the same order to every holder, including holders that join later. Succeeds even if the role has no holder. Needs electors: see `rolecast electors --help`
     #[arg(long, conflicts_with_all = ["anycast", "to", "file", "unordered", "causal", "k_safe", "keep_last"])]
     total_order: bool,
     #[command(flatten)]

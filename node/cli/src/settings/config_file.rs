@@ -1,4 +1,7 @@
 //! The configuration file: TOML, with the names of the flags as keys.
+//!
+//! `.ci/reference` copies the comment above each key into the manual: an example value, then the meaning.
+//! A key without a comment gets the help of its flag.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -133,9 +136,11 @@ impl ConfigFile {
             let name: &str = key.get_ref();
             let here = |problem| (key.span().start, problem);
             let set = match name {
+                // `{ rack = "7" }`: Labels of this node, which all nodes can see.
                 "labels" => texts_by_key(text, value, LABELS_NO_TABLE, "label")
                     .map(|labels| file.labels = labels)
                     .map_err(here),
+                // `[program.NAME]`: One table for each program that the node supervises.
                 "program" => programs(text, value).map(|programs| file.programs = programs),
                 _ => file.set(name, value).map_err(here),
             };
@@ -147,8 +152,11 @@ impl ConfigFile {
 
     fn set(&mut self, key: &str, value: Value<'_>) -> Result<(), String> {
         match key {
+            // `"HOST:PORT"`: The UDP address on which the node listens; port 0 picks a free port.
+            // [default: 0.0.0.0:7400, or [::]:7400 if a seed is IPv6 or does not resolve yet]
             "listen" => self.listen = Some(typed(key, value, TEXT)?),
             "advertise" => self.advertise = Some(typed(key, value, TEXT)?),
+            // `["HOST:PORT"]`: The addresses of nodes through which this node joins the mesh.
             "seeds" => self.seeds = typed(key, value, TEXTS)?,
             "ca" => self.trust.certificates.ca = Some(typed(key, value, TEXT)?),
             "cert" => self.trust.certificates.cert = Some(typed(key, value, TEXT)?),
@@ -185,16 +193,24 @@ impl ConfigFile {
                 let bytes = parse_bytes(&text).map_err(|problem| format!("`{key}`: {problem}"))?;
                 self.store.bytes_max = Some(bytes);
             }
+            // `["db:master"]`: Roles that the node holds itself. It prints the messages sent to them.
             "roles" => self.roles = typed(key, value, TEXTS)?,
             "http" => self.http.address = Some(typed(key, value, TEXT)?),
             "http-token-file" => self.http.token_file = Some(typed(key, value, TEXT)?),
+            // `["https://shop.example.com"]`: The origins whose web pages may use the API. Needs a token.
             "http-allow-origin" => self.http.allowed_origins = typed(key, value, TEXTS)?,
             "http-cert" => self.http.cert = Some(typed(key, value, TEXT)?),
             "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
             "http-public-url" => self.http.public_url = Some(typed(key, value, TEXT)?),
+            // `true`: Allow administration over HTTP, such as changing programs, when `http` is not a loopback address.
+            // Clients still need the token from `http-token-file`. [default: false]
             "http-control" => self.http.control = typed(key, value, "true or false")?,
+            // `"PATH"`: The Unix socket through which local processes join without a seed or a secret.
+            // A node with programs has such a socket even without this key, at the default path.
             "attach" => self.attach = Some(typed(key, value, TEXT)?),
+            // `["deploy"]`: The users who may attach, besides root, the node's user and the users of its programs.
             "attach-users" => self.attach_users = typed(key, value, TEXTS)?,
+            // `["PUBLIC KEY"]`: The keys, from `rolecast operator new`, whose owners may change this node's programs from other machines.
             "operators" => {
                 let keys = typed::<Vec<String>>(key, value, TEXTS)?;
                 let keys: Result<_, _> = keys.iter().map(|key| key.parse()).collect();

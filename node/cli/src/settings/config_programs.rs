@@ -1,4 +1,6 @@
 //! The `[program.NAME]` tables of the configuration file.
+//!
+//! `.ci/reference` copies the comment above each key into the manual: an example value, then the meaning.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,6 +32,7 @@ pub(crate) fn programs(text: &str, table: Value<'_>) -> Result<BTreeMap<String, 
         );
         for (at, key, value) in entries(table, &wanted)? {
             match key.as_str() {
+                // `{ tcp = "127.0.0.1:6379" }`: A health check. The daemon restarts an instance that keeps failing it.
                 "check" => program.check = Some(check(value)?),
                 _ => set(&mut program, text, &key, value).map_err(|problem| (at, problem))?,
             }
@@ -104,13 +107,19 @@ fn instances(key: &str, value: Value<'_>) -> Result<(u32, Option<u32>), String> 
 
 fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result<(), String> {
     match key {
+        // `["./app", "--fast"]`: The executable and its arguments. Required.
+        // `app` is looked up in `PATH`, and `./app` in `directory`.
         "command" => program.command = command(key, value)?,
+        // `"/srv/app"`: The working directory. [default: the directory of the configuration file]
         "directory" => program.directory = typed(key, value, TEXT)?,
+        // `"QUIT"`: The signal that asks an instance to stop. [default: "TERM"]
         "stop-signal" => {
             let signal = value.get_ref().as_str().and_then(signal_named);
             let wanted = "`stop-signal` should be the name of a signal, such as \"TERM\", \"INT\" or \"QUIT\"";
             program.stop_signal = signal.ok_or(wanted)?.to_string();
         }
+        // `"stop-first"`: Whether a deploy or a restart starts the new instance before it stops the old one (`"start-first"`), or afterwards.
+        // [default: "start-first" if the program has `roles`, attaches or uses the HTTP API, otherwise "stop-first"]
         "replace" => {
             program.replace = Some(match word(&value).as_str() {
                 "start-first" => Replace::StartFirst,
@@ -118,6 +127,7 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
                 _ => return Err("`replace` should be \"start-first\" or \"stop-first\"".to_owned()),
             });
         }
+        // `5`: The number of working versions to keep for `rolecast revert`, including the current one. [default: 3]
         "keep-versions" => match number(key, value, "a number, such as 5")? {
             0 => {
                 return Err(
@@ -127,19 +137,27 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
             }
             versions => program.keep_versions = versions,
         },
+        // `"512M"`: The memory limit for all processes of one instance together, at least 4M. [default: no limit]
         "memory-max" => program.limits.memory_bytes = Some(memory(&value)?),
+        // `0.5`: The CPU limit of one instance, in cores, or as a percentage of one core such as `"50%"`. [default: no limit]
         "cpu-max" => program.limits.cpu_percent = Some(cpu_percent(&value)?),
+        // `4`: The number of instances to run, up to 256.
+        // With a range such as `[1, 8]`, the daemon adds instances while jobs are waiting. [default: 1]
         "instances" => (program.instances, program.instances_up_to) = instances(key, value)?,
+        // `["orders:*"]`: The roles and patterns that the program may hold and send to. [default: all]
         "may" => {
             let may = May::parse(typed::<Vec<String>>(key, value, TEXTS)?);
             program.may = may.map_err(|problem| format!("`may`: {problem}"))?;
         }
+        // `["resize"]`: The roles, queues and patterns that an instance must serve before it counts as ready.
         "roles" => {
             let roles = typed::<Vec<String>>(key, value, TEXTS)?.into_iter();
             let roles: Result<_, _> = roles.map(|role| RoleName::address(&role)).collect();
             program.roles = roles.map_err(|error| format!("`roles`: {error}"))?;
         }
+        // `["db"]`: Programs whose instances must all be ready before this program starts.
         "after" => program.after = typed(key, value, TEXTS)?,
+        // `"on-demand"`: With `"on-demand"`, the program starts only when a message or a job arrives for one of its `roles`. [default: "always"]
         "start" => {
             program.is_on_demand = match word(&value).as_str() {
                 "always" => false,
@@ -147,9 +165,15 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
                 _ => return Err("`start` should be \"always\" or \"on-demand\"".to_owned()),
             };
         }
+        // `"5m"`: How long an on-demand program, or an instance that was added under load, may be idle before the daemon stops it.
+        // [default: "10m" for the program, "30s" for an added instance]
         "idle-stop" => program.idle_stop = Some(duration(key, value)?),
+        // `"2m"`: An instance fails if it lacks one of its `roles`, or has not passed its health check, for this long. [default: "30s"]
         "ready-within" => program.ready_within = duration(key, value)?,
+        // `"2m"`: The daemon kills an instance that still runs this long after it was asked to stop. [default: "30s"]
         "stop-within" => program.stop_within = duration(key, value)?,
+        // `{ RUST_LOG = "info" }`: Additional environment variables.
+        // Values are literal, except that a search path can extend itself, as in `PATH = "/opt/bin:$PATH"`.
         "env" => {
             program.env = texts_by_key(
                 text,
@@ -158,6 +182,7 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
                 "variable",
             )?;
         }
+        // `"www-data"`: The user as whom the program runs. The daemon must run as root for this. [default: the daemon's user]
         "user" => {
             program.user = Some(match value.get_ref() {
                 DeValue::Integer(id) => id.as_str().to_owned(),
@@ -224,7 +249,9 @@ fn check(table: Value<'_>) -> Result<Check, Problem> {
     let wanted = "`check` should be a table, such as { request = \"ping\", every = \"10s\", within = \"1s\" } or { http = \"http://127.0.0.1:8000/health\" }";
     for (at, key, value) in entries(table, wanted)? {
         let set = match key.as_str() {
+            // `"30s"`: The interval between two checks. [default: "10s"]
             "every" => duration(&key, value).map(|every| check.every = every),
+            // `"2s"`: The timeout of one check. [default: "1s" with `request`, otherwise "5s"]
             "within" => duration(&key, value).map(|time| within = Some(time)),
             _ => test_of(&key, value).and_then(|new| match test.replace(new) {
                 Some(_) => Err(
@@ -245,8 +272,11 @@ fn check(table: Value<'_>) -> Result<Check, Problem> {
 
 fn test_of(key: &str, value: Value<'_>) -> Result<Test, String> {
     match key {
+        // `"ping"`: The check passes if the instance replies to a request with this payload, sent to the first of its `roles` that it holds.
         "request" => typed(key, value, TEXT).map(Test::Request),
+        // `"http://127.0.0.1:8000/health"`: The check passes if a `GET` returns a status below 400. HTTPS is not supported.
         "http" => http_test(typed::<String>(key, value, TEXT)?.trim()),
+        // `"127.0.0.1:6379"`: The check passes if this port accepts a connection.
         "tcp" => {
             let address: String = typed(key, value, ADDRESS)?;
             if has_port(&address) {
@@ -255,6 +285,8 @@ fn test_of(key: &str, value: Value<'_>) -> Result<Test, String> {
                 Err(format!("`tcp` should be {ADDRESS}"))
             }
         }
+        // `["redis-cli", "ping"]`: The check passes if this command exits with code 0.
+        // It runs with the program's user, directory and environment.
         "command" => match command(key, value)? {
             words if words.is_empty() => Err(format!("`command` should be {COMMAND}")),
             words => Ok(Test::Command(words)),

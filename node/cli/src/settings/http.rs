@@ -26,7 +26,7 @@ pub(crate) struct HttpOptions {
     /// Serve HTTPS with this certificate (PEM)
     #[arg(id = "http_cert", long = "http-cert", value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// The private key of that certificate (PEM)
+    /// The private key of the HTTPS certificate (PEM)
     #[arg(id = "http_key", long = "http-key", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
     /// The public URL behind a reverse proxy, such as https://ops.example.com/mesh/. The form on the live page needs it

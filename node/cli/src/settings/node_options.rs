@@ -35,7 +35,7 @@ pub(crate) struct NodeOptions {
     credential: Option<PathBuf>,
     #[command(flatten)]
     certificates: CertificateFiles,
-    /// A TOML configuration file, with keys named like the flags. Flags and environment variables override it
+    /// A TOML configuration file, whose keys `rolecast node --help` lists. Flags and environment variables override it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// The address to listen on; port 0 picks a free port [default: a free port; for `node`, 0.0.0.0:7400, or [::]:7400 if a seed is IPv6 or does not resolve yet]
@@ -44,10 +44,10 @@ pub(crate) struct NodeOptions {
     /// The address that other nodes dial, if it differs from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// This node's site, such as ams
+    /// The site that this process reports as its own, such as ams
     #[arg(long)]
     site: Option<String>,
-    /// This node's machine, such as rack-7
+    /// The machine name that this process reports as its own, such as rack-7
     #[arg(long)]
     host: Option<String>,
     /// This node's service, such as db
@@ -65,7 +65,7 @@ pub(crate) struct NodeOptions {
     /// The failure detection profile, the same on all nodes: lan, wan, local (one machine) or fast (a few nodes; detects a crash in two seconds) [default: lan]
     #[arg(long, value_enum, hide_possible_values = true)]
     profile: Option<MeshProfile>,
-    /// Close the longest-idle links above this number. They reopen on demand [default: no limit]
+    /// When the node has more idle links than this, close those that have been idle longest. They reopen on demand [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     links_max: Option<usize>,
 }

@@ -49,7 +49,7 @@ pub(crate) fn export_metrics(node: NodeId) {
     const METRIC: &str = "rolecast_output_lines_dropped_total";
     describe_counter!(
         METRIC,
-        "Lines that the node has dropped, because its stdout or stderr did not take them."
+        "Output lines that the node dropped because it could not write to stdout or stderr."
     );
     for spool in [&STDOUT, &STDERR] {
         let metric = counter!(METRIC, "node" => node.to_string(), "stream" => spool.name);

@@ -45,10 +45,10 @@ pub(super) struct OutgoingMessages {
 struct OutgoingMessage {
     /// The payload, if it is text.
     payload: Option<String>,
-    /// The payload otherwise, in hexadecimal digits.
+    /// The payload in hexadecimal, if it is not text.
     payload_hex: Option<String>,
     headers: Option<BTreeMap<String, String>>,
-    /// With `keep`: it is stored once, however often it is sent with this id within 24 hours.
+    /// With `keep`: an id for deduplication. If the same id is sent again within 24 hours, no second copy is stored.
     id: Option<String>,
     /// With `keep`: its key.
     key: Option<String>,
@@ -80,7 +80,7 @@ pub(super) struct SendResults {
     results: Vec<SendResult>,
 }
 
-/// What sending the message alone would have answered.
+/// The response that the message would have got outside a batch.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 enum SendResult {
@@ -102,7 +102,7 @@ struct Run {
     next: Option<MessageId>,
 }
 
-/// The ends of jobs that a worker has taken.
+/// The outcomes of jobs that a worker has taken.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobEnds {
@@ -111,7 +111,7 @@ pub(super) struct JobEnds {
     jobs: Vec<JobEnd>,
 }
 
-/// The end of one job. Its payload is the result or the reason.
+/// The outcome of one job. The payload is the result, or the reason for a failure.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct JobEnd {
@@ -119,7 +119,7 @@ struct JobEnd {
     end: End,
     /// The payload, if it is text.
     payload: Option<String>,
-    /// The payload otherwise, in hexadecimal digits.
+    /// The payload in hexadecimal, if it is not text.
     payload_hex: Option<String>,
 }
 
@@ -139,7 +139,7 @@ struct OneReply {
     request: u64,
     /// The payload, if it is text.
     payload: Option<String>,
-    /// The payload otherwise, in hexadecimal digits.
+    /// The payload in hexadecimal, if it is not text.
     payload_hex: Option<String>,
     headers: Option<BTreeMap<String, String>>,
 }

@@ -53,7 +53,7 @@ fn document(server: &str) -> Value {
             paths[route.path][method] = operation(route, section.tag, &mut inputs, &mut schemas);
         }
     }
-    tags.push(json!({ "name": STREAMS, "description": "Answers that do not end by themselves" }));
+    tags.push(json!({ "name": STREAMS, "description": "Event streams, which stay open" }));
     schemas.subschema_for::<MeshEvent>();
     let role_event = json!({
         "description": "What `data` holds in the events of a role.",
@@ -220,15 +220,15 @@ fn usual_meaning(status: u16) -> &'static str {
         400 => "A parameter or name is malformed or not known, or the body broke off",
         401 => "The token is missing or wrong",
         403 => {
-            "The request comes from a foreign web page or names a foreign host (see `--http-public-url`), or the client may not do this"
+            "The client lacks the right, the request comes from a web page whose origin is not allowed, or its `Host` is not this node's (see `--http-public-url`)"
         }
-        404 => "There is no such thing here, or nobody waits for it any more",
+        404 => "The resource does not exist at this node, or has already ended",
         405 => "The resource does not take this method",
         408 => "No part of the body came for 30 s",
-        413 => "The body is longer than what the mesh takes in a message",
+        413 => "The body exceeds the size limit of a message",
         415 => "The request has a `Content-Encoding` other than `identity`",
-        502 => "The other side refused it, failed or was lost",
-        503 => "Nobody is there to take it, a limit is reached, or the node is closed",
+        502 => "The receiver refused the message or job, failed, or became unreachable",
+        503 => "No receiver is available, a limit is reached, or the node is shutting down",
         504 => "No answer came in time",
         507 => {
             "Nothing was stored: the store is full (`full`), or the role is at its own limit (`role-full`)"
@@ -239,6 +239,6 @@ fn usual_meaning(status: u16) -> &'static str {
 
 /// The tag of the routes that answer with an event stream.
 const STREAMS: &str = "streams";
-const INTRODUCTION: &str = "Request bodies are payloads, whatever their type, except for batches; a `Content-Encoding` other than `identity` is refused with 415. Replies and results come as bytes, and as JSON with `Accept: application/json`. `Rolecast-Header-NAME` sets a header of a message, a request, a reply or a job. Taken jobs come as JSON, and as bytes with `Accept: application/octet-stream`. A duration is a number of seconds, or has a unit, as in `500ms` or `2m`.";
+const INTRODUCTION: &str = "The body of a request is the payload, whatever its `Content-Type`, unless the route takes JSON. A `Content-Encoding` other than `identity` gets status 415. `Rolecast-Header-NAME` sets a header of a message, a request, a reply or a job.\n\nReplies and job results are returned as raw bytes, or as JSON with `Accept: application/json`. A job that a worker takes is returned as JSON, or as raw bytes with `Accept: application/octet-stream`.\n\nA duration is a number of seconds, or has a unit, as in `500ms` or `2m`.";
 const TOKEN: &str =
     "The token in the node's `--http-token-file`; needed unless the node serves a loopback address";

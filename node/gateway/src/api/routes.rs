@@ -40,14 +40,10 @@ pub(super) static TABLE: LazyLock<[Section; 7]> = LazyLock::new(|| {
             "Messages on disk, and their keepers",
             kept::routes(),
         ),
-        section("schedules", "Jobs that recur", schedules::routes()),
+        section("schedules", "Recurring jobs", schedules::routes()),
         section("node", "This node", status::node_routes()),
         section("mesh", "Members and electors", status::mesh_routes()),
-        section(
-            "programs",
-            "What this node runs as the daemon of its machine",
-            status::programs_routes(),
-        ),
+        section("programs", "Supervised programs", status::programs_routes()),
     ]
 });
 

@@ -153,10 +153,10 @@ pub(super) struct VisitorRights {
     /// The roles and patterns to which it may subscribe, such as `user:17:*`.
     #[schemars(length(min = 1))]
     subscribe: Vec<String>,
-    /// Those to which it may send messages and requests of up to 64 KiB.
+    /// The roles and patterns to which the visitor may send messages and requests of up to 64 KiB.
     #[serde(default)]
     send: Vec<String>,
-    /// With `send`: how often it may do that at each node, such as `30/m`; by default `10/s`.
+    /// With `send`: how often the visitor may send through each node, such as `30/m`; by default `10/s`.
     send_rate: Option<String>,
 }
 

@@ -20,12 +20,12 @@ pub struct MessageLine<'a> {
     origin: &'a str,
     /// The sender's incarnation.
     epoch: u64,
-    /// Its number among the sender's multicasts.
+    /// The sequence number among the sender's multicasts.
     seq: Option<u64>,
     /// Its position, if it was sent in total order.
     #[serde(skip_serializing_if = "Option::is_none")]
     position: Option<u64>,
-    /// The number under which a reader replies over HTTP.
+    /// For a request: the id to use in `/v1/requests/{request}/reply`.
     #[serde(skip_serializing_if = "Option::is_none")]
     request: Option<u64>,
     /// Present over HTTP if another reader of the program may have begun the message.
@@ -84,7 +84,7 @@ impl<'a> MessageLine<'a> {
 pub(crate) struct Notice {
     #[serde(flatten)]
     pub(crate) kind: NoticeKind,
-    /// Only `skipped` has none.
+    /// The role. Every event but `skipped` has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) role: Option<String>,
     /// When it happened, in milliseconds since 1970.
@@ -95,7 +95,7 @@ pub(crate) struct Notice {
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(crate) enum NoticeKind {
-    /// The role is held, or claimed, from here on.
+    /// The reader holds the role from this event on, or with `unique` has claimed it.
     Holding {
         node: Hex,
         /// With `unique`: the number with which the claim is renewed and released.
@@ -105,7 +105,7 @@ pub(crate) enum NoticeKind {
         #[serde(skip_serializing_if = "Option::is_none")]
         lease_ms: Option<u64>,
     },
-    /// A message that came in pieces.
+    /// A large message, which was transferred as a stream.
     Large {
         origin: Hex,
         epoch: u64,
@@ -115,7 +115,7 @@ pub(crate) enum NoticeKind {
         #[serde(flatten)]
         content: LargeContent,
     },
-    /// Messages that will never come.
+    /// Some messages are lost and will never arrive.
     Gap {
         #[schemars(extend("enum" = ["lost", "declared down"]))]
         why: &'static str,
@@ -135,15 +135,15 @@ pub(crate) enum NoticeKind {
         last: u64,
         superseded: bool,
     },
-    /// From where on a sender's messages come.
+    /// The messages of the sender `origin` start at the sequence number `first`.
     Started {
         origin: Hex,
         epoch: u64,
         first: u64,
-        /// How many of them were sent before.
+        /// How many of the messages were sent before the role was held, and are replayed.
         replayed: u64,
     },
-    /// Positions in the one order that will never come.
+    /// The totally ordered messages at the positions `first` to `last` will never arrive.
     Missed { first: u64, last: u64 },
     /// This reader owns the role from here on.
     Owner { fence: u64 },
@@ -152,17 +152,17 @@ pub(crate) enum NoticeKind {
     /// This reader has lost the role.
     Lost {
         fence: u64,
-        /// `released`, `expired` or `closed` if the claim has ended; `lease` if the node has lost the electors, and the claim waits again.
+        /// `released`, `expired` or `closed` if the claim has ended. `lease` means that the node could not renew the lease with the electors, and the claim waits for the role again.
         reason: String,
     },
     /// No majority of the electors answers.
     NoQuorum,
-    /// This reader was too slow, or away for too long, for these events.
+    /// This reader has missed events, because it was too slow or disconnected for too long.
     Skipped {
-        /// How many, if that is known.
+        /// The number of missed events, if it is known.
         events: Option<u64>,
     },
-    /// Nothing more comes.
+    /// The stream ends.
     Closed { reason: String },
 }
 
@@ -217,9 +217,9 @@ pub(crate) enum MeshEventKind {
     LinkDown { node: Hex },
     /// The mesh had declared this node down, and it goes on with a new epoch.
     Renewed { epoch: u64 },
-    /// The reader was too slow for so many events.
+    /// The client read too slowly, and has missed this many `events`.
     Lagged { events: u64 },
-    /// Nothing more comes.
+    /// The stream ends.
     Closed { reason: String },
 }
 

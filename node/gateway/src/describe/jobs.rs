@@ -14,19 +14,19 @@ pub(crate) struct Queue {
     pub(crate) event: &'static str,
     /// Its name.
     pub(crate) queue: String,
-    /// Jobs that wait.
+    /// Jobs in memory that are waiting for a worker.
     pub(crate) waiting: u64,
-    /// Jobs that workers have.
+    /// Jobs that workers are running.
     pub(crate) running: u64,
     /// Jobs that were done.
     pub(crate) done: u64,
     /// Jobs that have failed.
     pub(crate) failed: u64,
-    /// Jobs that pause before their next attempt.
+    /// Jobs that are waiting for a retry.
     pub(crate) retrying: u64,
     /// Jobs that wait, in memory and on disk together.
     pub(crate) all_waiting: u64,
-    /// Jobs that pause, in memory and on disk together.
+    /// Jobs that are waiting for a retry, in memory and on disk together.
     pub(crate) all_retrying: u64,
     /// Kept jobs whose delay is not over.
     pub(crate) scheduled: u64,
@@ -38,7 +38,7 @@ pub(crate) struct Queue {
     pub(crate) partial: bool,
     /// How long the oldest job has waited.
     pub(crate) oldest_ms: u64,
-    /// Jobs that ended a second.
+    /// Jobs finished per second.
     pub(crate) rate: f64,
     /// Why a job has failed, if one has.
     pub(crate) last_failure: Option<String>,
@@ -52,15 +52,15 @@ pub(crate) struct KeptCounts {
     pub(crate) waiting: u64,
     /// Jobs whose delay is not over.
     pub(crate) scheduled: u64,
-    /// Jobs that pause before their next attempt.
+    /// Jobs that are waiting for a retry.
     pub(crate) retrying: u64,
-    /// Jobs that workers have.
+    /// Jobs that workers are running.
     pub(crate) running: u64,
     /// Dead letters.
     pub(crate) dead: u64,
     /// The age of the oldest job that has not ended.
     pub(crate) oldest_ms: u64,
-    /// The longest time for which such a job has been due.
+    /// The longest wait of an unfinished job, counted from when the job was due.
     pub(crate) overdue_ms: u64,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct KeptCounts {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct QueueWorker {
     pub(crate) node: Hex,
-    /// Jobs that it has.
+    /// Jobs that the worker is running.
     pub(crate) running: u32,
     /// Jobs that it has done.
     pub(crate) done: u64,
@@ -81,27 +81,27 @@ pub(crate) struct QueueWorker {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Queues {
     pub(crate) queues: Vec<Queue>,
-    /// `after` of the next page, if there may be one.
+    /// Pass this as `after` to get the next page, which may be empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<String>,
 }
 
-/// How far a job has come.
+/// The progress of a job.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Progress {
-    /// Where a job is in its life.
+    /// The job's phase.
     #[schemars(extend("enum" = ["scheduled", "waiting", "running", "retrying", "done", "failed", "cancelled", "expired"]))]
     pub(crate) phase: &'static str,
-    /// The attempt that runs, or else the last one, from 1.
+    /// The number of the running attempt, or else of the last attempt, counted from 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) attempt: Option<u32>,
     /// The worker's node, while the job runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) node: Option<Hex>,
-    /// What is left of its delay or its back-off.
+    /// The remaining time of the job's delay or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) due_in_ms: Option<u64>,
-    /// Why its last failed attempt has failed.
+    /// The error of the last failed attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_error: Option<String>,
 }
@@ -114,11 +114,11 @@ pub(crate) struct ListedJob {
     pub(crate) queue: String,
     #[serde(flatten)]
     pub(crate) progress: Progress,
-    /// Larger ones go first.
+    /// Jobs with a higher priority start first.
     pub(crate) priority: u8,
     /// The node that submitted it.
     pub(crate) origin: Option<Hex>,
-    /// Of a kept job: its ticket.
+    /// The ticket, if the job is kept.
     pub(crate) ticket: Option<String>,
     /// The id of a kept job, or the key of a keyed one.
     pub(crate) name: Option<String>,
@@ -138,7 +138,7 @@ pub(crate) struct Ticket {
     pub(crate) state: &'static str,
     #[serde(flatten)]
     pub(crate) progress: Option<Progress>,
-    /// Of a kept job: whether one with its id was stored before.
+    /// For a kept job: whether a job with the same id was already stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) duplicate: Option<bool>,
     /// Present if storing its id made the keepers forget an older id of the role before its 24 hours were over. Sending that older message again would store it twice.
@@ -160,9 +160,9 @@ pub(crate) enum TicketId {
 pub(crate) struct JobResult {
     /// The worker's node.
     pub(crate) node: Hex,
-    /// How often the job was begun.
+    /// The number of attempts that were started.
     pub(crate) attempts: u32,
-    /// Present if a kept job with this id was stored before, whose result this is.
+    /// Present if a kept job with this id was already stored. The result is that of the earlier job.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) duplicate: bool,
     #[serde(flatten)]
@@ -173,16 +173,16 @@ pub(crate) struct JobResult {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Job")]
 pub(crate) struct TakenJob {
-    /// With this number it is ended.
+    /// The id to use in the routes under `/v1/jobs/{job}`.
     pub(crate) job: u64,
-    /// Which attempt it is, from 1.
+    /// The number of this attempt, counted from 1.
     pub(crate) attempt: u32,
     pub(crate) priority: u8,
     /// The node that submitted it.
     pub(crate) origin: Hex,
     #[serde(flatten)]
     pub(crate) kept: Option<KeptOrigin>,
-    /// Of a keyed job: its key. Its payload is empty, and its parts are read one by one.
+    /// The key, if this is a keyed job. The payload is then empty, and the worker reads the parts one by one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) job_key: Option<String>,
     pub(crate) headers: HeaderObject,
@@ -193,13 +193,13 @@ pub(crate) struct TakenJob {
 /// The kept message that a job stands for.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct KeptOrigin {
-    /// Of a kept message: its position.
+    /// The position of the kept message in its role.
     pub(crate) position: u64,
-    /// Of a kept message: its id, or `ROLE@POSITION`.
+    /// The id of the kept message, or `ROLE@POSITION` if its sender gave none.
     pub(crate) id: String,
-    /// Of a kept message: its key.
+    /// The key of the kept message.
     pub(crate) key: Option<String>,
-    /// Of a kept message: its group.
+    /// The group of the kept message.
     pub(crate) group: Option<String>,
 }
 

@@ -15,7 +15,7 @@ pub(crate) struct KeptRole {
     pub(crate) role: String,
     /// Stored messages, with history and dead letters.
     pub(crate) messages: u64,
-    /// Those that some consumer has not finished; all of them without a consumer.
+    /// Messages that some consumer has not finished. If the role has no consumer, all messages count.
     pub(crate) waiting: u64,
     pub(crate) bytes: u64,
     /// The age of the oldest waiting message.
@@ -37,7 +37,7 @@ pub(crate) struct Consumer {
     /// The messages that it has not finished, without dead letters.
     pub(crate) waiting: u64,
     pub(crate) dead: u64,
-    /// The messages that expired while they waited for it, or as its dead letters.
+    /// Messages that expired before the consumer finished them, including dead letters.
     pub(crate) expired: u64,
     /// The age of its oldest waiting message.
     pub(crate) oldest_ms: Option<u64>,
@@ -51,7 +51,7 @@ pub(crate) struct Consumer {
     pub(crate) keep_results_ms: Option<u64>,
 }
 
-/// How many messages have had their back-off ended.
+/// How many messages are retried without waiting for their back-off.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Retried {
     pub(crate) retried: u64,
@@ -61,7 +61,7 @@ pub(crate) struct Retried {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct KeptRoles {
     pub(crate) kept: Vec<KeptRole>,
-    /// `after` of the next page, if there is one.
+    /// If there is another page, pass this as `after` to get it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<String>,
 }
@@ -88,7 +88,7 @@ pub(crate) struct KeptMessage {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct KeptMessages {
     pub(crate) messages: Vec<KeptMessage>,
-    /// `from` of the next page, if there is one.
+    /// If there is another page, pass this as `from` to get it.
     pub(crate) next: Option<u64>,
 }
 
@@ -100,7 +100,7 @@ pub(crate) struct DeadLetter {
     pub(crate) consumer: String,
     /// The number of its last attempt.
     pub(crate) attempts: u32,
-    /// Why that attempt failed.
+    /// Why the last attempt failed.
     pub(crate) reason: String,
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct DeadLetter {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct DeadLetters {
     pub(crate) dead: Vec<DeadLetter>,
-    /// `from` of the next page, if there is one.
+    /// If there is another page, pass this as `from` to get it.
     pub(crate) next: Option<u64>,
 }
 
@@ -118,7 +118,7 @@ pub(crate) struct SentAgain {
     pub(crate) again: u64,
 }
 
-/// How many messages wait again.
+/// How many messages will be delivered again.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Rewound {
     pub(crate) rewound: u64,
@@ -136,12 +136,12 @@ pub(crate) struct Keeper {
     #[schemars(extend("const" = "keeper"))]
     pub(crate) event: &'static str,
     pub(crate) seat: u8,
-    /// 0 if it is silent.
+    /// The number of seats in the keeper's group, or 0 if the keeper does not answer.
     pub(crate) seats: u8,
     pub(crate) node: Hex,
     #[schemars(extend("enum" = STATES))]
     pub(crate) state: &'static str,
-    /// Why it is no member of a working group.
+    /// Why the keeper is not a member of a working group.
     pub(crate) reason: Option<String>,
     /// The size of its files.
     pub(crate) bytes: u64,
@@ -151,7 +151,7 @@ pub(crate) struct Keeper {
     /// The messages of which it has no intact copy yet.
     pub(crate) missing: u64,
     pub(crate) commit_index: u64,
-    /// What it does for its store.
+    /// The keeper's part in its store.
     #[schemars(extend("enum" = STANDINGS))]
     pub(crate) standing: &'static str,
     /// The id of the store in its directory.
@@ -160,9 +160,9 @@ pub(crate) struct Keeper {
     pub(crate) format: Option<u8>,
     /// Whether it keeps the store from changing to the latest format.
     pub(crate) holds_format_back: bool,
-    /// Of the leader: the size of the last batch that it has refused, while the store has no room for that.
+    /// On the leader of a full store: the size of the last refused batch of messages, until there is room for that size.
     pub(crate) refused_bytes: Option<u64>,
-    /// The mean time of its last few syncs.
+    /// The mean duration of the keeper's last few fsyncs.
     pub(crate) sync_ms: u64,
     /// For how long it has been waiting for its disk, if that hangs.
     pub(crate) disk_wait_ms: Option<u64>,
@@ -207,13 +207,13 @@ pub(crate) struct StoreRecovery {
     /// The seat whose copy is kept.
     pub(crate) seat: u8,
     pub(crate) was_stopped: bool,
-    /// The messages in that copy.
+    /// The number of messages in the copy that is kept.
     pub(crate) messages: u64,
-    /// Those of them that are damaged.
+    /// The number of damaged messages in the copy that is kept.
     pub(crate) unreadable: u64,
     /// Whether parts of its log are damaged, and left out.
     pub(crate) has_gaps: bool,
-    /// The age of its last entry, if later ones may have been confirmed.
+    /// If confirmed writes may be lost: the age of the copy's last entry. Anything stored after that entry is missing.
     pub(crate) lost_since_ms: Option<u64>,
 }
 

@@ -20,7 +20,7 @@ use super::{elector_state, liveness, ms, unix_ms};
 #[schemars(rename = "Node")]
 pub(crate) struct OwnNode {
     pub(crate) node: Hex,
-    /// Where others reach it.
+    /// The address at which other nodes reach the node.
     pub(crate) addr: String,
     pub(crate) epoch: u64,
     /// The version of Rolecast.
@@ -31,7 +31,7 @@ pub(crate) struct OwnNode {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Identity {
     pub(crate) node: Hex,
-    /// Where others reach it.
+    /// The address at which other nodes reach the node.
     pub(crate) addr: String,
     pub(crate) epoch: u64,
     pub(crate) site: String,
@@ -63,10 +63,10 @@ pub(crate) struct Member {
     /// When its certificate or its CA expires, if it has certificate files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) certificate_expires_unix_ms: Option<u64>,
-    /// When the certificate expires with which it serves HTTPS, if it does.
+    /// When the member's HTTPS certificate expires, if it serves HTTPS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) https_expires_unix_ms: Option<u64>,
-    /// The holder for which its multicasts wait, if one has stopped reading.
+    /// A holder that has stopped reading, and so blocks this member's multicasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) waits_for: Option<StuckHolder>,
     /// The members to which it has no direct link.
@@ -75,7 +75,7 @@ pub(crate) struct Member {
     /// Its profile of failure detection; absent for releases up to 0.1.3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) profile: Option<&'static str>,
-    /// A member on the way to which more than a tenth of its packets are lost.
+    /// Another member, if more than a tenth of this member's packets to it are lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) loses_packets_to: Option<Hex>,
     /// The other end of this node's direct link to it.
@@ -127,7 +127,7 @@ pub(crate) struct Role {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Roles {
     pub(crate) roles: Vec<Role>,
-    /// With `limit`: how many there are in all.
+    /// With `limit`: the total number of roles.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) total: Option<usize>,
 }
@@ -150,7 +150,7 @@ pub(crate) struct IssuedToken {
     pub(crate) expires_unix_ms: u64,
     /// The roles and patterns to which it may subscribe.
     pub(crate) subscribe: Vec<String>,
-    /// Those to which it may send, if there are any.
+    /// The roles and patterns to which the visitor may send, if there are any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) send: Vec<String>,
 }
@@ -162,7 +162,7 @@ pub(crate) struct Revoked {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) expires_unix_ms: u64,
-    /// The nodes that have not confirmed that in time.
+    /// The nodes that have not confirmed the revocation in time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) unconfirmed: Option<Vec<Hex>>,
 }
@@ -180,16 +180,16 @@ pub(crate) struct Elector {
     pub(crate) event: &'static str,
     /// Its seat, from 1.
     pub(crate) seat: u8,
-    /// How many seats it asks for; 0 if it is silent.
+    /// The number of seats that the elector expects, or 0 if it does not answer.
     pub(crate) seats: u8,
     pub(crate) node: Hex,
     pub(crate) addr: String,
-    /// What it does.
+    /// The elector's state.
     #[schemars(extend("enum" = ["leads", "votes", "no-quorum", "waits", "silent"]))]
     pub(crate) state: &'static str,
-    /// Decisions that it knows.
+    /// The number of the group's decisions that this elector knows.
     pub(crate) decided: u64,
-    /// Processes that use it.
+    /// The number of processes that are clients of this elector.
     pub(crate) clients: usize,
     /// Claims to unique roles.
     pub(crate) claims: usize,
@@ -224,9 +224,9 @@ pub(crate) struct Resized {
     /// The number of electors when the request came.
     before: u8,
     seats: u8,
-    /// Whether they are keepers too.
+    /// Whether the electors are keepers too.
     has_store: bool,
-    /// The nodes that claim a seat beyond that number, and can be stopped.
+    /// The nodes whose seats no longer exist. They can be stopped.
     removed: Vec<Hex>,
 }
 
@@ -237,7 +237,7 @@ pub(crate) struct RoleOwner {
     pub(crate) event: &'static str,
     pub(crate) role: String,
     pub(crate) node: Hex,
-    /// Larger than that of every earlier owner.
+    /// The fencing token, which is larger than that of every earlier owner.
     pub(crate) fence: u64,
     /// When the role was granted, in Unix time.
     pub(crate) since_ms: u64,
@@ -258,7 +258,7 @@ pub(crate) struct Renewal {
     pub(crate) claim: u64,
     /// The fence with which the program owns the role; null while it waits.
     pub(crate) fence: Option<u64>,
-    /// For how long it owns the role, counted from when it sent this request; 0 while it waits.
+    /// How long the program owns the role, counted from when it sent the request; 0 while it waits.
     pub(crate) valid_ms: u64,
 }
 
@@ -305,7 +305,7 @@ pub(crate) struct ProgramWorker {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct ProgramLock {
     pub(crate) role: String,
-    /// Null while it waits.
+    /// The fencing token, or null while the program waits for the role.
     pub(crate) fence: Option<u64>,
 }
 
@@ -326,9 +326,9 @@ pub(crate) struct Program {
     pub(crate) program: String,
     #[schemars(extend("enum" = ["waiting", "starting", "ready", "replacing", "failing", "stopping", "idle", "stopped"]))]
     pub(crate) state: String,
-    /// How many should run.
+    /// The number of instances that should run.
     pub(crate) instances: u64,
-    /// How many are ready.
+    /// The number of instances that are ready.
     pub(crate) ready: u64,
     pub(crate) version: u64,
     /// Since when it is in this state, in milliseconds since 1970.
@@ -338,7 +338,7 @@ pub(crate) struct Program {
     /// The last failure: `reason`, `output` and `at_ms`.
     pub(crate) last_exit: Option<BTreeMap<String, Value>>,
     pub(crate) roles: Vec<String>,
-    /// Each with `instance`, `pid`, `state`, `version`, `since_ms` and, in a listing, `usage` with `memory_bytes` and `cpu_ms`.
+    /// The instances, each with `instance`, `pid`, `state`, `version`, `since_ms` and, in a listing, `usage` with `memory_bytes` and `cpu_ms`.
     pub(crate) processes: Vec<BTreeMap<String, Value>>,
 }
 

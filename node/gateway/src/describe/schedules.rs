@@ -34,9 +34,9 @@ pub(crate) struct Schedule {
     pub(crate) skip_missed: bool,
     pub(crate) overlap: bool,
     pub(crate) paused: bool,
-    /// Its next three times, or in a list only one. There are none while it is paused.
+    /// The next three run times, or only the first in a list of schedules. Empty while the schedule is paused.
     pub(crate) next: Vec<String>,
-    /// How many of its times have given a job.
+    /// The number of scheduled runs that have submitted a job.
     pub(crate) runs: u64,
     pub(crate) skips: ScheduleSkips,
     /// Its last job.
@@ -44,22 +44,22 @@ pub(crate) struct Schedule {
     pub(crate) last: Option<ScheduledJob>,
     /// `failing`, `no-worker`, `overrunning` or `refused`, if an operator should look into it.
     pub(crate) trouble: Option<&'static str>,
-    /// After a change: false if it was like that before.
+    /// In the response to a change: false if the schedule was already as requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changed: Option<bool>,
-    /// Present if it has just replaced a schedule of this other queue.
+    /// The previous queue, if this request has replaced a schedule that submitted to a different queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) former_queue: Option<String>,
 }
 
-/// How many of a schedule's times have given no job, by cause.
+/// The number of scheduled runs that were skipped, by cause.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct ScheduleSkips {
-    /// The keepers were away, or their store was full.
+    /// The keepers were unavailable, or their store was full.
     missed: u64,
     /// The previous job was still waiting or running.
     overlapping: u64,
-    /// The schedule was paused. These are counted when it is resumed or changed.
+    /// The schedule was paused. These runs are counted only when the schedule is resumed or changed.
     paused: u64,
     /// The queue was at a limit.
     refused: u64,
@@ -79,7 +79,7 @@ pub(crate) struct ScheduledJob {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Schedules {
     pub(crate) schedules: Vec<Schedule>,
-    /// `after` of the next page, if there is one.
+    /// If there is another page, pass this as `after` to get it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) next: Option<String>,
 }

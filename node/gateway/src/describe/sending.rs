@@ -11,9 +11,9 @@ use super::values::{HeaderObject, Hex, Payload};
 pub(crate) struct SentToAll {
     /// Names the message in the whole mesh; null if it went to nobody.
     pub(crate) id: Option<String>,
-    /// To how many nodes it went.
+    /// The number of nodes to which the message was sent.
     pub(crate) holders: usize,
-    /// Of a pattern: the roles that it matched.
+    /// For a message to a pattern: the roles that matched.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) roles: Option<Vec<SentToRole>>,
     #[serde(flatten)]
@@ -23,9 +23,9 @@ pub(crate) struct SentToAll {
 /// What the holders did with a multicast.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Acks {
-    /// With `ack`: how many holders have it.
+    /// With `ack`: the number of holders that have acknowledged the message.
     pub(crate) acknowledged: usize,
-    /// With `ack`: the holders that may not have it.
+    /// With `ack`: the holders that may not have received the message.
     pub(crate) lost: Vec<Hex>,
     /// With `ack`: the holders at which a reader over HTTP has missed it.
     pub(crate) skipped: Vec<Hex>,
@@ -50,11 +50,11 @@ pub(crate) struct SentToOne {
 /// A message that was sent in total order.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct SentInOrder {
-    /// Its position in the one order of all senders.
+    /// The message's position in the total order.
     pub(crate) position: u64,
 }
 
-/// A message that a majority of the keepers has synced.
+/// A message that a majority of the keepers has written to disk.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct SentToKeepers {
     /// Its id, or `ROLE@POSITION`.
@@ -66,14 +66,14 @@ pub(crate) struct SentToKeepers {
     /// Present if storing its id made the keepers forget an older id of the role before its 24 hours were over. Sending that older message again would store it twice.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) evicted_id: bool,
-    /// With `ack`: what has become of it.
+    /// With `ack`: how the delivery to the consumers has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("enum" = ["taken", "dead", "expired", "purged", "waiting", "unknown"]))]
     pub(crate) outcome: Option<&'static str>,
-    /// Of a dead letter: the number of its last attempt.
+    /// If the message became a dead letter: the number of its last attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) attempts: Option<u32>,
-    /// Of a dead letter: why that attempt failed.
+    /// If the message became a dead letter: why its last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
 }

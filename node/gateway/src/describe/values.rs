@@ -22,7 +22,7 @@ pub(crate) struct Payload {
     /// The payload, if it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payload: Option<String>,
-    /// The payload otherwise, in hexadecimal digits.
+    /// The payload in hexadecimal, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payload_hex: Option<String>,
 }

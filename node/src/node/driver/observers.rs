@@ -57,8 +57,7 @@ impl Counters {
         // An alert sees the first failure only if the counter was 0 before.
         let help = "Kept messages and jobs that the keepers have refused, or have not confirmed.";
         counter("rolecast_kept_sends_failed_total", help).increment(0);
-        let help =
-            "Kept jobs that were done here, and whose results the keepers have not confirmed";
+        let help = "Kept jobs completed on this node whose results the keepers did not confirm.";
         counter("rolecast_kept_results_lost_total", help).increment(0);
         Counters {
             messages_sent: counter(
@@ -76,23 +75,26 @@ impl Counters {
             ),
             messages_relayed: counter(
                 "rolecast_messages_relayed_total",
-                "Other nodes' multicasts forwarded, for each holder.",
+                "Multicasts that this node relayed for other nodes, counted once per recipient.",
             ),
             calls: counter(
                 "rolecast_calls_total",
-                "Requests and messages to one holder.",
+                "Requests, and messages to one holder, that this node has sent.",
             ),
             full: counter(
                 "rolecast_window_full_total",
-                "Batches that waited for the slowest holder.",
+                "Times that a sender had to wait for its slowest receiver (backpressure).",
             ),
-            gaps: counter("rolecast_gaps_total", "Gaps put into inboxes."),
+            gaps: counter(
+                "rolecast_gaps_total",
+                "Reports of lost messages to inboxes.",
+            ),
             skips: counter(
                 "rolecast_skips_total",
                 "Times that an inbox has skipped messages, because it was too slow or one was too long.",
             ),
             links: gauge("rolecast_links", "Open links."),
-            dials_failed: counter("rolecast_dials_failed_total", "Dials that failed."),
+            dials_failed: counter("rolecast_dials_failed_total", "Failed attempts to connect."),
             refused: counter(
                 "rolecast_connections_refused_total",
                 "Connections that this node refused.",

@@ -34,12 +34,12 @@ pub(super) fn routes() -> Vec<Route> {
 
 fn kept_roles() -> Route {
     Route::get("/v1/kept", |api, call| Box::pin(api.list_kept(call)))
-        .named("keptRoles", "The roles with kept messages or consumers")
+        .named("keptRoles", "List the roles that have kept messages or consumers")
         .access(Need::Operator, Scope::Instance)
         .takes([query(
             "role",
             Kind::QUEUE,
-            "Only this role, also if its name is `keepers` or `recover`",
+            "List only this role. Use this for a role named `keepers` or `recover`, for which `/v1/kept/{role}` is another route",
         )])
         .takes(BY_NAME)
         .answers(Success::new(200, "The roles").json::<KeptRoles>())
@@ -48,7 +48,7 @@ fn kept_roles() -> Route {
 
 fn keepers() -> Route {
     Route::get("/v1/kept/keepers", |api, call| Box::pin(api.keepers(call)))
-        .named("keepers", "The keepers, and their use of the disk")
+        .named("keepers", "List the keepers and their disk usage")
         .access(Need::Operator, Scope::Instance)
         .answers(Success::new(200, "The keepers that this node knows").json::<Keepers>())
         .fails(&[504])
@@ -57,21 +57,21 @@ fn keepers() -> Route {
 fn readmit_keeper() -> Route {
     Route::post("/v1/keepers/{seat}/readmit", |api, call| Box::pin(api.readmit_keeper(call)))
         .named("readmitKeeper", "Add a retired keeper again")
-        .details("It moves its files aside, and copies the store. It needs a token, like a change of programs.")
+        .details("The keeper moves its old files aside, and copies the store from the other keepers. This route requires the token from `http-token-file`, even on loopback.")
         .access(Need::Operator, Scope::Operator)
-        .takes([path("seat", Kind::Integer(1, 7), "Its seat, in which no other keeper may run")])
-        .answers(Success::new(200, "It has begun to copy the store").json::<Readmitted>())
+        .takes([path("seat", Kind::Integer(1, 7), "The retired keeper's seat. No other keeper may be running in that seat")])
+        .answers(Success::new(200, "The keeper has begun to copy the store").json::<Readmitted>())
         .fails_with(409, "The seat has no retired keeper, or another keeper runs in it")
         .fails(&[504])
 }
 
 fn recover_store() -> Route {
     Route::post("/v1/kept/recover", |api, call| Box::pin(api.recover_store(call)))
-        .named("recoverStore", "Make a stopped or restored store go on with its best copy")
-        .details("Without `dry_run` it needs a token, like a change of programs. Positions jump ahead, also if the store works.")
+        .named("recoverStore", "Recover a stopped or restored store from its best remaining copy")
+        .details("After a recovery, the positions of new messages jump ahead, even if the store was healthy. Without `dry_run`, this route requires the token from `http-token-file`, even on loopback.")
         .access(Need::Operator, Scope::Operator)
         .takes([
-            query("dry_run", Kind::Flag, "Change nothing"),
+            query("dry_run", Kind::Flag, "Only report what a recovery would keep and lose"),
         ])
         .answers(Success::new(200, "What is kept, and what may be lost").json::<StoreRecovery>())
         .fails(&[504])
@@ -79,10 +79,13 @@ fn recover_store() -> Route {
 
 fn kept_role() -> Route {
     Route::get("/v1/kept/{role}", |api, call| Box::pin(api.kept_role(call)))
-        .named("keptRole", "What a role has on disk")
+        .named(
+            "keptRole",
+            "Get the backlog and the consumers of a role's kept messages",
+        )
         .access(Need::Right(Right::Hold), Scope::Instance)
         .takes([KEPT_ROLE])
-        .answers(Success::new(200, "Its messages and consumers").json::<KeptRole>())
+        .answers(Success::new(200, "The role's message counts and consumers").json::<KeptRole>())
         .fails(&[404, 504])
 }
 
@@ -90,17 +93,20 @@ fn read_kept() -> Route {
     Route::get("/v1/kept/{role}/messages", |api, call| {
         Box::pin(api.read_kept(call))
     })
-    .named("readKept", "Read stored messages without finishing them")
+    .named("readKept", "Read stored messages without consuming them")
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([KEPT_ROLE])
     .takes(PAGE)
-    .answers(Success::new(200, "A page of them").json::<KeptMessages>())
+    .answers(Success::new(200, "One page of the list").json::<KeptMessages>())
     .fails(&[504])
 }
 
 fn last_kept() -> Route {
     Route::get("/v1/kept/{role}/last", |api, call| Box::pin(api.last(call)))
-        .named("lastKept", "The newest message with a key")
+        .named(
+            "lastKept",
+            "Get the newest stored message that has a given key",
+        )
         .access(Need::Right(Right::Hold), Scope::Instance)
         .takes([
             KEPT_ROLE,
@@ -120,11 +126,14 @@ fn dead_letters() -> Route {
     Route::get("/v1/kept/{role}/dead", |api, call| {
         Box::pin(api.read_dead(call))
     })
-    .named("deadLetters", "The dead letters of all consumers")
+    .named(
+        "deadLetters",
+        "List the dead letters of all consumers of a role",
+    )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([KEPT_ROLE])
     .takes(PAGE)
-    .answers(Success::new(200, "A page of them").json::<DeadLetters>())
+    .answers(Success::new(200, "One page of the list").json::<DeadLetters>())
     .fails(&[504])
 }
 
@@ -134,19 +143,23 @@ fn send_again() -> Route {
     })
     .named(
         "sendAgain",
-        "Deliver dead letters again, each with all its attempts",
+        "Retry dead letters, each with a full set of attempts",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([
         KEPT_ROLE,
-        query("as", Kind::NonEmpty, "Only those of this consumer"),
+        query(
+            "as",
+            Kind::NonEmpty,
+            "Retry only the dead letters of this consumer",
+        ),
         query(
             "position",
             Kind::Integer(0, u64::MAX),
-            "Only those at this position",
+            "Retry only the dead letters at this position",
         ),
     ])
-    .answers(Success::new(200, "How many").json::<SentAgain>())
+    .answers(Success::new(200, "The number of messages affected").json::<SentAgain>())
     .fails(&[504])
 }
 
@@ -156,7 +169,7 @@ fn purge() -> Route {
     })
     .named(
         "purge",
-        "Remove messages, whatever their consumers have done",
+        "Delete stored messages, even if consumers have not processed them",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([
@@ -164,26 +177,26 @@ fn purge() -> Route {
         query(
             "finished",
             Kind::Flag,
-            "Only results, and what all consumers have finished. Not with `where`",
+            "Delete only job results, and messages that all consumers have finished. Cannot be combined with `where`",
         ),
         query(
             "older",
             Kind::Duration,
-            "Only those that were stored at least this long ago",
+            "Delete only messages that were stored at least this long ago",
         )
         .example("1d"),
         query(
             "where",
             Kind::Conditions,
-            "Only those with this header: `NAME=VALUE`, or `NAME=PREFIX*`",
+            "Delete only messages with this header: `NAME=VALUE`, or `NAME=PREFIX*`",
         ),
         query(
             "position",
             Kind::Integer(0, u64::MAX),
-            "Only the one at this position",
+            "Delete only the message at this position",
         ),
     ])
-    .answers(Success::new(200, "How many").json::<Purged>())
+    .answers(Success::new(200, "The number of messages affected").json::<Purged>())
     .fails(&[504])
 }
 
@@ -193,9 +206,9 @@ fn set_limit() -> Route {
     })
     .named(
         "setLimit",
-        "Refuse new messages to a role while it has this size",
+        "Limit the size of a role's kept messages",
     )
-    .details("A limited token and a restricted program cannot set or lift a limit.")
+    .details("While the role is at its limit, the keepers refuse new messages to it. A client with a limited token, or a program that `may` restricts, cannot set or remove a limit.")
     .access(Need::Operator, Scope::Instance)
     .takes([
         KEPT_ROLE,
@@ -215,7 +228,7 @@ fn lift_limit() -> Route {
     Route::delete("/v1/kept/{role}/limit", |api, call| {
         Box::pin(api.lift_limit(call))
     })
-    .named("liftLimit", "Lift the limit of a role")
+    .named("liftLimit", "Remove a role's size limit")
     .access(Need::Operator, Scope::Instance)
     .takes([KEPT_ROLE])
     .answers(Success::new(204, "The role has no limit"))
@@ -243,11 +256,14 @@ fn pause_consumer() -> Route {
     })
     .named(
         "pauseConsumer",
-        "Let no further message of a consumer begin",
+        "Pause the delivery of messages to a consumer",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([KEPT_ROLE, CONSUMER])
-    .answers(Success::new(204, "It is paused; running jobs go on"))
+    .answers(Success::new(
+        204,
+        "The consumer is paused. Jobs that are already running continue",
+    ))
     .fails(&[404, 504, 507])
 }
 
@@ -256,10 +272,10 @@ fn resume_consumer() -> Route {
         "/v1/kept/{role}/consumers/{consumer}/resume",
         |api, call| Box::pin(api.set_paused(call, false)),
     )
-    .named("resumeConsumer", "Let a paused consumer go on")
+    .named("resumeConsumer", "Resume a paused consumer")
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([KEPT_ROLE, CONSUMER])
-    .answers(Success::new(204, "It is not paused"))
+    .answers(Success::new(204, "The consumer is no longer paused"))
     .fails(&[404, 504, 507])
 }
 
@@ -269,11 +285,11 @@ fn retry_consumer() -> Route {
     })
     .named(
         "retryConsumer",
-        "End the back-off of a consumer's failed messages",
+        "Retry a consumer's failed messages without waiting for their back-off",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([KEPT_ROLE, CONSUMER])
-    .answers(Success::new(200, "How many").json::<Retried>())
+    .answers(Success::new(200, "The number of messages affected").json::<Retried>())
     .fails(&[404, 504, 507])
 }
 
@@ -284,21 +300,28 @@ fn rewind_consumer() -> Route {
     )
     .named(
         "rewindConsumer",
-        "Deliver the stored messages from a position or a time to a consumer again",
+        "Replay stored messages to a consumer, from a position or a time",
     )
-    .details("It takes either `from` or `since`.")
+    .details("Pass either `from` or `since`.")
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([
         KEPT_ROLE,
         CONSUMER,
-        query("from", Kind::Integer(0, u64::MAX), "The first position").example("1"),
+        query(
+            "from",
+            Kind::Integer(0, u64::MAX),
+            "Start at the message with this position",
+        )
+        .example("1"),
         query(
             "since",
             Kind::Text,
-            "An age such as `2h`, or an RFC 3339 time",
+            "Start at the messages stored at this time: an age such as `2h`, or an RFC 3339 time",
         ),
     ])
-    .answers(Success::new(200, "How many messages wait again").json::<Rewound>())
+    .answers(
+        Success::new(200, "The number of messages that will be delivered again").json::<Rewound>(),
+    )
     .fails(&[404, 504, 507])
 }
 
@@ -309,18 +332,29 @@ fn forget_consumer() -> Route {
     .named("forgetConsumer", "Remove a consumer with its dead letters")
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([KEPT_ROLE, CONSUMER])
-    .answers(Success::new(204, "No message waits for it any more"))
+    .answers(Success::new(
+        204,
+        "The consumer is removed, and messages are no longer retained for it",
+    ))
     .fails(&[404, 504])
 }
 
-const CONSUMER: Parameter =
-    path("consumer", Kind::NonEmpty, "Its name, as given to `as`").example("billing");
+const CONSUMER: Parameter = path(
+    "consumer",
+    Kind::NonEmpty,
+    "The consumer's name, which its workers pass in `as`",
+)
+.example("billing");
 const PAGE: [Parameter; 2] = [
-    query("from", Kind::Integer(0, u64::MAX), "The first position"),
+    query(
+        "from",
+        Kind::Integer(0, u64::MAX),
+        "Start at the message with this position",
+    ),
     query(
         "limit",
         Kind::Integer(1, u64::MAX),
-        "The most items, at most 1,000; a page also ends after 4 MiB; by default 100",
+        "The maximum number of messages in the page: 100 by default, and at most 1,000. A page also ends after 4 MiB",
     ),
 ];
 
@@ -328,29 +362,29 @@ const SETTINGS: [Parameter; 9] = [
     query(
         "where",
         Kind::Texts,
-        "Only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`; the others are discarded at once. An empty value removes the filter",
+        "Deliver only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`. The consumer discards all other messages at once. An empty value removes the filter",
     ),
     query(
         "attempts",
         Kind::Integer(1, u32::MAX as u64),
-        "After so many failed attempts a message becomes a dead letter",
+        "The number of failed attempts after which a message becomes a dead letter",
     ),
-    query("back_off", Kind::Text, "The pauses after failed attempts").example("1s..10m"),
+    query("back_off", Kind::Text, "The first and the longest pause before a retry").example("1s..10m"),
     query(
         "in_order",
         Kind::Flag,
-        "One message at a time, in the order stored",
+        "Deliver one message at a time, in the order in which they were stored",
     ),
     query(
         "lease",
         Kind::Duration,
-        "How long the keepers wait for a silent worker's node, from 2 s to a day",
+        "How long a worker's node may be unreachable before the keepers give the message to another worker, from 2 s to a day",
     )
     .example("30s"),
     query(
         "keep_results",
         Kind::Duration,
-        "For `default`: how long the result of a job stays",
+        "For the consumer `default`, which runs a queue's jobs: how long the keepers store the result of a job",
     ),
     query(
         "from",
@@ -360,7 +394,7 @@ const SETTINGS: [Parameter; 9] = [
     query(
         "since",
         Kind::Text,
-        "A new consumer starts at this age, or RFC 3339 time",
+        "A new consumer starts at the messages stored at this time: an age such as `2h`, or an RFC 3339 time",
     ),
     query(
         "new",

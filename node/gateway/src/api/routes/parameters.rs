@@ -13,12 +13,12 @@ pub(super) const KEPT_ROLE: Parameter =
 pub(super) const KEEP: Parameter = query(
     "keep",
     Kind::Duration,
-    "Store it on the keepers' disks until a consumer has dealt with it, for at most this time to live",
+    "A time to live. The keepers store the message or job on disk until its consumers have finished it, or until this time has passed",
 );
 pub(super) const ID: Parameter = query(
     "id",
     Kind::Label,
-    "With `keep`: it is stored once, however often it is sent with this id within 24 hours",
+    "With `keep`: an id for deduplication. If you send the same id again within 24 hours, the keepers store no second copy",
 );
 pub(super) const IDEMPOTENCY_KEY: Parameter = field(
     "Idempotency-Key",
@@ -28,22 +28,22 @@ pub(super) const IDEMPOTENCY_KEY: Parameter = field(
 pub(super) const MESSAGE_KEY: Parameter = query(
     "message_key",
     Kind::Label,
-    "With `keep`: its key, of which the newest message stays and can be looked up",
+    "With `keep`: the message's key. The keepers retain the newest message with each key, which `/v1/kept/{role}/last` returns",
 );
 pub(super) const GROUP: Parameter = query(
     "group",
     Kind::Label,
-    "With `keep`: each consumer gets the messages of a group one at a time and in order, and different groups side by side",
+    "With `keep`: the message's group. Each consumer gets the messages of one group one at a time and in order, while different groups run in parallel",
 );
 pub(super) const REPLACE: Parameter = query(
     "replace",
     Kind::Flag,
-    "With `keep` and `message_key`: remove the earlier messages with that key, finished or not",
+    "With `keep` and `message_key`: delete the earlier messages with that key, even if consumers have not finished them",
 );
 pub(super) const DELAY: Parameter = query(
     "delay",
     Kind::Duration,
-    "With `keep`: it is delivered no earlier than after this time",
+    "With `keep`: delay the delivery by this time",
 );
 pub(super) const PROGRAM: Parameter = path(
     "program",
@@ -55,21 +55,25 @@ pub(super) const QUEUE: Parameter = path("queue", Kind::QUEUE, "The queue").exam
 pub(super) const JOB: Parameter = path(
     "job",
     Kind::NUMBER,
-    "`job` of the answer with which it was taken",
+    "The field `job` of the response to `take`",
 )
 .example("17");
 pub(super) const TICKET: Parameter = path(
     "ticket",
     Kind::Ticket,
-    "`ticket` of the answer with status 202",
+    "The field `ticket` of the response with which the job was accepted (status 202)",
 )
 .example("17");
-pub(super) const CLAIM: Parameter =
-    path("claim", Kind::NUMBER, "`claim` of the `holding` event").example("17");
+pub(super) const CLAIM: Parameter = path(
+    "claim",
+    Kind::NUMBER,
+    "The field `claim` of the stream's `holding` event",
+)
+.example("17");
 pub(super) const TIMEOUT: Parameter = query(
     "timeout",
     Kind::Duration,
-    "How long it may take; by default 30",
+    "How long the node tries before it gives up, 30 s by default",
 )
 .example("5");
 /// What selects a page of a list that is sorted by names.
@@ -77,17 +81,17 @@ pub(super) const BY_NAME: [Parameter; 2] = [
     query(
         "limit",
         Kind::Integer(1, u64::MAX),
-        "At most this many, in the order of their names; by default all",
+        "The maximum number of entries, which are sorted by name. By default, all are listed",
     ),
     query(
         "after",
         Kind::QUEUE,
-        "Only those whose names come after this one: `next` of the page before",
+        "Start the list after this name. To get the next page, pass the field `next` of the previous page",
     ),
 ];
 /// The HTTP headers that set the headers of a payload.
 pub(super) const MESSAGE_FIELDS: [Parameter; 3] = [
-    field("Rolecast-Headers", Kind::Text, "Headers for the receiver, form-encoded. A single one can also be set as `Rolecast-Header-NAME: VALUE`, in UTF-8. A repeated name, more than 32 headers or more than 8 KiB get status 400").example("region=eu-west&city=Z%C3%BCrich"),
+    field("Rolecast-Headers", Kind::Text, "The message headers for the receiver, form-encoded. You can also set each header as `Rolecast-Header-NAME: VALUE`, in UTF-8. The status is 400 if a name is repeated, or if there are more than 32 headers or 8 KiB").example("region=eu-west&city=Z%C3%BCrich"),
     field("traceparent", Kind::Text, "W3C Trace Context; it reaches the receiver as a header of this name").example("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
     field("tracestate", Kind::Text, "W3C Trace Context; it reaches the receiver as a header of this name").example("vendor=17"),
 ];
@@ -96,16 +100,16 @@ pub(super) const PAYLOAD_FIELDS: [Parameter; 3] = [
     field(
         "Rolecast-Headers",
         Kind::Text,
-        "With a payload as bytes, each header comes as `Rolecast-Header-NAME`, without spaces at the ends of its value. Those that have such spaces are repeated here, exactly and form-encoded",
+        "In a response of raw bytes, each message header comes as `Rolecast-Header-NAME`, and HTTP trims the spaces around its value. This header repeats the affected message headers with their exact values, form-encoded",
     ),
     field(
         "traceparent",
         Kind::Text,
-        "With a payload as bytes: its header of this name",
+        "In a response of raw bytes: the message header of this name",
     ),
     field(
         "tracestate",
         Kind::Text,
-        "With a payload as bytes: its header of this name",
+        "In a response of raw bytes: the message header of this name",
     ),
 ];

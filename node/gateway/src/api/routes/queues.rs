@@ -38,7 +38,7 @@ pub(super) fn routes() -> Vec<Route> {
 
 fn queues() -> Route {
     Route::get("/v1/queues", |api, call| Box::pin(api.queues(call)))
-        .named("queues", "How all queues are")
+        .named("queues", "List the queues")
         .access(Need::Operator, Scope::Anyone)
         .takes(BY_NAME)
         .answers(Success::new(200, "The queues that have workers or jobs").json::<Queues>())
@@ -46,7 +46,7 @@ fn queues() -> Route {
 
 fn queue() -> Route {
     Route::get("/v1/queues/{queue}", |api, call| Box::pin(api.queue(call)))
-        .named("queue", "How a queue is")
+        .named("queue", "Get a queue's backlog and workers")
         .access(Need::Operator, Scope::Anyone)
         .takes([QUEUE])
         .answers(Success::new(200, "The queue").json::<Queue>())
@@ -59,28 +59,34 @@ fn list_jobs() -> Route {
     })
     .named(
         "listJobs",
-        "The jobs that are running, retrying or scheduled",
+        "List the jobs that are running, retrying or scheduled",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([QUEUE])
-    .answers(Success::new(200, "The jobs, in this order").json::<ListedJobs>())
+    .answers(
+        Success::new(
+            200,
+            "The running jobs, then the retrying jobs, then the scheduled jobs",
+        )
+        .json::<ListedJobs>(),
+    )
     .fails(&[504])
 }
 
 fn submit() -> Route {
     Route::post("/v1/queues/{queue}/jobs", |api, call| Box::pin(api.submit(call)))
         .named("submit", "Submit a job, and wait for its result or get a ticket")
-        .details("`parts` and `part` need `key`, and `deadline` does not go with it. `keep` goes with neither, and takes at most 1 MiB.")
+        .details("`key` makes the body one part of a keyed job, which several clients can contribute to. `parts` and `part` require `key`. `key`, `deadline` and `keep` cannot be combined with each other. With `keep`, the body is limited to 1 MiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
         .takes([
             QUEUE,
-            query("priority", Kind::Integer(0, 255), "Larger ones go first"),
-            query("attempts", Kind::Integer(0, u32::MAX as u64), "How often it is tried if workers fail or die; with 1 it runs at most once, and 0 counts as 1; by default 3"),
-            query("back_off", Kind::Text, "The pauses after failed attempts, which double from the first to the longest, with jitter; by default they grow fourfold from 100 ms to a minute").example("1s..10m"),
-            query("deadline", Kind::Duration, "Give up if no worker has begun with it after this long").example("20"),
-            query("timeout", Kind::Duration, "Give up after this long, also while a worker has it. A kept job then becomes a dead letter; without `wait`, it goes on and only the request ends").example("2m"),
-            query("wait", Kind::Duration, "Answer with a ticket unless the job ends within this time, at most 60 s; with 0, always. The job then waits at this node and outlives the request").example("0"),
+            query("priority", Kind::Integer(0, 255), "Jobs with a higher priority start first"),
+            query("attempts", Kind::Integer(0, u32::MAX as u64), "The maximum number of attempts, 3 by default. An attempt is used up when the job fails or its worker dies. With 1 the job runs at most once, and 0 counts as 1"),
+            query("back_off", Kind::Text, "The pause before a retry, as `FIRST..LONGEST`. It doubles after each failed attempt, with jitter. Without this parameter, the pause of a job in memory grows fourfold from 100 ms to a minute, and a kept job uses the back-off of its queue's consumer").example("1s..10m"),
+            query("deadline", Kind::Duration, "Give up if no worker has started the job within this time").example("20"),
+            query("timeout", Kind::Duration, "Give up after this time, even if the job is running. With `keep` and `wait`, the job then becomes a dead letter. With `keep` but no `wait`, only the HTTP request times out, and the job continues").example("2m"),
+            query("wait", Kind::Duration, "Wait this long for the result, at most 60 s, and then return a ticket with which to fetch the result later. With 0, the node always returns a ticket. The job continues after the HTTP request has ended").example("0"),
             query("key", Kind::NonEmpty, "The body is one part, of any length, of the job with this key"),
             query("parts", Kind::Integer(1, u32::MAX as u64), "With `key`: how many parts the job has"),
             query("part", Kind::NonEmpty, "With `key`: the name of this part"),
@@ -90,7 +96,7 @@ fn submit() -> Route {
             MESSAGE_KEY,
             GROUP,
             REPLACE,
-            query("reschedule", Kind::Flag, "With `keep` and `id`: replace the job with that id, unless it is running, done or a dead letter"),
+            query("reschedule", Kind::Flag, "With `keep` and `id`: replace the stored job that has this id, unless that job is running, done or a dead letter"),
             DELAY,
         ])
         .takes(MESSAGE_FIELDS)
@@ -98,13 +104,13 @@ fn submit() -> Route {
         .answers(job_result())
         .answers(job_pending())
         .fails(&[502, 504, 507])
-        .fails_with(409, "The keyed job starts over, and this part was chunked or longer than 1 MiB: post it again")
+        .fails_with(409, "The keyed job has to start over, and the node has no copy of this part, because the part was chunked or longer than 1 MiB. Post the part again")
 }
 
 fn follow_ticket() -> Route {
     Route::get("/v1/tickets/{ticket}", |api, call| Box::pin(api.follow_ticket(call)))
-        .named("followTicket", "The outcome of a job with a ticket, or its state")
-        .details("An outcome can be fetched repeatedly. The node keeps it for an hour, and keeps at most the last 65,536 outcomes and 256 MiB. A ticket that is unknown, cancelled or forgotten gets 404, as do all after a restart of the node. The ticket of a kept job works at every node until its time to live ends.")
+        .named("followTicket", "Fetch a job's result by its ticket")
+        .details("You can fetch a result repeatedly. For jobs in memory, the node retains each result for an hour, up to the last 65,536 results and 256 MiB, and forgets all tickets when it restarts. An unknown, cancelled or forgotten ticket gets status 404. The ticket of a kept job works at every node until the job's time to live ends.")
         .access(Need::Ticket(Right::Send), Scope::Instance)
         .takes([
             TICKET,
@@ -113,21 +119,20 @@ fn follow_ticket() -> Route {
         .answers(job_result())
         .answers(job_pending())
         .fails(&[404, 413, 502, 504])
-        .fails_with(409, "The keyed job starts over, and this part was chunked or longer than 1 MiB: post it again")
+        .fails_with(409, "The keyed job has to start over, and the node has no copy of this part, because the part was chunked or longer than 1 MiB. Post the part again")
 }
 
 fn ticket_status() -> Route {
     Route::get("/v1/tickets/{ticket}/status", |api, call| {
         Box::pin(api.ticket_status(call))
     })
-    .named(
-        "ticketStatus",
-        "Where a job is in its life, or how it has ended",
+    .named("ticketStatus", "Get a job's phase, without its result")
+    .details(
+        "The phase of a kept job is available until a day after the job's time to live has ended.",
     )
-    .details("That of a kept job is known until a day after its time to live.")
     .access(Need::Ticket(Right::Send), Scope::Instance)
     .takes([TICKET])
-    .answers(Success::new(200, "Its phase").json::<Progress>())
+    .answers(Success::new(200, "The job's phase").json::<Progress>())
     .fails(&[404, 504])
 }
 
@@ -142,7 +147,7 @@ fn cancel_ticket() -> Route {
         Success::new(204, "The job is cancelled, unless it had ended").fields([field(
             "Rolecast-Cancelled",
             Kind::Text,
-            "`false` if it came too late",
+            "`false` if the job had already ended",
         )
         .required()]),
     )
@@ -155,22 +160,22 @@ fn take() -> Route {
         .access(Need::Right(Right::Hold), Scope::Instance)
         .takes([QUEUE])
         .takes(TAKING)
-        .answers(Success::new(200, "A job, which belongs to the worker until it says `done` or `failed`").json::<TakenJob>().bytes().fields(PAYLOAD_FIELDS).fields([
-            field("Rolecast-Position", Kind::Integer(0, u64::MAX), "Of a kept message: its position"),
-            field("Rolecast-Id", Kind::Text, "Of a kept message: its id, percent-encoded"),
-            field("Rolecast-Group", Kind::Text, "Of a kept message: its group, percent-encoded"),
-            field("Rolecast-Job-Key", Kind::Text, "Of a keyed job: its key, percent-encoded"),
-            field("Rolecast-Key", Kind::Text, "Of a kept message: its key, percent-encoded"),
+        .answers(Success::new(200, "A job, which belongs to the worker until the worker posts `done`, `failed`, `reject` or `back`").json::<TakenJob>().bytes().fields(PAYLOAD_FIELDS).fields([
+            field("Rolecast-Position", Kind::Integer(0, u64::MAX), "The position of the kept message in its role"),
+            field("Rolecast-Id", Kind::Text, "The id of the kept message, percent-encoded"),
+            field("Rolecast-Group", Kind::Text, "The group of the kept message, percent-encoded"),
+            field("Rolecast-Job-Key", Kind::Text, "The key of the keyed job, percent-encoded"),
+            field("Rolecast-Key", Kind::Text, "The key of the kept message, percent-encoded"),
             field("Rolecast-Era", Kind::Text, "With `as`: the value for `era` in this worker's later takes"),
-            field("Rolecast-Notice", Kind::Text, "Present if the consumer was forgotten, or has a filter that the take does not name"),
+            field("Rolecast-Notice", Kind::Text, "A note for the worker's log. It is present if the consumer has been removed, or has a filter that this request does not specify"),
             field("Rolecast-Start-Ignored", Kind::Text, "Present if `from`, `since` or `new` had no effect, because the consumer exists"),
             field("Rolecast-Job", Kind::NUMBER, "The job's number").required(),
-            field("Rolecast-Attempt", Kind::Integer(1, u64::MAX), "Which attempt it is, from 1").required(),
+            field("Rolecast-Attempt", Kind::Integer(1, u64::MAX), "The number of this attempt, counted from 1").required(),
         ]))
-        .answers(Success::new(204, "No job came in time").fields([
-            field("Rolecast-Warning", Kind::Text, "Present if the take got no message because a live worker of the consumer has another filter. It says what to do"),
+        .answers(Success::new(204, "No job became available within `wait`").fields([
+            field("Rolecast-Warning", Kind::Text, "Present if this worker gets no messages because another live worker of the same consumer uses a different filter. The value explains how to resolve the conflict"),
             field("Rolecast-Era", Kind::Text, "With `as`: the value for `era` in this worker's later takes"),
-            field("Rolecast-Notice", Kind::Text, "Present if the consumer was forgotten, or has a filter that the take does not name"),
+            field("Rolecast-Notice", Kind::Text, "A note for the worker's log. It is present if the consumer has been removed, or has a filter that this request does not specify"),
             field("Rolecast-Start-Ignored", Kind::Text, "Present if `from`, `since` or `new` had no effect, because the consumer exists"),
         ]))
         .fails(&[504, 507])
@@ -180,7 +185,7 @@ fn done() -> Route {
     Route::post("/v1/jobs/{job}/done", |api, call| {
         Box::pin(api.end_job(call, End::Done))
     })
-    .named("done", "End a job with its result")
+    .named("done", "Complete a job with its result")
     .access(Need::Nothing, Scope::Instance)
     .takes([JOB])
     .bytes("The result")
@@ -192,13 +197,13 @@ fn failed() -> Route {
     Route::post("/v1/jobs/{job}/failed", |api, call| {
         Box::pin(api.end_job(call, End::Failed))
     })
-    .named("failed", "End a job that has failed")
+    .named("failed", "Report that an attempt at a job has failed")
     .access(Need::Nothing, Scope::Instance)
     .takes([JOB])
     .bytes("The reason")
     .answers(Success::new(
         204,
-        "It is tried again, unless this was its last attempt",
+        "The job will be retried, unless this was its last attempt",
     ))
     .fails(&[404])
 }
@@ -207,14 +212,14 @@ fn reject() -> Route {
     Route::post("/v1/jobs/{job}/reject", |api, call| {
         Box::pin(api.end_job(call, End::Reject))
     })
-    .named(
-        "reject",
-        "End a job that has failed, and is not to be tried again",
-    )
+    .named("reject", "Fail a job without a retry")
     .access(Need::Nothing, Scope::Instance)
     .takes([JOB])
     .bytes("The reason")
-    .answers(Success::new(204, "Its client has the reason"))
+    .answers(Success::new(
+        204,
+        "The job has failed, and its submitter gets the reason",
+    ))
     .fails(&[404])
 }
 
@@ -224,33 +229,33 @@ fn give_job_back() -> Route {
     })
     .named(
         "giveJobBack",
-        "Give a job back undone, which does not count against its attempts",
+        "Requeue a job without using up an attempt",
     )
     .access(Need::Nothing, Scope::Instance)
     .takes([
         JOB,
-        query("begun", Kind::Flag, "The program has begun it, so a kept job with one attempt becomes a dead letter. A heartbeat says the same"),
+        query("begun", Kind::Flag, "Set this if the worker has already started the job. A kept job that may run only once then becomes a dead letter instead of being requeued. An earlier heartbeat for the job has the same effect"),
     ])
-    .answers(Success::new(204, "Another worker gets it"))
+    .answers(Success::new(204, "The job is returned to its queue"))
     .fails(&[404, 408, 413, 415])
 }
 
 fn read_part() -> Route {
     Route::get("/v1/jobs/{job}/parts/{part}", |api, call| Box::pin(api.read_part(call)))
         .named("readPart", "Read the next part of a keyed job")
-        .details("Each part can be read once, in order. A response that breaks off has only the beginning of its part: fail the job then. The request counts as a heartbeat.")
+        .details("Each part can be read once, in order. If the response breaks off, the part is incomplete, and the worker should fail the job. This request also counts as a heartbeat for the job.")
         .access(Need::Nothing, Scope::Instance)
         .without_head()
         .takes([
             JOB,
             path("part", Kind::NUMBER, "The number of the part in the order of arrival, from 1"),
-            query("wait", Kind::Duration, "Wait this long for the part to begin, at most 60 s").example("0"),
+            query("wait", Kind::Duration, "Wait this long for the part to start arriving, at most 60 s").example("0"),
         ])
         .answers(Success::new(200, "The part, streamed as it arrives").bytes().fields([
-            field("Rolecast-Part", Kind::Text, "Its name, percent-encoded"),
-            field("Rolecast-Node", Kind::NODE_ID, "The node that sends it"),
+            field("Rolecast-Part", Kind::Text, "The part's name, percent-encoded"),
+            field("Rolecast-Node", Kind::NODE_ID, "The node that sends the part"),
         ]))
-        .answers(Success::new(202, "The part has not begun: ask again"))
+        .answers(Success::new(202, "The part has not started to arrive. Repeat the request"))
         .answers(Success::new(204, "All parts have been read"))
         .fails(&[404])
         .fails_with(409, "`wrong-part`: this is not the next part")
@@ -258,11 +263,11 @@ fn read_part() -> Route {
 
 fn alive() -> Route {
     Route::post("/v1/jobs/{job}/alive", |api, call| Box::pin(api.heartbeat(call)))
-        .named("alive", "Say that somebody still works on a job")
+        .named("alive", "Send a heartbeat for a running job")
         .access(Need::Nothing, Scope::Instance)
         .takes([
             JOB,
-            query("wait", Kind::Duration, "Hold the answer this long, at most 60 s, and answer with 404 as soon as the job is cancelled or has ended. Keep it well below `alive`").example("0"),
+            query("wait", Kind::Duration, "Delay the response this long, at most 60 s. If the job is cancelled or ends meanwhile, the node answers with 404 at once. Keep this time well below the `alive` timeout with which the job was taken").example("0"),
         ])
         .answers(Success::new(204, "The heartbeat timeout is reset"))
         .fails(&[404])
@@ -270,25 +275,25 @@ fn alive() -> Route {
 
 fn take_many() -> Route {
     Route::post("/v1/queues/{queue}/take/batch", |api, call| Box::pin(api.take_many(call)))
-        .named("takeMany", "Take the jobs that are ready, up to a number")
-        .details("It waits only for the first job. Each job is ended, and needs heartbeats, as one from `take`.")
+        .named("takeMany", "Take several jobs at once")
+        .details("The request waits only for the first job, and returns it with any others that are ready. Each job needs its own heartbeats and outcome, like a job from `take`.")
         .access(Need::Right(Right::Hold), Scope::Instance)
         .takes([
             QUEUE,
-            query("count", Kind::Integer(1, 1_000), "The most jobs; a batch also ends after 1 MiB").required().example("16"),
+            query("count", Kind::Integer(1, 1_000), "The maximum number of jobs. The node also stops adding jobs once the batch has 1 MiB").required().example("16"),
         ])
         .takes(TAKING)
         .answers(Success::new(200, "At least one job").json::<TakenJobs>())
-        .answers(Success::new(204, "No job came in time"))
+        .answers(Success::new(204, "No job became available within `wait`"))
         .fails(&[504, 507])
 }
 
 fn end_many() -> Route {
     Route::post("/v1/jobs/batch", |api, call| Box::pin(api.end_many(call)))
-        .named("endMany", "End many jobs")
+        .named("endMany", "Report the outcomes of several jobs")
         .access(Need::Nothing, Scope::Instance)
         .json::<JobEnds>("At most 10,000 jobs, and 16 MiB")
-        .answers(Success::new(200, "What has become of each").json::<EndResults>())
+        .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
 }
 
 fn work() -> Route {
@@ -318,25 +323,25 @@ fn stop_working() -> Route {
 
 /// A worker's settings.
 const TAKING: [Parameter; 19] = [
-    query("program", Kind::NAME, "The name of the worker's program. The takes of different programs count as different workers").example("billing"),
-    query("worker", Kind::NAME, "An id that the worker has chosen for all its takes, such as a random one for each process. A job that has failed is retried at another worker").example("7f3a"),
-    query("take_id", Kind::NAME, "With `worker`: an id that is new for each take, except that one which has failed is repeated with the same id. The jobs in the lost response then cost no attempt").example("17"),
-    query("parts", Kind::Flag, "The worker reads the parts of a keyed job from `/v1/jobs/{job}/parts/{part}`. Without this, it fails such a job"),
+    query("program", Kind::NAME, "The name of the worker's program. Requests with different program names count as different workers").example("billing"),
+    query("worker", Kind::NAME, "An id that the worker chooses and sends with every take, such as a random id for each process. It lets the node retry a failed job at a different worker").example("7f3a"),
+    query("take_id", Kind::NAME, "With `worker`: a new id for each take. If the response is lost, repeat the take with the same id, so that the jobs in the lost response do not use up an attempt").example("17"),
+    query("parts", Kind::Flag, "Set this if the worker can read the parts of a keyed job from `/v1/jobs/{job}/parts/{part}`. Otherwise, a keyed job that reaches this worker fails"),
     query("wait", Kind::Duration, "Wait this long for a job; more than 60 s count as 60 s").example("0"),
-    query("as", Kind::NonEmpty, "Take the kept messages of the role with this name, as this consumer, which is created if need be. A worker's first take applies the settings that it gives").example("billing"),
+    query("as", Kind::NonEmpty, "The name of a consumer. The worker then takes that consumer's kept messages from the role `queue`. The consumer is created if it does not exist, and the settings in a worker's first take are applied to it").example("billing"),
     query("where", Kind::Texts, "With `as`: only messages with this header, `NAME=VALUE` or `NAME=PREFIX*`. An empty value removes the filter"),
-    query("attempts", Kind::Integer(1, u32::MAX as u64), "With `as`: after so many failed attempts a message becomes a dead letter"),
-    query("back_off", Kind::Text, "With `as`: the pauses after failed attempts, such as `1s..10m`"),
-    query("in_order", Kind::Flag, "With `as`: one message at a time, in the order stored"),
-    query("era", Kind::Integer(0, u64::MAX), "With `as`: the last `Rolecast-Era` that this worker has got. A node that does not know the worker then leaves the consumer as it is"),
-    query("lease", Kind::Duration, "With `as`: how long the keepers wait for a silent worker's node"),
-    query("keep_results", Kind::Duration, "With `as=default`: how long the result of a job stays"),
+    query("attempts", Kind::Integer(1, u32::MAX as u64), "With `as`: the number of failed attempts after which a message becomes a dead letter"),
+    query("back_off", Kind::Text, "With `as`: the first and the longest pause before a retry, such as `1s..10m`"),
+    query("in_order", Kind::Flag, "With `as`: deliver one message at a time, in the order in which they were stored"),
+    query("era", Kind::Integer(0, u64::MAX), "With `as`: the last `Rolecast-Era` response header that this worker has received. After a failover, it keeps the new node from applying the worker's settings to the consumer again"),
+    query("lease", Kind::Duration, "With `as`: how long the worker's node may be unreachable before the keepers give the message to another worker"),
+    query("keep_results", Kind::Duration, "With `as=default`: how long the keepers store the result of a job"),
     query("from", Kind::Integer(0, u64::MAX), "With `as`: a consumer that does not exist yet starts at this position. Give at most one of `from`, `since` and `new`"),
     query("since", Kind::Text, "With `as`: a consumer that does not exist yet starts at this time, which is an age such as `2h`, or an RFC 3339 time"),
     query("new", Kind::Flag, "With `as`: a consumer that does not exist yet skips the stored messages"),
-    query("time_limit", Kind::Duration, "The job has failed if it has not ended after this long, whatever `alive` says").example("5m"),
-    query("rate", Kind::Text, "How many jobs all workers of the queue together may begin, a second or in a period; the lowest rate of any worker applies").example("6000/m"),
-    query("alive", Kind::Duration, "The job has failed if nothing is heard of it for so long; by default 10m").example("30"),
+    query("time_limit", Kind::Duration, "The attempt fails if the job has not ended within this time, even if the worker sends heartbeats").example("5m"),
+    query("rate", Kind::Text, "A rate limit: how many jobs all workers of the queue together may start per second, or per the given period. If workers give different rates, the lowest applies").example("6000/m"),
+    query("alive", Kind::Duration, "The heartbeat timeout, 10m by default. The attempt fails if the worker sends nothing about the job for this long").example("30"),
 ];
 
 fn job_result() -> Success {
@@ -348,12 +353,12 @@ fn job_result() -> Success {
             field(
                 "Rolecast-Duplicate",
                 Kind::Text,
-                "`true` if a kept job with this id was stored before, whose result this is",
+                "`true` if a kept job with this id was already stored. The result is that of the earlier job",
             ),
             field(
                 "Rolecast-Attempts",
                 Kind::Integer(1, u64::MAX),
-                "How often the job was begun",
+                "The number of attempts that were started",
             )
             .required(),
         ])

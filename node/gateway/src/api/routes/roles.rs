@@ -31,7 +31,7 @@ pub(super) fn routes() -> Vec<Route> {
 
 fn roles() -> Route {
     Route::get("/v1/roles", |api, call| Box::pin(api.roles(call)))
-        .named("roles", "Who holds what")
+        .named("roles", "List the roles and their holders")
         .access(Need::Nothing, Scope::Anyone)
         .takes([
             query(
@@ -42,23 +42,26 @@ fn roles() -> Route {
             query(
                 "internal",
                 Kind::Flag,
-                "With false, the library's own roles are left out",
+                "`false` omits the roles that Rolecast uses internally",
             ),
             query(
                 "limit",
                 Kind::Integer(0, u64::MAX),
-                "Only the first ones in alphabetical order; `total` then says how many there are",
+                "List at most this many roles, in alphabetical order. The field `total` then gives the full count",
             ),
         ])
-        .answers(Success::new(200, "All roles that somebody holds").json::<Roles>())
+        .answers(Success::new(200, "The roles that have a holder").json::<Roles>())
 }
 
 fn role() -> Route {
     Route::get("/v1/roles/{role}", |api, call| Box::pin(api.role(call)))
-        .named("role", "Who holds a role")
+        .named("role", "List the holders of a role")
         .access(Need::Nothing, Scope::Anyone)
         .takes([ROLE])
-        .answers(Success::new(200, "The role; without holders, nobody holds it").json::<Role>())
+        .answers(
+            Success::new(200, "The role and its holders, of which there may be none")
+                .json::<Role>(),
+        )
 }
 
 fn stop_reading() -> Route {
@@ -67,13 +70,13 @@ fn stop_reading() -> Route {
     })
     .named(
         "stopReading",
-        "End a reader, and leave the events that it has not handled to the next one",
+        "Stop a reader, and pass its unhandled events to the next reader",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .for_visitors()
     .takes([
         ROLE,
-        query("observe", Kind::Flag, "The reader is an observer"),
+        query("observe", Kind::Flag, "Set this if the stream was opened with `observe=true`"),
         query(
             "after",
             Kind::Text,
@@ -84,7 +87,7 @@ fn stop_reading() -> Route {
         query(
             "release",
             Kind::Flag,
-            "Release the role and the filter at once, unless another reader has them or may resume",
+            "Release the role and the filter at once, instead of holding them for the next reader. They stay held if another reader uses them or may still reconnect",
         ),
     ])
     .answers(Success::new(204, "The reader has ended"))
@@ -94,15 +97,15 @@ fn stop_reading() -> Route {
 fn send() -> Route {
     Route::post("/v1/roles/{role}/messages", |api, call| Box::pin(api.post_message(call)))
         .named("send", "Send a message to the holders of a role")
-        .details("`to`, `order` and `ack` exclude each other. `keep` goes with `ack` only, and takes at most 1 MiB. A pattern goes with neither `to` nor `order`, and takes at most 64 KiB.")
+        .details("Pass at most one of `to`, `order` and `ack`. `keep` cannot be combined with `to` or `order`, and limits the body to 1 MiB. A message to a pattern cannot have `to` or `order` either, and is limited to 64 KiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
         .for_visitors()
         .takes([
             ROLE,
-            query("to", Kind::Pattern("^(one|all|[0-9a-f]{64})$"), "`one` for any one holder, or the id of a certain one; with `all` or without it, every holder gets the message").example("one"),
+            query("to", Kind::Pattern("^(one|all|[0-9a-f]{64})$"), "Who gets the message: `all` holders (the default), any `one` holder, or the holder with this node id").example("one"),
             TIMEOUT,
-            query("order", Kind::Choice(&["total"]), "`total`: all holders get the messages of all senders in one order. It needs electors, and takes at most 1 MiB"),
+            query("order", Kind::Choice(&["total"]), "With `total`, all holders get the messages of all senders in the same order. This requires electors, and limits the body to 1 MiB"),
             ACK,
             IF_NOBODY,
             KEEP,
@@ -119,43 +122,43 @@ fn send() -> Route {
         .takes(PLACE)
         .takes(CHOICE)
         .bytes("The message")
-        .answers(Success::new(200, "It was sent").json::<SentToKeepers>().json::<SentToAll>().json::<SentToOne>().json::<SentInOrder>())
-        .answers(Success::new(202, "With `keep` and `ack`: it is stored, and was not taken in time").json::<SentToKeepers>())
+        .answers(Success::new(200, "The message was sent").json::<SentToKeepers>().json::<SentToAll>().json::<SentToOne>().json::<SentInOrder>())
+        .answers(Success::new(202, "With `keep` and `ack`: the message is stored, but its consumers have not finished it within `timeout`").json::<SentToKeepers>())
         .fails(&[502, 504, 507])
-        .fails_with(429, "A visitor has exceeded its rate")
+        .fails_with(429, "The client has exceeded the rate limit of its visitor's token")
 }
 
 fn listen() -> Route {
     Route::get("/v1/roles/{role}/messages", |api, call| Box::pin(api.listen(call)))
-        .named("listen", "Hold a role or subscribe to a pattern, and read what comes")
-        .details("An ordinary role is held while a reader is connected, and for 30 s after that; the next reader of the same `program` gets what has arrived meanwhile. Behind a pattern or a filter, receipts report those messages as skipped, unless the reader has `slow=wait`. A pattern gets the multicasts and ordered messages of every matching role, and does not go with `unique`. With `unique`, each reader makes a claim of its own, which ends 3 s after its connection unless it has `renew`. When a claim ends, its stream has `lost` if it owned the role, then `closed`. A keep-alive comment comes every 4 s. `HEAD` gives the headers and holds nothing.")
+        .named("listen", "Receive the messages of a role or a pattern as an event stream")
+        .details("The client of this stream is called a reader. The node holds the role while a reader is connected, and for 30 s afterwards, so that the next reader of the same `program` gets the messages that arrive in between. If the disconnected reader has a pattern or a filter and no `slow=wait`, the senders' receipts report those messages as skipped.\n\nA reader of a pattern gets the multicasts and ordered messages of every matching role, and cannot use `unique`.\n\nWith `unique`, each reader makes its own claim to own the role. Without `renew`, the claim ends 3 s after the connection closes. When a claim ends, the stream sends `lost` if the reader owned the role, and then `closed`.\n\nThe node sends a keep-alive comment every 4 s. A `HEAD` request returns the response headers without holding the role.")
         .access(Need::Right(Right::Hold), Scope::Instance)
         .for_visitors()
         .takes([
             ROLE,
-            query("observe", Kind::Flag, "Get the role's multicasts and ordered messages without holding it, and without changing a receipt or an error. Not with `unique`, `slow=wait` or `program`"),
-            query("program", Kind::NAME, "The name of the reader's program. Only a reader with the same name succeeds it, and readers without one count as one program").example("billing"),
-            query("where", Kind::Conditions, "Leaves out the multicasts and ordered messages without this header: `NAME=VALUE`, or `NAME=PREFIX*`. A message has to meet all conditions. Each reader has its own filter").example("region=eu*"),
+            query("observe", Kind::Flag, "Watch the role's multicasts and ordered messages without holding the role. Senders get the same receipts and errors as without this reader. Cannot be combined with `unique`, `slow=wait` or `program`"),
+            query("program", Kind::NAME, "The name of the reader's program. When a reader disconnects, only a reader with the same name gets its unread messages. All readers without a name count as one program").example("billing"),
+            query("where", Kind::Conditions, "Receive only the multicasts and ordered messages with this header: `NAME=VALUE`, or `NAME=PREFIX*`. If you repeat the parameter, a message must meet all conditions. The filter applies only to this reader").example("region=eu*"),
             query("unique", Kind::Flag, "Claim the role as its only owner"),
-            query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, by default 2. More than 2 needs a state directory on every elector"),
-            query("renew", Kind::Flag, "With `unique`: the reader renews its claim itself, from the `holding` event on. The claim ends by release, or 1.25 leases after the last renewal, and never by a broken connection"),
-            query("release", Kind::Flag, "Release the role and the filter as soon as this connection ends. The reader cannot resume. Not with `unique`"),
-            field("Last-Event-ID", Kind::Text, "The last `id` that a reader saw before it was cut off. The stream resumes after that event, and continues the reader's claim unless that has ended"),
-            query("slow", Kind::Choice(&["skip", "wait"]), "`wait`: the reader confirms what it has handled at `ack`, and only that is acknowledged. Otherwise it misses events when it lags by 16 MiB"),
+            query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, 2 by default. A longer lease requires a state directory on every elector"),
+            query("renew", Kind::Flag, "With `unique`: the reader must renew its claim at `/v1/claims/{claim}/renew`, starting when it gets the `holding` event. The claim ends when the reader releases it, or 1.25 leases after the last renewal. A broken connection does not end it"),
+            query("release", Kind::Flag, "Release the role and the filter as soon as this connection ends, so the reader cannot resume the stream. Cannot be combined with `unique`"),
+            field("Last-Event-ID", Kind::Text, "When reconnecting: the `id` of the last event that the reader received. The stream resumes after that event. A reader with `unique` keeps its claim, unless the claim has already ended"),
+            query("slow", Kind::Choice(&["skip", "wait"]), "What happens if the reader is slow. With `skip`, the default, it misses events once it is 16 MiB behind. With `wait`, senders wait for the reader, which must confirm the events that it has handled at `/v1/roles/{role}/ack`"),
         ])
         .answers(Success::new(200, "Events, each with a `RoleEvent` in `data`").text("text/event-stream"))
-        .fails_with(409, "The node's own program holds the role, or the electors refuse the lease")
+        .fails_with(409, "The node's process holds the role itself, as with `--role`, or the electors refuse a lease of this length")
 }
 
 fn ask() -> Route {
     Route::post("/v1/roles/{role}/requests", |api, call| Box::pin(api.request(call)))
-        .named("ask", "Ask one holder of a role, or all of them")
+        .named("ask", "Send a request to one holder of a role, or to all holders")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
         .for_visitors()
         .takes([
             ROLE,
-            query("to", Kind::Pattern("^(one|all|[0-9a-f]{64})$"), "The id of a certain holder, or `all`, which a pattern needs; with `one` or without it, any one holder").example("all"),
+            query("to", Kind::Pattern("^(one|all|[0-9a-f]{64})$"), "Who gets the request: any `one` holder (the default), `all` holders, or the holder with this node id. A request to a pattern requires `all`").example("all"),
             TIMEOUT,
         ])
         .takes(MESSAGE_FIELDS)
@@ -163,27 +166,30 @@ fn ask() -> Route {
         .takes(CHOICE)
         .bytes("The request")
         .answers(Success::new(200, "The reply; with `to=all`, always JSON with the answers of all holders").bytes().json::<Reply>().json::<Answers>().fields(PAYLOAD_FIELDS).fields([
-            field("Rolecast-Node", Kind::NODE_ID, "The node that answered, unless all were asked"),
+            field("Rolecast-Node", Kind::NODE_ID, "The node that replied. Absent with `to=all`"),
         ]))
         .fails(&[502, 504])
-        .fails_with(429, "A visitor has exceeded its rate")
+        .fails_with(429, "The client has exceeded the rate limit of its visitor's token")
 }
 
 fn reply() -> Route {
     Route::post("/v1/requests/{request}/reply", |api, call| {
         Box::pin(api.reply(call))
     })
-    .named("reply", "Answer a request that came as an event")
+    .named("reply", "Reply to a request from an event stream")
     .access(Need::Nothing, Scope::Instance)
     .takes([path(
         "request",
         Kind::NUMBER,
-        "`request` of the event with which it came",
+        "The field `request` of the event that delivered the request",
     )
     .example("17")])
     .takes(MESSAGE_FIELDS)
     .bytes("The reply")
-    .answers(Success::new(204, "The reply is in flight"))
+    .answers(Success::new(
+        204,
+        "The node has accepted the reply, and is sending it",
+    ))
     .fails(&[404])
 }
 
@@ -198,7 +204,7 @@ fn release_claim() -> Route {
     .access(Need::Nothing, Scope::Instance)
     .takes([
         CLAIM,
-        query("after", Kind::Pattern("^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$"), "The `id` of the last event that the owner has begun. The later requests and messages to one holder go to the next owner").example("17-1-5"),
+        query("after", Kind::Pattern("^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$"), "The `id` of the last event that the owner has started to handle. Requests and messages to one holder that came after that event go to the next owner").example("17-1-5"),
     ])
     .answers(Success::new(204, "The claim has ended"))
     .fails(&[404])
@@ -207,7 +213,7 @@ fn release_claim() -> Route {
 fn renew_claim() -> Route {
     Route::post("/v1/claims/{claim}/renew", |api, call| Box::pin(api.renew_claim(call)))
         .named("renewClaim", "Renew a claim that was made with `renew=true`")
-        .details("A claimant that waits has to renew as well. A claim that has ended gets 404, and one without `renew=true` 400.")
+        .details("A client must also renew its claim while it is waiting for the role. The status is 404 if the claim has ended, and 400 if the claim was made without `renew=true`.")
         .access(Need::Nothing, Scope::Instance)
         .takes([CLAIM])
         .answers(Success::new(200, "The claim is renewed").json::<Renewal>())
@@ -220,16 +226,16 @@ fn fetch_payload() -> Route {
     })
     .named(
         "fetchPayload",
-        "A payload that was too long for its event, which its reader can fetch once, within 30 s",
+        "Fetch a payload that was too large for its event (once, within 30 s)",
     )
     .access(Need::Nothing, Scope::Instance)
     .for_visitors()
     .without_head()
-    .takes([path("payload", Kind::NUMBER, "The last segment of `payload_at`").example("17")])
+    .takes([path("payload", Kind::NUMBER, "The last segment of the path in the event's field `payload_at`").example("17")])
     .answers(
         Success::new(
             200,
-            "The payload as it comes; the response breaks off if the payload is cut short",
+            "The payload, streamed as it arrives. The response breaks off if the payload is incomplete",
         )
         .bytes()
         .fields(PAYLOAD_FIELDS),
@@ -237,7 +243,7 @@ fn fetch_payload() -> Route {
     .fails(&[404])
     .fails_with(
         505,
-        "Over HTTP/1.0 a payload of unknown length is buffered, and this one has more than 16 MiB",
+        "The client uses HTTP/1.0, for which the node must buffer a payload of unknown length, and the payload exceeds 16 MiB",
     )
 }
 
@@ -247,7 +253,7 @@ fn confirm() -> Route {
     })
     .named(
         "confirm",
-        "Say how far a reader has handled its events",
+        "Confirm the events that a reader has handled",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .takes([
@@ -262,7 +268,7 @@ fn confirm() -> Route {
     ])
     .answers(Success::new(
         204,
-        "The node forgets the events up to there. With `slow=wait`, their messages are acknowledged, unless another reader holds them up",
+        "The node discards the confirmed events. With `slow=wait`, it acknowledges their messages to the senders, unless it still waits for another reader",
     ))
     .fails(&[404])
 }
@@ -270,58 +276,58 @@ fn confirm() -> Route {
 fn send_many() -> Route {
     Route::post("/v1/roles/{role}/messages/batch", |api, call| Box::pin(api.send_many(call)))
         .named("sendMany", "Send many messages to every holder of a role, in order")
-        .details("A malformed message refuses the whole batch. After a multicast has failed, the later ones are not sent.")
+        .details("If any message is malformed, the node refuses the whole batch. If a multicast fails, the later messages of the batch are not sent.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
         .takes([ROLE, TIMEOUT, ACK, IF_NOBODY, KEEP, REPLACE, DELAY, HISTORY])
         .takes(PLACE)
         .json::<OutgoingMessages>("At most 10,000 messages, and 16 MiB")
-        .answers(Success::new(200, "What has become of each").json::<SendResults>())
+        .answers(Success::new(200, "One result for each entry of the batch").json::<SendResults>())
 }
 
 fn reply_many() -> Route {
     Route::post("/v1/requests/batch", |api, call| {
         Box::pin(api.reply_many(call))
     })
-    .named("replyMany", "Answer many requests")
+    .named("replyMany", "Reply to several requests")
     .access(Need::Nothing, Scope::Instance)
     .json::<Replies>("At most 10,000 replies, and 16 MiB")
-    .answers(Success::new(200, "What has become of each").json::<EndResults>())
+    .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
 }
 
 const ACK: Parameter = query(
     "ack",
     Kind::Flag,
-    "Wait, within `timeout`, until every holder has acknowledged the multicast or is lost; with `keep`, until every consumer has finished with it",
+    "Wait until every holder has acknowledged the multicast or is reported as lost, at most for `timeout`. With `keep`, wait until every consumer has finished the message",
 );
 const IF_NOBODY: Parameter = query(
     "if_nobody",
     Kind::Choice(&["fail", "drop"]),
-    "`drop`: a multicast without a holder or subscriber succeeds at once, with `holders` 0",
+    "What happens to a multicast if the role has no holder or subscriber. By default the request fails. With `drop`, it succeeds at once and reports 0 `holders`",
 );
 const HISTORY: Parameter = query(
     "history",
     Kind::Flag,
-    "With `keep`: it stays for its whole time to live, also after its consumers have finished with it",
+    "With `keep`: store the message for its whole time to live, even after its consumers have finished it",
 );
 /// Which of the holders are meant.
 const PLACE: [Parameter; 5] = [
     query(
         "exact",
         Kind::Flag,
-        "Refuse a `role` with `*` instead of sending to many roles; for a name that comes from a user",
+        "Refuse a `role` that contains `*`, instead of treating it as a pattern. Set this if the name comes from a user's input",
     ),
-    query("site", Kind::NonEmpty, "Only the holders in this site"),
-    query("host", Kind::NonEmpty, "Only the holders on this host"),
+    query("site", Kind::NonEmpty, "Send only to holders in this site"),
+    query("host", Kind::NonEmpty, "Send only to holders on this host"),
     query(
         "service",
         Kind::Flag,
-        "`role` is the name of a service, and its nodes are the holders. A limited token does not allow that",
+        "Treat `role` as the name of a service, and send to the nodes of that service. Not allowed with a limited token",
     ),
     query(
         "instance",
         Kind::Integer(0, u32::MAX as u64),
-        "With `service`: only this instance on each host",
+        "With `service`: send only to the instance with this number on each host",
     ),
 ];
 /// How one holder is chosen.
@@ -329,11 +335,11 @@ const CHOICE: [Parameter; 2] = [
     query(
         "prefer_site",
         Kind::NonEmpty,
-        "For one holder: one in this site, as long as there is any",
+        "When sending to one holder: choose a holder in this site, if the site has any",
     ),
     query(
         "sticky",
         Kind::NonEmpty,
-        "For one holder: always the same node and reader for this key, as long as they hold the role",
+        "When sending to one holder: a routing key. Messages with the same key go to the same node and reader, as long as that reader holds the role",
     ),
 ];

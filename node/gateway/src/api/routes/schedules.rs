@@ -19,21 +19,21 @@ fn list() -> Route {
     })
     .named(
         "schedules",
-        "The schedules of the queues to which the client may send",
+        "List the schedules of the queues to which the client may submit jobs",
     )
     .takes([
         query(
             "limit",
             Kind::Integer(1, u64::MAX),
-            "At most this many, in the order of their names; a page has up to 1,000",
+            "The maximum number of schedules, which are sorted by name. A page has at most 1,000",
         ),
         query(
             "after",
             Kind::Text,
-            "Only those whose names come after this one: `next` of the page before",
+            "Start the list after this name. To get the next page, pass the field `next` of the previous page",
         ),
     ])
-    .answers(Success::new(200, "A page of them").json::<Schedules>())
+    .answers(Success::new(200, "One page of the list").json::<Schedules>())
 }
 
 fn show() -> Route {
@@ -42,7 +42,7 @@ fn show() -> Route {
     })
     .named(
         "schedule",
-        "A schedule, with its next three times and its last job",
+        "Get a schedule, with its next three run times and its last job",
     )
     .takes([SCHEDULE])
     .answers(Success::new(200, "The schedule").json::<Schedule>())
@@ -51,26 +51,26 @@ fn show() -> Route {
 
 fn set() -> Route {
     Route::post("/v1/schedules/{schedule}", |api, call| Box::pin(api.set_schedule(call)))
-        .named("setSchedule", "Create or replace a schedule, which submits a kept job at each of its times")
-        .details("It takes either `cron` or `every`. Setting the same schedule again changes nothing, and one that is paused stays so. Its jobs have the further headers `schedule` and `scheduled-for`.")
+        .named("setSchedule", "Create or replace a schedule, which submits a kept job at recurring times")
+        .details("Pass either `cron` or `every`. Setting an identical schedule again changes nothing, and a paused schedule stays paused. Each job gets the schedule's name in the header `schedule`, and its planned time in `scheduled-for`.")
         .takes([
             SCHEDULE,
-            query("queue", Kind::QUEUE, "The queue of its jobs").required().example("report"),
-            query("cron", Kind::Text, "A cron expression; with six fields, the first is the second").example("0 3 * * MON-FRI"),
-            query("zone", Kind::Text, "With `cron`: its time zone; by default UTC").example("Europe/Amsterdam"),
-            query("every", Kind::Duration, "An interval of whole seconds, which is counted from 1970"),
-            query("skip_missed", Kind::Flag, "Skip a time that is a minute late or more. By default, the latest time that an outage has passed still runs"),
+            query("queue", Kind::QUEUE, "The queue to which the jobs are submitted").required().example("report"),
+            query("cron", Kind::Text, "A cron expression. If it has six fields, the first field gives the seconds").example("0 3 * * MON-FRI"),
+            query("zone", Kind::Text, "With `cron`: the time zone of the expression, UTC by default").example("Europe/Amsterdam"),
+            query("every", Kind::Duration, "An interval in whole seconds. Runs are at multiples of the interval since 1970, so `1h` runs on the hour in UTC"),
+            query("skip_missed", Kind::Flag, "Skip a run that is a minute or more late. By default, the last run that was missed during an outage is made up"),
             query("overlap", Kind::Flag, "Submit a job even while the previous one is waiting or running"),
             query("keep", Kind::Duration, "The time to live of each job and its result; by default 7d"),
-            query("priority", Kind::Integer(0, 255), "Larger ones go first"),
-            query("attempts", Kind::Integer(0, u32::MAX as u64), "How often each job is tried; by default as the queue's consumer says"),
-            query("back_off", Kind::Text, "The pauses after failed attempts, which double from the first to the longest").example("1s..10m"),
+            query("priority", Kind::Integer(0, 255), "Jobs with a higher priority start first"),
+            query("attempts", Kind::Integer(0, u32::MAX as u64), "The maximum number of attempts for each job. By default, the setting of the queue's consumer applies"),
+            query("back_off", Kind::Text, "The pause before a retry, as `FIRST..LONGEST`. It doubles after each failed attempt").example("1s..10m"),
             query("timeout", Kind::Duration, "A job that is not done after this long becomes a dead letter"),
-            query("group", Kind::Label, "The group of its jobs"),
+            query("group", Kind::Label, "The message group of the jobs. The jobs of one group run one at a time"),
             MESSAGE_FIELDS[0],
         ])
-        .bytes("The payload of its jobs, at most 64 KiB")
-        .answers(Success::new(200, "The schedule, with its next three times").json::<Schedule>())
+        .bytes("The payload of each job, at most 64 KiB")
+        .answers(Success::new(200, "The schedule, with its next three run times").json::<Schedule>())
         .fails(&[507])
 }
 
@@ -80,7 +80,7 @@ fn pause() -> Route {
     })
     .named(
         "pauseSchedule",
-        "Skip a schedule's times until it is resumed",
+        "Pause a schedule, which skips its runs until it is resumed",
     )
     .takes([SCHEDULE])
     .answers(Success::new(200, "The schedule").json::<Schedule>())
@@ -93,7 +93,7 @@ fn resume() -> Route {
     })
     .named(
         "resumeSchedule",
-        "Let a paused schedule go on with its next time",
+        "Resume a paused schedule, starting with its next run",
     )
     .takes([SCHEDULE])
     .answers(Success::new(200, "The schedule").json::<Schedule>())
@@ -106,14 +106,14 @@ fn run() -> Route {
     })
     .named(
         "runSchedule",
-        "Submit one further job of a schedule now, also while it is paused",
+        "Submit an extra job of a schedule now, even if the schedule is paused",
     )
     .takes([SCHEDULE])
     .answers(Success::new(202, "The job is stored").json::<Ticket>())
     .fails(&[404, 507])
     .fails_with(
         409,
-        "Its last job is still waiting or running, and it does not have `overlap`",
+        "The schedule's previous job is still waiting or running, and the schedule does not allow `overlap`",
     )
 }
 
@@ -126,6 +126,6 @@ fn remove() -> Route {
         "Remove a schedule, and leave the jobs that it has submitted",
     )
     .takes([SCHEDULE])
-    .answers(Success::new(204, "It is removed"))
+    .answers(Success::new(204, "The schedule is removed"))
     .fails(&[404])
 }

@@ -46,48 +46,48 @@ pub(super) fn programs_routes() -> Vec<Route> {
 
 fn describe() -> Route {
     Route::get("/v1/openapi.json", |api, call| Box::pin(api.openapi(call)))
-        .named("describe", "This description")
+        .named("describe", "Get the OpenAPI description of this API")
         .access(Need::Nothing, Scope::Anyone)
         .answers(Success::new(200, "An OpenAPI document").json::<AnyObject>())
 }
 
 fn node() -> Route {
     Route::get("/v1/node", |api, call| Box::pin(api.own_node(call)))
-        .named("node", "This node")
+        .named("node", "Describe this node")
         .access(Need::Nothing, Scope::Instance)
         .answers(Success::new(200, "The node").json::<OwnNode>())
 }
 
 fn clients() -> Route {
     Route::get("/v1/clients", |api, call| Box::pin(api.connections(call)))
-        .named("clients", "The HTTP clients of this node")
+        .named("clients", "List the HTTP clients of this node")
         .access(Need::Operator, Scope::Anyone)
         .answers(Success::new(200, "One entry for each open connection").json::<Connections>())
 }
 
 fn healthz() -> Route {
     Route::get("/healthz", |api, call| Box::pin(api.liveness(call)))
-        .named("healthz", "Whether the process works")
+        .named("healthz", "Liveness check: whether the node is running")
         .access(Need::NoToken, Scope::Anyone)
         .for_monitoring()
-        .answers(Success::new(200, "It works"))
+        .answers(Success::new(200, "The node is running"))
 }
 
 fn readyz() -> Route {
     Route::get("/readyz", |api, call| Box::pin(api.readiness(call)))
         .named(
             "readyz",
-            "Whether the node sees the mesh and holds its roles",
+            "Readiness check: whether the node sees the mesh and holds its roles",
         )
         .access(Need::NoToken, Scope::Anyone)
         .for_monitoring()
-        .takes([query("restart", Kind::Flag, "Also whether it is safe to restart a node: every seat votes, every keeper is up to date, and this node could start again")])
-        .answers(Success::new(200, "It does"))
+        .takes([query("restart", Kind::Flag, "Also check that it is safe to restart a node: every elector votes, every keeper is up to date, and this node could start again")])
+        .answers(Success::new(200, "The node is ready"))
 }
 
 fn metrics() -> Route {
     Route::get("/metrics", |api, call| Box::pin(api.metrics(call)))
-        .named("metrics", "Metrics for Prometheus")
+        .named("metrics", "Get the metrics for Prometheus")
         .access(Need::Nothing, Scope::Anyone)
         .for_monitoring()
         .answers(Success::new(200, "Metrics in the text format").text("text/plain"))
@@ -109,7 +109,7 @@ fn page_file() -> Route {
 
 fn rates() -> Route {
     Route::get("/v1/rates", |api, call| Box::pin(api.rates(call)))
-        .named("rates", "This node's traffic in the last hour")
+        .named("rates", "Get this node's traffic in the last hour")
         .access(Need::Nothing, Scope::Anyone)
         .takes([query(
             "since",
@@ -121,10 +121,10 @@ fn rates() -> Route {
 
 fn issue_token() -> Route {
     Route::post("/v1/tokens", |api, call| Box::pin(api.issue_token(call)))
-        .named("issueToken", "Issue a short-lived token with which a visitor may subscribe")
-        .details("The token is valid at every node. The client needs the right to hold each of the names itself.")
+        .named("issueToken", "Issue a short-lived token for a visitor's browser")
+        .details("The token is valid at every node. The client that asks for the token must itself have every right that the token grants.")
         .access(Need::Nothing, Scope::Instance)
-        .takes([query("valid_for", Kind::Duration, "From 1 s to 24 h; by default 10m").example("10m")])
+        .takes([query("valid_for", Kind::Duration, "How long the token is valid: from 1 s to 24 h, and 10m by default").example("10m")])
         .json::<VisitorRights>("What the visitor may do")
         .answers(Success::new(200, "The token").json::<IssuedToken>())
 }
@@ -132,12 +132,12 @@ fn issue_token() -> Route {
 const ROLES_MAX: Parameter = query(
     "roles_max",
     Kind::Integer(0, u64::MAX),
-    "List at most this many of a member's roles, and as many of the library's own; `role_count` then says how many it holds",
+    "For each member, list at most this many ordinary roles and this many internal roles. The field `role_count` then gives the number of roles that the member holds",
 );
 
 fn members() -> Route {
     Route::get("/v1/members", |api, call| Box::pin(api.members(call)))
-        .named("members", "Who is in the mesh")
+        .named("members", "List the members of the mesh")
         .access(Need::Nothing, Scope::Anyone)
         .takes([ROLES_MAX])
         .answers(Success::new(200, "All members, this node included").json::<Members>())
@@ -147,7 +147,7 @@ fn findings() -> Route {
     Route::get("/v1/findings", |api, call| Box::pin(api.findings(call)))
         .named(
             "findings",
-            "What is wrong in the mesh, as from `rolecast doctor`",
+            "List the problems in the mesh, as `rolecast doctor` does",
         )
         .access(Need::Nothing, Scope::Anyone)
         .answers(Success::new(200, "The findings; none if the mesh is healthy").json::<Findings>())
@@ -155,7 +155,10 @@ fn findings() -> Route {
 
 fn mesh_events() -> Route {
     Route::get("/v1/events", |api, call| Box::pin(api.watch_mesh(call)))
-        .named("meshEvents", "What happens in the mesh")
+        .named(
+            "meshEvents",
+            "Receive changes of members and links as an event stream",
+        )
         .details("The stream does not end by itself. A keep-alive comment comes every 4 s.")
         .takes([ROLES_MAX])
         .access(Need::Nothing, Scope::Anyone)
@@ -167,7 +170,7 @@ fn mesh_events() -> Route {
 
 fn electors() -> Route {
     Route::get("/v1/electors", |api, call| Box::pin(api.electors(call)))
-        .named("electors", "Who decides about unique roles")
+        .named("electors", "List the electors")
         .access(Need::Nothing, Scope::Anyone)
         .answers(Success::new(200, "All electors; none if the mesh has none").json::<Electors>())
 }
@@ -175,25 +178,25 @@ fn electors() -> Route {
 fn resize_electors() -> Route {
     Route::post("/v1/electors/resize", |api, call| Box::pin(api.resize_electors(call)))
         .named("resizeElectors", "Change the number of electors and keepers while the mesh keeps working")
-        .details("It answers when new keepers have copied the store, and can be repeated. It needs a token, like a change of programs.")
+        .details("The response comes when the new keepers have copied the store. It is safe to repeat the request. This route requires the token from `http-token-file`, even on loopback.")
         .access(Need::Operator, Scope::Operator)
         .takes([query("seats", Kind::Choice(&["1", "3", "5", "7"]), "The new number of seats").required()])
         .answers(Success::new(200, "The mesh has that many seats").json::<Resized>())
-        .fails_with(409, "The number is unchanged: a seat has no node, or a node cannot take part")
+        .fails_with(409, "The mesh was not resized, because a seat has no node, or a node cannot take part")
 }
 
 fn recover_electors() -> Route {
     Route::post("/v1/electors/recover", |api, call| Box::pin(api.recover_electors(call)))
-        .named("recoverElectors", "Found a new group of electors, because the majority is gone for good")
-        .details("If the missing electors are only cut off, a role can have two owners. It needs a token, like a change of programs.")
+        .named("recoverElectors", "Form a new group of electors after a majority is permanently lost")
+        .details("Make sure that the missing electors have stopped: if they still run behind a partition, a unique role can get two owners. This route requires the token from `http-token-file`, even on loopback.")
         .access(Need::Operator, Scope::Operator)
         .answers(Success::new(200, "The new group works").json::<Recovered>())
-        .fails_with(409, "Nothing has changed: a majority works, or an elector cannot take part")
+        .fails_with(409, "Nothing was changed, because a majority of the electors still works, or an elector cannot take part")
 }
 
 fn owners() -> Route {
     Route::get("/v1/owners", |api, call| Box::pin(api.owners(call)))
-        .named("owners", "Who owns which unique role")
+        .named("owners", "List the unique roles and their owners")
         .access(Need::Nothing, Scope::Anyone)
         .answers(Success::new(200, "Every unique role that has an owner").json::<Owners>())
 }
@@ -202,9 +205,9 @@ fn revocations() -> Route {
     Route::get("/v1/revocations", |api, call| {
         Box::pin(api.revocations(call))
     })
-    .named("revocations", "The credentials that are revoked")
+    .named("revocations", "List the revoked credentials")
     .access(Need::Operator, Scope::Anyone)
-    .answers(Success::new(200, "All of them").json::<Revocations>())
+    .answers(Success::new(200, "The revocations").json::<Revocations>())
 }
 
 fn revoke() -> Route {
@@ -212,14 +215,14 @@ fn revoke() -> Route {
         Box::pin(api.revoke(call))
     })
     .named("revoke", "Revoke a credential in the whole mesh")
-    .details("It needs a token, like a change of programs.")
+    .details("This route requires the token from `http-token-file`, even on loopback.")
     .access(Need::Operator, Scope::Operator)
     .takes([path(
         "credential",
         Kind::Pattern("^[0-9a-fA-F]{32}$"),
-        "Its id",
+        "The credential's id",
     )])
-    .answers(Success::new(200, "It is revoked").json::<Revoked>())
+    .answers(Success::new(200, "The credential is revoked").json::<Revoked>())
     .fails(&[404])
 }
 
@@ -227,16 +230,22 @@ fn programs() -> Route {
     Route::get("/v1/programs", |api, call| {
         Box::pin(api.list_programs(call))
     })
-    .named("programs", "The programs of this machine")
+    .named("programs", "List the programs that this node supervises")
     .access(Need::Operator, Scope::Anyone)
-    .answers(Success::new(200, "The programs; none if the node is no daemon").json::<Programs>())
+    .answers(
+        Success::new(
+            200,
+            "The programs. The list is empty if the node is not a daemon",
+        )
+        .json::<Programs>(),
+    )
 }
 
 fn program() -> Route {
     Route::get("/v1/programs/{program}", |api, call| {
         Box::pin(api.program(call))
     })
-    .named("program", "How a program is")
+    .named("program", "Get the state of a supervised program")
     .access(Need::Operator, Scope::Anyone)
     .takes([PROGRAM])
     .answers(Success::new(200, "The program").json::<Program>())
@@ -247,11 +256,18 @@ fn change_program() -> Route {
     Route::post("/v1/programs/{program}/{action}", |api, call| {
         Box::pin(api.change_program(call))
     })
-    .named("changeProgram", "Change a program; only with a token")
+    .named(
+        "changeProgram",
+        "Change a supervised program (requires the token from `http-token-file`)",
+    )
     .access(Need::Operator, Scope::Operator)
     .takes([
         PROGRAM,
-        path("action", Kind::Choice(PROGRAM_ACTIONS), "What to do"),
+        path(
+            "action",
+            Kind::Choice(PROGRAM_ACTIONS),
+            "The change, which acts like the `rolecast` command of the same name",
+        ),
     ])
     .answers(Success::new(200, "The change is complete").json::<Program>())
     .fails(&[404])
