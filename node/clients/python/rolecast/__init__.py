@@ -1,10 +1,12 @@
 """Talk to roles, not to processes: the client of a Rolecast node.
 
+```python
 from rolecast import Mesh
 
 mesh = Mesh("http://127.0.0.1:7480")
 for message in mesh.listen("db:master"):
     message.reply(b"42")
+```
 """
 
 from .errors import JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable

@@ -321,15 +321,17 @@ class Mesh(BaseMesh):
         wait: bool = True,
         **options: Unpack[JobOptions],
     ) -> Result | Ticket:
-        """Have a job done, and wait for its result; with `wait=False`, give a ticket for it.
+        """Submit a job and wait for its result; with `wait=False`, return a ticket for it.
 
         - `json`: a value to send instead of a payload.
         - `headers`: as for `send`; the worker finds them in `job.headers`.
         - `priority`: 0 to 255; the largest comes first.
-        - `attempts`: how often it is tried if it fails or its worker dies; 3 if nothing else is said.
-        - `back_off`: the first and the longest pause between attempts, in seconds; they double.
-        - `deadline`: after how many seconds it is too late to begin with it.
-        - `timeout`: after how many seconds it has to be done.
+        - `attempts`: how often the job is tried if it fails or its worker dies; 3 by default.
+        - `back_off`: the first and the longest pause before a retry, in seconds. The pause doubles
+          after each failed attempt. Without `back_off`, it grows fourfold from 0.1 s to a minute; a
+          job with `keep` uses its consumer's back-off, which by default doubles from 1 s to 10 min.
+        - `deadline`: give up if no worker has started the job within this many seconds.
+        - `timeout`: give up if the job is not done within this many seconds.
         - `key`, `parts`, `part`: the payload is one of so many parts of the job with this key, and
           has this name. It is posted again if the job starts over, unless it is a pipe.
         - `keep`, `id`, `group`, `delay`: as for `send`. The job waits on disk, and any node knows its

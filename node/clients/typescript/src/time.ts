@@ -2,7 +2,7 @@
 
 import { monotonicClock, pollSockets, startTimer, stopTimer, wallClock } from "./runtime.js";
 
-/** Milliseconds, or a text with a unit, such as `"30s"` or `"7d"`. */
+/** A string with a unit, such as `"30s"` or `"7d"`, or a number of milliseconds: `keep: 3600` is 3.6 seconds. */
 export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
 
 /**
