@@ -5,6 +5,7 @@ mod differences;
 mod guests;
 mod inbound;
 mod incarnations;
+mod join;
 mod newcomers;
 mod orphans;
 pub(crate) mod own;
@@ -20,7 +21,7 @@ mod twins;
 mod watching;
 
 use crate::membership::differences::SentRecord;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use rand::rngs::ChaCha8Rng;
 use self::daemon::Downstream;
 use self::guests::Guest;
 use self::incarnations::KnownIncarnations;
+use self::join::Join;
 use self::newcomers::Newcomers;
 use self::orphans::Handshakes;
 use self::probing::Probes;
@@ -110,8 +112,7 @@ pub struct Membership {
     pub(crate) answered: BTreeMap<NodeId, usize>,
     /// The large records that peers were sent since the last exchange, by the peer and the record's node.
     pub(crate) sent_large: BTreeMap<(NodeId, NodeId), SentRecord>,
-    /// The members of the first list from a peer whose records have not come; `None` before that list.
-    pub(crate) unfetched: Option<BTreeSet<NodeId>>,
+    pub(crate) join: Join,
     /// When the nodes that are declared down are next contacted, if there are any.
     pub(crate) next_reach: Time,
     /// When the members' suspicion states are next checked, if any may have changed.
@@ -177,7 +178,7 @@ impl Membership {
             greeted: 0,
             answered: BTreeMap::new(),
             sent_large: BTreeMap::new(),
-            unfetched: None,
+            join: Join::new(now),
             next_reach: now,
             next_watch: now,
             rng,

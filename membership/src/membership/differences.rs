@@ -113,6 +113,9 @@ impl Membership {
         let Difference {
             identity, version, ..
         } = piece.difference;
+        if piece.difference.base == Difference::WHOLE && !self.may(from).is_guest() {
+            self.join.on_piece(self.now);
+        }
         // A session delivers an incarnation's messages until its successor's record arrives, so the changes ahead of them count too.
         let known = self.registry.stamp(identity.id);
         let precedes_message = source == Source::Session

@@ -38,6 +38,7 @@ impl Membership {
         self.incarnations.learned += 1;
         self.peers
             .connect(identity, stranger.then_some(self.now + patience));
+        self.join.on_connected(self.now);
         self.on_connected_as_guest(id);
         self.greet_with_revocations(id);
         if self.swim.suspects(id) {

@@ -2,8 +2,6 @@
 //!
 //! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive, or until the record of its successor arrives.*
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use rand::RngExt as _;
 
@@ -110,12 +108,6 @@ impl Membership {
         }
     }
 
-    /// Whether this node has had a peer's list of members and has fetched their records, or has found that it knows the same.
-    #[must_use]
-    pub fn has_fetched_members(&self) -> bool {
-        self.unfetched.as_ref().is_some_and(|ids| ids.is_empty())
-    }
-
     /// Whether a record would be accepted.
     fn is_wanted(&self, entry: Entry) -> bool {
         let Entry { id, stamp } = entry;
@@ -153,9 +145,7 @@ impl Membership {
                 self.gossip.push(self.now, entry, encoded.as_deref());
             }
         }
-        if let Some(unfetched) = &mut self.unfetched {
-            unfetched.remove(&id);
-        }
+        self.join.on_stored(self.now, id);
         self.peers.set_process(id, is_process);
         self.tell(event);
         self.pass_record_down(id);
@@ -211,7 +201,7 @@ impl Membership {
             let known = antientropy::tell(&self.registry, ALL_IDS);
             self.send_frames(from, vec![known]);
         } else if !self.may(from).is_guest() {
-            self.unfetched = Some(BTreeSet::new());
+            self.join.on_equal_digest();
         }
     }
 
@@ -240,8 +230,7 @@ impl Membership {
             self.send_frames(from, vec![Frame::Gone(gone).encode()]);
         }
         let unknown = pull.iter().filter(|id| self.registry.stamp(**id).is_none());
-        self.unfetched
-            .get_or_insert_with(|| unknown.copied().collect());
+        self.join.on_list(self.now, unknown.copied());
         self.pull(from, &pull);
     }
 

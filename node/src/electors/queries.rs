@@ -1,5 +1,6 @@
 //! Single queries to the electors, for callers that need a reply only occasionally and so bypass the agent.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use rolecast_membership::RoleName;
@@ -20,7 +21,7 @@ const SILENT_AFTER: Duration = Duration::from_millis(1_000);
 /// The time between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Whether there may be electors; waits a moment for the first ones.
+/// Whether there may be electors; waits a moment for the first ones, and for as long as a join makes progress.
 ///
 /// A node that has not found its mesh cannot know.
 pub(crate) async fn may_have_electors(core: &Core) -> bool {
@@ -36,8 +37,15 @@ pub(crate) async fn may_have_electors(core: &Core) -> bool {
             found = electors.wait_for(|seats| *seats != 0) => found.is_ok(),
         }
     };
-    let found = core.timeout_at(deadline_in(FOUND_WITHIN), found).await;
-    found.unwrap_or_else(|| core.is_joining())
+    let mut found = pin!(found);
+    if let Some(found) = core.timeout_at(deadline_in(FOUND_WITHIN), &mut found).await {
+        return found;
+    }
+    tokio::select! {
+        biased;
+        found = found => found,
+        () = core.wait_for_join() => core.is_joining(),
+    }
 }
 
 /// Queries the electors in turn until one can answer.

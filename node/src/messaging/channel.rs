@@ -227,6 +227,9 @@ impl Channel {
     /// Waits while a slow holder leaves no room; [`Multicast::timeout`] and [`Channel::slow_receivers`] bound that, [`Channel::try_send`] does not wait, and [`Channel::reserve`] waits before there is anything to send.
     /// Cancel safe: a multicast that was dropped before it resolved was not sent.
     ///
+    /// A node that is joining its mesh does not know the holders yet, so every send first waits for the join.
+    /// That wait ends when the join has made no progress for two seconds, as when no seed answers, or at the send's timeout.
+    ///
     /// A payload of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) travels in chunks on a stream of its own, at a lower priority than small messages, and holders get it as [`InboxItem::Large`](crate::InboxItem::Large).
     /// Such a multicast resolves when the whole payload is in flight.
     /// If the future is dropped before that, the payload is cut short unless its last chunk has left, and the holders are told.
@@ -257,8 +260,7 @@ impl Channel {
     ///
     /// # Errors
     /// As [`Channel::multicast`].
-    /// A node that has seeds and has never joined its mesh cannot know of any receiver, so it waits for up to two seconds after its start.
-    /// Only such a node fails with [`NoHolder`](crate::NotSent::NoHolder) or [`NotJoined`](crate::NotSent::NotJoined).
+    /// It fails with [`NoHolder`](crate::NotSent::NoHolder) only if its timeout ends while the node is first joining its mesh, and with [`NotJoined`](crate::NotSent::NotJoined) if the seeds refuse the node.
     pub fn publish(&self, payload: impl Into<Bytes>) -> Multicast<'_> {
         self.multicast(payload).published()
     }

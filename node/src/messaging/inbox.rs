@@ -251,7 +251,7 @@ impl Inbox {
     /// Waits until the members know that this node holds the role, so that their next multicasts reach this inbox.
     ///
     /// It is not needed before this node's own requests and multicasts: a node that gets one of them knows the role.
-    /// A node that has just started first waits up to two seconds to meet its mesh.
+    /// A node that is joining its mesh first waits for the join, as [`Channel::multicast`](crate::Channel::multicast) does.
     /// A member that stops answering delays it until it is declared down, for a few seconds. Members of earlier releases are not waited for.
     /// Cancel safe: it only waits.
     ///
@@ -275,9 +275,7 @@ impl Inbox {
     pub fn announced(&self) -> impl Future<Output = Result<(), ClosedReason>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         async move {
-            if !shared.join_state.is_informed() {
-                shared.wait_until_informed(None).await;
-            }
+            shared.wait_for_join(None).await;
             let (done, announced) = oneshot::channel();
             shared.submit(Command::Announce { done })?;
             announced.await.map_err(|_| shared.closed_reason())

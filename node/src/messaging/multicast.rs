@@ -95,7 +95,7 @@ impl<'a> Multicast<'a> {
         }
     }
 
-    /// The same multicast, which also succeeds if there is no receiver.
+    /// Lets the multicast succeed even if there is no receiver.
     pub(crate) fn published(self) -> Self {
         Multicast {
             needs_receiver: false,
@@ -103,11 +103,8 @@ impl<'a> Multicast<'a> {
         }
     }
 
-    fn waits(&self) -> Waits {
-        Waits {
-            timeout: self.timeout.or(self.channel.slow.deadline()),
-            for_mesh: !self.needs_receiver,
-        }
+    fn effective_timeout(&self) -> Option<Duration> {
+        self.timeout.or(self.channel.slow.deadline())
     }
 
     /// Explains a failure, or turns it into a success if no receiver is needed.
@@ -302,7 +299,7 @@ impl<'a> Multicasting<'a> {
         let headers = self.multicast.checked_headers()?;
         let begin = || -> SendBoxed<'a> {
             let stream = MulticastStream::from_bytes(channel, payload.clone(), timeout);
-            Box::pin(stream.headers(headers).run(self.multicast.waits().for_mesh))
+            Box::pin(stream.headers(headers).run(!self.multicast.needs_receiver))
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -317,8 +314,8 @@ impl<'a> Multicasting<'a> {
             let headers = headers.clone();
             let key = self.multicast.key.clone();
             let payload = Payload { bytes, headers };
-            let waits = self.multicast.waits();
-            Box::pin(pattern::multicast(channel, payload, key, waits))
+            let timeout = self.multicast.effective_timeout();
+            Box::pin(pattern::multicast(channel, payload, key, timeout))
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -332,10 +329,11 @@ impl<'a> Multicasting<'a> {
         let begin = || -> WaitForRoom<'a> {
             let shared = &self.multicast.channel.shared;
             let bytes = self.multicast.room_bytes();
-            let waits = self.multicast.waits();
+            let timeout = self.multicast.effective_timeout();
+            let is_published = !self.multicast.needs_receiver;
             Box::pin(async move {
-                let (turn, deadline) = take_turn(shared, outbox, waits).await?;
-                let room = reserve_for(shared, outbox, bytes, deadline, waits.for_mesh);
+                let (turn, deadline) = take_turn(shared, outbox, timeout).await?;
+                let room = reserve_for(shared, outbox, bytes, deadline, is_published);
                 Ok((turn.place().during(room).await?, turn))
             })
         };
@@ -343,21 +341,15 @@ impl<'a> Multicasting<'a> {
     }
 }
 
-/// How long a send may wait, and for what besides room.
-#[derive(Clone, Copy)]
-pub(crate) struct Waits {
-    pub(crate) timeout: Option<Duration>,
-    /// Whether it waits while a node that has just started may not know the receivers. Its timeout then begins again.
-    pub(crate) for_mesh: bool,
-}
-
-/// Waits until the sends that began earlier are in the outbox, or have ended. Returns the deadline for the rest of the send too.
+/// Waits until the sends that began earlier are in the outbox or have ended, and then for a join that is in progress.
+///
+/// Returns the deadline for the rest of the send too. The timeout starts over after a join.
 pub(crate) async fn take_turn<'a>(
     shared: &Shared,
     outbox: &'a Outbox,
-    waits: Waits,
+    timeout: Option<Duration>,
 ) -> Result<(Turn<'a>, Option<Instant>), NotSent> {
-    let mut deadline = waits.timeout.map(deadline_in);
+    let mut deadline = timeout.map(deadline_in);
     let enter = outbox.line.enter(|time| shared.pause(time));
     let turn = match deadline {
         None => enter.await,
@@ -366,10 +358,10 @@ pub(crate) async fn take_turn<'a>(
             turn.ok_or(NotSent::TimedOut)?
         }
     };
-    if waits.for_mesh && !shared.join_state.is_informed() {
-        let informed = shared.wait_until_informed(waits.timeout);
-        turn.place().during(informed).await;
-        deadline = waits.timeout.map(deadline_in);
+    if shared.join_state.delays_sends_to(&outbox.role.name) {
+        let joined = Box::pin(shared.wait_for_join(deadline));
+        turn.place().during(joined).await;
+        deadline = timeout.map(deadline_in);
     }
     Ok((turn, deadline))
 }
@@ -398,7 +390,7 @@ pub(crate) async fn reserve<'a>(
     reserve_for(shared, outbox, bytes, deadline, false).await
 }
 
-/// The same for a message that may be published, and then goes to observers even if there is no holder.
+/// Like [`reserve`], but a message that is published goes to observers even if there is no holder.
 pub(crate) async fn reserve_for<'a>(
     shared: &'a Arc<Shared>,
     outbox: &'a Arc<Outbox>,

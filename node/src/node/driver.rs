@@ -19,6 +19,7 @@
 //! | `large.rs` | chunks of large payloads, in both directions |
 //! | `links.rs` | the boundary to the transport |
 //! | `access.rs` | closing the links of secrets and credentials that have ended |
+//! | `join.rs` | whether a join is in progress, for which sends wait |
 //! | `mesh.rs` | membership events |
 //! | `observers.rs` | metrics, and the simulator's witness |
 //! | `vitals.rs` | what this node's record tells operators |
@@ -33,6 +34,7 @@ mod finishing;
 mod flows;
 mod forwarding;
 mod inboxes;
+mod join;
 mod large;
 mod links;
 mod mesh;
@@ -65,6 +67,7 @@ use crate::node::driver::finishing::Sealed;
 use crate::node::driver::flows::Flows;
 use crate::node::driver::forwarding::Forwarding;
 use crate::node::driver::inboxes::Inboxes;
+use crate::node::driver::join::JoinPhase;
 use crate::node::driver::large::{Downloads, Uploads};
 use crate::node::driver::links::{Dials, RoundTripCheck};
 use crate::node::driver::mesh::IncarnationWatches;
@@ -118,8 +121,7 @@ pub(crate) struct Driver {
     work: WorkCount,
     phase: Phase,
     sealed: Sealed,
-    /// While the node fetches the records of the mesh that it has joined: when it stops waiting for them.
-    informed_by: Option<Time>,
+    join: JoinPhase,
     round_trips: RoundTripCheck,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<mesh::Departure>,
@@ -164,6 +166,7 @@ impl Driver {
         network
             .witnessed
             .saw(&engine, || Sight::Started { everyone });
+        let join = JoinPhase::at_start(now, shared.join_state.is_advancing());
         Driver {
             shared,
             engine,
@@ -195,7 +198,7 @@ impl Driver {
             work: WorkCount::default(),
             phase: Phase::Running,
             sealed: Sealed::default(),
-            informed_by: None,
+            join,
             round_trips: RoundTripCheck::default(),
             departed: None,
             stale_roles: Vec::new(),
@@ -286,7 +289,7 @@ impl Driver {
             .chain(self.access.review_at)
             .chain(self.blocked.review_at)
             .chain(self.stuck_review_at)
-            .chain(self.informed_by)
+            .chain(self.join.stalls_at())
             .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
     }
@@ -390,7 +393,7 @@ impl Driver {
         self.calls.ended_early.clear();
         self.check_access();
         self.refresh_stale_roles();
-        self.note_informed();
+        self.review_join();
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();

@@ -1,21 +1,17 @@
-//! Why a node is alone, as far as it knows.
+//! Whether a node has joined its mesh, and why it is alone if it has not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
+use rolecast_membership::{INTERNAL_PREFIX, RoleName};
 use tokio::time::Instant;
 
 use super::Node;
 use crate::error::{JoinError, NotSent, SendError};
 use crate::node::shared::Shared;
-use crate::runtime::clock::deadline_in;
 use crate::runtime::watch;
-
-/// How long a node takes at most to meet a peer after its start, and then to fetch the members' records, as far as `publish` waits for that.
-pub(crate) const JOINS_WITHIN: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Why this node has not met a peer; `None` as soon as there are other nodes in its mesh.
@@ -55,10 +51,11 @@ pub(crate) struct JoinState {
     has_peers: watch::Sender<bool>,
     /// Whether the node was given neither seeds nor a daemon.
     is_seedless: bool,
-    /// Whether the node has learnt which roles the mesh has, or has no mesh to learn from.
-    is_informed: AtomicBool,
-    informed: watch::Sender<bool>,
-    started: Instant,
+    /// Whether a join is in progress and has not stalled. Every call reads this copy of `advancing`, which takes no lock.
+    is_advancing: AtomicBool,
+    advancing: watch::Sender<bool>,
+    /// Whether the join has ended or stalled at least once, or there is no mesh to join.
+    has_settled: AtomicBool,
     /// The seeds whose names do not resolve.
     unknown_seeds: Mutex<Vec<String>>,
     /// The addresses of the seeds, if any of them has a name.
@@ -75,9 +72,9 @@ impl JoinState {
         JoinState {
             has_peers: watch::Sender::new(false),
             is_seedless,
-            is_informed: AtomicBool::new(is_seedless),
-            informed: watch::Sender::new(is_seedless),
-            started: Instant::now(),
+            is_advancing: AtomicBool::new(!is_seedless),
+            advancing: watch::Sender::new(!is_seedless),
+            has_settled: AtomicBool::new(is_seedless),
             unknown_seeds: Mutex::new(unknown_seeds),
             seed_addrs: Mutex::default(),
             dialled_seeds: Mutex::default(),
@@ -147,13 +144,22 @@ impl JoinState {
     }
 
     #[inline]
-    pub(crate) fn is_informed(&self) -> bool {
-        self.is_informed.load(Ordering::Acquire)
+    pub(crate) fn is_advancing(&self) -> bool {
+        self.is_advancing.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_informed(&self) {
-        self.is_informed.store(true, Ordering::Release);
-        self.informed.send_replace(true);
+    pub(crate) fn set_advancing(&self, is_advancing: bool) {
+        if is_advancing != self.is_advancing() {
+            self.has_settled.store(true, Ordering::Release);
+            self.is_advancing.store(is_advancing, Ordering::Release);
+            self.advancing.send_replace(is_advancing);
+        }
+    }
+
+    /// Whether a send to this role has to wait for the join. The library retries the sends to its own roles instead.
+    #[inline]
+    pub(crate) fn delays_sends_to(&self, role: &RoleName) -> bool {
+        self.is_advancing() && !role.as_str().starts_with(INTERNAL_PREFIX)
     }
 
     /// Whether the node has seeds, and has not met another node yet.
@@ -217,24 +223,26 @@ impl Shared {
         }
     }
 
-    /// Waits while a node that has just started may not know a role's receivers yet.
-    pub(crate) async fn wait_until_informed(&self, timeout: Option<Duration>) {
-        let state = &self.join_state;
-        let mut informed = state.informed.subscribe();
-        let deadline = if state.has_peers() {
-            deadline_in(JOINS_WITHIN)
-        } else {
-            state.started + JOINS_WITHIN
+    /// Waits until the join has ended or stalled, the node is closed, or the deadline has passed.
+    pub(crate) async fn wait_for_join(&self, deadline: Option<Instant>) {
+        let mut advancing = self.join_state.advancing.subscribe();
+        let mut closed = self.watch_closed();
+        let wait = async {
+            tokio::select! {
+                biased;
+                _ = advancing.wait_for(|advancing| !advancing) => {}
+                _ = closed.wait_for(|closed| *closed) => {}
+            }
         };
-        let deadline = timeout.map_or(deadline, |timeout| deadline.min(deadline_in(timeout)));
-        let wait = async { drop(informed.wait_for(|informed| *informed).await) };
-        self.timeout_at(deadline, wait).await;
+        match deadline {
+            None => wait.await,
+            Some(deadline) => self.timeout_at(deadline, wait).await.unwrap_or(()),
+        }
     }
 
     /// Handles the failure of a published message: without a receiver it is dropped, unless this node is still joining its mesh or is refused by it.
     pub(crate) fn excuse_no_receiver(&self, error: SendError) -> Result<(), SendError> {
-        let state = &self.join_state;
-        let has_settled = state.is_informed() || Instant::now() >= state.started + JOINS_WITHIN;
+        let has_settled = self.join_state.has_settled.load(Ordering::Acquire);
         match self.explain(error) {
             SendError::NotSent(NotSent::NoHolder { .. }) if has_settled => Ok(()),
             error => Err(error),
@@ -249,7 +257,7 @@ impl Shared {
         }
     }
 
-    /// The same for a [`NotSent`].
+    /// Like [`Shared::explain`], for a [`NotSent`].
     pub(crate) fn explain_not_sent(&self, why: NotSent) -> NotSent {
         let no_holder = matches!(why, NotSent::NoHolder { .. });
         let reason = no_holder.then(|| self.why_not_joined()).flatten();

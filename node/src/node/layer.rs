@@ -219,6 +219,11 @@ impl Core {
         self.0.join_state.is_joining()
     }
 
+    /// Waits while a join is making progress.
+    pub(crate) async fn wait_for_join(&self) {
+        self.0.wait_for_join(None).await;
+    }
+
     pub(crate) fn has_other_seeds(&self) -> bool {
         self.0.join_state.has_other_seeds()
     }

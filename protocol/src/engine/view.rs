@@ -1,6 +1,6 @@
 //! Read-only queries about the mesh, this node's own flows, and the engine's memory.
 
-use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
+use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName, Time};
 
 #[cfg(doc)]
 use crate::api::config::Limits;
@@ -261,6 +261,12 @@ impl Engine {
     #[must_use]
     pub fn has_fetched_members(&self) -> bool {
         self.cx.group.membership.has_fetched_members()
+    }
+
+    /// When this node last made progress in fetching the members' records, or else when it started.
+    #[must_use]
+    pub fn join_advanced_at(&self) -> Time {
+        self.cx.group.membership.join_advanced_at()
     }
 
     /// The flows that this node sends, without those of large payloads.

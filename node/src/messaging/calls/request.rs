@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, RoleName};
+use rolecast_membership::{Epoch, NodeId, RoleName};
 use rolecast_protocol::{
     Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Target,
 };
@@ -381,8 +381,7 @@ impl OneCall {
             Box::pin(replace_retiring(channel, call.role, call.deadline)).await;
         }
         let mut is_retry = false;
-        let mut awaits_mesh = !shared.join_state.is_informed()
-            && !call.role.name.as_str().starts_with(INTERNAL_PREFIX);
+        let mut awaits_join = shared.join_state.delays_sends_to(&call.role.name);
         loop {
             let ended = if self.idempotent {
                 Box::pin(call.repeat()).await
@@ -393,9 +392,8 @@ impl OneCall {
                 Err(error) => Box::new(error),
                 answered => return answered,
             };
-            if is_no_holder_error(&error) && std::mem::take(&mut awaits_mesh) {
-                let left = call.deadline.saturating_duration_since(Instant::now());
-                Box::pin(shared.wait_until_informed(Some(left))).await;
+            if is_no_holder_error(&error) && std::mem::take(&mut awaits_join) {
+                Box::pin(shared.wait_for_join(Some(call.deadline))).await;
                 continue;
             }
             if !is_no_holder_error(&error) || !Box::pin(call.await_retry(is_retry)).await {

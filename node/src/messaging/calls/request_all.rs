@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use rolecast_membership::{INTERNAL_PREFIX, NodeId};
+use rolecast_membership::NodeId;
 use rolecast_protocol::{Headers, Payload};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ use super::{CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, Envelope, Outgoing, header_getters, header_setters};
-use crate::messaging::multicast::{Outbox, Waits, pattern, reserve, take_turn};
+use crate::messaging::multicast::{Outbox, pattern, reserve, take_turn};
 use crate::node::shared::{CallPermit, Shared};
 use crate::runtime::queue::Queue;
 
@@ -102,11 +102,7 @@ impl<'a> RequestAll<'a> {
             bytes: self.payload?,
             headers: self.headers.get().map_err(NotSent::from)?.clone(),
         };
-        let waits = Waits {
-            timeout: Some(self.timeout),
-            for_mesh: !outbox.role.name.as_str().starts_with(INTERNAL_PREFIX),
-        };
-        let (turn, deadline) = take_turn(shared, outbox, waits).await?;
+        let (turn, deadline) = take_turn(shared, outbox, Some(self.timeout)).await?;
         let deadline = deadline.expect("`take_turn` returns a deadline when given a timeout");
         let bytes = payload.bytes.len();
         let question = Question {

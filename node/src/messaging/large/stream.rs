@@ -19,7 +19,7 @@ use crate::error::{CutShort, NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, Envelope, Outgoing, header_setters};
 use crate::messaging::multicast::receipt::Receipt;
-use crate::messaging::multicast::{Outbox, Waits, reserve_for, take_turn};
+use crate::messaging::multicast::{Outbox, reserve_for, take_turn};
 use crate::runtime::clock::deadline_in;
 
 /// A multicast whose payload is read while it is sent, to be awaited; see [`Channel::multicast_reader`] and [`Channel::multicast_stream`].
@@ -143,11 +143,8 @@ impl<'a> MulticastStream<'a> {
             Err(error) => return Err(NotSent::from(error.clone()).into()),
         };
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
-        let waits = Waits {
-            timeout: self.timeout.or(self.channel.slow.deadline()),
-            for_mesh: is_published,
-        };
-        let (turn, reserve_deadline) = take_turn(&self.channel.shared, &outbox, waits).await?;
+        let timeout = self.timeout.or(self.channel.slow.deadline());
+        let (turn, reserve_deadline) = take_turn(&self.channel.shared, &outbox, timeout).await?;
         let deadline = reserve_deadline.filter(|_| self.timeout.is_some());
         let begin = begin(
             self.channel,

@@ -4,6 +4,7 @@
 //! So every one of these roles keeps its order and its promises, and nothing is promised across them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
@@ -12,7 +13,7 @@ use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::receipt::Receipt;
-use super::{Outbox, Waits, check_key, reserve, take_turn};
+use super::{Outbox, check_key, reserve, take_turn};
 use crate::error::{ClosedReason, NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::calls::request_all::Answers;
 use crate::messaging::calls::request_all::PendingRequestAll;
@@ -27,7 +28,7 @@ pub(crate) async fn multicast(
     channel: &Channel,
     payload: Payload,
     key: Bytes,
-    waits: Waits,
+    timeout: Option<Duration>,
 ) -> Result<Receipt, SendError> {
     let shared = &channel.shared;
     check_key(&key)?;
@@ -39,7 +40,7 @@ pub(crate) async fn multicast(
     let bytes = bytes + key.len() + payload.headers.encoded().len();
     let own = channel.outbox.as_ref();
     let own = own.map_err(|error| NotSent::from(error.clone()))?;
-    let (turn, deadline) = take_turn(shared, own, waits).await?;
+    let (turn, deadline) = take_turn(shared, own, timeout).await?;
     let outboxes = outboxes_with_room(channel, bytes, deadline);
     let outboxes = turn.place().during(outboxes).await?;
     let reservations = reserve_all(channel, &outboxes, bytes, deadline);

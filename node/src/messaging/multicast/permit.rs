@@ -108,8 +108,11 @@ impl Channel {
     pub async fn reserve(&self, payload_bytes: usize) -> Result<Permit<'_>, NotSent> {
         let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
         check_whole(self, payload_bytes)?;
-        let deadline = self.slow.deadline().map(deadline_in);
-        let room = reserve(&self.shared, outbox, payload_bytes, deadline).await;
+        let deadline = || self.slow.deadline().map(deadline_in);
+        if self.shared.join_state.delays_sends_to(&outbox.role.name) {
+            Box::pin(self.shared.wait_for_join(deadline())).await;
+        }
+        let room = reserve(&self.shared, outbox, payload_bytes, deadline()).await;
         let room = room.map_err(|why| self.shared.explain_not_sent(why))?;
         Ok(Permit {
             channel: self,
@@ -122,6 +125,7 @@ impl Channel {
     ///
     /// It never waits.
     /// The first call on a channel fails with [`TrySendError::NotReady`], because this node has to look up the holders first: await a [`Channel::reserve`] before it, or try again.
+    /// That error also lasts while the node is joining its mesh.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -180,6 +184,9 @@ impl Channel {
             check_allowed(&self.shared, outbox).map_err(not_sent)?;
             match outbox.stage() {
                 Stage::Open(_) => {}
+                _ if self.shared.join_state.delays_sends_to(&outbox.role.name) => {
+                    return Err(TrySendError::NotReady { payload });
+                }
                 Stage::Idle if self.shared.openings.can_defer() => {}
                 _ if outbox.role.holders() == Some(0) => {}
                 Stage::Blocked(OpenFlowError::Full { node, .. }) => {

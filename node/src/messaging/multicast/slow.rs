@@ -132,7 +132,7 @@ pub enum TrySendError {
         /// The unsent payload.
         payload: Bytes,
     },
-    /// Nothing was multicast over this kind of channel yet, and this node is looking up the holders: try again, or await [`Channel::reserve`](crate::Channel::reserve).
+    /// This node is joining its mesh, or is looking up the holders for the first multicast of this kind of channel: try again, or await [`Channel::reserve`](crate::Channel::reserve).
     #[error("the holders of the role are not known yet")]
     NotReady {
         /// The unsent payload.

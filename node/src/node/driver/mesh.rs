@@ -18,7 +18,6 @@ use super::shutdown::Phase;
 use crate::error::ClosedReason;
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::role::{HolderEntry, Role};
-use crate::node::joining::JOINS_WITHIN;
 use crate::node::layer::Occupancy;
 use crate::node::members::{LinkState, MemberInfo, MeshEvent, RoleFilter, WatchQueue, send_event};
 use crate::runtime::watch;
@@ -169,9 +168,6 @@ impl Driver {
             self.shared.join_state.set_has_peers(holders > 1);
             if holders > 1 {
                 self.forget_dials();
-                if !self.shared.join_state.is_informed() {
-                    self.informed_by.get_or_insert(self.now + JOINS_WITHIN);
-                }
             }
         }
         let is_held =
@@ -204,14 +200,6 @@ impl Driver {
     pub(super) fn refresh_stale_roles(&mut self) {
         for role in std::mem::take(&mut self.stale_roles) {
             self.refresh_holders(&role);
-        }
-    }
-
-    /// Tells the publishers when this node knows the mesh that it has joined.
-    pub(super) fn note_informed(&mut self) {
-        let is_over = |by: &mut Time| *by <= self.now || self.engine.has_fetched_members();
-        if self.informed_by.take_if(is_over).is_some() {
-            self.shared.join_state.set_informed();
         }
     }
 

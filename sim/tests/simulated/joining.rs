@@ -1,0 +1,163 @@
+//! Sends on a node that is still joining its mesh.
+
+use std::error::Error;
+
+use futures_util::future::join_all;
+use rolecast::{Inbox, Node, NodeId, NotSent, SendError, TrySendError};
+use rolecast_sim::{Check, Sim, millis, secs};
+
+use crate::check;
+
+const KINDS: [&str; 12] = [
+    "multicast",
+    "publish",
+    "large",
+    "stream",
+    "pattern",
+    "reserve",
+    "try_send",
+    "anycast",
+    "unicast",
+    "request",
+    "request_all",
+    "ordered",
+];
+
+/// Sends to the role of this kind of send, and fails unless the holder gets the message.
+async fn send(node: &Node, holder: NodeId, kind: &str) -> Result<(), Box<dyn Error>> {
+    let channel = node.channel(format!("{kind}:news"));
+    let long = secs(120);
+    let receipt = match kind {
+        "multicast" => channel.multicast("").await?,
+        "publish" => channel.publish("").await?,
+        "large" => channel.multicast(vec![0; 70_000]).await?,
+        "stream" => channel.multicast_reader(&b"hello"[..]).await?,
+        "pattern" => node.channel("pattern:*").multicast("").await?,
+        "reserve" => channel.reserve(0).await?.send("")?,
+        "try_send" => loop {
+            match channel.try_send("") {
+                Err(TrySendError::NotReady { .. }) => tokio::time::sleep(millis(1)).await,
+                sent => break sent?,
+            }
+        },
+        "anycast" => return Ok(channel.anycast("").timeout(long).await.map(drop)?),
+        "unicast" => return Ok(channel.unicast(holder, "").timeout(long).await.map(drop)?),
+        "request" => return Ok(channel.request("").timeout(long).await.map(drop)?),
+        "request_all" => return Ok(channel.request_all("").timeout(long).await.map(drop)?),
+        "ordered" => {
+            let ordered = channel.total_order();
+            return Ok(ordered.multicast("").timeout(long).await.map(drop)?);
+        }
+        _ => unreachable!("{kind} is not in KINDS"),
+    };
+    match receipt.holders() {
+        1 => Ok(()),
+        holders => Err(format!("it went to {holders} holders").into()),
+    }
+}
+
+/// Starts a seed without roles, and an elector that holds the role of each kind of send.
+async fn start_mesh(sim: &Sim) -> [Node; 2] {
+    let seed = sim.builder().start().await.unwrap();
+    let holder = sim.builder().elector(1, 1).start().await.unwrap();
+    for kind in KINDS {
+        let mut inbox = holder.register(format!("{kind}:news")).await.unwrap();
+        sim.spawn(1, async move {
+            while let Some(item) = inbox.next().await {
+                if let Some(message) = item.into_message() {
+                    // Only requests take a reply.
+                    let _ = message.reply("").await;
+                }
+            }
+        });
+    }
+    [seed, holder]
+}
+
+async fn register_many_names(node: &Node) -> Vec<Inbox> {
+    let mut inboxes = Vec::new();
+    for number in 0..3_000 {
+        inboxes.push(node.register(format!("{number:-<100}")).await.unwrap());
+    }
+    inboxes
+}
+
+async fn assert_that_every_send_arrives(node: &Node, holder: &Node) {
+    let sent = join_all(KINDS.map(|kind| send(node, holder.id(), kind))).await;
+    let outcomes = KINDS.into_iter().zip(sent);
+    let failed: Vec<_> = outcomes.filter(|(_, sent)| sent.is_err()).collect();
+    assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn every_kind_of_send_works_right_after_the_start() {
+    check(|sim| async move {
+        let [_seed, holder] = start_mesh(&sim).await;
+        sim.sleep(secs(5)).await;
+        let node = sim.builder().start().await.unwrap();
+        assert_that_every_send_arrives(&node, &holder).await;
+    });
+}
+
+#[test]
+fn every_kind_of_send_waits_while_the_names_arrive_slowly() {
+    check(|sim| async move {
+        let [_seed, holder] = start_mesh(&sim).await;
+        let _inboxes = register_many_names(&holder).await;
+        sim.sleep(secs(10)).await;
+        sim.lengthen(millis(10), 60_000, 6_000);
+        let started = sim.now();
+        let node = sim.builder().start().await.unwrap();
+        let is_slow = async {
+            node.wait_for("multicast:news", 1).await.unwrap();
+            assert!(sim.now() > started + secs(4), "the join is too quick");
+        };
+        tokio::join!(assert_that_every_send_arrives(&node, &holder), is_slow);
+    });
+}
+
+#[test]
+fn sends_stop_waiting_for_a_silent_seed_and_wait_again_when_it_answers() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let [_seed, holder] = start_mesh(&sim).await;
+        let _inboxes = register_many_names(&holder).await;
+        sim.sleep(secs(10)).await;
+        sim.lengthen(millis(10), 60_000, 6_000);
+        let builder = sim.builder();
+        let outage = sim.isolate(2);
+        let node = builder.start().await.unwrap();
+        let started = sim.now();
+        for _ in 0..3 {
+            let sent = node.channel("multicast:news").multicast("").await;
+            assert!(matches!(
+                sent,
+                Err(SendError::NotSent(NotSent::NoHolder { .. }))
+            ));
+        }
+        assert!(sim.now() < started + millis(2_100));
+
+        sim.mend(outage);
+        assert_eq!(node.wait_for("*", 2).await.unwrap(), 2);
+        assert_that_every_send_arrives(&node, &holder).await;
+    });
+}
+
+#[test]
+fn a_send_stops_waiting_when_the_mesh_falls_silent_during_the_join() {
+    check(|sim| async move {
+        let [_seed, holder] = start_mesh(&sim).await;
+        let _inboxes = register_many_names(&holder).await;
+        sim.sleep(secs(10)).await;
+        sim.lengthen(millis(10), 60_000, 6_000);
+        let node = sim.builder().start().await.unwrap();
+        sim.sleep(secs(3)).await;
+        sim.isolate(2);
+        let cut = sim.now();
+        let sent = node.channel("multicast:news").multicast("").await;
+        assert!(matches!(
+            sent,
+            Err(SendError::NotSent(NotSent::NoHolder { .. }))
+        ));
+        assert!(sim.now() < cut + millis(2_500));
+    });
+}
