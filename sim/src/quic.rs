@@ -85,15 +85,22 @@ fn run_world<'a>(world: impl FnOnce() -> World<'a>) -> Outcome {
     outcome
 }
 
-/// A runtime whose clock moves on when nothing else is to be done.
+/// A runtime whose clock jumps ahead whenever all tasks wait.
 pub(crate) fn runtime() -> Runtime {
-    runtime_telling(|| ())
+    seeded_runtime(0, || ())
 }
 
-/// The same, which calls `waits` whenever every task waits.
-pub(crate) fn runtime_telling(waits: impl Fn() + Send + Sync + 'static) -> Runtime {
-    Builder::new_current_thread()
-        .on_thread_park(waits)
+/// Like [`runtime`], but calls `on_idle` whenever all tasks wait.
+///
+/// With `--cfg tokio_unstable`, the seed decides tokio's random choices, such as the branch of a `select!`. Rolecast itself leaves none to tokio.
+pub(crate) fn seeded_runtime(seed: u64, on_idle: impl Fn() + Send + Sync + 'static) -> Runtime {
+    let mut builder = Builder::new_current_thread();
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    #[cfg(not(tokio_unstable))]
+    let _ = seed;
+    builder
+        .on_thread_park(on_idle)
         .enable_time()
         .start_paused(true)
         .build()

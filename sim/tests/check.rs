@@ -29,6 +29,11 @@ fn a_failure_says_where_and_why() {
         assert!(RUNS.fetch_add(1, Ordering::Relaxed) > 0, "the first run");
     });
     assert!(strays.contains("ended differently"), "{strays}");
+    assert!(strays.contains("such as a `static`"), "{strays}");
+    assert_eq!(
+        waits.contains("build with `--cfg tokio_unstable`"),
+        !cfg!(tokio_unstable)
+    );
     assert!(!waits.contains("ended differently"), "{waits}");
 
     let deaf = failure(|_| async {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::harness::Sim;
-use crate::quic::{Listening, runtime_telling};
+use crate::quic::{Listening, seeded_runtime};
 use crate::run::said;
 
 /// Runs a test of a program on a mesh of real nodes in virtual time, once for each of 32 seeds.
@@ -22,6 +22,8 @@ use crate::run::said;
 /// The test is handed a [`Sim`], starts nodes in it, lets its program work on them as it would anywhere, breaks things, and asserts.
 /// A seed draws how the network behaves; the same seed gives the same run.
 /// When a seed fails, whatever task it was in, the panic names the seed and the command that runs this seed alone.
+///
+/// Build the tests with `--cfg tokio_unstable`, so that the seed also decides which ready branch a `tokio::select!` takes.
 ///
 /// - `ROLECAST_SIM_SEED=17` runs this seed only;
 /// - `ROLECAST_SIM_SEEDS=0..1000` runs these instead.
@@ -178,20 +180,27 @@ impl Check {
             Handle::try_current().is_err(),
             "a check brings its own runtime: run it in a plain #[test], not in a #[tokio::test] or in another check"
         );
-        for seed in self.wanted(asked_for()) {
+        let asked = asked_for();
+        let is_replay = matches!(asked, Some(Asked::Only(_)));
+        for seed in self.wanted(asked) {
             let (ended, failure) = self.run_seed(seed, &test);
             let Some(failure) = failure else {
+                if is_replay {
+                    print_uncaptured(&format!("\nseed {seed} {PASSED}\n{}", likely_causes()));
+                }
                 continue;
             };
-            // The second run may be another one, and never end.
+            // A repetition may take another course, and never end.
             eprintln!("seed {seed} failed, and runs once more: {failure}");
-            let again = self.run_seed(seed, &test);
-            let stray = if again.0 == ended && again.1.is_some() {
-                ""
+            let (ended_again, failure_again) = self.run_seed(seed, &test);
+            let hint = if ended_again != ended || failure_again.is_none() {
+                format!("\n{NOT_REPEATED}\n{}", likely_causes())
+            } else if cfg!(tokio_unstable) {
+                String::new()
             } else {
-                STRAYS
+                format!("\nthe replay may differ if the test uses {UNSEEDED_TOKIO}\n")
             };
-            panic!("{failure}\n{stray}\n{}\n", how_to_replay(seed));
+            panic!("{failure}\n{hint}\n{}\n", how_to_replay(seed));
         }
     }
 }
@@ -231,7 +240,7 @@ impl Check {
             let pat = move || {
                 pats.fetch_add(1, Ordering::Relaxed);
             };
-            runtime_telling(pat).block_on(async {
+            seeded_runtime(seed, pat).block_on(async {
                 let sim = Sim::new(seed);
                 let _until = Until(&sim, &mut ended);
                 to_its_end(test(sim.clone()), self.within, &listening).await
@@ -337,8 +346,7 @@ impl Watchdog {
                     let words = format!(
                         "\nvirtual time has stood still for {patience:?}: some task goes on and on without waiting for anything, or blocks its thread\n\n{replay}\n"
                     );
-                    // What a test prints is kept until it ends, which this one does not.
-                    let _ = std::io::stderr().write_all(words.as_bytes());
+                    print_uncaptured(&words);
                     std::process::exit(FAILED);
                 }
                 before = now;
@@ -346,6 +354,22 @@ impl Watchdog {
         });
         Watchdog { pats, _run: run }
     }
+}
+
+/// Prints to standard error at once. The test harness shows what `eprintln!` prints only after a test has failed.
+fn print_uncaptured(text: &str) {
+    // There is nowhere to report a failure of standard error.
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+/// Lists what usually makes a test depend on more than its seed.
+fn likely_causes() -> String {
+    let tokio = (!cfg!(tokio_unstable)).then_some(UNSEEDED_TOKIO);
+    let causes: Vec<&str> = tokio.into_iter().chain(OTHER_CAUSES).collect();
+    format!(
+        "likely causes (see docs/guides/testing.md):\n  - {}\n",
+        causes.join("\n  - ")
+    )
 }
 
 /// The command that runs the present test with this seed alone.
@@ -357,7 +381,12 @@ fn how_to_replay(seed: u64) -> String {
     // Cargo sets this variable for tests; the command needs the package to work from anywhere in the workspace.
     let package = std::env::var("CARGO_PKG_NAME");
     let package = package.map_or_else(|_| String::new(), |package| format!(" -p {package}"));
-    format!("replay: ROLECAST_SIM_SEED={seed} cargo test{package}{test}")
+    // A flag that only CI's environment sets would be missing on a developer's machine.
+    let flags = match std::env::var("RUSTFLAGS") {
+        Ok(flags) if flags.contains("tokio_unstable") => " RUSTFLAGS='--cfg tokio_unstable'",
+        _ => "",
+    };
+    format!("replay: ROLECAST_SIM_SEED={seed}{flags} cargo test{package}{test}")
 }
 
 /// The flag that this test binary was given to run `#[ignore]` tests, which the replay command has to repeat.
@@ -407,7 +436,17 @@ const SEEDS: u64 = 32;
 /// How much virtual time a test may take when it does not say.
 const WITHIN: Duration = Duration::from_secs(3600);
 /// The hint for a seed that ends differently when it is run again.
-const STRAYS: &str = "\nrun again, this seed ended differently: something in the test follows from more than the seed (docs/guides/testing.md says what may)\n";
+const NOT_REPEATED: &str = "this failure does not repeat: a second run of the seed ended differently, so the test depends on more than its seed";
+/// The hint for a replay that does not fail.
+const PASSED: &str =
+    "passes. If it has failed with the same code, the test depends on more than its seed";
+const UNSEEDED_TOKIO: &str = "`tokio::select!` without `biased;`, or `tokio::sync::watch`: build with `--cfg tokio_unstable`, so that the simulator can seed tokio";
+const OTHER_CAUSES: [&str; 4] = [
+    "iterating over a `HashMap` or a `HashSet`",
+    "`std::time::Instant`, `SystemTime`, or random numbers and ids that do not come from the seed",
+    "threads, `spawn_blocking`, files or real sockets",
+    "state that outlives a run, such as a `static`",
+];
 /// Part of tokio's panic message when a task opens a socket or waits for a signal here.
 const TOKIO_WITHOUT_IO: &str = "IO is disabled";
 /// The hint that is shown for that panic.
@@ -461,6 +500,22 @@ mod tests {
         let told = |words: &[&str]| ignored_too(words.iter().map(OsString::from));
         assert_eq!(told(&["a_test", "--exact", "--ignored"]), " --ignored");
         assert_eq!(told(&["a_test", "--exact"]), "");
+    }
+
+    #[test]
+    fn a_replay_that_passes_names_the_likely_causes() {
+        if std::env::var_os("ROLECAST_SIM_SEED").is_some() {
+            return check(|_| async {});
+        }
+        let mut test = Command::new(std::env::current_exe().expect("it runs"));
+        let name = "harness::runner::tests::a_replay_that_passes_names_the_likely_causes";
+        test.args([name, "--exact"]).env("ROLECAST_SIM_SEED", "5");
+        let ended = test.output().expect("it starts");
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.success(), "{said}");
+        assert!(said.contains("seed 5 passes"), "{said}");
+        assert!(said.contains("`HashMap`"), "{said}");
+        assert_eq!(said.contains("tokio_unstable"), !cfg!(tokio_unstable));
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod checker;
 mod credentials;
 mod goldens;
 mod incarnations;
+mod joining;
 mod names;
 mod overload;
 mod partitions;
@@ -12,6 +13,8 @@ mod patterns;
 mod pauses;
 mod replies;
 mod seeds;
+#[cfg(tokio_unstable)]
+mod select;
 mod stop;
 mod tasks;
 mod usage;
