@@ -10,7 +10,7 @@ target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
 python="$root/target/python/bin"
 export PATH="$PATH:$root/target/tools/bin:/usr/sbin"
 # The commits that count as released, newest first.
-releases=(e2f464af 59d13e95 49012fe 2c5ed89)
+releases=(e98587a1 e2f464af 59d13e95 49012fe 2c5ed89)
 
 # A directory that is removed at the end, after the script's background processes have been stopped.
 dir="$(mktemp -d)"

@@ -214,6 +214,56 @@ fn a_store_of_release_0_1_3_opens_whole() {
     }
 }
 
+/// The command of that release wrote this store, and was killed while a worker ran the third of five jobs.
+#[test]
+fn a_store_of_release_0_1_4_opens_whole() {
+    // The same was done before the last checkpoint and after it.
+    for name in ["checkpointed", "logged"] {
+        let mut cluster = Cluster::new(1, 4 << 20, 1);
+        let written_unix_ms = 1_798_914_700_000;
+        cluster.set_wall_clocks(written_unix_ms - cluster.now(0).wall_ms as i64);
+        cluster.replace_disk(0, stored("3-of-0.1.4"));
+        cluster.await_members(1);
+        assert_eq!(
+            cluster.payloads(name),
+            ["rejected", "running", "grouped", "waiting"]
+        );
+        let Reply::Dead(dead) = cluster.ask(Query::Dead(role(name), 0)) else {
+            panic!("the dead letters are not found");
+        };
+        let rejected = &dead.items[0];
+        assert_eq!(rejected.reason, "no stock (exit status: 3)");
+        assert_eq!(rejected.found.message.headers().get("region"), Some("eu"));
+        let outcome = cluster.ask(Query::Outcome {
+            role: role(name),
+            position: 2,
+            is_job: true,
+            wait_ms: 0,
+        });
+        assert!(
+            matches!(outcome, Reply::Outcome(Outcome::Taken(Some(result))) if result.payload() == "result")
+        );
+        let properties = Properties {
+            id: "done",
+            ..PLAIN
+        };
+        let repeated = cluster.try_store(name, &[Message::new(&properties, b"")]);
+        assert_eq!(repeated, Reply::Stored(vec![Stored::Duplicate(2)]));
+
+        // The running job holds back the fourth, which is in its group, and comes again after its lease of a minute.
+        let id = consumer(name, "default");
+        let attempt = cluster.take_beside(&id, 1, 1)[0].attempt;
+        assert_eq!((attempt.position, attempt.number), (5, 1));
+        cluster.run_for(90_000);
+        let attempt = cluster.take_beside(&id, 1, 1)[0].attempt;
+        assert_eq!((attempt.position, attempt.number), (3, 2));
+
+        cluster.rest_for(3_600_000);
+        cluster.run_for(2_000);
+        assert_eq!(cluster.payloads(&format!("{name}-times")), ["tick"]);
+    }
+}
+
 #[test]
 fn later_damage_to_what_release_0_1_3_wrote_moves_no_message() {
     let mut cluster = Cluster::new(1, 4 << 20, 1);
