@@ -52,7 +52,7 @@ const DIALS_WITHIN: Duration = Duration::from_secs(10);
 /// One thing that is wrong.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Finding {
-    /// Which rule has found it, such as `no-worker`.
+    /// The kind of problem, such as `no-worker`.
     pub kind: &'static str,
     /// Whether users' work fails already.
     pub severity: Severity,
@@ -64,7 +64,7 @@ pub struct Finding {
     pub subject: String,
     /// The members that it concerns.
     nodes: Vec<Hex>,
-    /// How many problems it stands for.
+    /// How many similar problems this finding summarises.
     pub stands_for: usize,
 }
 
@@ -78,7 +78,7 @@ pub enum Severity {
     Warning,
 }
 
-/// All that is wrong, the critical first.
+/// All findings, with the critical findings first.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Findings {
     pub(crate) findings: Vec<Finding>,

@@ -17,15 +17,19 @@ pub(crate) struct KeptRole {
     pub(crate) messages: u64,
     /// Messages that some consumer has not finished. If the role has no consumer, all messages count.
     pub(crate) waiting: u64,
+    /// The size of the role's messages and results.
     pub(crate) bytes: u64,
     /// The age of the oldest waiting message.
     pub(crate) oldest_ms: Option<u64>,
+    /// The number of dead letters of all consumers.
     pub(crate) dead: u64,
     /// The sum of `expired` over its consumers.
     pub(crate) expired: u64,
     /// The role's limit for `bytes`.
     pub(crate) bytes_max: Option<u64>,
+    /// The position that the next stored message will get.
     pub(crate) next_position: u64,
+    /// The number of different message keys.
     pub(crate) keys: u64,
     pub(crate) consumers: Vec<Consumer>,
 }
@@ -36,18 +40,23 @@ pub(crate) struct Consumer {
     pub(crate) name: String,
     /// The messages that it has not finished, without dead letters.
     pub(crate) waiting: u64,
+    /// The number of the consumer's dead letters.
     pub(crate) dead: u64,
     /// Messages that expired before the consumer finished them, including dead letters.
     pub(crate) expired: u64,
     /// The age of its oldest waiting message.
     pub(crate) oldest_ms: Option<u64>,
     pub(crate) r#where: Vec<String>,
+    /// The number of failed attempts after which a message becomes a dead letter.
     pub(crate) attempts: Option<u32>,
+    /// Whether the consumer gets one message at a time, in the order stored.
     pub(crate) in_order: bool,
     /// The messages that its filter has left out.
     pub(crate) discarded: u64,
     pub(crate) paused: bool,
+    /// How long a worker's node may be unreachable before its message goes to another worker.
     pub(crate) lease_ms: Option<u64>,
+    /// How long the result of a job is stored.
     pub(crate) keep_results_ms: Option<u64>,
 }
 
@@ -145,11 +154,13 @@ pub(crate) struct Keeper {
     pub(crate) reason: Option<String>,
     /// The size of its files.
     pub(crate) bytes: u64,
+    /// The limit for the size of the keeper's files.
     pub(crate) bytes_max: u64,
     /// How many more bytes of messages it accepts.
     pub(crate) room_bytes: u64,
     /// The messages of which it has no intact copy yet.
     pub(crate) missing: u64,
+    /// How many entries of the log the keeper has applied.
     pub(crate) commit_index: u64,
     /// The keeper's part in its store.
     #[schemars(extend("enum" = STANDINGS))]
@@ -203,9 +214,11 @@ pub(crate) struct Keepers {
 /// What a recovery has kept, or would keep.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct StoreRecovery {
+    /// Whether this is only a report, and nothing was changed.
     pub(crate) dry_run: bool,
     /// The seat whose copy is kept.
     pub(crate) seat: u8,
+    /// Whether the store had stopped working before the recovery.
     pub(crate) was_stopped: bool,
     /// The number of messages in the copy that is kept.
     pub(crate) messages: u64,

@@ -19,19 +19,25 @@ pub(crate) struct Schedule {
     pub(crate) cron: Option<String>,
     /// Its interval, unless it has a cron expression.
     pub(crate) every_ms: Option<u64>,
+    /// The time zone of the cron expression.
     pub(crate) zone: String,
     pub(crate) headers: HeaderObject,
     #[serde(flatten)]
     pub(crate) payload: Payload,
     pub(crate) priority: u8,
+    /// The maximum number of attempts for each job.
     pub(crate) attempts: Option<u32>,
     /// The first and the longest pause between attempts.
     pub(crate) back_off_ms: Option<Vec<u64>>,
+    /// The time after which an unfinished job becomes a dead letter.
     pub(crate) timeout_ms: Option<u64>,
+    /// The message group of the jobs.
     pub(crate) group: Option<String>,
     /// The time to live of its jobs.
     pub(crate) keep_ms: u64,
+    /// Whether a run that is a minute or more late is skipped.
     pub(crate) skip_missed: bool,
+    /// Whether a job is submitted even while the previous job is unfinished.
     pub(crate) overlap: bool,
     pub(crate) paused: bool,
     /// The next three run times, or only the first in a list of schedules. Empty while the schedule is paused.

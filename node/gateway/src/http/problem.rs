@@ -35,10 +35,10 @@ pub(crate) struct Problem {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub(crate) struct ProblemObject {
-    /// What went wrong, for programs.
+    /// The kind of error, as an identifier that programs can compare.
     #[schemars(pattern("^urn:rolecast:[a-z-]+$"))]
     r#type: String,
-    /// The same for people.
+    /// A short description of the error's `type`, for people.
     title: String,
     /// The HTTP status.
     status: u16,
@@ -53,22 +53,22 @@ pub(crate) struct ProblemObject {
 /// What a problem says about the job whose end it is.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 pub(crate) struct JobDetails {
-    /// Of a kept job that was stored: its ticket.
+    /// For a kept job that was stored: the job's ticket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ticket: Option<String>,
-    /// Of a kept job that was stored: whether one with its id was stored before.
+    /// For a kept job that was stored: whether a job with the same id had been stored before.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) duplicate: Option<bool>,
-    /// Of a job that has ended: `done`, `failed`, `cancelled` or `expired`.
+    /// For a job that has ended: `done`, `failed`, `cancelled` or `expired`.
     #[serde(skip_serializing_if = "Option::is_none")]
     phase: Option<&'static str>,
-    /// Of a job that has `failed`: how often it was begun.
+    /// For a job that has `failed`: the number of attempts that were started.
     #[serde(skip_serializing_if = "Option::is_none")]
     attempts: Option<u32>,
-    /// Of a job that has `failed`: its last worker.
+    /// For a job that has `failed`: the node of its last worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<Hex>,
-    /// Of a job that has `failed`: the worker's own words.
+    /// For a job that has `failed`: the error that the worker reported.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
 }
