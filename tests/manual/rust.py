@@ -2,7 +2,8 @@
 
 Both make a package outside the checkout. With `--from-git`, cargo builds it against the last
 commit, through a local git URL, which takes minutes. Otherwise `prebuilt_cargo.py` stands in
-for cargo, and links the same sources with the crates that `cargo test-sim` has built.
+for cargo, and links the same sources with the crates that the workspace's tests have built.
+Those lack `--cfg tokio_unstable`, so only `--from-git` checks that tokio is seeded.
 """
 
 import argparse
@@ -102,12 +103,16 @@ def tutorial(lab: Lab) -> None:
     replayed = reader.run_failing_test(expected[-1].removeprefix("replay: "))
     for line in expected:
         assert line in failure and line in replayed, f"the failure does not say {line!r}"
-    moments = re.findall(r"after \S+ of virtual time", failure + replayed)
-    assert len(set(moments)) == 1, f"the replay is another run: {moments}"
 
     reader.apply_diff("src/lib.rs")
     assert "1 passed" in reader.paste()
     assert not reader.unread, f"no test runs {reader.unread[0]}"
+
+    if "PREBUILT_CRATES" not in os.environ:
+        moments = re.findall(r"after \S+ of virtual time", failure + replayed)
+        assert len(set(moments)) == 1, f"the replay is another run: {moments}"
+        shutil.copy(Path(__file__).with_name("seeded_select.rs"), reader.package / "tests")
+        assert "1 passed" in reader.run("cargo test --test seeded_select")
 
 
 TESTS = {"readme": readme, "tutorial": tutorial}
@@ -115,7 +120,7 @@ TESTS = {"readme": readme, "tutorial": tutorial}
 
 def prebuilt_crates() -> dict[str, str]:
     """Maps crates to their rlibs. target/ can have several, and only cargo knows which match."""
-    cargo = ["cargo", "test-sim", "--no-run", "-q", "--message-format=json"]
+    cargo = ["cargo", "test", "--workspace", "--test", "check", "--no-run", "-q", "--message-format=json"]
     return {
         message["target"]["name"]: file
         for message in map(json.loads, run(*cargo, cwd=ROOT, within=None).stdout.splitlines())

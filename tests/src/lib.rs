@@ -4,22 +4,24 @@ pub mod ageing;
 pub mod candidacy;
 pub mod talk;
 
-/// Runs the examples in the guide.
+/// Runs the Rust examples of the manual. `manual/rust.py` runs those of the README and the tutorial.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/guides/rust.md")]
-pub struct Guide;
+mod manual {
+    #[doc = include_str!("../../docs/guides/rust.md")]
+    mod rust_guide {}
 
-/// Runs the examples in the page on queues.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/guides/queues.md")]
-pub struct Queues;
+    #[doc = include_str!("../../docs/guides/queues.md")]
+    mod queues_guide {}
 
-/// Runs the example in the README.
-#[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-pub struct Readme;
+    #[doc = include_str!("../../docs/guides/kept-messages.md")]
+    mod kept_messages_guide {}
 
-/// Compiles the example in the page on the host daemon.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/operating/supervising.md")]
-pub struct Host;
+    #[doc = include_str!("../../docs/operating/supervising.md")]
+    mod supervising {}
+
+    #[doc = include_str!("../../docs/reference/rust.md")]
+    mod rust_reference {}
+
+    #[doc = include_str!("../../docs/reference/queues.md")]
+    mod queues_reference {}
+}

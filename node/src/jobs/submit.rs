@@ -139,7 +139,7 @@ impl Submit {
         Submit { deadline, ..self }
     }
 
-    /// Gives up after this long, even while a worker runs the job. For a [kept](Self::keep) job, it limits only the storing.
+    /// Gives up after this long, even while a worker runs the job. A [kept](Self::keep) job that is not done by then becomes a dead letter.
     ///
     /// If an attempt has failed by then, the error is [`JobError::Failed`] with its reason.
     pub fn timeout(self, timeout: Duration) -> Self {

@@ -13,8 +13,6 @@ mod patterns;
 mod pauses;
 mod replies;
 mod seeds;
-#[cfg(tokio_unstable)]
-mod select;
 mod stop;
 mod tasks;
 mod usage;

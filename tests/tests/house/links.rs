@@ -1,8 +1,17 @@
-//! Every relative link in the documents leads somewhere.
+//! The documents read well on GitHub: every relative link leads somewhere, and every page can be found.
 
 use std::path::{Path, PathBuf};
 
 use crate::workspace::root;
+
+/// The pages that released alerts, messages and packages name. Each points to its topic's place in the manual.
+const RELEASED_PATHS: [&str; 5] = [
+    "client-behaviour.md",
+    "operations.md",
+    "production.md",
+    "recipes.md",
+    "testing-your-app.md",
+];
 
 #[test]
 fn every_link_in_the_documents_resolves() {
@@ -21,6 +30,30 @@ fn every_link_in_the_documents_resolves() {
     }
     assert!(links > 10, "only {links} links were found");
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn the_index_lists_every_page_and_released_paths_remain() {
+    let docs = root().join("docs");
+    let mut listed = vec![docs.join("README.md")];
+    for dir in [docs.clone(), docs.join("internals/decisions")] {
+        let targets = targets(&read(&dir.join("README.md")));
+        listed.extend(targets.iter().map(|target| dir.join(target)));
+    }
+    let mut unlisted = documents();
+    unlisted.retain(|page| page.starts_with(&docs) && !listed.contains(page));
+    assert_eq!(unlisted, RELEASED_PATHS.map(|page| docs.join(page)));
+}
+
+#[test]
+fn no_example_has_lines_that_only_rustdoc_hides() {
+    for document in documents() {
+        for block in read(&document).split("```rust").skip(1) {
+            let mut code = block.lines().take_while(|line| *line != "```");
+            let hidden = code.find(|line| line.trim_start().starts_with("# "));
+            assert_eq!(hidden, None, "in {}", document.display());
+        }
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The seed decides tokio's random choices. `cargo test-sim` sets the flag that this needs.
+//! The seed decides tokio's random choices. `rust.py --from-git` adds this test to the tutorial's package, which has the flag for that.
 
 use std::cell::RefCell;
 use std::future::ready;
