@@ -1,96 +1,36 @@
-"""Runs the examples of README.md and docs/guides/recipes.md: `examples.py ROLECAST`, as root.
+"""Runs the examples of the guides and the Python tutorial: `examples.py ROLECAST`, as root.
 
-Each section of a page has a test, which pastes the section's blocks into a shell and
-then provokes the failure that the section is about. A comment `prints: X` in a block
-is a line that must appear on the terminal. A block that no test runs is a failure.
-
-The examples use the default ports and socket. Each test therefore runs in namespaces
-of its own, with a private network and /run, and its processes end with it.
+Each page in `TESTS` has a test, which pastes the page's blocks into a shell and then
+provokes the failure that the page is about. A block that the test leaves out is a failure.
+Of the README, only the section with the shell and Python examples is tested here.
 """
 
 import argparse
 import http.client
 import json
 import os
-import pty
-import re
-import shutil
 import signal
 import sys
 import tarfile
 import threading
 import time
-import tty
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness import (
-    PATIENCE_S,
-    Lab,
-    Skip,
-    eventually,
-    is_isolated,
-    isolated,
-    run,
-    run_tests,
-)
+from harness import PATIENCE_S, Lab, eventually, is_isolated, run, run_tests
 from harness.browser import Browser
+from pasting import ROOT, Block, Terminal, blocks_of, fresh_machine, run_isolated, section
 
-ROOT = Path(__file__).resolve().parents[2]
 TYPESCRIPT = ROOT / "node/clients/typescript"
-BROWSER_TOOLS = ("node", "npm", "chromium", "chromedriver")
+DEV = "rolecast dev"
 README = "README.md"
-RECIPES = "docs/guides/recipes.md"
-BIN = Path("/run/bin")
-HOME = Path("/run/home")
-
-
-@dataclass
-class Block:
-    """A code block of a page."""
-
-    page: str
-    line: int
-    heading: str
-    language: str
-    code: str
-    # The name under which the paragraph above asks the reader to save the block.
-    file: str | None
-
-    def __str__(self) -> str:
-        return f"{self.page}:{self.line}"
-
-    def prints(self) -> list[str]:
-        return re.findall(r"(?:#|//) .*\bprints: (.+)", self.code)
-
-
-def blocks_of(page: str) -> list[Block]:
-    text = (ROOT / page).read_text()
-    heading_or_block = (
-        r"^#+ (?P<heading>[^\n]+)"
-        r"|^(?P<indent> *)```(?P<language>\w*)[^\n]*\n(?P<code>.*?)^(?P=indent)```$"
-    )
-    blocks, heading, end = [], "", 0
-    for found in re.finditer(heading_or_block, text, re.DOTALL | re.MULTILINE):
-        saved = re.search(r"[Ss]ave this as `(.+?)`", text[end : found.start()])
-        end = found.end()
-        if found["heading"]:
-            heading = found["heading"]
-        # The README's console blocks build and install, which takes minutes.
-        elif (page, found["language"]) != (README, "console"):
-            line = text.count("\n", 0, found.start()) + 1
-            file = saved[1] if saved else None
-            blocks.append(Block(page, line, heading, found["language"], found["code"], file))
-    return blocks
-
-
-def section(page: str, heading: str) -> list[Block]:
-    return [block for block in blocks_of(page) if block.heading == heading]
+README_SECTION = "Queues, locks and other languages"
+INSTALLING = threading.Lock()
 
 
 def call(method: str, path: str, body: str | None = None) -> tuple[int, str]:
@@ -110,55 +50,16 @@ def rolecast(*arguments: str) -> list[Any]:
     return [json.loads(line) for line in output.splitlines()]
 
 
-class Terminal:
-    """A shell whose stdout is a terminal. It exits when a command fails."""
-
-    def __init__(self, lab: Lab, name: str) -> None:
-        self.screen = HOME / f"{name}.stdout"
-        self.status = HOME / f"{name}.status"
-        self.screen.touch()
-        master, slave = pty.openpty()
-        tty.setraw(slave)
-        self.shell = lab.start("bash", "-euo", "pipefail", name=name, cwd=None, stdout=slave)
-        threading.Thread(target=self.record, args=(master,), daemon=True).start()
-
-    def record(self, master: int) -> None:
-        with self.screen.open("ab", buffering=0) as screen:
-            while True:
-                screen.write(os.read(master, 4096))
-
-    def lines(self) -> list[str]:
-        return self.screen.read_text(errors="replace").split("\n")[:-1]
-
-    def start(self, script: str) -> None:
-        """Types a script, without waiting for its end."""
-        self.status.unlink(missing_ok=True)
-        # Without the redirection, a command could read the rest of the script.
-        self.shell.tell(f"{{\n{script}\n}} </dev/null; : >{self.status}")
-
-    def is_idle(self) -> bool:
-        code = self.shell.code
-        assert code is None, f"a command failed with exit code {code}"
-        return self.status.exists()
-
-    def run(self, script: str, prints: list[str] | None = None) -> None:
-        """Runs a script, and waits until it has printed these lines in this order."""
-        before = len(self.lines())
-
-        def has_printed() -> bool:
-            lines = iter(self.lines()[before:])
-            return all(expected in lines for expected in prints or [])
-
-        self.start(script)
-        eventually(self.is_idle, f"the end of {script!r}")
-        eventually(has_printed, f"the lines {prints}")
-
-    def matches(self, pattern: str) -> list[Any]:
-        return re.findall(pattern, "\n".join(self.lines()), re.MULTILINE)
+def link_npm_packages() -> None:
+    """Stands for `npm install`."""
+    Path("node_modules").mkdir()
+    Path("node_modules/rolecast").symlink_to(TYPESCRIPT)
+    for package in ("socket.io", "socket.io-client"):
+        Path("node_modules", package).symlink_to(TYPESCRIPT / "node_modules" / package)
 
 
 class Reader:
-    """Follows one section, with `rolecast dev` in one terminal and a shell in another."""
+    """Follows one page, with `rolecast dev` in one terminal and a shell in another."""
 
     def __init__(self, lab: Lab, blocks: list[Block]) -> None:
         self.lab = lab
@@ -167,11 +68,10 @@ class Reader:
         self.starts = 0
         self.start_dev()
 
-    def start_dev(self, block: Block | None = None) -> None:
-        """Runs the block, by default the one at the top of the recipes."""
+    def start_dev(self, script: str = DEV) -> None:
         self.starts += 1
         self.dev = Terminal(self.lab, f"dev-{self.starts}")
-        self.dev.start((block or section(RECIPES, "Recipes")[0]).code)
+        self.dev.start(script)
 
         def is_running() -> bool:
             assert not self.dev.is_idle(), "`rolecast dev` has exited"
@@ -188,7 +88,7 @@ class Reader:
         )
 
     def take(self, language: str) -> Block:
-        assert self.unread, f"the section has no further {language} block"
+        assert self.unread, f"the page has no further {language} block"
         block = self.unread.pop(0)
         assert block.language == language, f"{block} is no {language} block"
         print(f"at {block}", flush=True)
@@ -198,10 +98,28 @@ class Reader:
         block = self.take("sh")
         self.terminal.run(block.code, block.prints())
 
+    def paste_and_compare(self) -> None:
+        """Pastes a block, and waits for the lines of the text block below it, in any order."""
+        before = len(self.terminal.lines())
+        self.paste()
+        shown = self.take("text")
+        eventually(
+            lambda: Counter(shown.code.splitlines()) - Counter(self.terminal.lines()[before:]),
+            f"the missing lines of {shown}",
+            until=lambda missing: not missing,
+        )
+
     def run_python(self) -> None:
         block = self.take("python")
         Path("example.py").write_text(block.code)
         self.terminal.run("python3 example.py", block.prints())
+
+    def run_javascript(self) -> None:
+        block = self.take("js")
+        assert block.file, f"the text above {block} names no file"
+        Path(block.file).write_text(block.code)
+        link_npm_packages()
+        self.terminal.run(f"node {block.file}", block.prints())
 
     def save(self, language: str) -> str:
         block = self.take(language)
@@ -217,16 +135,32 @@ def readme_shell(reader: Reader) -> None:
         lambda: reader.terminal.matches(r"orders:new.* 17 shoes$"), "the subscriber's message"
     )
     assert "warning:" not in reader.terminal.shell.output(), "the example warns"
-
-
-def readme_python(reader: Reader) -> None:
     reader.run_python()
 
 
-def readme_rust(reader: Reader) -> None:
-    """Runs the program that `compile_rust` has built from these two blocks."""
-    reader.take("toml")
-    reader.terminal.run('"$RUST_EXAMPLE"', reader.take("rust").prints())
+def python_tutorial(reader: Reader) -> None:
+    assert reader.take("sh").code.strip() == DEV, "the tutorial starts another node"
+    # Otherwise each of the ten programs would compile the client.
+    reader.terminal.run("unset PYTHONDONTWRITEBYTECODE")
+    for program in ("display", "checkout", "prices", "checkout", "checkout", "warehouse"):
+        assert reader.save("python") == f"{program}.py"
+        reader.paste_and_compare()
+    reader.paste()
+    # This stands for Ctrl-C, which is ignored if the suite was started in the background.
+    reader.stop_dev(signal.SIGTERM)
+
+    # Three nodes start, become ready, and ship an order.
+    reader.paste()
+    reader.paste_and_compare()
+    reader.paste_and_compare()
+    seed = Path("/proc", Path("node1.pid").read_text().strip())
+    assert seed.exists(), "the seed has exited by itself"
+
+    # The seed is killed, and all orders are shipped.
+    reader.paste_and_compare()
+    eventually(lambda: not seed.exists(), "the seed's death")
+    reader.paste_and_compare()
+    reader.paste()
 
 
 def publish_subscribe(reader: Reader) -> None:
@@ -236,6 +170,7 @@ def publish_subscribe(reader: Reader) -> None:
         lambda: {"3 hats", "5 socks"} <= set(reader.terminal.lines()),
         "both orders at the shell's subscriber",
     )
+    reader.run_javascript()
 
 
 def request_reply(reader: Reader) -> None:
@@ -244,6 +179,7 @@ def request_reply(reader: Reader) -> None:
     reader.terminal.run("kill $(jobs -p); wait")
     eventually(lambda: '"upper"' not in call("GET", "/v1/roles")[1], "the holder's exit")
     reader.terminal.run("python3 example.py", ["no holder got the request, so a retry is safe"])
+    reader.run_javascript()
 
 
 def leader_election(reader: Reader) -> None:
@@ -279,6 +215,7 @@ def leader_election(reader: Reader) -> None:
     os.kill(first, signal.SIGKILL)
     _, fence = eventually(lambda: [it for it in reports() if it[0] != first], "the failover")[0]
     assert fence > first_fence, "the fence has not risen"
+    reader.run_javascript()
 
 
 def cron_job(reader: Reader) -> None:
@@ -297,6 +234,8 @@ def cron_job(reader: Reader) -> None:
         return [datetime.fromisoformat(line).timestamp() for line in lines]
 
     eventually(times, "a job after the restart", until=lambda found: found[-1] > stopped)
+    reader.paste()
+    reader.paste()
 
 
 def background_jobs(reader: Reader) -> None:
@@ -315,13 +254,14 @@ def background_jobs(reader: Reader) -> None:
     )
     reader.terminal.run(submit)
     reader.terminal.run('rolecast result "$ticket"', ["recovered"])
+    reader.run_javascript()
 
 
 def deploy(reader: Reader) -> None:
     reader.save("python")
     reader.save("toml")
     reader.stop_dev(signal.SIGTERM)
-    reader.start_dev(reader.take("sh"))
+    reader.start_dev(reader.take("sh").code)
     old, new = (200, "Hello, Bob"), (200, "Welcome, Bob")
     replies: set[tuple[int, str]] = set()
     done = threading.Event()
@@ -395,11 +335,7 @@ def celery(reader: Reader) -> None:
 
 
 def socket_io(reader: Reader) -> None:
-    # These links stand for `npm install`.
-    Path("node_modules").mkdir()
-    Path("node_modules/rolecast").symlink_to(TYPESCRIPT)
-    for package in ("socket.io", "socket.io-client"):
-        Path("node_modules", package).symlink_to(TYPESCRIPT / "node_modules" / package)
+    link_npm_packages()
     reader.save("js")
     reader.paste()
     clients = """
@@ -422,139 +358,81 @@ def waiting_jobs(queue: str) -> int:
 
 
 # The longest tests come first.
-TESTS: dict[Callable[[Reader], None], tuple[str, str]] = {
-    leader_election: (RECIPES, "Leader election"),
-    live_notifications: (RECIPES, "Live notifications in a browser"),
-    deploy: (RECIPES, "A deploy without downtime"),
-    background_jobs: (RECIPES, "Background jobs that survive a restart"),
-    cron_job: (RECIPES, "A cron job that runs once"),
-    celery: (RECIPES, "Celery"),
-    socket_io: (RECIPES, "Socket.IO on several servers"),
-    tracing: (RECIPES, "Tracing with OpenTelemetry"),
-    request_reply: (RECIPES, "Request/reply"),
-    publish_subscribe: (RECIPES, "Publish/subscribe"),
-    readme_shell: (README, "From the shell"),
-    readme_python: (README, "From Python"),
-    readme_rust: (README, "From Rust"),
+TESTS: dict[Callable[[Reader], None], str] = {
+    python_tutorial: "docs/start/python-tutorial.md",
+    leader_election: "docs/guides/locks.md",
+    live_notifications: "docs/guides/browsers.md",
+    deploy: "docs/guides/deploys.md",
+    background_jobs: "docs/guides/background-jobs.md",
+    cron_job: "docs/guides/schedules.md",
+    celery: "docs/guides/celery.md",
+    socket_io: "docs/guides/socket-io.md",
+    tracing: "docs/guides/tracing.md",
+    request_reply: "docs/guides/requests.md",
+    publish_subscribe: "docs/guides/publish-subscribe.md",
+    readme_shell: README,
 }
 
 
-def blocks_without_a_test() -> list[Block]:
-    # Every test starts with the first block of the recipes.
-    blocks = blocks_of(README) + blocks_of(RECIPES)[1:]
-    return [it for it in blocks if (it.page, it.heading) not in TESTS.values()]
-
-
-def compile_rust(directory: Path) -> Path:
-    """Builds the README's program with the crates that its Cargo.toml names."""
-    manifest, program = section(*TESTS[readme_rust])
-    crates = re.findall(r"^(\w+) = ", manifest.code, re.MULTILINE)
-    for path in re.findall(r'path = "\.\./rolecast/(.*?)"', manifest.code):
-        assert 'name = "rolecast"' in (ROOT / path / "Cargo.toml").read_text()
-
-    # A crate can have several rlibs in target/, and only cargo knows which belong together.
-    cargo = ["cargo", "test", "--workspace", "--no-run", "-q", "--message-format=json"]
-    rlibs = {
-        message["target"]["name"]: Path(file)
-        for line in run(*cargo, cwd=ROOT, within=None).stdout.splitlines()
-        for message in [json.loads(line)]
-        for file in message.get("filenames", [])
-        if file.endswith(".rlib")
-    }
-    source, binary = directory / "readme.rs", directory / "readme"
-    source.write_text(program.code)
-    rustc = ["rustc", "--edition=2024", "-Dwarnings", str(source), "-o", str(binary)]
-    for crate in crates:
-        rustc += ["--extern", f"{crate}={rlibs[crate]}"]
-        rustc += ["-L", f"dependency={rlibs[crate].parent}"]
-    run(*rustc, cwd=ROOT, within=None)
-    return binary
+def blocks_for(test: Callable[[Reader], None]) -> list[Block]:
+    page = TESTS[test]
+    if page != README:
+        return blocks_of(page)
+    # The README's console blocks build and install, which takes minutes.
+    return [block for block in section(page, README_SECTION) if block.language != "console"]
 
 
 def run_inside(name: str, binary: str, is_posix: bool) -> None:
     """Runs one test in its namespaces."""
-    run("mount", "-t", "tmpfs", "tmpfs", "/run")
-    BIN.mkdir()
-    (BIN / "rolecast").symlink_to(binary)
-    (HOME / "examples").mkdir(parents=True)
-    os.chdir(HOME / "examples")
     test = next(test for test in TESTS if test.__name__ == name)
-    with Lab() as lab:
-        # The examples use the default socket.
-        del lab.env["ROLECAST_ATTACH"]
+    with fresh_machine(binary) as lab:
         if is_posix:
             lab.env["ROLECAST_SYSTEM"] = "posix"
-        try:
-            reader = Reader(lab, section(*TESTS[test]))
-            test(reader)
-            assert not reader.unread, f"no test runs {reader.unread[0]}"
-        except Exception as error:
-            for screen in sorted(HOME.glob("*.stdout")):
-                error.add_note(f"-- {screen.name}\n{screen.read_text(errors='replace')[-2000:]}")
-            raise
+        reader = Reader(lab, blocks_for(test))
+        test(reader)
+        assert not reader.unread, f"no test runs {reader.unread[0]}"
 
 
-def run_isolated(name: str, binary: str, flags: list[str]) -> None:
-    if why := why_not_here():
-        raise Skip(why)
-    # The caller's ROLECAST_*, XDG_* and proxy variables must not reach the examples.
-    env = {
-        "PATH": f"{BIN}:{Path(sys.executable).parent}:/usr/bin:/bin:/usr/sbin:/sbin",
-        "HOME": str(HOME),
-        "NO_COLOR": "1",
-        "PYTHONPATH": str(ROOT / "node/clients/python"),
-        "PYTHONDONTWRITEBYTECODE": "1",
-    }
-    with Lab() as lab:
-        if name == readme_rust.__name__:
-            env["RUST_EXAMPLE"] = str(compile_rust(lab.folder))
-        if name == celery.__name__:
-            run(ROOT / ".ci/tools", "celery", within=None)
-        if name == tracing.__name__:
-            run(ROOT / ".ci/tools", "python", within=None)
-        if name in (live_notifications.__name__, socket_io.__name__):
-            for tool in ("node", "npm") if name == socket_io.__name__ else BROWSER_TOOLS:
-                if (path := shutil.which(tool)) is None:
-                    raise Skip(f"it needs {tool}")
-                env["PATH"] += f":{Path(path).parent}"
-            run(ROOT / ".ci/tools", "typescript", within=None)
-        lab.env = env
-        inside = isolated(sys.executable, os.path.abspath(__file__), binary, name, *flags)
-        test = lab.start(*inside, name=name)
-        assert test.wait(within=5 * PATIENCE_S) == 0, test.output()
+def prepare_and_run(test: Callable[[Reader], None], binary: str, flags: list[str]) -> None:
+    """Installs what a test needs, and starts it in its namespaces."""
+    tools = []
+    if any(block.language == "js" for block in blocks_for(test)):
+        tools += ["node", "npm"]
+        install("typescript")
+    if test is live_notifications:
+        tools += ["chromium", "chromedriver", "curl"]
+    if test is python_tutorial:
+        tools += ["curl"]
+    if test is celery:
+        install("celery")
+    if test is tracing:
+        install("python")
+    run_isolated(__file__, binary, test.__name__, *flags, tools=tools)
 
 
-def why_not_here() -> str | None:
-    if os.geteuid() != 0:
-        return "it needs root"
-    for tool in ("unshare", "ip", "pgrep"):
-        if not shutil.which(tool, path="/usr/bin:/bin:/usr/sbin:/sbin"):
-            return f"it needs {tool}"
-    if run(*isolated("true"), code=None).returncode != 0:
-        return "it needs permission to create namespaces"
-    return None
+def install(group: str) -> None:
+    # Tests that run side by side would install into the same folder.
+    with INSTALLING:
+        run(ROOT / ".ci/tools", group, within=None)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("rolecast", type=os.path.abspath, help="the command to test")
     parser.add_argument("only", nargs="?", default="", help="a part of a test's name")
-    parser.add_argument("--no-rust", action="store_true", help="do not run cargo or rustc")
     parser.add_argument("--posix", action="store_true", help="use the command's code for macOS")
     args = parser.parse_args()
     if is_isolated():
         run_inside(args.only, args.rolecast, args.posix)
         return 0
 
-    if untested := blocks_without_a_test():
-        sys.exit(f"FAILED: no test runs {', '.join(map(str, untested))}")
     flags = ["--posix"] if args.posix else []
     # Only Linux supervises programs.
-    left_out: dict[object, bool] = {readme_rust: args.no_rust, deploy: args.posix}
+    left_out = [deploy] if args.posix else []
     tests = {
-        test.__name__: partial(run_isolated, test.__name__, args.rolecast, flags)
+        test.__name__: partial(prepare_and_run, test, args.rolecast, flags)
         for test in TESTS
-        if args.only in test.__name__ and not left_out.get(test)
+        if args.only in test.__name__ and test not in left_out
     }
     return run_tests(tests, at_once=3, again=[sys.argv[0], *flags, args.rolecast])
 
