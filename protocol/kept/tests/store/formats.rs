@@ -214,7 +214,7 @@ fn a_store_of_release_0_1_3_opens_whole() {
     }
 }
 
-/// The command of that release wrote this store, and was killed while a worker ran the third of five jobs.
+/// The command of that release wrote this store, and was killed while a worker ran the third of five jobs and had fetched the fifth.
 #[test]
 fn a_store_of_release_0_1_4_opens_whole() {
     // The same was done before the last checkpoint and after it.
@@ -253,7 +253,7 @@ fn a_store_of_release_0_1_4_opens_whole() {
         // The running job holds back the fourth, which is in its group, and comes again after its lease of a minute.
         let id = consumer(name, "default");
         let attempt = cluster.take_beside(&id, 1, 1)[0].attempt;
-        assert_eq!((attempt.position, attempt.number), (5, 1));
+        assert_eq!((attempt.position, attempt.number), (5, 2));
         cluster.run_for(90_000);
         let attempt = cluster.take_beside(&id, 1, 1)[0].attempt;
         assert_eq!((attempt.position, attempt.number), (3, 2));
