@@ -100,7 +100,7 @@ class Terminal:
         assert code is None, f"a command failed with exit code {code}"
         return self.status.exists()
 
-    def run(self, script: str, prints: list[str] | None = None) -> None:
+    def run(self, script: str, prints: list[str] | None = None, within: float = PATIENCE_S) -> None:
         """Runs a script, and waits until it has printed these lines in this order."""
         before = len(self.lines())
 
@@ -109,7 +109,7 @@ class Terminal:
             return all(expected in lines for expected in prints or [])
 
         self.start(script)
-        eventually(self.is_idle, f"the end of {script!r}")
+        eventually(self.is_idle, f"the end of {script!r}", within=within)
         eventually(has_printed, f"the lines {prints}")
 
     def matches(self, pattern: str) -> list[Any]:
@@ -121,6 +121,7 @@ def run_isolated(
     *arguments: str,
     tools: Iterable[str] = (),
     env: Mapping[str, str] | None = None,
+    within: float = 5 * PATIENCE_S,
 ) -> None:
     """Runs a Python script in new namespaces, with `tools` in its PATH and `env` added."""
     if why := why_not_here():
@@ -142,7 +143,7 @@ def run_isolated(
         }
         inside = isolated(sys.executable, os.path.abspath(script), *arguments)
         test = lab.start(*inside, name=Path(script).stem)
-        assert test.wait(within=5 * PATIENCE_S) == 0, test.output()
+        assert test.wait(within=within) == 0, test.output()
 
 
 @contextmanager
