@@ -8,37 +8,13 @@ use rolecast_protocol::Filter;
 use rolecast_queue::{AttemptId, BackOff};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use crate::compat::Format;
 use crate::state::attempts::{Holder, Key};
 use crate::state::members::Members;
 use crate::state::schedules::Step;
 
 /// The consumer of kept jobs, and of workers that name none.
 pub const DEFAULT_CONSUMER: &str = "default";
-
-/// The rules by which entries are applied, and the entries that may occur.
-///
-/// A store begins in format 1, and changes through its log once all its keepers are ready for a later one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Format {
-    /// That of release 0.1.2.
-    #[default]
-    V1,
-    /// That of release 0.1.3.
-    V2,
-    /// The log records its members, and attempts have leases.
-    V3,
-}
-
-impl Format {
-    /// The format that this release writes, unless it is held back.
-    pub const LATEST: Format = Format::V3;
-
-    /// Its number, as operators see it.
-    #[must_use]
-    pub fn number(self) -> u8 {
-        self as u8 + 1
-    }
-}
 
 /// Conditions on headers, as names and values.
 pub(crate) type Conditions = Vec<(String, String)>;

@@ -41,6 +41,7 @@
 mod backup;
 pub mod canary;
 mod command;
+mod compat;
 mod disk;
 mod keeper;
 mod lease;
@@ -56,7 +57,8 @@ mod supplement;
 mod timetable;
 
 pub use backup::{Backup, BackupError, BackupProgress};
-pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Format, Tuning};
+pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Tuning};
+pub use compat::{Capability, Format};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
 pub use keeper::attempts::{AttemptEvent, Delivery};
 pub use keeper::pace::Syncs;
