@@ -6,10 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, LeaseTerms};
 use rolecast_membership::NodeId;
 use rolecast_protocol::Refusal;
-use rolecast_queue::{AttemptId, Direction, Fence, Outcome, Restriction, WorkerId};
+use rolecast_queue::{
+    AttemptId, ConsumerId, Direction, Fence, LeaseTerms, Outcome, Restriction, WorkerId,
+};
 use tokio::time::Instant;
 
 use super::adoption::KeptJob;

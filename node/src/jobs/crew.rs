@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use rolecast_kept::ConsumerId;
 use rolecast_membership::{NodeId, Right, RoleName};
 use rolecast_protocol::InboxId;
-use rolecast_queue::{Direction, JobInfo, WorkerId};
+use rolecast_queue::{ConsumerId, Direction, JobInfo, WorkerId};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 

@@ -5,9 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::LEASES;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{AttemptId, Outcome, truncate};
+use rolecast_queue::{AttemptId, LEASES, Outcome, truncate};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 

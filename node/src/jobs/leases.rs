@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{
-    ConsumerId, DEFAULT_CONSUMER, HELD_BYTES_MAX, LeaseTerms, News, PAYLOAD_BYTES_MAX, Verdict,
-};
 use rolecast_membership::{RoleName, Time};
-use rolecast_queue::{AttemptId, Outcome};
+use rolecast_queue::{
+    AttemptId, ConsumerId, DEFAULT_CONSUMER, HELD_BYTES_MAX, KEPT_BYTES_MAX, LeaseTerms, News,
+    Outcome, Verdict,
+};
 use tokio::sync::Notify;
 
 use super::packet::reply_of;
@@ -325,7 +325,7 @@ impl Lease {
             Outcome::Done(mut result) => {
                 // One byte too many makes the keepers drop the result,
                 // instead of storing a part of it.
-                result.truncate(PAYLOAD_BYTES_MAX + 1);
+                result.truncate(KEPT_BYTES_MAX + 1);
                 Outcome::Done(result)
             }
             _ if state.ending.is_some() => return None,

@@ -3,11 +3,10 @@
 //! A worker of an earlier release drops a request whose variant it does not know, so the client falls back to one that it does.
 
 use bytes::{Buf as _, Bytes};
-use rolecast_kept::LeaseTerms;
 use rolecast_membership::NodeId;
 use rolecast_queue::{
-    AttemptId, BackOff, FailedWorkers, Fence, JobKey, Outcome, RunId, WorkerNumbers, or_default,
-    truncate,
+    AttemptId, BackOff, FailedWorkers, Fence, JobKey, LeaseTerms, Outcome, RunId, WorkerNumbers,
+    or_default, truncate,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use rolecast_membership::{CONSUMER_PREFIX, DISPATCHER_PREFIX, NodeId, RoleName};
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
 use rolecast_queue::{AttemptId, BackOff};
+pub use rolecast_queue::{ConsumerId, DEFAULT_CONSUMER};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use crate::compat::Format;
@@ -13,45 +14,8 @@ use crate::state::attempts::{Holder, Key};
 use crate::state::members::Members;
 use crate::state::schedules::Step;
 
-/// The consumer of kept jobs, and of workers that name none.
-pub const DEFAULT_CONSUMER: &str = "default";
-
 /// Conditions on headers, as names and values.
 pub(crate) type Conditions = Vec<(String, String)>;
-
-/// Names a durable subscription to a role.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ConsumerId {
-    /// The role.
-    pub role: RoleName,
-    /// The consumer's name within that role.
-    pub name: String,
-}
-
-impl ConsumerId {
-    /// The queue whose workers get this consumer's messages. That of the default consumer has the role's name.
-    ///
-    /// # Errors
-    /// A sentence that says what is wrong with the names.
-    pub fn queue(&self) -> Result<RoleName, String> {
-        let ConsumerId { role, name } = self;
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if name.is_empty() || !name.bytes().all(is_allowed) {
-            return Err(format!(
-                "{name:?} is not a consumer's name: use ASCII letters, digits, '-', '_' and '.'"
-            ));
-        }
-        let queue = if name == DEFAULT_CONSUMER {
-            role.to_string()
-        } else {
-            format!("{CONSUMER_PREFIX}{name}:{role}")
-        };
-        let longest = RoleName::new(&format!("{DISPATCHER_PREFIX}{queue}"));
-        longest.and_then(|_| RoleName::new(&queue)).map_err(|_| {
-            "the names are too long: a role with kept messages has at most 108 bytes, or 93 together with the name of a consumer".to_owned()
-        })
-    }
-}
 
 /// How a consumer gets its messages. What is `None` stays as it was, or has its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 /// The longest payload of a message, or of a job's result.
-pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+pub const PAYLOAD_BYTES_MAX: usize = rolecast_queue::KEPT_BYTES_MAX;
 /// The longest id, key or group.
 pub const NAME_BYTES_MAX: usize = 256;
 /// The header that carries a message's group. [`Properties`] cannot grow, since clients of release 0.1.2 read them.

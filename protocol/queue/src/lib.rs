@@ -15,6 +15,7 @@
 pub mod canary;
 mod dispatcher;
 mod keys;
+mod lease;
 mod lifecycle;
 mod messages;
 mod rate;
@@ -23,6 +24,10 @@ mod totals;
 mod worker_id;
 
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
+pub use lease::{
+    ConsumerId, DEFAULT_CONSUMER, DEFAULT_LEASE, HELD_BYTES_MAX, KEPT_BYTES_MAX, LEASES,
+    LeaseTerms, News, Verdict, last_lease,
+};
 pub use lifecycle::{
     DEFAULT_ATTEMPTS, Decision, Failure, GRACE_PERIOD, JobPhase, JobStatus, Lifecycle, Outcome,
     RetryPolicy, truncate,
