@@ -378,15 +378,11 @@ fn store_config(
             "only an elector keeps messages: make this node one, such as 1/1 on a single machine",
         ));
     };
-    let format_max = match builder.store_format {
-        Some(2) => Format::V2,
-        Some(3) | None => Format::V3,
-        Some(_) => {
-            return Err(unusable_store(
-                path,
-                "a store can stay on format 2, that of release 0.1.3, or have format 3",
-            ));
-        }
+    let Some(format_max) = Format::from_setting(builder.store_format) else {
+        return Err(unusable_store(
+            path,
+            "a store can stay on format 2, that of release 0.1.3, or have format 3",
+        ));
     };
     Ok(rolecast_kept::Config {
         seat,

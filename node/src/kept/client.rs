@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, Format, Query, Reply, Trouble};
+use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, Query, Reply, Trouble};
 use rolecast_membership::{INTERNAL_PREFIX, Right, RoleName, RoleNameError};
 use tokio::time::Instant;
 
@@ -120,7 +120,7 @@ impl Attempts {
         query: &Query,
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
-        self.needs_upgrade = query.format() > Format::V1;
+        self.needs_upgrade = query.may_need_upgrade();
         let query = encode(query);
         loop {
             match self.next(core, &query, deadline).await {

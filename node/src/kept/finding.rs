@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rolecast_kept::{Affiliation, Format, KeeperStatus, Participation, Query, Reply, Trouble};
+use rolecast_kept::{Affiliation, Capability, KeeperStatus, Participation, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::Mutex;
@@ -201,7 +201,10 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
         let is_mixed = answers
             .iter()
             .filter(|one| one.has_held_messages())
-            .any(|one| one.affiliation().is_some_and(|own| own.format < Format::V3));
+            .any(|one| {
+                one.affiliation()
+                    .is_some_and(|own| !own.format.has(Capability::Members))
+            });
         answers.retain(|one| one.has_held_messages() || is_mixed && one.affiliation().is_none());
     }
     let leaders = answers.iter().filter(|probe| probe.is_leader());

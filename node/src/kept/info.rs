@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use rolecast_kept::{
-    ConsumerStatus, Format, Health, KeeperStatus, Participation, Query, Recovery, Reply,
-    RoleStatus, Trouble,
+    ConsumerStatus, Health, KeeperStatus, Participation, Query, Recovery, Reply, RoleStatus,
+    Trouble,
 };
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
@@ -462,7 +462,7 @@ impl KeeperInfo {
             store: affiliation.and_then(|own| own.store),
             has_held_messages: affiliation.is_some_and(|own| own.has_held_messages),
             format: affiliation.map(|own| own.format.number()),
-            holds_format_back: affiliation.is_some_and(|own| own.format_max < Format::LATEST),
+            holds_format_back: affiliation.is_some_and(|own| !own.format_max.is_latest()),
             refused_bytes: status.health.refused_bytes,
             syncs: status.health.syncs,
             synced: status.health.synced,

@@ -119,7 +119,7 @@ impl Queue {
 /// Makes one attempt, so that a view does not wait for keepers that are away.
 async fn ask_once(core: &Core, query: &Query) -> Result<Reply, KeptError> {
     let mut attempts = Attempts::new();
-    attempts.needs_upgrade = query.format() > rolecast_kept::Format::V1;
+    attempts.needs_upgrade = query.may_need_upgrade();
     let query = encode(query);
     let deadline = deadline_in(ANSWERED_WITHIN + core.electors().timing.slack);
     match attempts.next(core, &query, deadline).await {

@@ -7,7 +7,7 @@ use std::fmt;
 use std::future::IntoFuture;
 use std::time::Duration;
 
-use rolecast_kept::{Affiliation, Format, KeeperStatus, Participation, Query, Reply, Trouble};
+use rolecast_kept::{Affiliation, Capability, KeeperStatus, Participation, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::time::Instant;
@@ -401,7 +401,7 @@ impl Survey {
         };
         for (probe, _, affiliation) in self.statuses() {
             let seat = probe.seat;
-            if affiliation.format_max < Format::V3 {
+            if !affiliation.format_max.has(Capability::Members) {
                 return Err(format!(
                     "keeper {seat} keeps the store on format 2, which cannot be resized while it works: restart it without `--store-format`"
                 ));
