@@ -21,20 +21,22 @@
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
 //! | `leases.rs` | a node's kept attempts, and their outcomes until those are stored |
-//! | `adoption.rs` | the kept attempts of stores before format 3, which have no leases |
+//! | `fencing.rs` | refusing kept attempts that are cancelled, or come from a deposed leader |
 //! | `announcing.rs` | showing a backlog while the queue has no dispatcher |
 //! | `keyed.rs`, `keyed/` | jobs to which many clients send parts |
 //! | `packet.rs` | the messages between client and worker |
 //! | `result.rs` | results and errors |
 //! | `info.rs` | the state of queues |
+//! | `compat/` | what only earlier releases need: older encodings of a job, and kept attempts without leases |
 
-mod adoption;
 mod announcing;
 mod attempt;
 mod backlog;
+mod compat;
 mod crew;
 mod detached;
 mod dispatching;
+mod fencing;
 mod info;
 mod job;
 mod keyed;
@@ -51,7 +53,6 @@ use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PRE
 use crate::Channel;
 use crate::node::layer::Core;
 
-pub use adoption::KeptJob;
 pub(crate) use attempt::{Attempt, Holder, KeptWorker};
 pub(crate) use backlog::{Backlog, BacklogKey, Backlogs, GrantedSlot, Slot};
 pub(crate) use info::jobs_in_memory;
@@ -60,6 +61,7 @@ pub use job::Job;
 pub use keyed::{KeyedJob, Part, Parts};
 pub(crate) use leases::{INTERRUPTED, Lease};
 pub(crate) use packet::FoundAttempt;
+pub use packet::KeptJob;
 pub use result::{JobError, JobResult};
 pub use submit::{Queue, Submit};
 pub use ticket::{Ticket, TicketState};

@@ -13,16 +13,15 @@ use rolecast_queue::{
 };
 use tokio::time::Instant;
 
-use super::adoption::KeptJob;
 use super::backlog::{Backlog, Slot};
+use super::compat::{Form, strip_leaving};
 use super::packet::{
-    Address, FoundAttempt, JobHeader, JobReply, Leasing, Marks, Retries, WorkerRequest, outcome_in,
-    pack, unpack,
+    Address, JobHeader, KeptJob, Leasing, Marks, Retries, WorkerRequest, outcome_in, pack,
 };
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::{decode, encode};
+use crate::runtime::encode;
 use crate::{Channel, Headers, HolderChange};
 
 /// A granted worker that does not appear in this node's view within this time has gone.
@@ -30,7 +29,7 @@ const SEEN_WITHIN: Duration = Duration::from_millis(500);
 /// The pause after a worker refuses a detached job, which it does while its node has no capacity for retries.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 /// The timeout of a leader's short requests to a worker.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 /// The failure reason of a job that the program dropped.
 pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
 
@@ -73,15 +72,6 @@ pub(crate) enum Holder<'a> {
         /// Set to the worker if it waits for [`KeptWorker::confirm`].
         leaving: &'a OnceLock<NodeId>,
     },
-}
-
-/// How a job is written. A worker drops a form that its release does not know.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
-    Marked,
-    Unmarked,
-    /// As a job that its client holds.
-    Plain,
 }
 
 impl Attempt<'_> {
@@ -129,20 +119,13 @@ impl Attempt<'_> {
         outcome_of(reply)
     }
 
-    fn is_leased(&self) -> bool {
+    pub(super) fn is_leased(&self) -> bool {
         matches!(self.holder, Holder::Keepers { lease: Some(_), .. })
     }
 
     /// Sends the job in the latest form that the worker knows.
     async fn send(&self, header: JobHeader) -> Result<Bytes, SendError> {
-        let worker = self.slot.worker.node;
-        let has_marks =
-            self.restriction.is_suspect || matches!(self.holder, Holder::Keepers { .. });
-        let mut form = if has_marks && (self.is_leased() || !self.backlog.is_legacy(worker)) {
-            Form::Marked
-        } else {
-            Form::Unmarked
-        };
+        let mut form = self.first_form();
         loop {
             let reply = self.request(&self.pack(header, form)).await;
             // A worker with leases knows every form,
@@ -150,18 +133,10 @@ impl Attempt<'_> {
             if !reply.as_ref().is_err_and(is_dropped) || self.is_leased() {
                 return reply;
             }
-            form = match (form, &self.holder) {
-                (Form::Marked, _) => {
-                    self.backlog.note_legacy(worker);
-                    Form::Unmarked
-                }
-                (Form::Unmarked, Holder::Keepers { .. }) => Form::Plain,
-                (Form::Unmarked, Holder::Worker(_)) => {
-                    tracing::warn!(%worker, "the worker is too old to retry a job that its client does not wait for");
-                    Form::Plain
-                }
-                _ => return reply,
-            };
+            match self.fall_back(form) {
+                Some(older) => form = older,
+                None => return reply,
+            }
         }
     }
 
@@ -241,7 +216,7 @@ impl Attempt<'_> {
     }
 }
 
-/// What a leader of the keepers asks of one worker about attempts that it has already.
+/// A worker's node, to which the keepers' leader sends requests about attempts that have already begun.
 #[derive(Clone)]
 pub(crate) struct KeptWorker {
     pub(crate) workers: Channel,
@@ -250,38 +225,7 @@ pub(crate) struct KeptWorker {
 }
 
 impl KeptWorker {
-    /// The attempts that it has, or has had lately; `None` if it does not answer. A legacy worker has none that outlive their leader.
-    pub(crate) async fn census(&self) -> Option<Vec<FoundAttempt>> {
-        match self
-            .ask(&WorkerRequest::Census(self.fence), ANSWERED_WITHIN)
-            .await
-        {
-            Ok(reply) => Some(decode(&reply).unwrap_or_default()),
-            Err(error) => is_dropped(&error).then(Vec::new),
-        }
-    }
-
-    /// Waits for the outcome of an attempt. Returns also whether the worker waits for [`confirm`](Self::confirm).
-    pub(crate) async fn follow(&self, attempt: AttemptId) -> (Outcome, bool) {
-        let request = WorkerRequest::Follow(self.fence, attempt);
-        let mut reply = self.ask(&request, Duration::MAX).await;
-        let is_leaving = strip_leaving(&mut reply);
-        let outcome = match reply {
-            // The attempt has begun, whatever becomes of this request.
-            Err(error) if !error.may_have_arrived() => Outcome::Lost,
-            reply => outcome_of(reply),
-        };
-        (outcome, is_leaving)
-    }
-
-    /// Tells a worker that is about to leave that the outcome of an attempt is stored.
-    pub(crate) async fn confirm(&self, attempt: AttemptId) {
-        let request = WorkerRequest::Follow(self.fence, attempt);
-        // A worker that hears nothing leaves after the grace period.
-        let _ = self.ask(&request, ANSWERED_WITHIN).await;
-    }
-
-    /// Tells it to stop an attempt. A worker that cannot be reached stops by itself, or is told after the next census.
+    /// Tells the worker to stop an attempt. A worker that cannot be reached stops by itself, or is told after the next census.
     pub(crate) async fn cancel(&self, attempt: AttemptId) {
         drop(
             self.ask(&WorkerRequest::Cancel(self.fence, attempt), ANSWERED_WITHIN)
@@ -289,22 +233,17 @@ impl KeptWorker {
         );
     }
 
-    async fn ask(&self, request: &WorkerRequest, timeout: Duration) -> Result<Bytes, SendError> {
+    pub(super) async fn ask(
+        &self,
+        request: &WorkerRequest,
+        timeout: Duration,
+    ) -> Result<Bytes, SendError> {
         let request = self.workers.request(encode(request)).to(self.node);
         Ok(request.timeout(timeout).await?.payload)
     }
 }
 
-/// Removes [`JobReply::Leaving`] from the front of a reply; returns whether it was there.
-fn strip_leaving(reply: &mut Result<Bytes, SendError>) -> bool {
-    let Some((JobReply::Leaving, rest)) = reply.as_ref().ok().cloned().and_then(unpack) else {
-        return false;
-    };
-    *reply = Ok(rest);
-    true
-}
-
-fn outcome_of(reply: Result<Bytes, SendError>) -> Outcome {
+pub(super) fn outcome_of(reply: Result<Bytes, SendError>) -> Outcome {
     match reply {
         Ok(reply) => outcome_in(reply),
         Err(error) if !error.may_have_arrived() => Outcome::Returned,

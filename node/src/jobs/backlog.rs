@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
 use super::attempt::jitter;
+use super::compat::LegacyWorkers;
 use super::crew::Crews;
 use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
 use super::info::SeenTotals;
@@ -36,8 +37,6 @@ use crate::runtime::future_set::FutureSet;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// How often a client lists its jobs in back-off.
 const LISTED_EVERY: Duration = Duration::from_millis(200);
-/// How long a worker is taken for one of an earlier release. It may be upgraded meanwhile.
-const LEGACY_FOR: Duration = Duration::from_secs(1);
 /// A slot that is being reused is renewed when it has less than this left, and no more often than this.
 const RENEWED_AHEAD: Duration = Duration::from_millis(8);
 
@@ -112,6 +111,7 @@ impl Backlogs {
             state: Mutex::default(),
             changed: Notify::new(),
             announcement: Announcement::default(),
+            legacy_workers: LegacyWorkers::default(),
         });
         backlogs.insert(queue.clone(), Arc::downgrade(&backlog));
         backlog
@@ -175,6 +175,7 @@ pub(crate) struct Backlog {
     state: Mutex<BacklogState>,
     changed: Notify,
     pub(super) announcement: Announcement,
+    pub(super) legacy_workers: LegacyWorkers,
 }
 
 /// A job in the backlog.
@@ -235,8 +236,6 @@ struct BacklogState {
     paused: BTreeMap<u64, Paused>,
     /// When those were last listed for the dispatcher.
     listed_at: Option<Instant>,
-    /// The workers that have dropped a marked job, and when.
-    legacy_workers: BTreeMap<NodeId, Instant>,
     /// The keyed jobs that wait for a worker, with the start of their wait. Each queries the dispatcher itself.
     keyed: BTreeMap<u64, (JobKey, Instant)>,
     /// Workers that take jobs, as the dispatcher last named them.
@@ -620,23 +619,6 @@ impl Backlog {
         let mut closed = core.watch_closed();
         core.timeout_at(until, closed.wait_for(|closed| *closed))
             .await;
-    }
-
-    /// Whether a worker has lately dropped a marked job.
-    pub(super) fn is_legacy(&self, worker: NodeId) -> bool {
-        let state = self.state();
-        state
-            .legacy_workers
-            .get(&worker)
-            .is_some_and(|at| at.elapsed() < LEGACY_FOR)
-    }
-
-    pub(super) fn note_legacy(&self, worker: NodeId) {
-        let mut state = self.state();
-        state
-            .legacy_workers
-            .retain(|_, at| at.elapsed() < LEGACY_FOR);
-        state.legacy_workers.insert(worker, Instant::now());
     }
 
     /// Counts a keyed job as waiting, until the guard is dropped.

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, Right, RoleName};
 use rolecast_protocol::InboxId;
-use rolecast_queue::{ConsumerId, Direction, JobInfo, WorkerId};
+use rolecast_queue::{ConsumerId, Direction, Fence, JobInfo, WorkerId};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
-use super::adoption::KeptAttempts;
+use super::compat::UnleasedAttempts;
 use super::dispatching::dispatch;
+use super::fencing::Fencing;
 use super::job::Content;
 use super::keyed::KeyedJobs;
 use super::packet::{JobReply, Marks, WorkerRequest, send_reply, take_address, unpack};
@@ -37,7 +38,8 @@ pub(super) struct Crew {
     core: Core,
     queue: RoleName,
     pub(super) keyed: KeyedJobs,
-    pub(super) kept: KeptAttempts,
+    fencing: Fencing,
+    pub(super) unleased: UnleasedAttempts,
     workers: Mutex<BTreeMap<u16, Arc<WorkerState>>>,
     /// The first worker to get its turn here registers the role.
     starting: Semaphore,
@@ -61,7 +63,8 @@ impl Crews {
                 core: core.clone(),
                 queue: queue.clone(),
                 keyed: KeyedJobs::new(core.limits()),
-                kept: KeptAttempts::new(),
+                fencing: Fencing::default(),
+                unleased: UnleasedAttempts::new(),
                 workers: Mutex::default(),
                 starting: Semaphore::new(1),
                 inbox: OnceLock::new(),
@@ -270,13 +273,14 @@ impl WorkerState {
     /// Takes a kept attempt of so many bytes; returns the responder if it must not begin.
     fn begin_kept(
         self: &Arc<Self>,
+        leader: Fence,
         role: &RoleName,
         marks: Marks,
         bytes: usize,
         responder: Responder,
     ) -> Result<Client, Responder> {
         match (marks.lease, marks.attempt) {
-            (Some(lease), _) if self.crew.kept.is_cancelled_early(lease.terms.attempt) => {
+            (Some(lease), _) if self.crew.fencing.is_cancelled(lease.terms.attempt) => {
                 Err(responder)
             }
             (Some(lease), _) => {
@@ -289,11 +293,12 @@ impl WorkerState {
                     .begin(self, consumer, lease.terms, bytes, responder)
                     .map(Client::Leased)
             }
+            (None, Some(id)) if self.crew.fencing.is_cancelled(id) => Err(responder),
             (None, Some(id)) => self
                 .crew
-                .kept
-                .begin(id, responder)
-                .map(|()| Client::Keepers(id)),
+                .unleased
+                .begin(leader, id, responder)
+                .map(|()| Client::Unleased(id)),
             (None, None) => Ok(Client::Single(responder, None)),
         }
     }
@@ -322,8 +327,8 @@ impl WorkerState {
             }
             WorkerRequest::Kept(header, from, mut kept, fence) => {
                 kept.group = marks.group.take();
-                let client = if self.crew.kept.follow_leader(fence) {
-                    self.begin_kept(&kept.role, marks, content.payload.len(), responder)
+                let client = if self.crew.fencing.accept_leader(fence) {
+                    self.begin_kept(fence, &kept.role, marks, content.payload.len(), responder)
                 } else {
                     Err(responder)
                 };
@@ -339,16 +344,16 @@ impl WorkerState {
                     }
                 }
             }
-            WorkerRequest::Census(fence) if self.crew.kept.follow_leader(fence) => {
+            WorkerRequest::Census(fence) if self.crew.fencing.accept_leader(fence) => {
                 // The leader may have gone.
-                let _ = responder.send_reply(encode(&self.crew.kept.census()));
+                let _ = responder.send_reply(encode(&self.crew.unleased.census(fence)));
             }
-            WorkerRequest::Follow(fence, id) if self.crew.kept.follow_leader(fence) => {
-                self.crew.kept.follow(id, responder);
+            WorkerRequest::Follow(fence, id) if self.crew.fencing.accept_leader(fence) => {
+                self.crew.unleased.follow(fence, id, responder);
             }
-            WorkerRequest::Cancel(fence, id) if self.crew.kept.follow_leader(fence) => {
-                if !self.core.leases().cancel(&self.queue, id) {
-                    self.crew.kept.cancel(id);
+            WorkerRequest::Cancel(fence, id) if self.crew.fencing.accept_leader(fence) => {
+                if !self.core.leases().cancel(&self.queue, id) && !self.crew.unleased.cancel(id) {
+                    self.crew.fencing.cancel_early(id);
                 }
                 send_reply(responder, &JobReply::Done);
             }

@@ -10,12 +10,11 @@ use rolecast_queue::{AttemptId, LEASES, Outcome, truncate};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::adoption::KeptJob;
 use super::attempt::DROPPED;
 use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
 use super::leases::{INTERRUPTED, Lease};
-use super::packet::{HEADER_BYTES_MAX, JobHeader, REASON_BYTES_MAX, reply_of};
+use super::packet::{HEADER_BYTES_MAX, JobHeader, KeptJob, REASON_BYTES_MAX, reply_of};
 use super::worker::WorkerState;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard, header_getter};
@@ -86,7 +85,7 @@ impl Job {
             _ => None,
         };
         let kept_attempt = match &reply_to {
-            ReplyTo::Keepers(id) => Some(KeptAttempt::Unleased(*id)),
+            ReplyTo::Unleased(id) => Some(KeptAttempt::Unleased(*id)),
             ReplyTo::Leased(lease) => Some(KeptAttempt::Leased(Arc::clone(lease))),
             _ => None,
         };
@@ -435,7 +434,7 @@ impl Job {
                 return self
                     .worker
                     .crew
-                    .kept
+                    .unleased
                     .cancelled(&self.worker.core, *id)
                     .await;
             }
@@ -502,13 +501,13 @@ async fn deliver(
             worker.record_outcome(&outcome, reserves_slot);
             lease.deliver(outcome).await
         }
-        ReplyTo::Keepers(id) => {
+        ReplyTo::Unleased(id) => {
             worker.record_outcome(&outcome, reserves_slot);
-            let unsent = worker.crew.kept.end(id, &outcome);
+            let unsent = worker.crew.unleased.end(id, &outcome);
             let is_leaving = *worker.is_stopped.borrow() && outcome != Outcome::Returned;
             worker
                 .crew
-                .kept
+                .unleased
                 .deliver(&worker.core, unsent, is_leaving)
                 .await
         }
@@ -573,7 +572,7 @@ impl WorkerState {
         match reply_to {
             // Its client may have gone.
             ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
-            ReplyTo::Keepers(id) => self.crew.kept.end(id, &outcome).send(),
+            ReplyTo::Unleased(id) => self.crew.unleased.end(id, &outcome).send(),
             ReplyTo::Leased(lease) => lease.deliver_now(outcome),
             ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
             ReplyTo::Detached(job) => job.end_attempt(self, outcome),
@@ -592,7 +591,7 @@ pub(super) enum ReplyTo {
     /// All clients that send parts of the job, or ask for its result.
     Keyed(Arc<Assembly>),
     /// The leader of the keepers that follows this attempt by then.
-    Keepers(AttemptId),
+    Unleased(AttemptId),
     /// Whichever keeper leads, until it is stored.
     Leased(Arc<Lease>),
 }

@@ -3,7 +3,7 @@
 //! A worker of an earlier release drops a request whose variant it does not know, so the client falls back to one that it does.
 
 use bytes::{Buf as _, Bytes};
-use rolecast_membership::NodeId;
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
     AttemptId, BackOff, FailedWorkers, Fence, JobKey, LeaseTerms, Outcome, RunId, WorkerNumbers,
     or_default, truncate,
@@ -12,7 +12,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::adoption::KeptJob;
 use crate::Responder;
 
 /// The longest header, without a failure reason.
@@ -98,6 +97,24 @@ pub(super) struct Marks {
     /// Travels in [`WorkerRequest::Leased`].
     #[serde(skip)]
     pub(super) lease: Option<Box<Leasing>>,
+}
+
+/// Where a job lies on disk; see [`Job::kept`](super::Job::kept).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeptJob {
+    /// The role that it was sent to.
+    pub role: RoleName,
+    /// Its position among that role's messages.
+    pub position: u64,
+    /// The sender's id for it, or else `ROLE@POSITION`. It is the same on every attempt.
+    pub id: String,
+    /// Its key, if it has one.
+    pub key: Option<String>,
+    /// Its [group](crate::KeptMulticast::group), if it has one.
+    // It travels in the marks, which a legacy worker does not get.
+    #[serde(skip)]
+    pub group: Option<String>,
 }
 
 /// The lease of a kept attempt, with the name of its consumer.

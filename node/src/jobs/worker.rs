@@ -325,7 +325,7 @@ pub(super) enum Client {
     Single(Responder, Option<Box<Detached>>),
     Keyed(Arc<Assembly>),
     /// A leader of the keepers, whose successor may adopt the attempt.
-    Keepers(AttemptId),
+    Unleased(AttemptId),
     Leased(Arc<Lease>),
 }
 
@@ -428,7 +428,7 @@ async fn run(member: Member) {
         }
         let now = Instant::now();
         worker.requeue_unclaimed(now);
-        worker.crew.kept.forget_old(now);
+        worker.crew.unleased.forget_old(now);
         let (report, details) = worker.report(now);
         if std::mem::replace(&mut reporter.details, details) != details {
             reporter.last_sent = None;
@@ -736,7 +736,7 @@ impl From<Client> for ReplyTo {
         match client {
             Client::Single(responder, _) => ReplyTo::Client(responder),
             Client::Keyed(assembly) => ReplyTo::Keyed(assembly),
-            Client::Keepers(id) => ReplyTo::Keepers(id),
+            Client::Unleased(id) => ReplyTo::Unleased(id),
             Client::Leased(lease) => ReplyTo::Leased(lease),
         }
     }

@@ -1,21 +1,19 @@
-//! The kept attempts that come without a lease: from a store before format 3, or through the dispatcher of an earlier release.
+//! A worker's side of kept attempts without a lease. They come from a store before format 3, or through the dispatcher of an earlier release.
 //!
-//! The end of a leader's request does not cancel such an attempt. It goes on for the [`GRACE_PERIOD`], within which the next leader asks for it and follows it.
-//! The worker also remembers its last outcomes, since a leader may fail between a reply and the commit of that.
+//! Such an attempt is not cancelled when the leader's request ends. It keeps running for the [`GRACE_PERIOD`], so that the next leader can find it with a *census*, and *follow* it: wait for its outcome.
+//! The worker also remembers its recent outcomes, because a leader may fail after it has received an outcome and before it has committed it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::RoleName;
 use rolecast_queue::{AttemptId, Fence, GRACE_PERIOD, Outcome};
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::packet::{FoundAttempt, JobReply, pack, reply_of};
 use crate::Responder;
 use crate::error::ReplyError;
+use crate::jobs::packet::{FoundAttempt, JobReply, pack, reply_of};
 use crate::node::layer::Core;
 use crate::runtime::watch;
 
@@ -24,29 +22,10 @@ const REMEMBERED_FOR: Duration = GRACE_PERIOD.saturating_mul(3);
 /// How many outcomes are remembered, and their size: twice what a leader's window takes.
 const ENDED_MAX: usize = 16_384;
 const ENDED_BYTES_MAX: usize = 64 << 20;
-/// How many cancellations are remembered for attempts that have not arrived.
-const EARLY_CANCELS_MAX: usize = 1_024;
 const INTERRUPTED: Outcome = Outcome::Interrupted { is_counted: false };
 
-/// Where a job lies on disk; see [`Job::kept`](super::Job::kept).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct KeptJob {
-    /// The role that it was sent to.
-    pub role: RoleName,
-    /// Its position among that role's messages.
-    pub position: u64,
-    /// The sender's id for it, or else `ROLE@POSITION`. It is the same on every attempt.
-    pub id: String,
-    /// Its key, if it has one.
-    pub key: Option<String>,
-    /// Its [group](crate::KeptMulticast::group), if it has one.
-    // It travels in the marks, which a legacy worker does not get.
-    #[serde(skip)]
-    pub group: Option<String>,
-}
-
-pub(super) struct KeptAttempts {
+/// The running attempts without a lease and their recent outcomes, for one queue's workers in this node.
+pub(crate) struct UnleasedAttempts {
     table: Mutex<Table>,
     /// Signalled when an attempt is followed or cancelled.
     changed: watch::Sender<()>,
@@ -54,22 +33,19 @@ pub(super) struct KeptAttempts {
 
 #[derive(Default)]
 struct Table {
-    /// The latest leader that the worker has heard from.
-    leader: Fence,
     running: BTreeMap<AttemptId, Running>,
     /// The oldest one first.
     ended: VecDeque<Ended>,
     ended_bytes: usize,
-    early_cancels: VecDeque<AttemptId>,
 }
 
 struct Running {
     era: u64,
-    /// The leader that follows it.
+    /// The leader that waits for the outcome.
     leader: Fence,
-    /// The request of the leader that follows it.
+    /// That leader's open request.
     responder: Responder,
-    /// Since when that request is known to be over.
+    /// When the worker noticed that the request had ended.
     orphaned_at: Option<Instant>,
     is_cancelled: bool,
 }
@@ -79,46 +55,41 @@ struct Ended {
     era: u64,
     at: Instant,
     reply: Bytes,
-    /// If the worker is leaving, the last leader that it has told so. Only that one's next request confirms the outcome.
+    /// If the worker is leaving, the last leader that it has told so. Only that leader's next request confirms the outcome.
     told: Option<Fence>,
     /// Whether a leader has asked for the outcome since then, or has confirmed it.
     is_followed: bool,
 }
 
 /// The outcome of an attempt on its way to the leader.
-pub(super) struct Unsent {
+pub(crate) struct Unsent {
     id: AttemptId,
     running: Running,
     reply: Bytes,
 }
 
-impl KeptAttempts {
-    pub(super) fn new() -> Self {
-        KeptAttempts {
+impl UnleasedAttempts {
+    pub(crate) fn new() -> Self {
+        UnleasedAttempts {
             table: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
 
-    /// Records that a leader was heard. Returns false for a former one, whose successor may have finished its messages long ago.
-    pub(super) fn follow_leader(&self, fence: Fence) -> bool {
-        let mut table = self.table();
-        let is_former = fence.era == table.leader.era && fence.leader < table.leader.leader;
-        if !is_former {
-            table.leader = fence;
-        }
-        !is_former
-    }
-
     /// Takes an attempt of the latest leader; returns the responder if it must not begin.
-    pub(super) fn begin(&self, id: AttemptId, responder: Responder) -> Result<(), Responder> {
+    pub(crate) fn begin(
+        &self,
+        leader: Fence,
+        id: AttemptId,
+        responder: Responder,
+    ) -> Result<(), Responder> {
         let mut table = self.table();
-        if table.running.contains_key(&id) || table.early_cancels.contains(&id) {
+        if table.running.contains_key(&id) {
             return Err(responder);
         }
         let running = Running {
-            era: table.leader.era,
-            leader: table.leader,
+            era: leader.era,
+            leader,
             responder,
             orphaned_at: None,
             is_cancelled: false,
@@ -127,10 +98,10 @@ impl KeptAttempts {
         Ok(())
     }
 
-    /// The attempts that the latest leader may know. One that began before a recovery is told from those after it by its time, which format 1 does not record.
-    pub(super) fn census(&self) -> Vec<FoundAttempt> {
+    /// The attempts that the latest leader may know. An attempt from before a recovery is listed only if it has a start time to identify it, which format 1 does not record.
+    pub(crate) fn census(&self, leader: Fence) -> Vec<FoundAttempt> {
         let table = self.table();
-        let is_known = |id: &AttemptId, era| era == table.leader.era || id.begun_ms > 0;
+        let is_known = |id: &AttemptId, era| era == leader.era || id.begun_ms > 0;
         let running = table.running.iter();
         let running = running.filter(|(id, running)| is_known(id, running.era));
         let running = running.map(|(id, _)| FoundAttempt {
@@ -148,14 +119,13 @@ impl KeptAttempts {
     }
 
     /// Sends the outcome of an attempt to another leader, at once or when there is one.
-    pub(super) fn follow(&self, id: AttemptId, responder: Responder) {
+    pub(crate) fn follow(&self, leader: Fence, id: AttemptId, responder: Responder) {
         let mut table = self.table();
-        let leader = table.leader;
         if let Some(running) = table.running.get_mut(&id) {
             running.leader = leader;
             running.orphaned_at = None;
             let former = std::mem::replace(&mut running.responder, responder);
-            // The former leader has mostly gone.
+            // The former leader is usually gone.
             let _ = former.send_reply(reply_of(&INTERRUPTED));
         } else {
             let ended = table.ended.iter_mut().rfind(|ended| ended.id == id);
@@ -174,27 +144,25 @@ impl KeptAttempts {
         self.changed.send_replace(());
     }
 
-    /// Whether the cancellation of an attempt, with or without a lease, has overtaken it.
-    pub(super) fn is_cancelled_early(&self, id: AttemptId) -> bool {
-        self.table().early_cancels.contains(&id)
-    }
-
-    pub(super) fn cancel(&self, id: AttemptId) {
+    /// Cancels a running attempt, or stops waiting for a leader to fetch its outcome. Returns false if the attempt is unknown.
+    pub(crate) fn cancel(&self, id: AttemptId) -> bool {
         let mut table = self.table();
-        if let Some(running) = table.running.get_mut(&id) {
+        let is_known = if let Some(running) = table.running.get_mut(&id) {
             running.is_cancelled = true;
+            true
         } else if let Some(ended) = table.ended.iter_mut().rfind(|ended| ended.id == id) {
             ended.is_followed = true;
+            true
         } else {
-            table.early_cancels.push_front(id);
-            table.early_cancels.truncate(EARLY_CANCELS_MAX);
-        }
+            false
+        };
         drop(table);
         self.changed.send_replace(());
+        is_known
     }
 
     /// Resolves when an attempt is cancelled, or has had no leader for the grace period. Cancel safe.
-    pub(super) async fn cancelled(&self, core: &Core, id: AttemptId) {
+    pub(crate) async fn cancelled(&self, core: &Core, id: AttemptId) {
         let mut changes = self.changed.subscribe();
         loop {
             changes.mark_unchanged();
@@ -228,7 +196,7 @@ impl KeptAttempts {
     }
 
     /// Ends an attempt. A program that was told to stop has not failed.
-    pub(super) fn end(&self, id: AttemptId, outcome: &Outcome) -> Unsent {
+    pub(crate) fn end(&self, id: AttemptId, outcome: &Outcome) -> Unsent {
         let mut table = self.table();
         let running = table
             .running
@@ -259,7 +227,7 @@ impl KeptAttempts {
     /// Sends an outcome. If its leader has gone, waits for the next one to ask.
     ///
     /// A worker that `is_leaving` cannot remember the outcome for a later leader, so it also waits until a leader confirms that it is stored.
-    pub(super) async fn deliver(
+    pub(crate) async fn deliver(
         &self,
         core: &Core,
         unsent: Unsent,
@@ -311,7 +279,7 @@ impl KeptAttempts {
         }
     }
 
-    pub(super) fn forget_old(&self, now: Instant) {
+    pub(crate) fn forget_old(&self, now: Instant) {
         self.table().forget_old(now);
     }
 
@@ -338,8 +306,8 @@ impl Table {
 }
 
 impl Unsent {
-    /// As [`KeptAttempts::deliver`], without waiting.
-    pub(super) fn send(self) {
+    /// Sends the outcome without waiting for a leader to receive it.
+    pub(crate) fn send(self) {
         // If the leader has gone, the next one asks.
         let _ = self.running.responder.send_reply(self.reply);
     }
