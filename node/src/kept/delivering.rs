@@ -5,23 +5,25 @@
 //!
 //! A commit costs as much CPU time as dozens of messages. So while the workers have plenty to do, the task defers its reports, and many attempts end and begin in one commit.
 
+mod compat;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, LeaseTerms, Order};
+use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
 use rolecast_membership::NodeId;
-use rolecast_queue::{AttemptId, Fence, Outcome, WorkerId};
+use rolecast_queue::{AttemptId, Fence, Outcome};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::compat::{Censuses, terms_for};
 use super::message_id;
 use super::thread::{Input, Inputs};
 use crate::jobs::{
-    Attempt, Backlog, BacklogKey, FoundAttempt, GrantedSlot, Holder, KeptWorker, Slot,
-    workers_channel,
+    Attempt, Backlog, BacklogKey, GrantedSlot, Holder, KeptWorker, Slot, workers_channel,
 };
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -37,8 +39,6 @@ const DEFERRING_BACKLOG_MIN: usize = 64;
 const DEFERRED_FOR: Duration = Duration::from_millis(10);
 /// How often the window is reconsidered when nothing happens: a daemon may have learned to start a worker.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause before a worker that has not answered is asked for its attempts again.
-const CENSUS_PAUSE: Duration = Duration::from_millis(200);
 /// How long a leader that stops waits for running attempts. By then the others have surely reached their workers.
 const DRAINS_WITHIN: Duration = Duration::from_millis(50);
 
@@ -49,9 +49,7 @@ struct DeliveryTask {
     fence: Fence,
     channel: Channel,
     workers: BTreeSet<NodeId>,
-    /// The workers that are being asked for their attempts.
-    censuses: BTreeMap<NodeId, AbortHandle>,
-    census_tasks: JoinSet<(NodeId, Vec<FoundAttempt>)>,
+    censuses: Censuses,
     /// The requests for the attempts that workers have.
     requests: JoinSet<AttemptEnd>,
     /// What the keeper has not been told yet.
@@ -136,8 +134,7 @@ pub(super) async fn run(
         fence,
         channel,
         workers: BTreeSet::new(),
-        censuses: BTreeMap::new(),
-        census_tasks: JoinSet::new(),
+        censuses: Censuses::default(),
         requests: JoinSet::new(),
         events: Vec::new(),
         slot_sender,
@@ -174,7 +171,7 @@ pub(super) async fn run(
                 Some(order) => task.carry_out(order),
                 None => return task.stop().await,
             },
-            Some(Ok((worker, found))) = task.census_tasks.join_next() => task.on_census(worker, found),
+            Some(found) = task.censuses.next() => task.events.extend(found),
             Some(first) = task.requests.join_next() => {
                 task.on_requests_ended(first.ok());
                 task.use_slots(None);
@@ -196,47 +193,15 @@ impl DeliveryTask {
                     self.ended.current += 1;
                 }
             }
-            Order::Proceed(position) => {
-                if let Some(offer) = self.offers.get_mut(&position)
-                    && let OfferStage::Recording(slot) = &offer.stage
-                {
-                    let request = send(
-                        Arc::clone(&self.context),
-                        Arc::clone(&offer.delivery),
-                        **slot,
-                        false,
-                    );
-                    offer.stage = OfferStage::Sent {
-                        request: self.requests.spawn(request),
-                        // The log names this worker, so no other one may get the attempt.
-                        is_last_try: true,
-                    };
-                }
-            }
-            Order::Follow(attempt, worker) => {
-                let worker = self.worker(worker);
-                self.requests.spawn(async move {
-                    let (outcome, is_leaving) = worker.follow(attempt).await;
-                    let leaving = is_leaving.then_some(worker.node);
-                    AttemptEnd {
-                        attempt,
-                        outcome,
-                        leaving,
-                    }
-                });
-            }
-            Order::Confirm(attempt, worker) => {
-                let worker = self.worker(worker);
-                self.context
-                    .core
-                    .spawn(async move { worker.confirm(attempt).await });
-            }
             Order::Cancel(attempt, worker) => {
                 let worker = self.worker(worker);
                 self.context
                     .core
                     .spawn(async move { worker.cancel(attempt).await });
             }
+            Order::Proceed(position) => self.send_recorded(position),
+            Order::Follow(attempt, worker) => self.follow_unleased(attempt, worker),
+            Order::Confirm(attempt, worker) => self.confirm_unleased(attempt, worker),
             Order::Serve(_) | Order::Retire => {}
         }
     }
@@ -249,35 +214,18 @@ impl DeliveryTask {
         }
     }
 
-    /// A worker that comes may have attempts of a former leader, or ones that this leader has given up.
     fn on_worker_change(&mut self, change: HolderChange) {
-        let (HolderChange::Came(node) | HolderChange::Went(node)) = change;
-        if let Some(census) = self.censuses.remove(&node) {
-            census.abort();
-        }
-        self.workers.remove(&node);
-        if change == HolderChange::Came(node) {
-            self.workers.insert(node);
-            let worker = self.worker(node);
-            let census = self.census_tasks.spawn(async move {
-                loop {
-                    match worker.census().await {
-                        Some(found) => return (node, found),
-                        None => sleep(CENSUS_PAUSE).await,
-                    }
-                }
-            });
-            self.censuses.insert(node, census);
+        match change {
+            HolderChange::Came(node) => {
+                self.workers.insert(node);
+                self.censuses.start(self.worker(node));
+            }
+            HolderChange::Went(node) => {
+                self.workers.remove(&node);
+                self.censuses.abort(node);
+            }
         }
         self.report_workers();
-    }
-
-    fn on_census(&mut self, worker: NodeId, found: Vec<FoundAttempt>) {
-        self.censuses.remove(&worker);
-        for FoundAttempt { id, is_running } in found {
-            self.events
-                .push((id, AttemptEvent::Found { worker, is_running }));
-        }
     }
 
     /// Returns a message to the keeper, unless a worker begins it.
@@ -404,26 +352,22 @@ impl DeliveryTask {
             return self.retract(position);
         }
         let delivery = &offer.delivery;
-        let is_leased = terms_for(delivery, &slot).is_some();
-        let event = if is_leased {
-            AttemptEvent::Leased(slot.worker)
-        } else {
-            AttemptEvent::Assigned(slot.worker)
-        };
-        self.events.push((delivery.attempt, event));
-        offer.stage = if delivery.is_recorded && !is_leased {
-            OfferStage::Recording(Box::new(slot))
-        } else {
-            let request = send(
-                Arc::clone(&self.context),
-                Arc::clone(delivery),
-                slot,
-                may_reuse_slot,
-            );
-            OfferStage::Sent {
-                request: self.requests.spawn(request),
-                is_last_try: false,
-            }
+        if terms_for(delivery, &slot).is_some() {
+            self.events
+                .push((delivery.attempt, AttemptEvent::Leased(slot.worker)));
+        } else if let Some(stage) = compat::assign(delivery, slot, &mut self.events) {
+            offer.stage = stage;
+            return;
+        }
+        let request = send(
+            Arc::clone(&self.context),
+            Arc::clone(delivery),
+            slot,
+            may_reuse_slot,
+        );
+        offer.stage = OfferStage::Sent {
+            request: self.requests.spawn(request),
+            is_last_try: false,
         };
     }
 
@@ -573,11 +517,6 @@ async fn send(
         outcome,
         leaving: leaving.into_inner(),
     }
-}
-
-/// The workers that have numbers know leases too.
-fn terms_for<'a>(delivery: &'a Delivery, slot: &Slot) -> Option<&'a LeaseTerms> {
-    (delivery.terms.as_ref()).filter(|_| slot.worker.number != WorkerId::ANY)
 }
 
 fn priority_of(delivery: &Delivery) -> u8 {
