@@ -25,8 +25,10 @@
 //! | `voting.rs` | an elector's task |
 //! | `local.rs` | what that task shares with its node, and tells its operator |
 //! | `store.rs` | its file in the state directory |
+//! | `compat.rs` | how electors of earlier releases are recognised |
 
 mod agent;
+mod compat;
 mod feeds;
 pub(crate) mod info;
 mod local;

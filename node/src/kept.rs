@@ -1,7 +1,6 @@
 //! Kept messages: on disk until a consumer has dealt with them.
 //!
 //! An elector with a store is also a keeper ([`rolecast_kept`]), and holds the role `rolecast:keeper:any`, under which its node is addressed.
-//! Nodes of earlier releases know only the role of each seat, such as `rolecast:keeper:2`, which one keeper holds for them.
 //! A keeper receives queries as requests, and the messages of other keepers as messages. The leader hands messages out as a client of [queues](crate::Queue).
 //! This layer sends and receives with the public API, and takes everything else from [`Core`].
 //!
@@ -30,11 +29,13 @@
 //! | `meter.rs` | how long it waits for its disk |
 //! | `directory.rs` | its files |
 //! | `delivering.rs` | the leader's task for one consumer |
+//! | `compat.rs`, `delivering/compat.rs` | what only the keepers and the workers of earlier releases need |
 
 mod admission;
 mod backup;
 mod batching;
 mod client;
+mod compat;
 mod consumer;
 mod delivering;
 mod directory;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{OwnerEntry, Query, QueryReply};
 
+use super::compat::is_outdated;
 use super::queries::{ask_until, may_have_electors, statuses};
 use crate::Node;
 use crate::error::NO_ELECTORS;
@@ -77,7 +78,7 @@ impl Node {
             let reply = ask_until(core, &Query::Owners(after.clone()), deadline).await;
             let Some(QueryReply::Owners(page)) = reply else {
                 let mut statuses = statuses(core).await.into_iter().filter_map(|(_, s)| s);
-                return Err(if statuses.any(|s| s.has_quorum && s.health.is_none()) {
+                return Err(if statuses.any(|s| s.has_quorum && is_outdated(&s)) {
                     OwnersError::Outdated
                 } else {
                     OwnersError::NoQuorum

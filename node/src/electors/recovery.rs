@@ -5,6 +5,7 @@ use std::time::Duration;
 use rolecast_quorum::{Query, QueryReply, Status};
 use tokio::time::Instant;
 
+use super::compat::is_outdated;
 use super::info::{ElectorState, state_of};
 use super::queries::{ask_all, may_have_electors, statuses};
 use crate::Node;
@@ -102,7 +103,7 @@ async fn survivors(core: &Core) -> Result<Vec<u8>, RecoverError> {
         if seat_with(|status| status.is_some_and(|status| status.has_quorum)).is_some() {
             return Err(RecoverError::NotNeeded);
         }
-        if let Some(seat) = seat_with(|status| status.is_some_and(|s| s.health.is_none())) {
+        if let Some(seat) = seat_with(|status| status.is_some_and(is_outdated)) {
             return Err(RecoverError::Outdated(seat));
         }
         match seat_with(|status| status.is_none()) {

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::agent::ask;
+use super::compat::is_outdated;
 use super::info::CLOCK_HEADER;
 use super::local::{
     CANNOT_WRITE, DISK_HANGS, Deferred, Reporter, report_failed_write, report_rival,
@@ -304,10 +305,10 @@ impl<'a> ElectorTask<'a> {
         let ours = self.elector.status();
         let precedence = |status: &Status| status.health.as_ref()?.precedence;
         let rank = |status: &Status, id| (status.has_quorum, precedence(status), Reverse(id));
-        // A legacy elector goes by the ids alone.
-        let yields = match theirs.health {
-            Some(_) => rank(theirs, rival) > rank(&ours, self.core.id()),
-            None => rival < self.core.id(),
+        let yields = if is_outdated(theirs) {
+            rival < self.core.id()
+        } else {
+            rank(theirs, rival) > rank(&ours, self.core.id())
         };
         let groups = precedence(&ours).zip(precedence(theirs));
         let are_two = groups.is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));

@@ -8,7 +8,7 @@ use rolecast_kept::{
 };
 use rolecast_membership::RoleName;
 
-use super::{KeptError, KeptStart, client};
+use super::{KeptError, KeptStart, client, compat};
 use crate::jobs::Gate;
 use crate::node::layer::Core;
 
@@ -17,8 +17,6 @@ const WORKING_PAUSE: Duration = Duration::from_secs(3);
 const WAITING_PAUSE: Duration = Duration::from_millis(500);
 /// A worker warns after this many check-ins in vain. Its predecessor may just be leaving.
 const WARNS_AFTER: u32 = 2;
-/// The era of a store whose keepers take no check-ins. The worker is admitted anew when they are upgraded.
-const BEFORE_UPGRADE: u64 = 0;
 
 /// A worker's standing with its consumer, for a gateway whose clients share one worker.
 #[doc(hidden)]
@@ -82,11 +80,7 @@ impl Admission {
             Ok(Reply::NoConsumer) => self.era,
             Ok(Reply::Wait) => None,
             Ok(_) => return Err(KeptError::unexpected()),
-            Err(KeptError::NeedsUpgrade) if self.era.is_some() => self.era,
-            Err(KeptError::NeedsUpgrade) => {
-                self.subscribe().await?;
-                Some(BEFORE_UPGRADE)
-            }
+            Err(KeptError::NeedsUpgrade) => Some(compat::admit_without_check_in(self).await?),
             Err(error) => return Err(error),
         };
         // The era is recorded only afterwards, so the next check-in repeats a tuning that fails.
@@ -158,15 +152,11 @@ impl Admission {
     pub(super) async fn subscribe(&self) -> Result<(), KeptError> {
         let consumer = self.consumer.clone();
         let settings = self.settings.clone();
-        let query = Query::SubscribeFrom(consumer.clone(), settings.clone(), self.start.into());
+        let query = Query::SubscribeFrom(consumer, settings, self.start.into());
         match client::change(&self.core, &query, self.timeout).await {
-            Err(KeptError::NeedsUpgrade) if self.start == KeptStart::Oldest => {
-                let query = Query::Subscribe(consumer, settings);
-                client::change(&self.core, &query, self.timeout).await?;
-            }
-            changed => drop(changed?),
+            Err(KeptError::NeedsUpgrade) => compat::subscribe_without_start(self).await,
+            changed => changed.map(drop),
         }
-        Ok(())
     }
 
     /// Keeps checking in, and lets the worker take jobs while it is admitted. It ends with the worker.

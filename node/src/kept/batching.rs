@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::KeptError;
 use super::client::{Attempts, PAUSE, is_transient};
+use super::compat;
 use crate::error::NotSent;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -378,9 +379,8 @@ impl Outgoing {
         }
     }
 
-    /// Whether the keepers of release 0.1.2 would ignore something about it.
     fn needs_upgrade(&self) -> bool {
-        self.options != StoreOptions::default() || self.message.properties().group().is_some()
+        compat::needs_store_with(&self.message, self.options)
     }
 
     fn is_awaited(&self) -> bool {

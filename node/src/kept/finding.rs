@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rolecast_kept::{Affiliation, Capability, KeeperStatus, Participation, Query, Reply, Trouble};
+use rolecast_kept::{Affiliation, KeeperStatus, Participation, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::client::ask;
-use super::{KeptError, keeper_channel};
+use super::{KeptError, compat, keeper_channel};
 use crate::error::NotSent;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -197,15 +197,10 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     {
         answers.retain(is_own);
     } else if answers.iter().any(Probe::has_held_messages) {
-        // The keepers of an empty store are about to yield. Those of earlier releases do not say what they hold.
-        let is_mixed = answers
-            .iter()
-            .filter(|one| one.has_held_messages())
-            .any(|one| {
-                one.affiliation()
-                    .is_some_and(|own| !own.format.has(Capability::Members))
-            });
-        answers.retain(|one| one.has_held_messages() || is_mixed && one.affiliation().is_none());
+        // The keepers of an empty store are about to yield.
+        let is_mixed = answers.iter().any(compat::may_share_store_with_old_keepers);
+        answers
+            .retain(|probe| probe.has_held_messages() || is_mixed && probe.affiliation().is_none());
     }
     let leaders = answers.iter().filter(|probe| probe.is_leader());
     let mut rivals = leaders.filter_map(|leader| leader.affiliation()?.rival);

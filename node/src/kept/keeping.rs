@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::delivering;
 use super::finding::keepers_in_mesh;
 use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
-use super::{keeper_channel, keeper_role};
+use super::{compat, keeper_channel, keeper_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
@@ -170,7 +170,7 @@ impl KeeperTask {
         for (address, _) in keepers_in_mesh(&self.core).await {
             let node = address.node;
             if node != self.core.id() && self.core.rights_of(node).is_all() {
-                let release = address.seat.map_or(Release::Current, |_| Release::Earlier);
+                let release = compat::release_at(address);
                 nodes.insert(node, release);
                 let peer = Peer {
                     channel: keeper_channel(&self.core, address.seat),
@@ -287,8 +287,7 @@ impl KeeperTask {
             let _ = responder.send_reply(packet.bytes);
             return;
         }
-        // A keeper of an earlier release takes every request for a query.
-        let is_request = packet.has_append && peer.release == Release::Current;
+        let is_request = packet.has_append && compat::takes_packets_as_requests(peer.release);
         let channel = peer.channel.clone();
         let in_flight = self.in_flight_bytes.entry(node).or_default();
         if *in_flight >= IN_FLIGHT_BYTES_MAX {
