@@ -95,20 +95,18 @@ pub use self::{
     store::*, values::*,
 };
 
-#[doc(hidden)]
-pub use electors::lock::LockWait;
-#[doc(hidden)]
-pub use kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelling};
-#[doc(hidden)]
-pub use messaging::inbox::relayed_call::{Availability, RelayedCall};
-#[doc(hidden)]
-pub use messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 #[cfg(feature = "simulation")]
 pub use node::simulation;
+
 #[doc(hidden)]
-pub use node::state_dir::check_directory;
+pub mod internal;
+
+// Releases up to 0.1.4 export these from the root. The list does not grow.
 #[doc(hidden)]
-pub use rolecast_queue::Outcome as AttemptOutcome;
+pub use internal::{
+    Admission, AttemptOutcome, Availability, DeferredAck, ForeignAttempt, JobOptions, KeepOptions,
+    LockWait, Relayed, RelayedCall, SkipReport, Spelling, check_directory,
+};
 
 /// The options and results of what a [`Channel`] sends: multicasts, requests and ordered messages.
 pub mod sending {

@@ -238,8 +238,7 @@ impl Node {
 
     /// As [`Node::members`], with only the roles that `is_listed` accepts. Copying all roles of a mesh would hold up the node's messages.
     /// Cancel safe: it only reads.
-    #[doc(hidden)]
-    pub async fn members_with(
+    pub(crate) async fn members_with(
         &self,
         is_listed: impl Fn(NodeId, &RoleName) -> bool + Send + 'static,
     ) -> Vec<MemberInfo> {

@@ -55,8 +55,7 @@ impl NodeBuilder {
     /// Fails as a start would, as far as that can be told without changing anything, and while an earlier incarnation still runs.
     ///
     /// It blocks its thread while it reads files. Attaching is not checked.
-    #[doc(hidden)]
-    pub fn check(self) -> Pin<Box<dyn Future<Output = Result<(), StartError>>>> {
+    pub(crate) fn check(self) -> Pin<Box<dyn Future<Output = Result<(), StartError>>>> {
         Box::pin(check(self))
     }
 }

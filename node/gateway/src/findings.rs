@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{OptionFuture, join_all};
+use rolecast::internal::NodeExt as _;
 use rolecast::{KeeperInfo, Node, NodeId};
 use schemars::JsonSchema;
 use serde::Serialize;

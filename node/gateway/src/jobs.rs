@@ -19,7 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::{AttemptOutcome, ForeignAttempt, Job, Node, ReplyError, RoleName};
+use rolecast::internal::{AttemptOutcome, ForeignAttempt, JobExt as _, WorkerExt as _};
+use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 

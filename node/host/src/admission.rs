@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use nix::unistd::geteuid;
+use rolecast::internal::NodeExt as _;
 use rolecast::{Node, NodeId};
 use rolecast_membership::May;
 use rolecast_transport::Trust;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rolecast::check_directory;
+use rolecast::internal::check_directory;
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};

@@ -122,8 +122,7 @@ impl Node {
     /// `None` if it does not answer within a second, or is of a release before 0.1.3.
     ///
     /// Cancel safe.
-    #[doc(hidden)]
-    pub async fn elector_clock_ahead_ms(&self, seat: u8) -> Option<i64> {
+    pub(crate) async fn elector_clock_ahead_ms(&self, seat: u8) -> Option<i64> {
         let core = self.core();
         let channel = core.channel(Ok(elector_role(seat)));
         let request = channel.request(encode(&Request::from(Query::Status)));
@@ -138,9 +137,8 @@ impl Node {
     /// For a gateway: whether something is wrong if this node is alone.
     ///
     /// That is not so if all its seeds are the node itself, or if it is the only elector and no seed refuses it.
-    #[doc(hidden)]
     #[must_use]
-    pub fn expects_peers(&self) -> bool {
+    pub(crate) fn expects_peers(&self) -> bool {
         let core = self.core();
         let is_only_elector = core.electors().watch_own_seat().borrow().seats == 1;
         let is_refused = self.why_alone().is_some_and(|why| why.lasts());

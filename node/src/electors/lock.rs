@@ -69,13 +69,17 @@ pub struct Lock {
 }
 
 /// Why a task does not have a lock yet. This is not part of the library's stable interface.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockWait {
     /// It waits in line, or the electors have its claim.
     Queued,
     /// As [`Ownership::Taken`].
-    Taken { by: NodeId, fence: u64 },
+    Taken {
+        /// The owner.
+        by: NodeId,
+        /// The fence of its ownership.
+        fence: u64,
+    },
     /// As [`Ownership::NoQuorum`].
     NoQuorum,
 }
@@ -92,8 +96,10 @@ impl Lock {
     /// Takes the lock for another program, which is told why it waits. A shutdown does not release it, because that program may not know yet.
     ///
     /// Cancel safe.
-    #[doc(hidden)]
-    pub async fn relay(mut self, tell: impl Fn(LockWait)) -> Result<LockGuard, RegisterError> {
+    pub(crate) async fn relay(
+        mut self,
+        tell: impl Fn(LockWait),
+    ) -> Result<LockGuard, RegisterError> {
         self.outlasts_node = true;
         self.run(tell).await
     }

@@ -227,8 +227,7 @@ impl Job {
     ///
     /// # Errors
     /// As for [`failed`](Self::failed).
-    #[doc(hidden)]
-    pub async fn crashed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
+    pub(crate) async fn crashed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
         let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
         self.end(Outcome::Crashed(reason)).await
     }
@@ -263,28 +262,24 @@ impl Job {
     }
 
     /// For a gateway whose client has never got the job, which therefore keeps its number.
-    #[doc(hidden)]
-    pub fn put_back(self) {
+    pub(crate) fn put_back(self) {
         self.requeue(Outcome::Returned);
     }
 
     /// For a gateway: the id by which any node finds this attempt, if it has a lease.
-    #[doc(hidden)]
     #[must_use]
-    pub fn share_attempt(&self, time_limit: Option<Duration>) -> Option<u64> {
+    pub(crate) fn share_attempt(&self, time_limit: Option<Duration>) -> Option<u64> {
         self.lease().map(|lease| lease.share(time_limit))
     }
 
     /// For a gateway: whether the attempt has ended at the keepers, or its client has gone on through another node.
-    #[doc(hidden)]
     #[must_use]
-    pub fn is_disowned(&self) -> bool {
+    pub(crate) fn is_disowned(&self) -> bool {
         self.lease().is_some_and(Lease::is_disowned)
     }
 
     /// For a worker that stops a program in the middle of its job: gives the job back, unless it may be begun only once.
-    #[doc(hidden)]
-    pub fn interrupt(self) {
+    pub(crate) fn interrupt(self) {
         if self.lease().is_some_and(|lease| lease.terms.runs_once) {
             self.requeue(Outcome::Rejected(INTERRUPTED.to_owned()));
         } else {
@@ -293,18 +288,16 @@ impl Job {
     }
 
     /// For a gateway: how long its client has to stop, if later jobs wait for this one.
-    #[doc(hidden)]
     #[must_use]
-    pub fn last_lease(&self) -> Option<Duration> {
+    pub(crate) fn last_lease(&self) -> Option<Duration> {
         self.lease()
             .filter(|lease| lease.terms.is_ordered)
             .map(|lease| lease.terms.last_lease())
     }
 
     /// For a gateway: how long its client may rely on a sign of life from this node, if the job has a lease.
-    #[doc(hidden)]
     #[must_use]
-    pub fn lease_valid_for(&self) -> Option<Duration> {
+    pub(crate) fn lease_valid_for(&self) -> Option<Duration> {
         self.lease().map(|lease| lease.terms.valid_for())
     }
 

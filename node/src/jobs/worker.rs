@@ -185,8 +185,7 @@ impl Worker {
     }
 
     /// For a gateway: its client may go on with a job for this long after the node has gone.
-    #[doc(hidden)]
-    pub fn set_margin(&self, margin: Duration) {
+    pub(crate) fn set_margin(&self, margin: Duration) {
         self.state.lock().margin = Some(margin);
     }
 

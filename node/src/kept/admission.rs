@@ -19,7 +19,6 @@ const WAITING_PAUSE: Duration = Duration::from_millis(500);
 const WARNS_AFTER: u32 = 2;
 
 /// A worker's standing with its consumer, for a gateway whose clients share one worker.
-#[doc(hidden)]
 pub struct Admission {
     pub(super) core: Core,
     pub(super) consumer: ConsumerId,

@@ -157,8 +157,7 @@ impl Subscribe {
     consumer_setters!();
 
     /// For a caller that runs the consumer's worker itself.
-    #[doc(hidden)]
-    pub fn into_admission(self) -> Result<Admission, KeptError> {
+    pub(crate) fn into_admission(self) -> Result<Admission, KeptError> {
         let consumer = ConsumerId {
             role: checked_role(&self.core, &self.role, crate::Right::Hold)?,
             name: self.name,

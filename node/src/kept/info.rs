@@ -199,8 +199,7 @@ impl Node {
     ///
     /// # Errors
     /// As for `kept_roles`.
-    #[doc(hidden)]
-    pub async fn kept_roles_after(
+    pub(crate) async fn kept_roles_after(
         &self,
         after: Option<RoleName>,
         limit: usize,

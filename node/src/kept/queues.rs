@@ -52,8 +52,7 @@ impl Node {
     /// For a gateway: up to `limit` of the [queues](Self::queues) after a name, and the name after which to go on if more may follow.
     ///
     /// Cancel safe.
-    #[doc(hidden)]
-    pub async fn queues_after(
+    pub(crate) async fn queues_after(
         &self,
         after: &str,
         limit: usize,

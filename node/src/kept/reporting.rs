@@ -41,7 +41,6 @@ type Batch = Vec<(Arc<Lease>, News)>;
 struct Reporter(Core);
 
 /// An open attempt whose worker has got it through another node, or through an earlier run of this one.
-#[doc(hidden)]
 pub struct ForeignAttempt {
     core: Core,
     consumer: ConsumerId,
@@ -238,8 +237,7 @@ impl Node {
     ///
     /// # Errors
     /// The keepers do not answer.
-    #[doc(hidden)]
-    pub async fn foreign_attempt(
+    pub(crate) async fn foreign_attempt(
         &self,
         id: u64,
         has_result: bool,

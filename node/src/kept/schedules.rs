@@ -135,8 +135,7 @@ impl SetSchedule {
     }
 
     /// See [`Schedule::only_for`].
-    #[doc(hidden)]
-    pub fn only_for(mut self, queue: RoleName) -> Self {
+    pub(crate) fn only_for(mut self, queue: RoleName) -> Self {
         self.only_for = Some(queue);
         self
     }
@@ -145,8 +144,7 @@ impl SetSchedule {
     ///
     /// # Errors
     /// A name, the times or the job are invalid.
-    #[doc(hidden)]
-    pub fn check(&self) -> Result<(), KeptError> {
+    pub(crate) fn check(&self) -> Result<(), KeptError> {
         self.spec().map(drop)
     }
 
@@ -268,8 +266,7 @@ impl Node {
     ///
     /// # Errors
     /// The keepers do not answer.
-    #[doc(hidden)]
-    pub async fn schedule_page(
+    pub(crate) async fn schedule_page(
         &self,
         after: &str,
         count_max: usize,
@@ -365,9 +362,8 @@ impl Schedule {
     }
 
     /// For the gateway, which has checked its client's right to this queue: a change fails if the schedule has another one by then.
-    #[doc(hidden)]
     #[must_use]
-    pub fn only_for(mut self, queue: RoleName) -> Self {
+    pub(crate) fn only_for(mut self, queue: RoleName) -> Self {
         self.only_for = Some(queue);
         self
     }

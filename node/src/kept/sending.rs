@@ -143,8 +143,7 @@ macro_rules! draft_setters {
         }
 
         /// For the command and the gateway: sets all options but the time to live.
-        #[doc(hidden)]
-        pub fn options(mut self, options: KeepOptions) -> Self {
+        pub(crate) fn options(mut self, options: KeepOptions) -> Self {
             let time_to_live = self.draft.options.time_to_live;
             self.draft.options = KeepOptions {
                 time_to_live,
@@ -184,8 +183,7 @@ impl KeptMulticast<'_> {
     ///
     /// # Errors
     /// The payload or the headers are too large.
-    #[doc(hidden)]
-    pub fn check(&self) -> Result<(), KeptError> {
+    pub(crate) fn check(&self) -> Result<(), KeptError> {
         self.draft.checked_headers().map(drop)
     }
 }
@@ -294,8 +292,7 @@ impl KeptSubmit {
     }
 
     /// For the command and the gateway, whose timeout ends only their wait if they wait for the result.
-    #[doc(hidden)]
-    pub fn done_within(mut self, timeout: Option<Duration>) -> Self {
+    pub(crate) fn done_within(mut self, timeout: Option<Duration>) -> Self {
         self.draft.done_within = timeout;
         self
     }

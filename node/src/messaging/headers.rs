@@ -110,8 +110,8 @@ macro_rules! header_setters {
         }
 
         /// Sets the headers that name the encoding of a typed message.
-        #[doc(hidden)]
-        pub fn encoded_as(mut self, headers: &$crate::Headers) -> Self {
+        #[allow(dead_code, reason = "some builders have no typed form")]
+        pub(crate) fn encoded_as(mut self, headers: &$crate::Headers) -> Self {
             self.$($field).+.set_encoding(headers);
             self
         }

@@ -54,8 +54,7 @@ impl Node {
     }
 
     /// For the daemon: a process that is attached to this node has ended.
-    #[doc(hidden)]
-    pub fn declare_ended(&self, process: NodeId) {
+    pub(crate) fn declare_ended(&self, process: NodeId) {
         // A closed node has no processes.
         let _ = self
             .shared()

@@ -321,8 +321,7 @@ impl NodeBuilder {
 
     /// Looks up each `HOST:PORT` with this function instead of the system's resolver: for tests.
     #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    pub fn resolver(
+    pub(crate) fn resolver(
         mut self,
         look_up: impl Fn(&str) -> Option<std::net::SocketAddr> + Send + Sync + 'static,
     ) -> Self {

@@ -97,16 +97,14 @@ impl Node {
     }
 
     /// Why the node does not use what its secret, certificate or credential files hold, if it does not. It would not start with them.
-    #[doc(hidden)]
     #[must_use]
-    pub fn trust_refusal(&self) -> Option<String> {
+    pub(crate) fn trust_refusal(&self) -> Option<String> {
         let refusal = self.shared().trust.refusal.lock();
         refusal.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Tells the mesh when the first of these certificates expires, with which this node serves HTTPS. Each is in DER.
-    #[doc(hidden)]
-    pub fn set_https_chain<'a>(&self, chain: impl IntoIterator<Item = &'a [u8]>) {
+    pub(crate) fn set_https_chain<'a>(&self, chain: impl IntoIterator<Item = &'a [u8]>) {
         let expiries = chain.into_iter().filter_map(|der| expiry_of(&der.into()));
         let unix_s = expiries.min();
         // A closed node tells nothing.
@@ -114,9 +112,8 @@ impl Node {
     }
 
     /// The node's certificate and CAs, with which a daemon admits processes.
-    #[doc(hidden)]
     #[must_use]
-    pub fn trust(&self) -> Trust {
+    pub(crate) fn trust(&self) -> Trust {
         self.shared().trust.trust.clone()
     }
 }

@@ -49,8 +49,7 @@ impl Node {
     }
 
     /// The same on behalf of another node in this process, and within its rights.
-    #[doc(hidden)]
-    pub fn visitor_token_for(
+    pub(crate) fn visitor_token_for(
         &self,
         asker: &Node,
         names: impl IntoIterator<Item: AsRef<str>>,

@@ -4,9 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use rolecast::internal::{DeferredAck, InboxExt as _, NodeExt as _, Relayed};
 use rolecast::{
-    ClosedReason, DeferredAck, InboxItem, Limits, LinkState, MemberInfo, MeshEvent, MeshSecret,
-    NotSent, RegisterError, Relayed, SendError, Unknown, WaitError,
+    ClosedReason, InboxItem, Limits, LinkState, MemberInfo, MeshEvent, MeshSecret, NotSent,
+    RegisterError, SendError, Unknown, WaitError,
 };
 use rolecast_test_support::{PATIENCE, tool, within};
 

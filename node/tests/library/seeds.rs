@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 use std::sync::{Arc, Mutex};
 
+use rolecast::internal::NodeBuilderExt as _;
 use rolecast::{MeshSecret, Node};
 use rolecast_test_support::within;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::{join_all, try_join_all};
+use rolecast::internal::JobExt as _;
 use rolecast::{Job, Node, Worker};
 use rolecast_test_support::within;
 use tokio::time::{interval, sleep};

@@ -37,6 +37,7 @@ impl Stream for Plain {}
     pub async fn wait() {}
     /// It may not be cancelled safely.
     pub async fn go() {}
+    fn relay(self: Self) -> impl Future<Output = ()>;
 ";
     let futures = source.lines().filter_map(future_type).collect();
     let expected = [
@@ -44,6 +45,7 @@ impl Stream for Plain {}
         ("Sending", false),
         ("wait", true),
         ("go", false),
+        ("relay", false),
     ];
     assert_eq!(awaited(source, &futures), expected);
 }
@@ -61,6 +63,11 @@ fn awaited<'a>(source: &'a str, futures: &BTreeSet<&str>) -> Vec<(&'a str, bool)
             says |= line.starts_with("/// Cancel safe") || line.starts_with("/// Dropped before");
         } else {
             let function = line.strip_prefix("pub async fn ").map(first_name);
+            // The traits in `internal.rs` spell their futures out.
+            let exported = line
+                .strip_prefix("fn ")
+                .filter(|rest| rest.contains("(self: ") && rest.contains("-> impl Future"));
+            let function = function.or(exported.map(first_name));
             let future = line.strip_prefix("pub struct ").map(first_name);
             let name = function.or(future.filter(|name| futures.contains(name)));
             items.extend(name.map(|name| (name, says)));

@@ -33,6 +33,7 @@ const LIBRARY: Layers = &[
     &[&["jobs"]],
     &[&["kept"]],
     &[&["typed"], &["start"]],
+    &[&["internal"]],
 ];
 
 /// The same for `membership/src`.
@@ -138,6 +139,27 @@ fn layers_use_the_core_only_through_its_public_api_and_its_wall() {
     assert!(through_the_wall > 10, "only {through_the_wall} were seen");
 }
 
+/// `lib.rs` hides the module `internal`, and the paths at which releases have exported its types.
+#[test]
+fn the_library_hides_nothing_but_its_internal_module() {
+    const HIDDEN: &str = "doc(hidden)";
+    for source in sources("node/src", &[]) {
+        let hides = source.code.iter().any(|line| line.contains(HIDDEN));
+        let file = source.file.display();
+        assert!(!hides, "{file} hides an item: export it from `internal.rs`");
+    }
+    let lib = std::fs::read_to_string(root().join("node/src/lib.rs")).expect("it is text");
+    let lib = code_of(&lib);
+    let hidden = lib.windows(2).filter(|pair| pair[0].contains(HIDDEN));
+    let released = "pub use internal::{Admission, AttemptOutcome, Availability, DeferredAck, \
+        ForeignAttempt, JobOptions, KeepOptions, LockWait, Relayed, RelayedCall, SkipReport, \
+        Spelling, check_directory,};";
+    assert_eq!(
+        Vec::from_iter(hidden.map(|pair| pair[1].as_str())),
+        ["pub mod internal;", released]
+    );
+}
+
 /// Checks the modules in a crate's folder, except `without`.
 fn check(folder: &str, without: &[&str], layers: Layers) {
     let lib = std::fs::read_to_string(root().join(folder).join("lib.rs")).expect("it is text");
@@ -180,7 +202,12 @@ fn modules_in(path: &str, lib: &str) -> Vec<String> {
     let list = path
         .strip_prefix('{')
         .and_then(|list| list.split('}').next());
-    let names: Vec<&str> = list.unwrap_or(first).split(", ").collect();
+    let names: Vec<&str> = list
+        .unwrap_or(first)
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+        .collect();
     let exports = lib.split("pub use ").skip(1);
     let exports = exports.map(|export| export.trim_start_matches("crate::"));
     let exports = exports.filter(|export| {
@@ -238,17 +265,31 @@ fn sources(folder: &str, without: &[&str]) -> Vec<Source> {
     sources
 }
 
+/// The lines of a file without comments and test modules. An import of several lines becomes one line.
 fn code_of(text: &str) -> Vec<String> {
-    let mut code = Vec::new();
+    let mut code: Vec<String> = Vec::new();
     let mut previous = "";
     let mut in_tests = false;
     for line in text.lines() {
         in_tests |= previous == "#[cfg(test)]" && line.contains("mod ") && line.ends_with('{');
         if !in_tests && !line.trim_start().starts_with("//") {
-            code.push(line.to_owned());
+            match code.last_mut().filter(|last| is_open_import(last)) {
+                Some(import) => {
+                    if import.ends_with(',') && line.trim() != "};" {
+                        import.push(' ');
+                    }
+                    import.push_str(line.trim());
+                }
+                None => code.push(line.to_owned()),
+            }
         }
         in_tests &= line != "}";
         previous = line;
     }
     code
+}
+
+fn is_open_import(line: &str) -> bool {
+    let line = line.trim_start().trim_start_matches("pub ");
+    line.starts_with("use ") && !line.contains(';')
 }

@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
-use rolecast::{
-    Headers, JobOptions, Node, RoleName, SCHEDULE_BYTES_MAX, ScheduleUpdate, SetSchedule,
-};
+use rolecast::internal::JobOptions;
+use rolecast::{Headers, Node, RoleName, SCHEDULE_BYTES_MAX, ScheduleUpdate, SetSchedule};
 use rolecast_gateway::describe;
 use rolecast_usage::units::parse_back_off;
 use serde_json::json;

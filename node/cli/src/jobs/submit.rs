@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use clap::Args;
+use rolecast::internal::{JobOptions, KeepOptions, KeptSubmitExt as _, Spelling};
 use rolecast::{
-    Bytes, ElectorInfo, ElectorState, JobError, JobOptions, JobPhase, JobResult, KeepOptions,
-    KeyedJob, Limits, Node, Spelling, Submit,
+    Bytes, ElectorInfo, ElectorState, JobError, JobPhase, JobResult, KeyedJob, Limits, Node, Submit,
 };
 use rolecast_gateway::describe::add_payload;
 use rolecast_usage::units::parse_back_off;

@@ -5,6 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use rolecast::internal::JobExt as _;
 use rolecast::{Headers, Job, KeptJob, Node, NodeId, ReplyError, RoleName, Worker};
 use rolecast_gateway::describe;
 use rolecast_host::guardian::{Input, Leftovers};

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
-use rolecast::{
-    Bytes, Headers, KEPT_BYTES_MAX, KeepOptions, KeptError, KeptReceipt, Node, RoleName, Spelling,
-};
+use rolecast::internal::{KeepOptions, KeptMulticastExt as _, Spelling};
+use rolecast::{Bytes, Headers, KEPT_BYTES_MAX, KeptError, KeptReceipt, Node, RoleName};
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use rolecast::internal::KeptSubmitExt as _;
 use rolecast::{JobResult, JobStatus, KeptError, KeptSubmit, KeptTicket};
 use rolecast_gateway::describe::{add_job_status, add_payload};
 use serde_json::json;

@@ -4,6 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use rolecast::internal::NodeBuilderExt as _;
 use rolecast::{Limits, Node, NodeBuilder, Profile, StartError};
 use rolecast_host::{Mesh, find_socket};
 use serde::Deserialize;

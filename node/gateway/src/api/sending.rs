@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use hyper::{HeaderMap, StatusCode};
+use rolecast::internal::NodeExt as _;
 use rolecast::{
     Channel, Headers, MessageId, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown,
 };

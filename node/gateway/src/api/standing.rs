@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use rolecast::internal::NodeExt as _;
 use rolecast::{
     ElectorInfo, ElectorState, LinkState, MemberInfo, MeshEvent, MeshEvents, NodeId, RoleName,
 };

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use hyper::StatusCode;
+use rolecast::internal::NodeExt as _;
 use rolecast::{CredentialId, ElectorState, Node, Revocation, RoleName};
 use tokio::time::Instant;
 

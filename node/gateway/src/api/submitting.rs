@@ -11,9 +11,8 @@ use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::Response;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
-use rolecast::{
-    Headers, JobOptions, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Spelling, Submit,
-};
+use rolecast::internal::{JobOptions, Spelling};
+use rolecast::{Headers, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Submit};
 use rolecast_usage::units::parse_back_off;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::SemaphorePermit;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
+use rolecast::internal::NodeExt as _;
 use rolecast::{Right, VisitorToken};
 use rolecast_usage::units::parse_rate;
 use schemars::JsonSchema;

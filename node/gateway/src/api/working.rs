@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hyper::{HeaderMap, StatusCode};
 use rolecast::Job;
+use rolecast::internal::JobExt as _;
 use serde::Serialize;
 
 use super::kept::ConsumerTake;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rolecast::internal::{JobExt as _, WorkerExt as _};
 use rolecast::{Job, Worker};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};

@@ -3,7 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use rolecast::{AttemptOutcome, Job, ReplyError};
+use rolecast::internal::{AttemptOutcome, JobExt as _};
+use rolecast::{Job, ReplyError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::Node;
+use rolecast::internal::NodeExt as _;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};

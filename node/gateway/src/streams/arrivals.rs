@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use rolecast::{DeferredAck, InboxItem, LargeMessage, Message, RoleName};
+use rolecast::internal::{DeferredAck, LargeMessageExt as _, MessageExt as _};
+use rolecast::{InboxItem, LargeMessage, Message, RoleName};
 
 use crate::daemon::tenant::Tenant;
 use crate::describe::events::{LargeContent, NoticeKind};

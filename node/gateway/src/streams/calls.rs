@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
-use rolecast::{Availability, Inbox, RelayedCall};
+use rolecast::Inbox;
+use rolecast::internal::{Availability, InboxExt as _, RelayedCall};
 
 use crate::frames::exchange::Exchange;
 use crate::http::ids::next_id;

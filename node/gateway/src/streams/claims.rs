@@ -13,7 +13,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all, try_join};
 use hyper::StatusCode;
-use rolecast::{LockGuard, LockWait, LostReason, Node, RegisterError, Relayed, RoleName};
+use rolecast::internal::{LockExt as _, LockWait, NodeExt as _, Relayed};
+use rolecast::{LockGuard, LostReason, Node, RegisterError, RoleName};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 

@@ -10,7 +10,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast::{Filter, Headers, RoleName, SkipReport};
+use rolecast::internal::SkipReport;
+use rolecast::{Filter, Headers, RoleName};
 
 use crate::describe;
 use crate::describe::events::{Notice, NoticeKind};

@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use hyper::StatusCode;
-use rolecast::{Inbox, Node, RegisterError, Relayed, RoleName};
+use rolecast::internal::{InboxExt as _, NodeExt as _, Relayed};
+use rolecast::{Inbox, Node, RegisterError, RoleName};
 use tokio::time::timeout;
 
 use crate::describe::events::NoticeKind;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use rolecast::{Headers, RelayedCall};
+use rolecast::Headers;
+use rolecast::internal::RelayedCall;
 use tokio::time::Instant;
 
 use crate::http::problem::Problem;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use rolecast::MeshEvent;
+use rolecast::internal::NodeExt as _;
 use rolecast_transport::attach::ToProcess;
 
 use super::{Event, Supervisor};

@@ -384,9 +384,8 @@ impl MessageId {
     }
 
     /// For a gateway: the id of the multicast that would follow this one in its flow.
-    #[doc(hidden)]
     #[must_use]
-    pub fn successor(mut self) -> Option<Self> {
+    pub(crate) fn successor(mut self) -> Option<Self> {
         let Number::All { seq, .. } = &mut self.number else {
             return None;
         };

@@ -18,7 +18,6 @@ use crate::node::driver::command::Command;
 use crate::node::shared::{Shared, ShutdownGuard};
 
 /// A call on its way to a program. If it is dropped, its sender hears that it may have arrived.
-#[doc(hidden)]
 pub struct RelayedCall {
     message: Message,
     /// Where it has waited, unless it was for this inbox alone.
@@ -39,7 +38,6 @@ struct Unconfirmed {
 }
 
 /// Whether a subscription takes calls.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Availability {
     /// It does.
@@ -60,8 +58,7 @@ impl Availability {
 
 impl Inbox {
     /// The next call for this subscription. Requests whose senders have stopped waiting are left out.
-    #[doc(hidden)]
-    pub fn poll_call(&mut self, cx: &Context<'_>) -> Poll<RelayedCall> {
+    pub(crate) fn poll_call(&mut self, cx: &Context<'_>) -> Poll<RelayedCall> {
         while let Some(arrival) = self.take_call(cx) {
             let Some(mut call) = self.relay(arrival) else {
                 continue;
@@ -76,8 +73,7 @@ impl Inbox {
     }
 
     /// Says whether this subscription takes calls. It starts out ready.
-    #[doc(hidden)]
-    pub fn set_availability(&self, availability: Availability) {
+    pub(crate) fn set_availability(&self, availability: Availability) {
         // A closed node gets no calls.
         let _ = self.shared.submit(Command::SetAvailability {
             inbox: self.id,

@@ -22,7 +22,6 @@ use crate::node::layer::Access;
 use crate::node::shared::{Shared, ShutdownGuard};
 
 /// Acknowledges multicasts when it is dropped.
-#[doc(hidden)]
 pub struct DeferredAck {
     shared: Arc<Shared>,
     ticket: Option<Ticket>,
@@ -30,7 +29,6 @@ pub struct DeferredAck {
 }
 
 /// Can tell the sender of a multicast that it was skipped, until it is acknowledged.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct SkipReport {
     source: Arc<Source>,
@@ -38,7 +36,6 @@ pub struct SkipReport {
 }
 
 /// What a relay subscribes to.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relayed {
     /// The multicasts and ordered messages, whose senders wait for the relay.
@@ -55,8 +52,11 @@ impl Node {
     /// Subscribes on behalf of other programs. The inbox [defers](Inbox::defer_acks) its acknowledgements.
     ///
     /// Cancel safe.
-    #[doc(hidden)]
-    pub async fn relay(&self, role: &RoleName, relayed: Relayed) -> Result<Inbox, RegisterError> {
+    pub(crate) async fn relay(
+        &self,
+        role: &RoleName,
+        relayed: Relayed,
+    ) -> Result<Inbox, RegisterError> {
         let buffer_bytes = UNAWAITED_BYTES_MAX;
         let register = Register::of(self, Ok(role.clone()));
         let register = match relayed {
@@ -79,21 +79,18 @@ const UNAWAITED_BYTES_MAX: usize = 16 << 20;
 
 impl Inbox {
     /// The next item. Unlike [`Inbox::next`], it never yields while there is one.
-    #[doc(hidden)]
-    pub fn poll_relayed(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
+    pub(crate) fn poll_relayed(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
         self.poll_item(cx)
     }
 
     /// From here on, taking a multicast does not acknowledge it. Call [`Inbox::take_ack`] after each item.
-    #[doc(hidden)]
-    pub fn defer_acks(&mut self) {
+    pub(crate) fn defer_acks(&mut self) {
         self.defers_acks = true;
         self.reader.exempt();
     }
 
     /// The acknowledgement of the last item and of those before it, if one is due.
-    #[doc(hidden)]
-    pub fn take_ack(&mut self) -> Option<DeferredAck> {
+    pub(crate) fn take_ack(&mut self) -> Option<DeferredAck> {
         self.deferred.take()
     }
 
@@ -110,9 +107,8 @@ impl Inbox {
 
 impl Message {
     /// `None` unless the message has a receipt that could tell of a skip.
-    #[doc(hidden)]
     #[must_use]
-    pub fn skip_report(&self) -> Option<SkipReport> {
+    pub(crate) fn skip_report(&self) -> Option<SkipReport> {
         self.source.flow()?;
         Some(SkipReport {
             source: Arc::clone(&self.source),
@@ -123,9 +119,8 @@ impl Message {
 
 impl LargeMessage {
     /// Can tell the sender of a skip until the whole payload is acknowledged.
-    #[doc(hidden)]
     #[must_use]
-    pub fn skip_report(&self) -> SkipReport {
+    pub(crate) fn skip_report(&self) -> SkipReport {
         let addressing = Addressing::ToAll(self.payload_flow);
         let source = &self.source;
         let mut source = Source::new(source.shared(), source.origin(), addressing, source.role());
@@ -139,8 +134,7 @@ impl LargeMessage {
     /// As [`LargeMessage::into_bytes`], but defers the acknowledgement of a payload whose length is known.
     ///
     /// Dropped before it resolved, what had come is lost, and the message counts as taken.
-    #[doc(hidden)]
-    pub async fn into_unacknowledged(
+    pub(crate) async fn into_unacknowledged(
         mut self,
     ) -> Result<(Bytes, Option<DeferredAck>), PayloadError> {
         let mut payload = Vec::new();

@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::header::{HeaderMap, HeaderValue};
-use rolecast::{Admission, Filter, Kept, KeptError, KeptStart, RoleName, Subscribe};
+use rolecast::internal::{Admission, SubscribeExt as _};
+use rolecast::{Filter, Kept, KeptError, KeptStart, RoleName, Subscribe};
 use rolecast_usage::units::{parse_back_off, parse_since};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,6 +1,7 @@
 //! The resources below `/v1/kept`, with which people read and tidy the store.
 
 use hyper::StatusCode;
+use rolecast::internal::NodeExt as _;
 use rolecast::{Kept, Purge, SendAgain};
 use rolecast_usage::units::parse_bytes;
 use tokio::sync::SemaphorePermit;

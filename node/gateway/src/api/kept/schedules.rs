@@ -5,9 +5,8 @@
 use std::num::NonZeroUsize;
 
 use hyper::StatusCode;
-use rolecast::{
-    JobOptions, Right, RoleName, SCHEDULE_BYTES_MAX, Schedule, ScheduleInfo, SetSchedule,
-};
+use rolecast::internal::{JobOptions, NodeExt as _, ScheduleExt as _, SetScheduleExt as _};
+use rolecast::{Right, RoleName, SCHEDULE_BYTES_MAX, Schedule, ScheduleInfo, SetSchedule};
 use rolecast_usage::units::parse_back_off;
 
 use super::PATIENCE;

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use rolecast::internal::{KeepOptions, KeptMulticastExt as _, KeptSubmitExt as _, Spelling};
 use rolecast::{
-    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeepOptions, KeptChannel,
-    KeptError, KeptMulticast, KeptTicket, RoleName, Spelling,
+    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeptChannel, KeptError,
+    KeptMulticast, KeptTicket, RoleName,
 };
 use tokio::time::{Instant, timeout};
 

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use rolecast::DeferredAck;
+use rolecast::internal::DeferredAck;
 use tokio::sync::oneshot;
 
 use super::Backlog;

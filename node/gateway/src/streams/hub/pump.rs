@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use rolecast::{InboxItem, LargeMessage, RelayedCall};
+use rolecast::internal::{InboxExt as _, RelayedCall};
+use rolecast::{InboxItem, LargeMessage};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 

@@ -1,0 +1,208 @@
+//! What Rolecast's own gateway, host daemon and command need beyond the public API.
+//!
+//! **Nothing here is stable.** Any release may change it, so those crates depend on exactly their own version of the library.
+//!
+//! They need more than other programs because they act for *other processes*.
+//! For example, the gateway may acknowledge a message only when its HTTP client has it, and has to put back a job that its client never received.
+//!
+//! Each trait exports crate-private methods of one public type. The methods are defined, and described in full, beside the state that they use.
+//! To add one, make it `pub(crate)` and list it here. A test in `tests/tests/house` allows no hidden item anywhere else in this crate.
+
+use std::fmt::Display;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+pub use rolecast_queue::Outcome as AttemptOutcome;
+use rolecast_transport::Trust;
+
+pub use crate::electors::lock::LockWait;
+pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelling};
+pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
+pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
+pub use crate::node::state_dir::check_directory;
+use crate::{
+    Bytes, Inbox, InboxItem, Job, KeptError, KeptInfo, KeptMulticast, KeptSubmit, LargeMessage,
+    Lock, LockGuard, MemberInfo, Message, MessageId, Node, NodeBuilder, NodeId, PayloadError,
+    QueueInfo, RegisterError, ReplyError, RoleName, Schedule, ScheduleInfo, SetSchedule,
+    StartError, Subscribe, VisitorToken, VisitorTokenError, Worker,
+};
+
+/// Declares extension traits, and implements each method by calling the type's own method of the same name.
+macro_rules! export {
+    ($(trait $name:ident for $target:ty {$(
+        $(#[$attribute:meta])*
+        fn $method:ident $(<$lifetime:lifetime>)? (self: $receiver:ty $(, $argument:ident: $kind:ty)*) $(-> $output:ty)?;
+    )*})*) => {$(
+        #[doc = concat!("The internal methods of `", stringify!($target), "`.")]
+        pub trait $name {$(
+            $(#[$attribute])*
+            fn $method $(<$lifetime>)? (self: $receiver $(, $argument: $kind)*) $(-> $output)?;
+        )*}
+
+        impl $name for $target {$(
+            $(#[$attribute])*
+            #[inline]
+            fn $method $(<$lifetime>)? (self: $receiver $(, $argument: $kind)*) $(-> $output)? {
+                Self::$method(self $(, $argument)*)
+            }
+        )*}
+    )*};
+}
+
+// The node: its start, its health, and lists that are too long to copy whole.
+export! {
+    trait NodeBuilderExt for NodeBuilder {
+        /// Finds the errors that a start would meet, without changing anything.
+        fn check(self: Self) -> Pin<Box<dyn Future<Output = Result<(), StartError>>>>;
+        /// Replaces the system's DNS resolver, for tests.
+        #[cfg(feature = "simulation")]
+        fn resolver(self: Self, look_up: impl Fn(&str) -> Option<std::net::SocketAddr> + Send + Sync + 'static) -> Self;
+    }
+
+    trait NodeExt for Node {
+        /// Subscribes on behalf of other programs, with deferred acknowledgements.
+        /// Cancel safe.
+        fn relay(self: &Self, role: &RoleName, relayed: Relayed) -> impl Future<Output = Result<Inbox, RegisterError>> + Send;
+        /// Finds a kept attempt that a client began through another node.
+        /// Cancel safe.
+        fn foreign_attempt(self: &Self, id: u64, has_result: bool) -> impl Future<Output = Result<Option<ForeignAttempt>, KeptError>> + Send;
+        /// Reports that a process that was attached to this node has ended.
+        fn declare_ended(self: &Self, process: NodeId);
+
+        /// Lists the members, with only the roles that `is_listed` accepts.
+        /// Cancel safe.
+        fn members_with(self: &Self, is_listed: impl Fn(NodeId, &RoleName) -> bool + Send + 'static) -> impl Future<Output = Vec<MemberInfo>> + Send;
+        /// One page of [`Node::queues`], and the name after which the next page starts.
+        /// Cancel safe.
+        fn queues_after(self: &Self, after: &str, limit: usize) -> impl Future<Output = (Vec<QueueInfo>, Option<String>)> + Send;
+        /// One page of [`Node::kept_roles`].
+        /// Cancel safe.
+        fn kept_roles_after(self: &Self, after: Option<RoleName>, limit: usize) -> impl Future<Output = Result<Vec<KeptInfo>, KeptError>> + Send;
+        /// One page of [`Node::schedules`], and whether more follow.
+        /// Cancel safe.
+        fn schedule_page(self: &Self, after: &str, count_max: usize) -> impl Future<Output = Result<(Vec<ScheduleInfo>, bool), KeptError>> + Send;
+
+        /// Whether it is a fault if this node has no peers.
+        fn expects_peers(self: &Self) -> bool;
+        /// Measures how far an elector's wall clock is ahead of this node's.
+        /// Cancel safe.
+        fn elector_clock_ahead_ms(self: &Self, seat: u8) -> impl Future<Output = Option<i64>> + Send;
+
+        /// The node's certificate and CAs, for admitting processes and visitors.
+        fn trust(self: &Self) -> Trust;
+        /// Why the node has refused to reload its secret, certificate or credential files, if it has.
+        fn trust_refusal(self: &Self) -> Option<String>;
+        /// Publishes when the node's HTTPS certificates expire.
+        fn set_https_chain<'a>(self: &Self, chain: impl IntoIterator<Item = &'a [u8]>);
+        /// Issues a visitor token within the rights of `asker`, another node in this process.
+        fn visitor_token_for(
+            self: &Self,
+            asker: &Node,
+            names: impl IntoIterator<Item: AsRef<str>>,
+            send: impl IntoIterator<Item: AsRef<str>>,
+            interval: Duration,
+            valid_for: Duration
+        ) -> Result<VisitorToken, VisitorTokenError>;
+    }
+}
+
+// Receiving messages and holding locks for another process.
+export! {
+    trait InboxExt for Inbox {
+        /// Polls for the next item, without yielding to the runtime while there is one.
+        fn poll_relayed(self: &mut Self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>>;
+        /// Polls for the next call, which can be put back until the program has begun it.
+        fn poll_call(self: &mut Self, cx: &Context<'_>) -> Poll<RelayedCall>;
+        /// Sets whether this subscription takes calls.
+        fn set_availability(self: &Self, availability: Availability);
+        /// Stops acknowledging multicasts as they are taken. Call `take_ack` after each item.
+        fn defer_acks(self: &mut Self);
+        /// Takes the acknowledgement for all items so far, if one is due.
+        fn take_ack(self: &mut Self) -> Option<DeferredAck>;
+    }
+
+    trait MessageExt for Message {
+        /// A handle for telling the sender that the program has skipped this multicast.
+        fn skip_report(self: &Self) -> Option<SkipReport>;
+    }
+
+    trait MessageIdExt for MessageId {
+        /// The id of the next multicast in the same flow.
+        fn successor(self: Self) -> Option<MessageId>;
+    }
+
+    trait LargeMessageExt for LargeMessage {
+        /// A handle for telling the sender that the program has skipped this payload.
+        fn skip_report(self: &Self) -> SkipReport;
+        /// Reads the whole payload, and defers the last acknowledgement.
+        /// Dropped before it resolved, the payload is lost, and the message counts as taken.
+        fn into_unacknowledged(self: Self) -> impl Future<Output = Result<(Bytes, Option<DeferredAck>), PayloadError>> + Send;
+    }
+
+    trait LockExt for Lock {
+        /// Takes the lock, and calls `tell` with each reason for waiting. A shutdown lets the lease expire instead of releasing it.
+        /// Cancel safe.
+        fn relay(self: Self, tell: impl Fn(LockWait) + Send + Sync) -> impl Future<Output = Result<LockGuard, RegisterError>> + Send;
+    }
+}
+
+// Running jobs in another process.
+export! {
+    trait WorkerExt for Worker {
+        /// Sets how long the program may keep running a job after this node has gone.
+        fn set_margin(self: &Self, margin: Duration);
+    }
+
+    trait JobExt for Job {
+        /// Fails the attempt because the program has died.
+        /// Dropped before it resolved, the outcome may or may not have been sent.
+        fn crashed(self: Self, reason: impl Display + Send) -> impl Future<Output = Result<(), ReplyError>> + Send;
+        /// Requeues a job that the program never received. This counts as no attempt.
+        fn put_back(self: Self);
+        /// Requeues a job whose program was stopped, unless the job may be begun only once.
+        fn interrupt(self: Self);
+        /// Returns the id by which any node can find this attempt, if it has a lease.
+        fn share_attempt(self: &Self, time_limit: Option<Duration>) -> Option<u64>;
+        /// Whether the keepers have ended the attempt, or another node has taken it over.
+        fn is_disowned(self: &Self) -> bool;
+        /// How long the program has to stop after a cancellation, if later jobs wait for this one.
+        fn last_lease(self: &Self) -> Option<Duration>;
+        /// How long the program may rely on a heartbeat from this node, if the job has a lease.
+        fn lease_valid_for(self: &Self) -> Option<Duration>;
+    }
+
+    trait SubscribeExt for Subscribe {
+        /// Validates the consumer's settings, for a caller that runs the worker and its check-ins itself.
+        fn into_admission(self: Self) -> Result<Admission, KeptError>;
+    }
+}
+
+// Storing messages, jobs and schedules whose options come from flags or query parameters.
+export! {
+    trait KeptMulticastExt for KeptMulticast<'_> {
+        /// Sets all options except the time to live.
+        fn options(self: Self, options: KeepOptions) -> Self;
+        /// Checks the payload and the headers, without sending anything.
+        fn check(self: &Self) -> Result<(), KeptError>;
+    }
+
+    trait KeptSubmitExt for KeptSubmit {
+        /// Sets all options except the time to live.
+        fn options(self: Self, options: KeepOptions) -> Self;
+        /// Sets how long the job may take once it is due, apart from the timeout for storing it.
+        fn done_within(self: Self, timeout: Option<Duration>) -> Self;
+    }
+
+    trait SetScheduleExt for SetSchedule {
+        /// Refuses to replace a schedule that belongs to any other queue.
+        fn only_for(self: Self, queue: RoleName) -> Self;
+        /// Validates the schedule, without asking the keepers.
+        fn check(self: &Self) -> Result<(), KeptError>;
+    }
+
+    trait ScheduleExt for Schedule {
+        /// Makes changes fail if the schedule belongs to any other queue.
+        fn only_for(self: Self, queue: RoleName) -> Self;
+    }
+}
