@@ -25,7 +25,7 @@ const ENGINE: Layers = &[
     &[&["engine"]],
 ];
 
-/// The same for `node/src`.
+/// The layers of `node/src`.
 const LIBRARY: Layers = &[
     &[&["error"], &["runtime"]],
     &[&["node", "messaging"]],
@@ -36,7 +36,23 @@ const LIBRARY: Layers = &[
     &[&["internal"]],
 ];
 
-/// The same for `membership/src`.
+/// The pure crates that belong to a layer of the library. The layers below it may not use them.
+const CRATES_OF_LAYERS: [(&str, &str); 3] = [
+    ("rolecast_quorum", "electors"),
+    ("rolecast_queue", "jobs"),
+    ("rolecast_kept", "kept"),
+];
+
+/// The types of those crates that the core may name, because it only carries them.
+const CARRIED_BY_THE_CORE: [&str; 3] = [
+    // An inbox holds ordered messages in the electors' encoding.
+    "rolecast_quorum::Ordered",
+    "rolecast_quorum::Messages",
+    // A simulated process holds the disk of its store.
+    "rolecast_kept::simulated::SimDisk",
+];
+
+/// The layers of `membership/src`.
 const MEMBERSHIP: Layers = &[
     &[&["canary"], &["id"], &["invariant"], &["random"], &["time"]],
     &[&["budget"], &["record"], &["simulation"]],
@@ -45,7 +61,7 @@ const MEMBERSHIP: Layers = &[
     &[&["membership"]],
 ];
 
-/// The same for `node/gateway/src`.
+/// The layers of `node/gateway/src`.
 const GATEWAY: Layers = &[
     &[&["describe"]],
     &[&["http"], &["history"]],
@@ -56,7 +72,7 @@ const GATEWAY: Layers = &[
     &[&["server"]],
 ];
 
-/// The same for `node/cli/src`.
+/// The layers of `node/cli/src`.
 const COMMAND: Layers = &[
     &[&["terminal"]],
     &[&["settings"], &["children"]],
@@ -83,6 +99,36 @@ fn parts_of_the_engine_use_only_those_below() {
 #[test]
 fn layers_of_the_library_use_only_those_below() {
     check("node/src", &[], LIBRARY);
+}
+
+#[test]
+fn layers_of_the_library_use_no_crate_of_a_layer_above() {
+    let lib = std::fs::read_to_string(root().join("node/src/lib.rs")).expect("it is text");
+    for source in sources("node/src", &[]) {
+        let found = crate_above(&source, &lib);
+        assert_eq!(found, None, "in {}", source.file.display());
+    }
+}
+
+#[test]
+fn a_crate_of_a_layer_above_is_noticed() {
+    let lib = "pub use rolecast_kept::{ScheduleSkips};";
+    for (module, code, is_allowed) in [
+        ("jobs", "use rolecast_kept::ConsumerId;", false),
+        ("jobs", "use crate::{\n    Inbox, ScheduleSkips,\n};", false),
+        ("jobs", "use rolecast_kept::simulated::SimDisk;", false),
+        ("node", "let id = rolecast_queue::WorkerId::ANY;", false),
+        ("node", "use rolecast_quorum::Ordered;", true),
+        ("jobs", "counter!(\"rolecast_kept_total\");", true),
+        ("kept", "use rolecast_kept::ConsumerId;", true),
+    ] {
+        let source = Source {
+            file: PathBuf::new(),
+            module: module.to_owned(),
+            code: code_of(code),
+        };
+        assert_eq!(crate_above(&source, lib).is_none(), is_allowed, "{code}");
+    }
 }
 
 #[test]
@@ -188,8 +234,36 @@ fn check(folder: &str, without: &[&str], layers: Layers) {
     assert!(imports > 80, "only {imports} imports were seen");
 }
 
-/// The top modules that a path names. Those of the crate's public names are looked up in its `lib.rs`.
+/// A crate of a higher layer that a file of the library uses, directly or through a re-export in `lib.rs`.
+fn crate_above(source: &Source, lib: &str) -> Option<&'static str> {
+    let layer_of = |module: &str| {
+        let mut layers = LIBRARY.iter();
+        layers.position(|parts| parts.iter().any(|part| part.contains(&module)))
+    };
+    let own_layer = layer_of(&source.module);
+    let is_core = own_layer == layer_of("node");
+    let is_in_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
+    let code = source.code.join(" ");
+    let paths = code.split(|c| !is_in_path(c));
+    let paths = paths.filter(|path| !(is_core && CARRIED_BY_THE_CORE.contains(path)));
+    let mut used = Vec::from_iter(paths.flat_map(|path| path.split("::")).map(str::to_owned));
+    used.extend(source.paths().flat_map(|path| origins_of(path, lib)));
+    let mut crates = CRATES_OF_LAYERS.into_iter();
+    let (name, _) = crates.find(|(name, owner)| {
+        layer_of(owner) > own_layer && used.iter().any(|word| word == name)
+    })?;
+    Some(name)
+}
+
+/// The crate's own top modules that a path names.
 fn modules_in(path: &str, lib: &str) -> Vec<String> {
+    let mut modules = origins_of(path, lib);
+    modules.retain(|name| !name.starts_with("rolecast_") && name != "bytes" && name != "self");
+    modules
+}
+
+/// The top modules and other crates that a path names. The crate's public names are looked up in its `lib.rs`.
+fn origins_of(path: &str, lib: &str) -> Vec<String> {
     let is_in_name = |c: char| c.is_alphanumeric() || c == '_';
     let first = path.split(|c| !is_in_name(c)).next().unwrap_or_default();
     // These two macros are at the root because they are exported.
@@ -217,9 +291,7 @@ fn modules_in(path: &str, lib: &str) -> Vec<String> {
             .any(|word| names.contains(&word))
     });
     let modules = exports.filter_map(|export| Some(export.split_once("::")?.0));
-    let own = modules
-        .filter(|module| !module.starts_with("rolecast_") && !["bytes", "self"].contains(module));
-    own.map(str::to_owned).collect()
+    modules.map(str::to_owned).collect()
 }
 
 /// A file without its comments and test modules.
