@@ -115,7 +115,7 @@ impl Keepers {
     }
 }
 
-/// The role of the keeper that stands for a seat, or that of all keepers.
+/// The role of one seat's keeper or, without a seat, the role that all keepers hold.
 fn keeper_role(seat: Option<u8>) -> RoleName {
     let name = match seat {
         Some(seat) => format!("{KEEPER_PREFIX}{seat}"),
@@ -133,7 +133,7 @@ fn ticket_id(role: &RoleName, position: u64) -> String {
     format!("{role}@{position}")
 }
 
-/// A message's id, given that of its sender.
+/// A message's id: the sender's id for it, or its ticket's id if that is empty.
 fn message_id(role: &RoleName, position: u64, own: &str) -> String {
     match own {
         "" => ticket_id(role, position),

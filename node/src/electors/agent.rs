@@ -28,7 +28,7 @@ use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode, watch};
 use crate::{Filter, Inbox};
 
-/// How long a closing node keeps its roles for the requests in hand, and then waits for the electors to confirm its releases.
+/// How long a closing node keeps its roles to answer open requests. It then waits as long again for the electors to confirm the releases.
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when it has no deadline.
 const IDLE: Duration = Duration::from_secs(3_600);
@@ -49,13 +49,13 @@ pub(crate) enum AgentCommand {
         /// Receives whether the electors grant the claim's lease, if that is a long one.
         long_lease_verdict: oneshot::Sender<bool>,
     },
-    /// Release a role, if its claim reports to these events.
+    /// Release a role, if `events` belongs to its current claim.
     Release {
         role: RoleName,
         events: Arc<LeaseEvents>,
         done: Option<oneshot::Sender<()>>,
     },
-    /// Report when the driver has been told to give up the roles of all claims that were released.
+    /// Reply once no granted role is still being registered. By then, the driver has been told to drop all released roles.
     Settle(oneshot::Sender<()>),
     /// The program dropped the inbox of a role that the node owned under this lease.
     Requeue(Arc<Lease>),
@@ -63,7 +63,7 @@ pub(crate) enum AgentCommand {
     Order(Order),
     /// A role is about to be registered.
     Begin(Beginning),
-    /// The role has another inbox. `attached` fires when that gets the role's messages.
+    /// Add an inbox to a role. `attached` fires once the inbox receives the role's messages.
     Attach {
         role: RoleName,
         feed: Feed,
@@ -134,7 +134,7 @@ impl Agent {
         }
     }
 
-    /// The next owners get the roles once the program has answered the requests that it took, or after [`RELEASED_WITHIN`].
+    /// Serves until the node stops. Then releases all roles, once the program has answered its open requests or after [`RELEASED_WITHIN`].
     async fn serve_and_stop(&mut self) -> Option<()> {
         let core = self.core.clone();
         // Taken in advance: a node that holds no role would close before this task sees it stop.
@@ -154,7 +154,7 @@ impl Agent {
             .await
     }
 
-    /// Returns `None` if no handle is left that could send a command.
+    /// Handles commands, replies and timeouts until `end` resolves. Returns `None` if all handles are gone.
     async fn serve_until(
         &mut self,
         electors: &mut watch::Receiver<u8>,
@@ -230,7 +230,7 @@ impl Agent {
         }
     }
 
-    /// Fails the sends, claims and registrations that a limit of the electors concerns.
+    /// Fails the sends, claims and registrations that exceed a limit of the electors.
     fn on_limit(&mut self, now: Time, requester: Requester, limit: Limit) {
         match (limit, requester) {
             (Limit::Clients, Requester::Claimant(lease)) => {
@@ -260,7 +260,7 @@ impl Agent {
 
     fn on_command(&mut self, now: Time, command: AgentCommand) {
         match command {
-            // Its caller sees that the node is closed.
+            // Dropping the reply channel tells the caller that the node is closed.
             AgentCommand::Claim { .. } if self.is_stopping => {}
             AgentCommand::Claim {
                 role,
@@ -394,7 +394,7 @@ pub(crate) async fn ask(
     let channel = core.channel(Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
     let is_renewal = matches!(request.query, rolecast_quorum::Query::Renew(_));
-    // A renewal overtakes queued data, so that a busy link costs no lease.
+    // A renewal overtakes queued data, so that a busy link does not make the lease expire.
     let request = channel.request(encode(&request)).urgent(is_renewal);
     let reply = request.timeout(within).await;
     decode(&reply.ok()?.payload)
@@ -417,7 +417,7 @@ pub(crate) enum ClaimKind {
     },
     /// Its owner holds no role, and the claim ends with its first lease.
     Lock {
-        /// As for a role.
+        /// The lock is not released when the node shuts down.
         outlasts_node: bool,
     },
 }
@@ -565,7 +565,7 @@ impl Claims {
         true
     }
 
-    /// Whether the claim of a role reports to these events.
+    /// Whether `events` belongs to the current claim of a role.
     fn reports_to(&self, role: &RoleName, events: &Arc<LeaseEvents>) -> bool {
         let claim = self.claims.get(role);
         claim.is_some_and(|claim| Arc::ptr_eq(&claim.events, events))
@@ -580,7 +580,7 @@ impl Claims {
         }
     }
 
-    /// Ends the claims with a length of lease, because the electors register no further client.
+    /// Ends all claims with this lease length, because the electors have no room for their claimant.
     fn refuse_unregistered(&mut self, now: Time, lease: LeaseLength) {
         if self.claimant(now, lease).is_registered() {
             return;

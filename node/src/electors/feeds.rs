@@ -1,4 +1,4 @@
-//! The inboxes that get messages with a position.
+//! Feeds totally ordered messages into the inboxes of the roles that this node holds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -19,17 +19,17 @@ use crate::{Filter, Headers, Inbox};
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// What becomes of a registration while the electors follow no further role.
+/// What happens to a registration when the electors are at their limit of roles.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AtLimit {
     Refuse,
-    /// It goes on, and its ordered messages are late. The owner of a unique role cannot be refused any more.
+    /// The registration succeeds, and its ordered messages arrive late. This is for roles that cannot be refused, such as a unique role that is already granted.
     Wait,
 }
 
 /// Registers a role, whose inbox gets every totally ordered message that is sent after this returns.
 ///
-/// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
+/// If no elector reports the first position in time, the role is registered anyway. The inbox catches up once an elector answers.
 pub(super) async fn register_role(
     core: &Core,
     role: RoleName,
@@ -62,7 +62,7 @@ pub(super) async fn register_role(
         role: Some(role.clone()),
     };
     if !patience.is_zero() {
-        // A sender that sees this holder reaches it from its first message on.
+        // Learn the first position before publishing the role, so that no message from a sender that sees the role is missed.
         let deadline = deadline_in(patience);
         if let Some(Ok(false)) = core.timeout_at(deadline, begins).await {
             return Err(RegisterError::TooManyInMesh);
@@ -99,7 +99,7 @@ pub(crate) struct Beginning {
     /// How many of its last messages are replayed.
     back: u32,
     access: Access,
-    /// From when on the program may hold the role even if `begun` has not fired.
+    /// The time from which the program may hold the role, even if `begun` has not fired.
     held_from: Time,
     at_limit: AtLimit,
     /// Gets true when the role's first position is known, and false if the electors refuse it.
@@ -167,9 +167,9 @@ pub(crate) struct Feed {
     waiting_bytes: Arc<WaitingBytes>,
     /// Set if the inbox skips messages instead of holding the others back.
     buffer_bytes: Option<usize>,
-    /// The positions in each role that it has skipped, and has not been told of.
+    /// The positions that the inbox has skipped in each role, until they are reported to the program.
     skipped: BTreeMap<RoleName, Range<u64>>,
-    /// A batch of which this accepts nothing costs the inbox no room.
+    /// A batch in which no message passes this filter is not put into the inbox.
     filter: Filter,
 }
 
@@ -180,7 +180,7 @@ impl Feed {
     }
 
     fn excludes(&self, ordered: &Ordered) -> bool {
-        // The messages behind the last one with headers have none, and meet no condition.
+        // `headers` ends at the last message that has any. Messages without headers pass no filter.
         let mut headers = ordered.batch.headers();
         !self.filter.is_empty()
             && !headers
@@ -226,7 +226,7 @@ impl Held {
         self.feeds.iter().rev().any(Feed::is_open)
     }
 
-    /// A subscription that is joining relies on the position that its siblings had, even if they end meanwhile.
+    /// Whether the role has an inbox, or is about to get one. A joining subscription needs the role's position even if all other subscriptions end meanwhile.
     fn is_needed(&self) -> bool {
         self.attempts > 0 || self.is_fed()
     }
@@ -244,7 +244,7 @@ impl Held {
 #[derive(Default)]
 pub(super) struct Feeds {
     held: BTreeMap<RoleName, Held>,
-    /// Those whose registrations wait for the electors, and can still be refused.
+    /// The roles whose registrations wait for the electors, and can still be refused.
     refusable: BTreeSet<RoleName>,
     /// Above this many roles, those without an inbox are removed.
     prune_above: usize,
@@ -292,7 +292,7 @@ impl Feeds {
         receiver.begin(now, role, back, held_from);
     }
 
-    /// Fails the registrations that wait for their first positions, because the electors follow no further role.
+    /// Fails the registrations that wait for their first positions, because the electors are at their limit of roles.
     pub(super) fn refuse_beginning(&mut self) {
         for role in std::mem::take(&mut self.refusable) {
             let held = self.held.get_mut(&role).into_iter();

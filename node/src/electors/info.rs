@@ -12,7 +12,7 @@ use crate::Node;
 use crate::error::JoinError;
 use crate::runtime::encode;
 
-/// A query for the status with this header gets the elector's wall clock instead, in the same header.
+/// A status query with this header asks for the elector's wall clock instead. The reply has the time in the same header.
 pub(super) const CLOCK_HEADER: &str = "unix-ms";
 
 /// One elector of the mesh; see [`Node::electors`].
@@ -117,9 +117,9 @@ impl Node {
         electors
     }
 
-    /// By how many milliseconds the wall clock of an elector is ahead of this node's, as far as the round trip leaves no doubt.
+    /// How many milliseconds an elector's wall clock is ahead of this node's. Any difference that the round trip could explain is left out.
     ///
-    /// `None` if it does not answer within a second, or is of a release before 0.1.3.
+    /// Returns `None` if the elector does not answer within a second, or runs a release before 0.1.3.
     ///
     /// Cancel safe.
     pub(crate) async fn elector_clock_ahead_ms(&self, seat: u8) -> Option<i64> {
@@ -134,9 +134,9 @@ impl Node {
         i64::try_from(i128::from(theirs_ms) - i128::from(nearest_ms)).ok()
     }
 
-    /// For a gateway: whether something is wrong if this node is alone.
+    /// Whether it is a fault if this node has no peers.
     ///
-    /// That is not so if all its seeds are the node itself, or if it is the only elector and no seed refuses it.
+    /// Being alone is normal if the node is its own only seed, or if it is the only elector and no seed refuses it.
     #[must_use]
     pub(crate) fn expects_peers(&self) -> bool {
         let core = self.core();

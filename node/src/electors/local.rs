@@ -19,7 +19,7 @@ const NO_QUORUM_LOGGED_AFTER: Duration = Duration::from_secs(1);
 /// The reason that an elector reports while its writes fail.
 pub(super) const CANNOT_WRITE: &str = "it cannot write to its state directory, as its log shows; unless a majority can, no long lease is granted";
 
-/// The same while a write does not end.
+/// The reason that an elector reports while a write hangs.
 pub(super) const DISK_HANGS: &str = "the disk of its state directory does not answer; unless a majority can write, no long lease is granted";
 
 /// A shutdown that waits for the elector.
@@ -41,7 +41,7 @@ pub(crate) struct LocalElector {
 pub(crate) struct OwnSeat {
     /// The number of seats that the node asks for.
     pub(crate) seats: u8,
-    /// The same for its elector, unless that has lost its seat.
+    /// The number of seats that the elector asks for. It differs from `seats` only after the elector's seat was removed.
     pub(super) elector_seats: u8,
     pub(crate) seating: Seating,
     /// Whether the node's shutdown waits for its seat to be removed.
@@ -61,9 +61,9 @@ pub(crate) enum Seating {
 /// What a node's keeper asks of its elector.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeeperNeeds {
-    /// Its machine was replaced, so the elector should not take the seat from the successor's.
+    /// The keeper was replaced, so the elector should leave the seat to the new machine.
     pub(crate) is_retired: bool,
-    /// The keepers need its vote to remove its seat.
+    /// The node has to keep running, because removing the keeper's seat needs that keeper's vote.
     pub(crate) delays_shutdown: bool,
 }
 
@@ -122,7 +122,7 @@ impl LocalElector {
         self.lock().own.clone()
     }
 
-    /// The holders of a seat have changed.
+    /// Records whether a seat is empty because its node was declared failed.
     pub(crate) fn note_vacancy(&self, seat: u8, has_failed: bool) {
         self.lock().failed[usize::from(seat)] = has_failed;
     }

@@ -1,6 +1,6 @@
-//! Locks: unique roles without an inbox, for which the tasks of one node wait in line too.
+//! Locks: unique roles without an inbox, which also exclude the other tasks of the same node.
 //!
-//! The electors know one claim for each node and name, so only the first task of the line has one.
+//! The electors allow one claim for each node and name. So a node's tasks wait in a local line, and only the first task makes a claim.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -68,19 +68,19 @@ pub struct Lock {
     outlasts_node: bool,
 }
 
-/// Why a task does not have a lock yet. This is not part of the library's stable interface.
+/// Why a task does not have a lock yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockWait {
-    /// It waits in line, or the electors have its claim.
+    /// The task waits behind other tasks of this node, or for the electors to answer its claim.
     Queued,
-    /// As [`Ownership::Taken`].
+    /// The lock has another owner.
     Taken {
         /// The owner.
         by: NodeId,
         /// The fence of its ownership.
         fence: u64,
     },
-    /// As [`Ownership::NoQuorum`].
+    /// No majority of the electors answers.
     NoQuorum,
 }
 
@@ -93,7 +93,7 @@ impl Lock {
         }
     }
 
-    /// Takes the lock for another program, which is told why it waits. A shutdown does not release it, because that program may not know yet.
+    /// Takes the lock for another process, and calls `tell` with each reason for waiting. A shutdown lets the lease expire, because that process may still rely on the lock.
     ///
     /// Cancel safe.
     pub(crate) async fn relay(
@@ -186,7 +186,7 @@ impl fmt::Debug for Lock {
 #[must_use = "dropped, it releases the lock"]
 pub struct LockGuard {
     owner: Owner,
-    /// It is dropped before the place, so that the next task finds no claim.
+    /// Declared before `_place`, so that the claim is released before the next task makes its own.
     claim: UniqueRole,
     _place: PlaceInLine,
 }
@@ -291,7 +291,7 @@ impl PlaceInLine {
             loop {
                 let present = *status.borrow_and_update();
                 tell(present);
-                // This place keeps the sender.
+                // This cannot fail, because `self` holds the sender.
                 let _ = status.changed().await;
             }
         };

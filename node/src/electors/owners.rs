@@ -95,7 +95,7 @@ impl Node {
     }
 }
 
-/// The electors keep no more claims.
+/// The electors' limit on claims, which also bounds the number of owners.
 const OWNERS_MAX: usize = 65_536;
 
 fn describe(entry: OwnerEntry) -> OwnerInfo {

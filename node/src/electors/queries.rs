@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether there may be electors; waits a moment for the first ones, and for as long as a join makes progress.
 ///
-/// A node that has not found its mesh cannot know.
+/// Returns true for a node that has not found its mesh, since that mesh may have electors.
 pub(crate) async fn may_have_electors(core: &Core) -> bool {
     if core.electors().were_seen() {
         return true;

@@ -20,7 +20,7 @@ use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::{HolderChange, Inbox, NodeId};
 
-/// How long a starting node looks for the mesh before it takes its seat, which may be taken there.
+/// How long a starting node looks for the mesh before it takes its seat. Another node may already hold that seat.
 const JOINED_WITHIN: Duration = Duration::from_secs(3);
 
 /// A node that has found one member hears of the others, and of their seats, within this time.
@@ -29,7 +29,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(500);
 /// A living elector answers within this time.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
-/// More than an elector takes to leave its seat, and the others to notice that.
+/// The interval at which retired electors leave. It is long enough for one to leave and for the others to notice.
 const TURN_TO_LEAVE: Duration = Duration::from_secs(1);
 
 /// Fits the uncommitted tail of the log and the entries kept for a voter that lags a little, with a margin.
@@ -137,15 +137,15 @@ async fn vote(core: Core, seat: u8, mut store: Option<Store>, mut seed: u64) {
 
 /// Resolves once this node's keeper is retired, another node claims its seat, and the group can do without this elector.
 ///
-/// A machine that was replaced learns so only from the other keepers, and may have taken the empty seat by then.
+/// A machine learns only from the other keepers that it was replaced. By then its elector may have taken the empty seat.
 async fn retired_and_contested(core: &Core, seat: u8) {
     let mut keeper = core.electors().local.keeper_needs.subscribe();
     while keeper.wait_for(|needs| needs.is_retired).await.is_ok()
         && await_other_claimant(core, seat).await.is_some()
     {
-        // Keepers are retired together. Their electors leave in turn, or they could take the majority with them.
+        // Several keepers may be retired at once. Their electors leave one by one, so that the group keeps its majority.
         sleep(TURN_TO_LEAVE * u32::from(seat)).await;
-        // It may have been readmitted meanwhile.
+        // The keeper may have been readmitted meanwhile.
         if !is_needed(core, seat).await && keeper.borrow().is_retired {
             return;
         }
@@ -168,11 +168,11 @@ async fn is_needed(core: &Core, seat: u8) -> bool {
             .is_some_and(|own| own.wait_reason.is_some());
         status.voter.seat != seat && !is_waiting
     };
-    // Nobody can be admitted in place of a sole elector while it stays.
+    // A sole elector never counts as needed, because no successor can be admitted until it leaves.
     own.members.len() > 1 && working.iter().filter(is_full_member).count() <= own.members.len() / 2
 }
 
-/// `None` if the node is closed.
+/// Waits until another node claims this seat; `None` if this node is closed.
 async fn await_other_claimant(core: &Core, seat: u8) -> Option<NodeId> {
     let claims = core.channel(Ok(size::claim_role(seat)));
     let mut changes = claims.holder_changes().ok()?;
@@ -187,8 +187,8 @@ async fn await_other_claimant(core: &Core, seat: u8) -> Option<NodeId> {
 
 /// Waits until no other node has the seat, and takes it; `None` if the node is closed.
 ///
-/// A node whose keeper is retired leaves an empty seat alone once it has seen another node claim that, which `is_contested` says.
-/// The flag says whether that node may still be voting: it answered during the wait, and was declared failed instead of leaving.
+/// `is_contested` says that another node has claimed the seat. A node whose keeper is retired then does not take it, even if it is empty.
+/// Also returns whether the previous holder may still be voting: it answered during the wait, and was then declared failed.
 async fn take_seat(core: &Core, seat: u8, mut is_contested: bool) -> Option<(Inbox, bool)> {
     let local = &core.electors().local;
     let mut keeper = local.keeper_needs.subscribe();

@@ -1,8 +1,8 @@
 //! The number of seats that a node asks for, and how it changes while the node runs.
 //!
 //! Electors and keepers each change their members once all of them ask for the same number.
-//! A node asks for the size of its group, unless an operator has asked for another: with a changed `--elector`, or through the role that its node holds for its seat.
-//! The file `elector-seats` in the state directory has the number in the last flag, and the one that the node asks for:
+//! A node normally asks for the current size of its group. An operator requests another size by changing `--elector`, or with a [`SizeQuery`].
+//! The file `elector-seats` in the state directory has the number from `--elector` at the last start (the *flag*), and the number that the node asks for:
 //!
 //! ```text
 //! rolecast seats 1
@@ -14,7 +14,7 @@
 //!
 //! `requested` is there until the group has that size.
 //! `earlier` lists the other numbers that the node has had since it started.
-//! An operator may have copied any of them into the configuration, so such a flag is no request.
+//! An operator may have copied any of them into the configuration, so a flag with such a number does not request a resize.
 
 use std::time::Duration;
 
@@ -47,10 +47,10 @@ pub(crate) struct Size {
     earlier: u8,
 }
 
-/// What a node that claims a seat is asked. Only append variants.
+/// A query from `resize_electors` to a node that claims a seat. Only append variants.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum SizeQuery {
-    /// Whether it could remember another number.
+    /// Asks whether the node has a state directory in which to store another number.
     Check,
     Request(u8),
 }
@@ -71,7 +71,7 @@ impl Size {
             Some(stored) if number.seat <= stored.seats => (stored.seats, stored.is_requested),
             // A node whose seat was removed waits for it like a new one.
             Some(_) => (flag, false),
-            // An empty directory has no earlier flag. That of an earlier release may have had another.
+            // The flag counts as a request, unless the directory is empty. Earlier releases did not record their flag, so it may have changed.
             None => (flag, store.is_none_or(Store::has_group)),
         };
         Size {
@@ -82,7 +82,7 @@ impl Size {
         }
     }
 
-    /// Whether a flag with this number only repeats what the node has had since its last start.
+    /// Whether the node has had this number of seats since its last start.
     fn has_had(self, seats: u8) -> bool {
         seats == self.flag || self.earlier & 1 << seats != 0
     }
@@ -97,7 +97,7 @@ impl Size {
         }
     }
 
-    /// What the elector in a seat asks for. Once its seat is removed it waits like a new one, while its keeper may still have to agree to its own removal.
+    /// The number of seats that the elector asks for. Once its seat is removed, the elector returns to the flag, while the keeper may still have to vote for the smaller size.
     fn of_elector(self, seat: u8) -> u8 {
         if seat > self.seats && !self.is_requested {
             self.flag
@@ -133,7 +133,7 @@ impl Size {
         })
     }
 
-    /// The size once a group is known to have so many seats.
+    /// This node's size after it has learned the size of the group.
     fn after(self, group: GroupSize) -> Size {
         // A member follows its group, unless an operator's request is still open.
         if group.seats == self.seats || group.is_member && !self.is_requested {
@@ -158,12 +158,12 @@ pub(crate) fn claim_role(seat: u8) -> RoleName {
         .expect("the prefix and a seat form a valid role name")
 }
 
-/// The nodes that claim a seat. Those of release 0.1.3 and earlier do not say so.
+/// The nodes that claim a seat, except those of release 0.1.3 and earlier, which publish no claim.
 pub(crate) async fn claimants(core: &Core, seat: u8) -> Vec<NodeId> {
     core.channel(Ok(claim_role(seat))).callable().await
 }
 
-/// Asks one of them; `None` if it does not answer.
+/// Sends a query to a node that claims a seat; `None` if the node does not answer.
 pub(crate) async fn ask_claimant(
     core: &Core,
     seat: u8,
@@ -238,7 +238,7 @@ impl SizeTask {
             (SizeQuery::Request(seats), Some(_)) if seats == self.size.seats => SizeReply::Accepted,
             (SizeQuery::Request(seats), Some(store)) => {
                 let size = self.size.changed_to(seats, true);
-                // A power cut must not leave a group whose size no member asks for.
+                // Write before publishing. Otherwise the group could resize, and all members forget the new size in a power cut.
                 match store.write_size(size).await {
                     Ok(()) => {
                         self.publish(size);
@@ -248,11 +248,11 @@ impl SizeTask {
                 }
             }
         };
-        // The command asks again.
+        // If the reply is lost, the resize repeats the query.
         let _ = responder.send_reply(encode(&reply));
     }
 
-    /// Takes a size that the group or the flag would give it again after a restart.
+    /// Publishes a size, and then stores it. A failed write is tolerated, because the group or the flag gives the same size after a restart.
     async fn adopt(&mut self, size: Size) {
         self.publish(size);
         if let Some(store) = &self.store

@@ -103,7 +103,7 @@ impl Electors {
         Some(cost)
     }
 
-    /// The same, but waits its turn; `None` if the node is closed.
+    /// Waits for the permits of a totally ordered message, and returns their number; `None` if the node is closed.
     pub(super) async fn reserve_order(&self, payload_bytes: usize) -> Option<u32> {
         let cost = order_cost(payload_bytes);
         self.order_permits.acquire_many(cost).await.ok()?.forget();
@@ -125,7 +125,7 @@ impl Consensus for Electors {
         filter: Filter,
         access: Access,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
-        // A daemon has to start at the limit too.
+        // Internal roles are never refused, so that a daemon can start while the electors are at their limit.
         let at_limit = if role.as_str().starts_with(INTERNAL_PREFIX) {
             AtLimit::Wait
         } else {

@@ -13,7 +13,7 @@
 //! A `group` line has the number of its generation, its step, and seat, number and nonce of each member.
 //! `proposed` lines of the same form follow for later groups that may exist.
 //!
-//! A single elector also has the file `elector-channels`. It is empty, or has the number of a generation, a line for each channel that this has used, and `end`.
+//! A single elector also has the file `elector-channels`. It is empty, or has the number of a generation, a line for each channel used in that generation, and `end`.
 //!
 //! The file `elector-stopped` is not empty if the elector was stopped while its group worked, and has not voted since.
 //!
@@ -46,7 +46,7 @@ const HEADER: &str = "rolecast elector 1";
 pub(crate) struct Store {
     medium: Medium,
     directory: Directory,
-    /// Whether it was stopped or killed, so that its group may be working without it.
+    /// Whether the elector was stopped or killed, so that its group may be working without it.
     pub(super) was_stopped: bool,
     /// The kernel's boot id; empty where there is none.
     boot_id: String,
@@ -62,9 +62,9 @@ enum Medium {
 }
 
 impl Store {
-    /// Reads the file. `random` names a directory that has none yet.
+    /// Reads the elector's files. `random` provides the id of a new directory.
     ///
-    /// That name is written before any other elector hears it. Otherwise a crash would lose it, and a first group that lists it would wait for it for ever.
+    /// The id is written before any other elector learns it. Otherwise a crash could lose an id that the first group lists, and the group would wait for ever.
     pub(crate) async fn open(state: StateDir, random: u64) -> Result<Self, StartError> {
         let path = state.file(FILE);
         let files = [
@@ -177,7 +177,7 @@ impl Store {
         if text != render(&before) {
             self.write_file(FILE, text).await?;
         }
-        // It follows the roster, so that it never names a generation that may be founded again.
+        // The channels are written after the roster, so that their file never names a generation that may be bootstrapped again.
         let used = &self.directory.stored.used;
         if *used != before.stored.used {
             let text = used.as_ref().map(render_used).unwrap_or_default();

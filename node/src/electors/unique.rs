@@ -164,7 +164,7 @@ impl RegisterUnique<'_> {
                 ..Place::default()
             })?;
         }
-        // A node that has just started waits a moment to see one. No query is sent.
+        // A node that has just started waits a moment for an elector to appear. No query is sent.
         if !may_have_electors(core).await {
             return Err(RegisterError::NoElectors);
         }
@@ -174,7 +174,7 @@ impl RegisterUnique<'_> {
         claim_with(core, role, lease, kind).await
     }
 
-    /// This node as a member, with this role if it holds that.
+    /// This node's member entry. It lists no role other than `role`.
     async fn own_member(&self, role: &RoleName) -> Result<MemberInfo, RegisterError> {
         let wanted = role.clone();
         let members = self.node.members_with(move |_, role| *role == wanted).await;
@@ -518,7 +518,7 @@ pub(crate) struct OwnerState {
     role: RoleName,
     fence: u64,
     lease: Arc<Lease>,
-    /// Until the program takes it. A lock has none.
+    /// The role's inbox, until the program takes it. A lock has no inbox.
     inbox: Mutex<Option<Inbox>>,
 }
 

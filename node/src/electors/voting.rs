@@ -40,11 +40,11 @@ const ITEMS_MAX: usize = 256;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 /// The pause after a write has failed.
 const REWRITE_AFTER: Duration = Duration::from_secs(1);
-/// A guess: a disk that works, however slowly, takes a few small files within this time.
+/// A write that takes longer is reported as hanging. The value is a guess.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
 /// The pause between two queries to another holder of the seat.
 const COMPARE_AFTER: Duration = Duration::from_millis(100);
-/// A group whose members all ask for another size has it within this time.
+/// How long the group's size may differ from this node's number of seats before a warning is logged.
 const RESIZED_WITHIN: Duration = Duration::from_secs(2);
 /// The longest delay of a shutdown, while the group shrinks or a write ends.
 const LEAVES_WITHIN: Duration = Duration::from_millis(1_500);
@@ -113,13 +113,13 @@ pub(super) struct ElectorTask<'a> {
     queries: u64,
     /// The size of the group.
     size: usize,
-    /// When that or the node's number of seats last changed.
+    /// When the size of the group or the node's number of seats last changed.
     resized_at: Time,
-    /// Whether it was logged that this differs from the node's number of seats.
+    /// Whether a difference between those two numbers was logged.
     is_size_logged: bool,
     in_flight: FutureSet<Finished>,
     packets_in_flight: [usize; SEATS_MAX as usize + 1],
-    /// Those of them that are too long to overtake data, and that later packets must not overtake.
+    /// How many packets in flight to each seat are too long to be urgent. While there are any, later packets are not urgent either, which keeps their order.
     long_packets: [usize; SEATS_MAX as usize + 1],
     /// The other holders of the seat that are being asked.
     rivals: Vec<NodeId>,
@@ -162,14 +162,14 @@ impl<'a> ElectorTask<'a> {
         }
     }
 
-    /// Votes until the node is closed, another one has the seat, or `retired` resolves.
+    /// Votes until the node is closed, another node has the seat, or `retired` resolves.
     pub(super) async fn run(mut self, inbox: Inbox, retired: impl Future<Output = ()>) -> End {
         let _shutdown_guard = self.core.delay_shutdown();
         let end = self.vote(inbox, retired).await;
         let is_working = end == End::Closed && self.elector.status().has_quorum;
         self.responders.clear();
         self.resume_shutdown();
-        // The next elector with this directory writes the same draft file.
+        // Let the write finish, because the next elector in this directory uses the same temporary file.
         if self.is_writing
             && let Ok(written) = timeout(LEAVES_WITHIN, self.writing.next()).await
         {
@@ -180,7 +180,7 @@ impl<'a> ElectorTask<'a> {
             .as_deref()
             .filter(|_| is_working || self.has_voted)
         {
-            // Without the write, its next start is like one after a kill.
+            // If this write times out, the next start assumes that the elector was killed.
             let _ = timeout(LEAVES_WITHIN, store.clone().write_stopped(is_working)).await;
         }
         end
@@ -300,7 +300,7 @@ impl<'a> ElectorTask<'a> {
         }
     }
 
-    /// Whether another holder keeps the seat: a member of a working group does, then a member of any group, then the smaller id.
+    /// Whether this elector has to leave the seat to a rival. A member of a working group wins, then a member of any group, then the smaller node id.
     fn yields_to(&self, rival: NodeId, theirs: &Status) -> bool {
         let ours = self.elector.status();
         let precedence = |status: &Status| status.health.as_ref()?.precedence;
@@ -552,7 +552,7 @@ fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
         Query::Execute { action, .. } => match action {
             Action::Claim(role) | Action::Release(role) => hold(role),
             Action::Append { channel, .. } => {
-                // Every process may ask the seats, which is no right to order messages under their names.
+                // Every process may send queries to the electors' internal roles, but that does not allow ordered messages to those roles.
                 let is_internal = channel
                     .as_str()
                     .starts_with(rolecast_membership::INTERNAL_PREFIX);

@@ -222,7 +222,7 @@ impl Job {
         self.end(Outcome::Rejected(reason)).await
     }
 
-    /// As [`failed`](Self::failed), for a gateway whose client has died while it had the job.
+    /// Fails the attempt because a gateway's client has died while it had the job.
     /// Dropped before it resolved, the failure may or may not have been sent.
     ///
     /// # Errors
@@ -261,7 +261,7 @@ impl Job {
         self.requeue(outcome);
     }
 
-    /// For a gateway whose client has never got the job, which therefore keeps its number.
+    /// Requeues a job that a gateway's client never received. The attempt number stays the same.
     pub(crate) fn put_back(self) {
         self.requeue(Outcome::Returned);
     }

@@ -12,13 +12,13 @@ use super::{KeptError, KeptStart, client, compat};
 use crate::jobs::Gate;
 use crate::node::layer::Core;
 
-/// The pauses between the check-ins of a worker that works, and of one that waits.
+/// The pauses between check-ins, for a worker that is admitted and for one that waits.
 const WORKING_PAUSE: Duration = Duration::from_secs(3);
 const WAITING_PAUSE: Duration = Duration::from_millis(500);
-/// A worker warns after this many check-ins in vain. Its predecessor may just be leaving.
+/// A worker warns after this many refusals. A single refusal is normal while its predecessor is leaving.
 const WARNS_AFTER: u32 = 2;
 
-/// A worker's standing with its consumer, for a gateway whose clients share one worker.
+/// The state of a worker's check-ins: the settings that it wants for its consumer, and whether the leader has admitted it.
 pub struct Admission {
     pub(super) core: Core,
     pub(super) consumer: ConsumerId,
@@ -29,7 +29,7 @@ pub struct Admission {
     pub(super) inherited_filter: Option<String>,
     pub(super) start: KeptStart,
     pub(super) timeout: Duration,
-    /// The era in which it was last admitted.
+    /// The store's era when the worker was last admitted. Each recovery begins a new era.
     pub(super) era: Option<u64>,
     pub(super) is_waiting: bool,
     /// Whether the last reply said that its consumer is gone.
@@ -49,7 +49,7 @@ impl Admission {
         self.era
     }
 
-    /// Goes on as a worker that has started in this [era](Self::era), perhaps at another node.
+    /// Resumes a worker that was admitted in this [era](Self::era), perhaps through another node.
     #[must_use]
     pub fn started_in(self, era: Option<u64>) -> Self {
         Admission { era, ..self }
@@ -139,7 +139,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Warns once when the consumer has gone. The next job would bring the default consumer back.
+    /// Records whether the consumer is gone, and warns once. The default consumer needs no warning, because the next job creates it again.
     fn set_forgotten(&mut self, is_forgotten: bool) {
         if !std::mem::replace(&mut self.is_forgotten, is_forgotten) && is_forgotten {
             self.inherited_filter = None;

@@ -90,7 +90,7 @@ impl BackupStore {
 
     async fn run(mut self) -> Result<StoreBackup, KeptError> {
         client::check_operator(&self.core, "back the store up")?;
-        // Only a leader that a majority confirms answers a read, so the copy begins at one that has all confirmed messages.
+        // A leader answers a read only after a majority has confirmed its leadership. So this finds a leader that has all confirmed messages.
         let after = None;
         client::read(&self.core, &Query::Roles { only: None, after }).await?;
         let (parts, arriving) = mpsc::channel();

@@ -34,7 +34,7 @@ const EVICTIONS_LOGGED_EVERY: Duration = Duration::from_secs(600);
 pub(super) struct Unsent {
     task: OnceLock<mpsc::UnboundedSender<Outgoing>>,
     room: Arc<Semaphore>,
-    /// The messages that wait for room, which no later one may pass.
+    /// The senders that wait for room. A later message must not overtake them.
     line: Line,
 }
 
@@ -176,13 +176,13 @@ impl Batcher {
         while batch.len() < BatchBuilder::MESSAGES_MAX
             && let Some(mut next) = self.waiting.pop_front()
         {
-            // A smaller message might fit, and would leave a hole in its sender's order.
+            // An earlier message was refused as the store is full. A smaller one might fit, but would leave a gap in the sender's order.
             if Some(next.began) <= self.refused_at {
                 next.fail_if_overdue(next.deadline, &KeptError::Full);
                 continue;
             }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
-            // The leader names the running jobs of a batch by their positions alone.
+            // A batch that reschedules jobs has one role, because the leader identifies its running jobs only by position.
             let is_apart = |first: &Outgoing| {
                 bytes > BatchBuilder::BYTES_MAX
                     || first.options != next.options
@@ -212,7 +212,7 @@ impl Batcher {
         let mut error = crowded();
         loop {
             if !attempts.is_unknown {
-                // An attempt that its deadline cuts short would leave the outcome unknown.
+                // Fail messages that are about to time out. If they timed out in flight, their outcome would be unknown.
                 let margin = if query.is_empty() {
                     Duration::ZERO
                 } else {
@@ -264,7 +264,7 @@ impl Batcher {
         }
     }
 
-    /// Answers the messages behind the batch that cannot be stored in time either.
+    /// Fails the queued messages that would time out before the next try.
     fn fail_waiting(&mut self, error: &KeptError) {
         self.receive();
         let (error, until) = match error {
@@ -309,7 +309,7 @@ impl Batcher {
     }
 
     fn answer(&mut self, batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
-        // By role, and by group unless the whole role is refused.
+        // The errors by role and group. The group is `None` if the whole role is refused.
         let mut refusals = BTreeMap::new();
         for (outgoing, outcome) in batch
             .into_iter()
@@ -341,7 +341,7 @@ impl Batcher {
         if refusals.is_empty() {
             return;
         }
-        // The role may have room again for a later message, which would leave a hole in its sender's order.
+        // Fail the queued messages of those roles and groups too. Storing them would leave a gap in the sender's order.
         self.receive();
         self.waiting.retain_mut(|next| {
             let groups = [None, next.message.properties().group().map(str::to_owned)];
@@ -370,7 +370,7 @@ impl Batcher {
 }
 
 impl Outgoing {
-    /// Gives the error to a sender that would time out before this time, and forgets one that has gone.
+    /// Fails the message if its deadline is at or before `time`, or if its sender has stopped waiting.
     fn fail_if_overdue(&mut self, time: Instant, error: &KeptError) {
         let is_over = self.deadline <= time;
         if let Some(done) = self.done.take_if(|done| is_over || done.is_closed()) {
@@ -403,7 +403,7 @@ fn answer_repeats(batch: &mut [Outgoing], known: Vec<Option<u64>>) {
     }
 }
 
-/// The outcome of each message that an outcome stands for.
+/// Expands an outcome, which may cover a range of messages, into one result for each message.
 fn each_of(outcome: Stored) -> impl Iterator<Item = Result<Placed, Limit>> {
     let is_duplicate = matches!(outcome, Stored::Duplicate(_));
     let has_evicted_id = matches!(outcome, Stored::Evicting(_));

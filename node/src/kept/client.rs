@@ -16,18 +16,18 @@ use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 
-/// The timeout of a first attempt. It doubles with each one that gets no reply, for slow links and disks.
+/// The timeout of a query's first try. It doubles after each try without a reply, to allow for slow links and disks.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_500);
 const DOUBLINGS_MAX: u32 = 3;
 /// The time between two attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
 
-/// The attempts of one query.
+/// The options of one query, and what its earlier tries have shown.
 pub(super) struct Attempts {
     unanswered: u32,
-    /// Whether one of them may have taken effect.
+    /// Whether an earlier try may have taken effect.
     pub(super) is_unknown: bool,
-    /// How long a keeper may hold the query.
+    /// How long a keeper may delay its reply, as in a long poll.
     pub(super) wait: Duration,
     /// Whether the keepers of earlier releases refuse the query, because they do not know it.
     pub(super) needs_upgrade: bool,
@@ -62,7 +62,7 @@ pub(super) fn checked_role(
     Ok(consumer.role)
 }
 
-/// Checks that this process may do what concerns the whole store.
+/// Checks that this process may run operations on the whole store.
 pub(super) fn check_operator(core: &Core, action: &str) -> Result<(), KeptError> {
     if core.is_unrestricted() {
         return Ok(());
@@ -83,7 +83,7 @@ pub(super) async fn read(core: &Core, query: &Query) -> Result<Reply, KeptError>
     })
 }
 
-/// Makes a query that may be repeated.
+/// Makes a query that changes the store, and that is safe to repeat.
 pub(super) async fn change(
     core: &Core,
     query: &Query,
@@ -92,7 +92,7 @@ pub(super) async fn change(
     let mut attempts = Attempts::new();
     let reply = attempts.until(core, query, deadline_in(timeout)).await;
     reply.map_err(|error| {
-        // An upgrade is never undone, so no earlier attempt has got past it either.
+        // Upgrades are never undone, so after `NeedsUpgrade` no earlier try can have taken effect.
         if attempts.is_unknown && error != KeptError::NeedsUpgrade {
             error.into_unknown()
         } else {
@@ -153,7 +153,7 @@ impl Attempts {
         }
         let error = match reply {
             Ok(Reply::Elsewhere(_)) => KeptError::unavailable(Trouble::Electing),
-            // This node has checked its rights itself.
+            // This node has already checked its rights, so a refusal means that the keeper does not know the query.
             Ok(Reply::Refused) if self.needs_upgrade => return Err(KeptError::NeedsUpgrade),
             Ok(reply) => match into_result(reply) {
                 Err(error) if is_transient(&error) => error,

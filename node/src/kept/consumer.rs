@@ -24,7 +24,7 @@ pub enum KeptStart {
     Oldest,
     /// The one at this position, or the next one after it.
     Position(u64),
-    /// The first one that was stored at this time or later, by the keepers' clocks. A time to come counts as [`New`](Self::New).
+    /// The first message that was stored at this time or later, by the keepers' clocks. A time in the future counts as [`New`](Self::New).
     Time(SystemTime),
     /// The first one that is at most this old. It does not depend on this machine's clock.
     Age(Duration),
@@ -111,14 +111,14 @@ macro_rules! consumer_setters {
 
         /// Sets how long the keepers wait for a worker that has gone silent, from 2 s to a day. The default is 15 s.
         ///
-        /// The node renews the lease by itself, so a job may take any time. One with an order is [cancelled](crate::Job::cancelled) after four fifths of a lease without the keepers.
-        /// After a cancellation or a time limit, it holds up the next one for one last lease of at least 10 s.
+        /// The node renews the lease by itself, so a job may take any time. An ordered job is [cancelled](crate::Job::cancelled) if the keepers are unreachable for four fifths of a lease.
+        /// After a cancellation or a time limit, an ordered job blocks the next job for up to one last lease of at least 10 s.
         pub fn lease(mut self, length: Duration) -> Self {
             self.subscribe().tuning.lease_ms = Some(millis(length));
             self
         }
 
-        /// Removes the result of a job this long after it is done, instead of at the end of its time to live. Its ticket goes on saying that it is done.
+        /// Removes the result of a job this long after it is done, instead of at the end of its time to live. Its ticket still reports that it is done.
         ///
         /// Only the [default consumer](crate::DEFAULT_CONSUMER) has results.
         pub fn keep_results(mut self, lifetime: Duration) -> Self {
@@ -126,7 +126,7 @@ macro_rules! consumer_setters {
             self
         }
 
-        /// Sets the first message of the consumer, if it has to be created. One that exists goes on where it was; see [`Kept::rewind`](crate::Kept::rewind).
+        /// Sets the first message of a new consumer. An existing consumer keeps its position; see [`Kept::rewind`](crate::Kept::rewind).
         pub fn start_at(mut self, start: KeptStart) -> Self {
             self.subscribe().start = start;
             self
@@ -156,7 +156,7 @@ impl Subscribe {
 
     consumer_setters!();
 
-    /// For a caller that runs the consumer's worker itself.
+    /// Validates the settings, and returns the state with which a worker checks in.
     pub(crate) fn into_admission(self) -> Result<Admission, KeptError> {
         let consumer = ConsumerId {
             role: checked_role(&self.core, &self.role, crate::Right::Hold)?,
@@ -229,7 +229,7 @@ impl<'a> StartWorker<'a> {
     /// A consumer is created with the messages that are still stored, and stays until it is [forgotten](crate::Kept::forget).
     /// While the worker runs, it creates its consumer again after a [restore](crate::Node::recover_store).
     ///
-    /// A consumer has one filter. A worker that asks for another one than a live worker logs a warning, and gets no jobs until those workers have gone.
+    /// A consumer has one filter. A worker whose filter differs from that of the running workers logs a warning, and gets no jobs until those workers have gone.
     /// Meanwhile the messages that match either filter stay stored.
     ///
     /// The workers of the [default consumer](crate::DEFAULT_CONSUMER) are those of the queue with the role's name.

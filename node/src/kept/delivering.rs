@@ -1,7 +1,7 @@
 //! The leader's task for one consumer: it carries out the keeper's [`Order`]s at the workers of the consumer's queue, and reports what becomes of each attempt.
 //!
-//! It asks for no messages while there is no worker, and otherwise for a few more than the workers are getting through.
-//! Each message that it holds has a counted attempt, which a crash of the leader leaves in doubt.
+//! The task's *window* is the number of messages that it wants from the keeper: none without workers, and otherwise a few more than the workers need.
+//! The window is kept small because the log counts an attempt for each message in it, whose outcome is unknown if the leader crashes.
 //!
 //! A commit costs as much CPU time as dozens of messages. So while the workers have plenty to do, the task defers its reports, and many attempts end and begin in one commit.
 
@@ -32,14 +32,14 @@ use crate::{Channel, HolderChange, KeptJob};
 /// The smallest and the largest window while there are workers.
 const WINDOW_MIN: usize = 8;
 const WINDOW_MAX: usize = 8_192;
-/// The messages that workers finish in this time are fetched ahead.
+/// The task prefetches as many messages as the workers finish in this time.
 const AHEAD: Duration = Duration::from_millis(50);
-/// Reports are deferred only while so many messages wait for a slot, and for at most this long. A worker asks about its outcomes after twice that time.
+/// Reports are deferred only while at least this many messages wait for a slot, and for at most `DEFERRED_FOR`. That is half the time after which a worker asks whether its outcomes are stored.
 const DEFERRING_BACKLOG_MIN: usize = 64;
 const DEFERRED_FOR: Duration = Duration::from_millis(10);
 /// How often the window is reconsidered when nothing happens: a daemon may have learned to start a worker.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a leader that stops waits for running attempts. By then the others have surely reached their workers.
+/// How long a stopping leader waits for replies. An attempt without a reply by then has reached its worker, and is left to the next leader.
 const DRAINS_WITHIN: Duration = Duration::from_millis(50);
 
 struct DeliveryTask {
@@ -50,17 +50,17 @@ struct DeliveryTask {
     channel: Channel,
     workers: BTreeSet<NodeId>,
     censuses: Censuses,
-    /// The requests for the attempts that workers have.
+    /// One open request for each attempt that is at a worker.
     requests: JoinSet<AttemptEnd>,
     /// What the keeper has not been told yet.
     events: Vec<(AttemptId, AttemptEvent)>,
-    /// By position.
+    /// The messages in the window, by position.
     offers: BTreeMap<u64, Offer>,
     slot_sender: mpsc::UnboundedSender<GrantedSlot>,
     slots: mpsc::UnboundedReceiver<GrantedSlot>,
     ended: Ended,
     window: usize,
-    /// Orders the messages in the queue's backlog.
+    /// The `offered_at` of the latest offer.
     last_offered: Instant,
     /// When the deferred reports have to go to the keeper.
     report_at: Option<Instant>,
@@ -84,19 +84,19 @@ struct Ended {
 /// A message that goes to one free worker after another, until one has begun it or it is retracted.
 struct Offer {
     delivery: Arc<Delivery>,
-    /// Orders it in the queue's backlog.
+    /// Determines the message's place in the queue's backlog.
     offered_at: Instant,
     stage: OfferStage,
 }
 
 enum OfferStage {
-    /// It waits for a slot.
+    /// The message waits for a slot.
     Queued(BacklogKey),
-    /// It waits for [`Order::Proceed`], because its worker knows no leases and has to be in the log.
+    /// The message has a slot, and waits for [`Order::Proceed`]. Only [`compat`] uses this stage.
     Recording(Box<Slot>),
     Sent {
         request: AbortHandle,
-        /// Whether it goes back to the keeper if the worker does not begin it.
+        /// If the worker returns the message, whether it goes back to the keeper instead of to another worker.
         is_last_try: bool,
     },
 }
@@ -105,11 +105,11 @@ enum OfferStage {
 struct AttemptEnd {
     attempt: AttemptId,
     outcome: Outcome,
-    /// Its worker, if that waits for the commit of the outcome.
+    /// The worker, if it has no lease and waits for a confirmation; see [`compat`].
     leaving: Option<NodeId>,
 }
 
-/// Serves a consumer until it is retired. If `orders` closes instead, the leader stops, and first hears of all that is assigned.
+/// Serves a consumer until [`Order::Retire`]. If `orders` closes instead, the leader is stopping, and the task first reports the state of its attempts.
 pub(super) async fn run(
     core: Core,
     id: ConsumerId,
@@ -149,7 +149,7 @@ pub(super) async fn run(
         last_offered: Instant::now(),
         report_at: None,
     };
-    // The workers that are there come at once, and nothing marks the last one.
+    // The stream yields the existing workers at once, but does not mark the last one. So the set is reported after a moment, even if it is empty.
     let mut all_known = std::pin::pin!(sleep(AHEAD));
     let mut is_reported = false;
     loop {
@@ -280,7 +280,7 @@ impl DeliveryTask {
         } else {
             0
         };
-        // Each message that waits here has a counted attempt, and no worker will come for it.
+        // No worker will take the waiting messages, so return them before a crash costs them an attempt.
         if window == 0 {
             self.retract_all();
         }
@@ -371,7 +371,7 @@ impl DeliveryTask {
         };
     }
 
-    /// Handles this end, and all others that have come. A request that was aborted has none.
+    /// Handles all requests that have ended. `first` is `None` if that request was aborted.
     fn on_requests_ended(&mut self, first: Option<AttemptEnd>) {
         first.into_iter().for_each(|end| self.on_end(end));
         while let Some(next) = self.requests.try_join_next() {
@@ -381,7 +381,7 @@ impl DeliveryTask {
 
     fn on_end(&mut self, end: AttemptEnd) {
         let attempt = end.attempt;
-        // Its worker may have ended it by a report, so that the next attempt is here already.
+        // The worker may have reported the outcome directly, so the offer may already be for the next attempt.
         if let Entry::Occupied(entry) = self.offers.entry(attempt.position)
             && entry.get().delivery.attempt == attempt
             && let OfferStage::Sent { is_last_try, .. } = entry.get().stage
@@ -430,7 +430,7 @@ impl DeliveryTask {
         self.inputs.send_deferred();
     }
 
-    /// Returns what no worker has begun. The attempts that run on are left to the next leader.
+    /// Returns the unstarted messages to the keeper. Running attempts are left to the next leader.
     async fn stop(mut self) {
         self.inputs.send(Input::Window(self.id.clone(), 0));
         self.retract_all();

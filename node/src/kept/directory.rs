@@ -14,11 +14,11 @@ use super::read_ahead::ReadAhead;
 /// The most files that stay open, and the fewest that do when descriptors are scarce.
 const OPEN_MAX: usize = 32;
 const OPEN_MIN: usize = 4;
-/// The descriptors that are held only to be given up when the process has no others.
+/// How many file descriptors are held in reserve for when the process runs out.
 const SPARES: usize = 8;
-/// How often a sync asks the file system whether its file is in place, although the kernel says so. Another machine may share that file system.
+/// How often a sync uses `stat` to check that its file is still in place. The cheaper check misses changes by another machine on a shared file system.
 const STAT_EVERY: Duration = Duration::from_millis(20);
-/// The beginning of the name of a folder with a store that was moved aside.
+/// The name prefixes of the folders into which a store is moved aside.
 const DAMAGED: &str = "damaged-";
 const RETIRED: &str = "retired-";
 
@@ -88,7 +88,7 @@ impl Directory {
         }
     }
 
-    /// Runs an operation that needs a descriptor. While there is none, it gives up one of its own and tries again.
+    /// Runs an operation that needs a file descriptor. If the process has run out, closes one of this directory's and retries.
     fn with_descriptor<T>(&mut self, operation: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         loop {
             match operation(&self.path) {
@@ -98,7 +98,7 @@ impl Directory {
         }
     }
 
-    /// Returns false if none can be spared.
+    /// Closes an open file or a spare descriptor. Returns false if there is none to spare.
     fn release_descriptor(&mut self) -> bool {
         if self.open.len() <= OPEN_MIN {
             return self.spares.pop().is_some();
@@ -107,7 +107,7 @@ impl Directory {
         true
     }
 
-    /// A file that was written is synced before several others are used.
+    /// Closes the least recently used file. It has no unsynced writes, because the store syncs a file before it uses several others.
     fn close_oldest(&mut self) {
         let oldest = self.open.values().map(|(_, used)| *used).min();
         self.open.retain(|_, (_, used)| Some(*used) != oldest);
@@ -248,7 +248,7 @@ impl Disk for Directory {
             let name = name.to_str().unwrap_or_default();
             let number = name.strip_prefix(DAMAGED).or(name.strip_prefix(RETIRED));
             let folder = entry.path();
-            // One that cannot be deleted leaves the disk as full as it is.
+            // A folder that cannot be deleted is skipped.
             if number.is_some_and(|number| number.parse::<u32>().is_ok())
                 && self
                     .with_descriptor(|_| fs::remove_dir_all(&folder))
@@ -271,7 +271,7 @@ impl Disk for Directory {
     #[cfg(unix)]
     #[allow(clippy::unnecessary_cast, reason = "the types depend on the system")]
     fn free_bytes(&mut self) -> u64 {
-        // The store asks with every tick.
+        // The store calls this on every tick, so the reserve is soon refilled.
         self.refill_spares();
         let usage = nix::sys::statvfs::statvfs(&self.path);
         usage.map_or(u64::MAX, |usage| {

@@ -148,7 +148,7 @@ impl KeptError {
         KeptError::Unknown { reason }
     }
 
-    /// This error after an earlier attempt that may have taken effect.
+    /// Converts the error to `Unknown`, because an earlier try may have taken effect.
     pub(super) fn into_unknown(self) -> Self {
         match self {
             KeptError::Unknown { .. } => self,

@@ -2,7 +2,7 @@
 //!
 //! A node that knows no leader asks all keepers for their status, which changes nothing. Only one that says it leads gets a query.
 //! So while the keepers are down, a message is known not to be stored.
-//! A node stays with the store that it has used, for as long as the mesh has that store or has seen it beside another.
+//! A node keeps using the same store while any keeper has it, or while another store's leader remembers it as a rival.
 
 use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ use crate::runtime::future_set::FutureSet;
 
 /// The timeout of a query for a keeper's status.
 const STATUS_WITHIN: Duration = Duration::from_millis(750);
-/// No leader reports a longer delay.
+/// The cap on the delay that a leader reports for slow disks.
 const DELAY_MAX: Duration = Duration::from_secs(40);
 const SILENT: &str = "no keeper answers";
 const GONE: &str = "the store that this node has used is gone, and the mesh has another one: start the keepers of the former, or restart this node to use the other";
@@ -33,14 +33,14 @@ const GONE: &str = "the store that this node has used is gone, and the mesh has 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Address {
     pub(super) node: NodeId,
-    /// The seat under whose role it is asked, if it is of an earlier release.
+    /// Set for a keeper of an earlier release, which is reached through the role of this seat.
     pub(super) seat: Option<u8>,
 }
 
 /// One keeper's answer to a query for its status.
 pub(super) struct Probe {
     pub(super) address: Address,
-    /// 0 if it is silent, and stands for no seat.
+    /// The keeper's seat; 0 if it has not answered and holds no seat's role.
     pub(super) seat: u8,
     pub(super) status: Option<KeeperStatus>,
 }
@@ -49,7 +49,7 @@ pub(super) struct Probe {
 #[derive(Default)]
 pub(super) struct KnownLeader {
     known: std::sync::Mutex<Known>,
-    /// Held during a search. It has the last failure, which answers the queries that have waited for it.
+    /// Locked during a search. It holds the last failure, which is also returned to the queries that waited for that search.
     search: Mutex<Option<(Instant, KeptError)>>,
 }
 
@@ -58,7 +58,7 @@ struct Known {
     address: Option<Address>,
     /// The id of the last store that this node has used.
     store: Option<u64>,
-    /// How much later than usual it may answer, because the disks are slow.
+    /// How much later than usual the leader may answer, because the disks are slow.
     delay: Duration,
 }
 
@@ -117,7 +117,7 @@ impl KnownLeader {
         self.known().delay
     }
 
-    /// The disks may have recovered. If not, a query times out, and the next search says so.
+    /// Halves the delay, because the disks may have recovered. If they have not, a query times out, and the next search restores the delay.
     pub(super) fn on_quick_answer(&self) {
         self.known().delay /= 2;
     }
@@ -174,7 +174,7 @@ async fn search(core: &Core, own: Option<u64>) -> Result<Probe, KeptError> {
         for probe in probes.next().await {
             let seats = probe.status.as_ref().map_or(0, |status| status.seats);
             let is_own = own.is_some() && probe.store() == own;
-            // A keeper that is down should delay nobody, unless it may be that of another store.
+            // Do not wait for the remaining keepers, which may be down, unless they could belong to another store.
             let is_alone = count <= usize::from(seats)
                 && probe.affiliation().is_none_or(|own| own.rival.is_none());
             if probe.is_leader()
@@ -188,7 +188,7 @@ async fn search(core: &Core, own: Option<u64>) -> Result<Probe, KeptError> {
     choose(answers, own).map_err(KeptError::unavailable)
 }
 
-/// The leader to use among all answers, of which none leads this node's own store.
+/// Chooses a leader from all answers, when no keeper leads the store that this node has used.
 fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     let is_own = |probe: &Probe| own.is_some() && probe.store() == own;
     if answers
@@ -197,7 +197,7 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     {
         answers.retain(is_own);
     } else if answers.iter().any(Probe::has_held_messages) {
-        // The keepers of an empty store are about to yield.
+        // Ignore the keepers of an empty store, which will give way to the store with messages.
         let is_mixed = answers.iter().any(compat::may_share_store_with_old_keepers);
         answers
             .retain(|probe| probe.has_held_messages() || is_mixed && probe.affiliation().is_none());
@@ -219,7 +219,7 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
             .affiliation()
             .is_none_or(|own| own.participation == Participation::Member)
     };
-    // The reasons of retired keepers and of newcomers are not those of their store.
+    // The troubles of retired keepers and newcomers do not explain why the store has no leader.
     if answers
         .iter()
         .any(|one| one.status.is_some() && is_voter(one))
@@ -238,10 +238,10 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     Err(worst.unwrap_or_else(|| Trouble::Stopped(SILENT.to_owned())))
 }
 
-/// The nodes that have a keeper, each with its address and with the seat for which it stands, or 0.
+/// The address of each keeper, and the seat whose role it holds, or 0.
 pub(super) async fn keepers_in_mesh(core: &Core) -> Vec<(Address, u8)> {
     let mut keepers = BTreeMap::new();
-    // A keeper takes the role of all before that of its seat, so they are read in the other order.
+    // A keeper registers the shared role before its seat's role. Reading them in reverse order never mistakes it for an earlier release.
     for role in (1..=SEATS_MAX).map(Some).chain([None]) {
         for node in keeper_channel(core, role).callable().await {
             let address = Address { node, seat: role };

@@ -139,7 +139,7 @@ impl Kept {
         DeadLetters(Pages::new(self, position))
     }
 
-    /// Makes the dead letters wait for their consumers again, each with all its attempts; resolves to their number.
+    /// Requeues the dead letters for their consumers, each with a full set of attempts; resolves to their number.
     pub fn again(&self) -> SendAgain {
         SendAgain {
             kept: self.clone(),
@@ -166,7 +166,7 @@ impl Kept {
 
     /// Removes a consumer with its dead letters, so that no message waits for it; returns whether it existed.
     ///
-    /// If it was the last one, its messages stay for the next.
+    /// If it was the role's last consumer, the messages stay for the next consumer that is created.
     /// Dropped before it resolved, it may or may not be removed.
     ///
     /// # Errors
@@ -176,7 +176,7 @@ impl Kept {
         Ok(self.count(&Query::Forget(consumer)).await? > 0)
     }
 
-    /// Makes the stored messages from a start on wait for a consumer again, its dead letters too; returns how many, or `None` if there is no such consumer.
+    /// Delivers the stored messages from `from` on to a consumer again, including its dead letters; returns how many, or `None` if there is no such consumer.
     ///
     /// A message that all consumers have finished is stored only if it was sent with [`history`](crate::KeptChannel::history), or is the newest of its key.
     /// Dropped before it resolved, the consumer may or may not be rewound.
@@ -195,7 +195,7 @@ impl Kept {
         .await
     }
 
-    /// Lets no further message of a consumer begin until it is [resumed](Self::resume); returns whether it exists. Running ones go on, and waiting ones can expire.
+    /// Pauses a consumer until it is [resumed](Self::resume); returns whether it exists. Running jobs continue, and waiting messages can still expire.
     ///
     /// Dropped before it resolved, the consumer may or may not be paused.
     ///
@@ -254,7 +254,7 @@ impl Kept {
         }
     }
 
-    /// Limits the role's [bytes](crate::KeptInfo::bytes), or lifts its limit. While it has that many, its sends fail with [`KeptError::RoleFull`], and other roles go on.
+    /// Limits the role's [bytes](crate::KeptInfo::bytes), or lifts its limit. At the limit, sends to this role fail with [`KeptError::RoleFull`]; other roles are not affected.
     ///
     /// No stored message is removed.
     /// Dropped before it resolved, the limit may or may not be changed.

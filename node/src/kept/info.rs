@@ -1,4 +1,4 @@
-//! What operators ask: which roles have kept messages, how the keepers are, and how a stopped store goes on.
+//! The API for operators: the roles with kept messages, the status of the keepers, and the recovery of a stopped store.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub struct KeptInfo {
     pub expired: u64,
     /// The size of the messages and results, with their headers.
     pub bytes: u64,
-    /// Its [limit](Kept::limit) for that.
+    /// The role's [limit](Kept::limit) for `bytes`.
     pub bytes_max: Option<u64>,
     /// The age of the oldest waiting message.
     pub oldest: Option<Duration>,
@@ -96,11 +96,11 @@ pub struct KeeperInfo {
     pub node: NodeId,
     /// Whether it leads.
     pub is_leader: bool,
-    /// What keeps it from being a member of a working group, in words.
+    /// Why the keeper is not a member of a working group, as a sentence.
     pub trouble: Option<String>,
     /// The size of its files.
     pub bytes: u64,
-    /// Its limit for that.
+    /// The keeper's limit for `bytes`.
     pub bytes_max: u64,
     /// About how many more bytes of messages it would accept.
     pub room_bytes: u64,
@@ -116,15 +116,15 @@ pub struct KeeperInfo {
     pub store: Option<u64>,
     /// Whether that store has ever held a message.
     pub has_held_messages: bool,
-    /// The format of its directory, if it says so.
+    /// The store format of its directory, if the keeper reports it.
     pub format: Option<u8>,
     /// Whether it [keeps the store](crate::NodeBuilder::store_format) from changing to the latest format.
     pub holds_format_back: bool,
-    /// Of the leader: the size of the last batch of messages that it has refused, for as long as the store has no room for that.
+    /// For the leader, the size of the last batch that it has refused, while the store still has no room for that batch.
     pub refused_bytes: Option<u64>,
     /// How many syncs it has made since it started. Releases up to 0.1.3 report 0 for this and for the fields below.
     pub syncs: u64,
-    /// How long those have taken together.
+    /// The total time of those syncs.
     pub synced: Duration,
     /// The mean time of its last few syncs.
     pub recent_sync: Duration,
@@ -166,7 +166,7 @@ pub struct StoreRecovery {
     pub has_gaps: bool,
     /// The age of the copy's last entry, if what was confirmed since then may be lost.
     pub lost_since: Option<Duration>,
-    /// Whether the store works, and was resized since its last recovery. Release 0.1.3 needed one after that.
+    /// Whether the store works, and was resized since its last recovery. Release 0.1.3 needed a recovery after a resize.
     pub follows_resize: bool,
 }
 
@@ -193,7 +193,7 @@ impl Node {
         roles(&self.core(), None, None, usize::MAX).await
     }
 
-    /// For a gateway: the first so many of the [roles](Self::kept_roles) after a name.
+    /// Up to `limit` of the [roles](Self::kept_roles) whose names sort after `after`.
     ///
     /// Cancel safe.
     ///
@@ -209,7 +209,7 @@ impl Node {
 
     /// The keepers that this node knows of at the moment, one for each seat.
     ///
-    /// Where several claim a seat, that is the member of this node's store, and it lists the [others](KeeperInfo::others).
+    /// If several keepers claim a seat, the list has the member of this node's store, with the rest in [`others`](KeeperInfo::others).
     /// Cancel safe.
     pub async fn keepers(&self) -> Vec<KeeperInfo> {
         let core = self.core();
@@ -254,7 +254,7 @@ impl Node {
         Some(KeeperInfo::of(self.id(), status))
     }
 
-    /// Makes a store go on that has stopped because no majority of its directories is intact.
+    /// Recovers a store that has stopped because no majority of its directories is intact.
     ///
     /// Every seat needs a running keeper, if only with an empty directory. The best copy is kept, and the others start from it.
     /// It also gives up the messages of which no keeper has an intact copy.
@@ -341,7 +341,7 @@ async fn recover(core: &Core, is_dry_run: bool) -> Result<StoreRecovery, KeptErr
     }
 }
 
-/// Asks the keepers in turn. All but one name another.
+/// Asks the keepers in turn. Only one of them runs the recovery, and the others redirect.
 async fn try_recover(core: &Core, is_dry_run: bool) -> Result<Recovery, KeptError> {
     let query = encode(&Query::Recover { is_dry_run });
     let mut error = KeptError::unavailable("no keeper answers");

@@ -33,7 +33,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
 const PACKET_BYTES: usize = 128 << 10;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
-/// How long it waits for this node's workers, of the five seconds that a shutdown has by default.
+/// How long a stopping keeper waits for this node's workers. A whole shutdown has five seconds by default.
 const WORKERS_WITHIN: Duration = Duration::from_secs(3);
 /// How long a shutdown waits for the disk, and then for its last packets.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
@@ -76,7 +76,7 @@ struct KeeperTask {
     inputs: Inputs,
     events: mpsc::UnboundedReceiver<Event>,
     seat: u8,
-    /// The inbox of its seat's role, while it stands for that.
+    /// The inbox of the seat's role, while this keeper holds it for earlier releases; see [`compat`].
     seat_inbox: Option<Inbox>,
     /// The keeper at each other node.
     peers: BTreeMap<NodeId, Peer>,
@@ -92,7 +92,7 @@ struct KeeperTask {
 struct Peer {
     channel: Channel,
     release: Release,
-    /// Its last request with a packet, until the next packet for it is the reply.
+    /// The peer's open request. The next packet for that peer is sent as the reply.
     responder: Option<Responder>,
 }
 
@@ -125,7 +125,7 @@ impl KeeperTask {
             tokio::select! {
                 biased;
                 () = &mut stops => {
-                    // With only this role left, it would pass for a keeper of an earlier release.
+                    // Drop the seat's role first. With only that role, this keeper would look like an earlier release.
                     self.seat_inbox = None;
                     return None;
                 }
@@ -214,11 +214,11 @@ impl KeeperTask {
             // The leader may have gone.
             let _ = earlier.send_reply(Bytes::new());
         }
-        // If too much is waiting, the protocol repeats it.
+        // If the thread's queue is full, the packet is dropped, and the protocol repeats it.
         drop(self.inputs.offer(Input::Packet(from, packet)));
     }
 
-    /// The keeper's status, if its disk keeps its thread from answering in time.
+    /// The last published status, if the disk is too slow for the thread to answer in time.
     fn held_up_status(&self) -> Option<KeeperStatus> {
         let keepers = self.core.keepers();
         let mut status = keepers.own().clone()?;
@@ -229,7 +229,7 @@ impl KeeperTask {
         pulse.is_held_up().then_some(status)
     }
 
-    /// A thread that hangs cannot say so itself.
+    /// Logs once that the keeper's thread hangs, which the thread cannot do itself.
     fn log_hang(&mut self) {
         let pulse = self.core.keepers().pulse();
         let cause = pulse.hangs().then(|| pulse.cause());
@@ -241,7 +241,7 @@ impl KeeperTask {
         }
     }
 
-    /// `None` if the node is closed.
+    /// Handles an event from the thread. Returns `None` if the node is closed.
     async fn on_event(&mut self, event: Event) -> Option<()> {
         match event {
             Event::Packet(node, packet) => self.send(node, packet),
@@ -319,7 +319,7 @@ impl KeeperTask {
         for peer in self.peers.values_mut() {
             peer.responder = None;
         }
-        // A task whose orders end returns what no worker has.
+        // Closing its channel makes each delivery task return its unstarted messages.
         // The keeper must hear that before `Stop`.
         self.orders.clear();
         while self.delivery_tasks.join_next().await.is_some() {}
@@ -359,7 +359,7 @@ impl KeeperTask {
     }
 }
 
-/// Resolves when the keeper has to stop. A single one first stores the outcomes of its own node's workers, which no other could.
+/// Resolves when the keeper has to stop. A single keeper first waits for its node's workers, because no other keeper could store their outcomes.
 async fn stopping(core: Core) {
     drop(core.watch_stopping().wait_for(|stopping| *stopping).await);
     let is_single = core.electors().watch_own_seat().borrow().seats == 1;

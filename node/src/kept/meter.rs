@@ -8,7 +8,7 @@ use std::time::Duration;
 use rolecast_kept::{Disk, SetAside, Syncs};
 use tokio::time::Instant;
 
-/// Only the keeper's thread changes it.
+/// The measurements of one disk. Only the keeper's thread writes them.
 #[derive(Default)]
 pub(super) struct Meter {
     is_waiting: AtomicBool,
@@ -37,7 +37,7 @@ impl Meter {
         })
     }
 
-    /// Runs an operation that changes nothing. Those are too many to read the clock for each.
+    /// Runs a read. Reads are too frequent to be timed.
     pub(super) fn read<T>(&self, operation: impl FnOnce() -> T) -> T {
         self.is_waiting.store(true, Ordering::Relaxed);
         let result = operation();
@@ -45,7 +45,7 @@ impl Meter {
         result
     }
 
-    /// Waits for a simulated disk to make so many syncs.
+    /// Waits for a simulated disk, and records the time and the number of syncs.
     #[cfg(feature = "simulation")]
     pub(super) async fn simulate(&self, syncs: u64, wait: impl Future<Output = ()>) {
         let began = Instant::now();
@@ -55,7 +55,7 @@ impl Meter {
         self.record(syncs, began);
     }
 
-    /// Runs an operation that makes so many syncs.
+    /// Runs an operation that changes the disk, and records the time and the number of syncs.
     fn change<T>(&self, syncs: u64, operation: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let result = self.read(operation);

@@ -11,7 +11,7 @@ use rolecast_membership::{NodeId, RoleName, Time};
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
 /// How often a keeper logs that it is full, refuses messages, or has a slow disk.
 const LOGGED_EVERY: Duration = Duration::from_secs(600);
-/// How often expired messages and skipped times are logged, and for how many consumers or schedules by name.
+/// How often expired messages and skipped runs are logged, and how many consumers or schedules are named.
 const EXPIRIES_LOGGED_EVERY: Duration = Duration::from_secs(60);
 const EXPIRY_LINES_MAX: usize = 20;
 
@@ -25,10 +25,10 @@ pub(super) struct Notices {
     trouble: Option<Lasting>,
     /// The messages that have expired unprocessed since the last line, by role and consumer.
     expired: BTreeMap<(RoleName, Option<String>), u64>,
-    /// Those of further consumers.
+    /// The expired messages of consumers beyond [`EXPIRY_LINES_MAX`].
     expired_elsewhere: u64,
     expiries_logged_at: Option<Time>,
-    /// The times that schedules have skipped since the last line, by name and cause. Further schedules have the empty name.
+    /// The runs that were skipped since the last line, by schedule and cause. Schedules beyond the limit share the empty name.
     skipped: BTreeMap<(String, &'static str), u64>,
     skips_logged_at: Option<Time>,
 }
@@ -52,7 +52,7 @@ impl Notices {
     pub(super) fn on_skips(&mut self, node: NodeId, schedule: &str, skips: ScheduleSkips) {
         count_skips(node, skips);
         for (cause, count) in skips.by_cause().into_iter().filter(|(_, count)| *count > 0) {
-            // An operator has asked for those.
+            // Pausing is deliberate, so it needs no warning.
             if cause == "paused" {
                 continue;
             }
@@ -175,7 +175,7 @@ impl Notices {
     }
 }
 
-/// A keeper begins with zeros, because an alert sees the first skip only if the counter was 0 before.
+/// Adds skipped runs to the metric. A keeper calls this with zeros at its start, because an alert sees the first skip only if the counter was 0 before.
 pub(super) fn count_skips(node: NodeId, skips: ScheduleSkips) {
     let name = "rolecast_schedule_skips_total";
     metrics::describe_counter!(
@@ -187,7 +187,7 @@ pub(super) fn count_skips(node: NodeId, skips: ScheduleSkips) {
     }
 }
 
-/// Records that a line is logged, unless it was within the interval; returns whether to log it.
+/// Rate-limits a log line. Returns true, and records the time, if the interval has passed.
 fn take_turn(logged_at: &mut Option<Time>, interval: Duration, now: Time) -> bool {
     let is_due = logged_at.is_none_or(|at| now.since(at) >= interval);
     if is_due {

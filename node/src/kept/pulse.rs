@@ -1,8 +1,8 @@
 //! Whether a keeper's thread has stalled, because of its disk or with its whole process.
 //!
 //! A leader that has stalled may have been replaced, and its successor may have finished the messages that it holds.
-//! So it returns them, and hands them out again only after another commit.
-//! A turn that is no longer than its slow disk has made the recent ones is no stall.
+//! So it retracts the messages that it has not sent yet, and delivers them only after another commit has proved that it still leads.
+//! The thresholds grow with the length of recent turns, so a disk that is merely slow does not count as a stall.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use super::meter::Meter;
 
-/// A thread takes a turn four times a second, and the other keepers replace a leader that misses four.
+/// A longer pause is a stall. The thread's loop takes a *turn* four times a second, and a leader that misses four turns is replaced.
 const STALL: Duration = Duration::from_secs(1);
 /// After a stall of this length, the keeper is not ready, and the log says so.
 const HANG: Duration = Duration::from_secs(3);
-/// How long a thread that resumes may go on reading what was sent before its stall.
+/// How long after a stall the thread may still be reading stale inputs.
 const BACKLOG: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(super) struct Pulse {
     turned_at: Option<Instant>,
     /// By how much the longest recent turn has exceeded a tick.
     slack: Duration,
-    /// The end of the last stall, with its backlog.
+    /// The end of the last stall, plus [`BACKLOG`].
     steady_from: Option<Instant>,
 }
 
@@ -44,7 +44,7 @@ impl Pulse {
         !self.is_stalled() && self.steady_from <= Some(at)
     }
 
-    /// Whether its disk would make the thread's answer to a query late.
+    /// Whether the disk is slow or blocked, so that the thread would answer a query late.
     pub(super) fn is_held_up(&self) -> bool {
         !self.slack.is_zero() || self.meter.is_waiting() && self.silence() > TICK
     }

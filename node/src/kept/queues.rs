@@ -49,7 +49,7 @@ impl Node {
         self.queues_after("", usize::MAX).await.0
     }
 
-    /// For a gateway: up to `limit` of the [queues](Self::queues) after a name, and the name after which to go on if more may follow.
+    /// Up to `limit` of the [queues](Self::queues) whose names sort after `after`. If more may follow, also returns `after` for the next page.
     ///
     /// Cancel safe.
     pub(crate) async fn queues_after(
@@ -115,7 +115,7 @@ impl Queue {
     }
 }
 
-/// Makes one attempt, so that a view does not wait for keepers that are away.
+/// Queries the leader with at most one retry, so that listing queues does not wait for keepers that are down.
 async fn ask_once(core: &Core, query: &Query) -> Result<Reply, KeptError> {
     let mut attempts = Attempts::new();
     attempts.needs_upgrade = query.may_need_upgrade();
@@ -128,7 +128,7 @@ async fn ask_once(core: &Core, query: &Query) -> Result<Reply, KeptError> {
     }
 }
 
-/// `None` if the keepers do not answer.
+/// The counts of kept jobs in each queue; `None` if the keepers do not answer.
 async fn kept_queues(core: &Core) -> Option<Vec<(String, KeptQueueInfo)>> {
     let mut queues = Vec::new();
     let mut after = None;

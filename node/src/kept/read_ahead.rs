@@ -19,14 +19,14 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Forgets what it has read, because a file may change.
+    /// Discards the cached block, because a file may change.
     pub(super) fn clear(&mut self) {
         self.name.clear();
     }
 
     /// Fills a buffer, unless the read is long or does not follow the last one. Returns whether it did.
     ///
-    /// A block that cannot be read says nothing about the part that is wanted, so its error is left to the caller's own read.
+    /// If the block cannot be read, the requested part may still be intact. So this returns false, and the caller reads that part itself.
     pub(super) fn read(
         &mut self,
         name: &str,

@@ -24,15 +24,15 @@ use crate::runtime::future_set::FutureSet;
 
 /// How often leases are looked at while there are any.
 const TICK: Duration = Duration::from_millis(100);
-/// How long an outcome has to be committed before the node asks about it.
+/// How long the node gives the leader to commit an outcome before asking about it.
 const STORED_WITHIN: Duration = Duration::from_millis(20);
 /// How long one query is repeated. A grant counts from its first attempt.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
-/// A result may need longer on a narrow link.
+/// How long a query with outcomes is repeated. A large result needs time on a slow link.
 const HANDED_IN_WITHIN: Duration = Duration::from_secs(30);
-/// So many renewals are short enough to overtake queued data.
+/// The most renewals in one query, which keeps it short enough to overtake queued data.
 const RENEWALS_MAX: usize = 100;
-/// A query takes no further outcome at this size.
+/// Once a query has this size, no further outcome is added.
 const OUTCOME_BYTES: usize = 256 << 10;
 
 type Batch = Vec<(Arc<Lease>, News)>;
@@ -40,7 +40,7 @@ type Batch = Vec<(Arc<Lease>, News)>;
 /// Ends the leases with their task, also if the node's runtime has gone.
 struct Reporter(Core);
 
-/// An open attempt whose worker has got it through another node, or through an earlier run of this one.
+/// An open attempt that an HTTP client began through another node, or before this node restarted.
 pub struct ForeignAttempt {
     core: Core,
     consumer: ConsumerId,
@@ -231,7 +231,7 @@ fn length_of(news: &News) -> usize {
 }
 
 impl Node {
-    /// For a gateway: the open attempt with this [id](crate::Job::share_attempt), or one that can still take a result.
+    /// Finds the open attempt with this [id](crate::Job::share_attempt). With `has_result`, also finds an ended attempt that can still take a result.
     ///
     /// Cancel safe.
     ///
@@ -286,7 +286,7 @@ impl ForeignAttempt {
         self.terms.renewed_every()
     }
 
-    /// Ends it with an outcome, or renews it without one. Returns false if it is over or cancelled.
+    /// Ends the attempt with an outcome, or renews its lease if `outcome` is `None`. Returns false if the attempt is over or cancelled.
     ///
     /// Dropped before it resolved, the keepers may or may not have the report.
     ///
@@ -296,7 +296,7 @@ impl ForeignAttempt {
         match &mut outcome {
             // One byte too many makes the keepers drop the result, instead of storing a part of it.
             Some(Outcome::Done(result)) => result.truncate(crate::KEPT_BYTES_MAX + 1),
-            // Only the node that has handed it out could know that it was not begun.
+            // The job may have begun. Only the node that delivered it could rule that out.
             Some(outcome @ Outcome::Interrupted { .. }) if self.terms.runs_once => {
                 *outcome = Outcome::Rejected(INTERRUPTED.to_owned());
             }

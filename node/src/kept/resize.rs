@@ -28,7 +28,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const READY_WITHIN: Duration = Duration::from_secs(5);
 /// A resize fails when it has made no progress for this long.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(60);
-/// A keeper syncs twice to start over.
+/// The timeout of a readmission, during which the keeper syncs twice.
 const READMITTED_WITHIN: Duration = Duration::from_secs(30);
 
 impl Node {
@@ -297,7 +297,7 @@ impl Survey {
         }
     }
 
-    /// Does what is due. Returns what the resize waits for, or as the error what is in its way.
+    /// Takes the next step. Returns what the resize waits for, or `None` if it is complete. The error says what blocks it.
     async fn advance(
         &self,
         core: &Core,
@@ -436,7 +436,7 @@ impl Survey {
                 Some(SizeReply::CannotWrite(error)) => {
                     format!("cannot write to its state directory: {error}")
                 }
-                // If it is dead, the others change their members without it.
+                // The seat is being removed, and the others can do that without its node.
                 None if seat > seats => continue,
                 None => "does not answer".to_owned(),
             };

@@ -31,15 +31,15 @@ pub struct ScheduleInfo {
     pub zone: String,
     /// The payload of its jobs.
     pub payload: Bytes,
-    /// Their headers, without the two that it adds.
+    /// The headers of its jobs, without `schedule` and `scheduled-for`.
     pub headers: Headers,
     /// Their priority.
     pub priority: u8,
-    /// How often each is tried, unless the consumer decides.
+    /// How often each job is tried, unless the consumer decides.
     pub attempts: Option<u32>,
     /// The first and the longest pause between attempts, unless the consumer decides.
     pub back_off: Option<Range<Duration>>,
-    /// The time within which each has to be done.
+    /// The time within which each job has to be done.
     pub timeout: Option<Duration>,
     /// Their group.
     pub group: Option<String>,
@@ -51,11 +51,11 @@ pub struct ScheduleInfo {
     pub overlaps: bool,
     /// Whether it is paused.
     pub is_paused: bool,
-    /// Its next three times, or in a list only one. There are none while it is paused.
+    /// The times of its next three runs, or only of the next run in a list of schedules. Empty while it is paused.
     pub next: Vec<SystemTime>,
-    /// How many of its times have given a job.
+    /// How many scheduled runs have submitted a job.
     pub runs: u64,
-    /// How many have given none.
+    /// How many scheduled runs were skipped, by cause.
     pub skips: ScheduleSkips,
     /// Its last job, which may come from [`run_now`](crate::Schedule::run_now).
     pub last: Option<ScheduledJob>,

@@ -25,7 +25,7 @@ impl Submit {
     /// Lets the [keepers](crate::NodeBuilder::store) submit this job at recurring times, as a [kept job](Submit::keep), until the schedule with this name is removed.
     ///
     /// Setting the same schedule again changes nothing, so every instance of a program can do that when it starts.
-    /// Each time gives one job or one [counted skip](ScheduleInfo::skips), whatever fails.
+    /// Every scheduled run either submits exactly one job or is [counted as skipped](ScheduleInfo::skips), whatever fails.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -85,7 +85,7 @@ pub struct SetSchedule {
 pub struct ScheduleUpdate {
     /// The schedule, with its next three times.
     pub schedule: ScheduleInfo,
-    /// False if it was like that before, which includes a change whose first answer was lost.
+    /// False if the schedule was already in this state. That includes a change that was repeated because its first reply was lost.
     pub is_changed: bool,
     /// Set if it has replaced a schedule of this other queue. All queues share one set of names.
     pub former_queue: Option<RoleName>,
@@ -122,13 +122,13 @@ impl SetSchedule {
         self
     }
 
-    /// Skips a time that is a minute late or more. By default, the latest time that an outage has passed still runs.
+    /// Skips a run that is a minute late or more. By default, the last run that was missed in an outage is made up.
     pub fn skip_missed(mut self) -> Self {
         self.skips_missed = true;
         self
     }
 
-    /// Submits a job even while the previous one is waiting or running. By default, such a time is skipped.
+    /// Submits a job even while the previous job is waiting or running. By default, that run is skipped.
     pub fn overlap(mut self) -> Self {
         self.overlaps = true;
         self
@@ -140,7 +140,7 @@ impl SetSchedule {
         self
     }
 
-    /// Finds the mistakes that need no keeper to be found.
+    /// Validates the schedule, without asking the keepers.
     ///
     /// # Errors
     /// A name, the times or the job are invalid.
@@ -191,7 +191,7 @@ impl SetSchedule {
         }
     }
 
-    /// They are sorted, so that their order makes no schedule differ from another.
+    /// The job's headers. They are sorted, so that schedules compare equal in whatever order the headers were set.
     fn headers(&self) -> Result<Headers, KeptError> {
         let timeout_ms = self.job.timeout.map(|timeout| millis(timeout).to_string());
         let mut sorted = BTreeMap::from_iter(self.job.headers.get()?.iter());
@@ -260,7 +260,7 @@ impl Node {
         }
     }
 
-    /// For the gateway: the first of those whose names sort after a text, and whether more follow.
+    /// Up to `count_max` of the schedules whose names sort after `after`, and whether more follow.
     ///
     /// Cancel safe.
     ///
@@ -310,7 +310,7 @@ impl Schedule {
         Ok(select(&self.core, selection).await?.0.pop())
     }
 
-    /// Skips its times until it is [resumed](Self::resume), also if it is set again. Its jobs go on.
+    /// Skips all runs until the schedule is [resumed](Self::resume), even if it is set again. Jobs that were already submitted continue.
     ///
     /// Dropped before it resolved, it may or may not be paused.
     ///
@@ -320,7 +320,7 @@ impl Schedule {
         self.update(ScheduleChange::Pause(true)).await
     }
 
-    /// Undoes [`pause`](Self::pause). The times that have passed do not run.
+    /// Undoes [`pause`](Self::pause). The skipped runs are not made up.
     ///
     /// Dropped before it resolved, it may or may not be resumed.
     ///
@@ -361,7 +361,7 @@ impl Schedule {
         }
     }
 
-    /// For the gateway, which has checked its client's right to this queue: a change fails if the schedule has another one by then.
+    /// Makes changes fail unless the schedule still belongs to this queue, for which the gateway has checked its client's rights.
     #[must_use]
     pub(crate) fn only_for(mut self, queue: RoleName) -> Self {
         self.only_for = Some(queue);
@@ -389,7 +389,7 @@ impl Schedule {
         })
     }
 
-    /// A reply that says that nothing was done becomes the error.
+    /// Sends a change to the keepers, and turns a refusal into an error.
     async fn change(&self, change: ScheduleChange) -> Result<ScheduleReply, KeptError> {
         let name = self.name.clone();
         check_schedule_name(&name).map_err(KeptError::invalid)?;

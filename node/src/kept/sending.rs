@@ -179,7 +179,7 @@ pub struct KeptMulticast<'a> {
 impl KeptMulticast<'_> {
     draft_setters!();
 
-    /// For a sender of several messages, which must not go on after one that this node refuses.
+    /// Checks the message without sending it, so that the sender of a batch can stop at the first invalid message.
     ///
     /// # Errors
     /// The payload or the headers are too large.
@@ -291,7 +291,7 @@ impl KeptSubmit {
         self
     }
 
-    /// For the command and the gateway, whose timeout ends only their wait if they wait for the result.
+    /// Sets how long the job may take once it is due. The command and the gateway pass `None` if their timeout only limits the wait for the result.
     pub(crate) fn done_within(mut self, timeout: Option<Duration>) -> Self {
         self.draft.done_within = timeout;
         self

@@ -1,6 +1,6 @@
 //! A keeper's thread. It alone touches the store, so a disk that stalls holds up neither the node nor its elector.
 //!
-//! Whatever arrives during one sync shares the next.
+//! The thread works in *turns*: it handles all waiting inputs, syncs once, and sends the outputs (group commit).
 //! On a simulated disk, a task of the node takes the thread's place.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ pub(crate) struct OpenStore {
     meter: Arc<Meter>,
 }
 
-/// Where a store lies.
+/// Whether a store is in real files or on a simulated disk.
 enum Medium {
     Files {
         _lock: Lock,
@@ -67,7 +67,7 @@ enum Medium {
     Simulated(SimDisk),
 }
 
-/// What the thread is told.
+/// A message to the keeper's thread.
 pub(super) enum Input {
     /// Encoded messages of the keeper at a node.
     Packet(NodeId, Bytes),
@@ -81,7 +81,7 @@ pub(super) enum Input {
     Stop,
 }
 
-/// What it tells the keeper's task.
+/// A message from the thread to the keeper's task.
 pub(super) enum Event {
     Packet(NodeId, Packet),
     /// Whether the keeper should hold the role of its seat.
@@ -102,7 +102,7 @@ pub(super) struct Packet {
 
 type DeferredEvents = BTreeMap<ConsumerId, Vec<(AttemptId, AttemptEvent)>>;
 
-/// The way to the thread.
+/// A handle for sending inputs to the thread.
 #[derive(Clone)]
 pub(super) struct Inputs {
     sender: mpsc::Sender<Input>,
@@ -130,7 +130,7 @@ impl OpenStore {
         Self::load(path, Medium::Files { _lock: lock }, config, wall_ms)
     }
 
-    /// Fails as [`open`](Self::open) would, unless that is for another keeper's lock. It changes nothing.
+    /// Finds the errors that [`open`](Self::open) would meet, except for another keeper's lock. It changes nothing.
     pub(crate) fn check(path: &Path, config: &Config) -> Result<(), StartError> {
         check_limit(path, config)?;
         let inspect = || {
@@ -228,7 +228,7 @@ fn unusable(path: &Path, problem: String) -> StartError {
 }
 
 impl Inputs {
-    /// Sends what a peer or a client has sent; returns it if too much is waiting.
+    /// Sends an input from a peer or a client. Returns the input if the thread's queue is full.
     pub(super) fn offer(&self, input: Input) -> Option<Input> {
         if self.waiting_bytes.load(Ordering::Relaxed) > WAITING_BYTES_MAX {
             return Some(input);
@@ -237,9 +237,9 @@ impl Inputs {
         None
     }
 
-    /// Sends an input behind the deferred events, so that no query can tell that they were held back.
+    /// Sends an input. Except for a peer's packet, the deferred events go first, so that a query sees their effect.
     pub(super) fn send(&self, input: Input) {
-        // If a follower's acknowledgement released them, each commit would start the next one.
+        // If a follower's acknowledgement flushed the deferred events, each commit would start the next one.
         if !matches!(input, Input::Packet(..)) {
             self.send_deferred();
         }
@@ -346,7 +346,7 @@ pub(super) fn spawn(
     Ok(inputs)
 }
 
-/// Its fields are dropped in order, so the directory is free when the task sees the end of `events`.
+/// The thread's state. Fields are dropped in order, so the directory is unlocked before the task sees `events` close.
 struct KeeperThread {
     store: OpenStore,
     core: Core,
@@ -386,7 +386,7 @@ impl KeeperThread {
         self.close();
     }
 
-    /// Takes the same turns as a task of a simulated process. Each sync takes time, so a crash can come before it.
+    /// Runs the thread's loop as a task of a simulated process. Each sync takes virtual time, so a crash can interrupt it.
     #[cfg(feature = "simulation")]
     async fn run_simulated(mut self, disk: SimDisk, arrived: Arc<tokio::sync::Notify>) {
         let meter = Arc::clone(&self.store.meter);
@@ -426,7 +426,7 @@ impl KeeperThread {
         }
     }
 
-    /// Whether the node has looked for its mesh. Before that, a single keeper could not know of a copy of its directory.
+    /// Whether the node has looked for its mesh. A single keeper must not work before that, because another node may be running a copy of its directory.
     fn has_begun(&self) -> bool {
         self.seat.seating != Seating::Looking
     }
@@ -450,7 +450,7 @@ impl KeeperThread {
         }
     }
 
-    /// The keeper goes on until it has to write, because its open files may be the last copy.
+    /// Checks whether the store was deleted. The keeper then keeps running until it has to write, because its open files may be the last copy.
     fn check_presence(&mut self) {
         let keeper = self.store.keeper.as_ref();
         let is_intact = keeper.is_some_and(|keeper| keeper.damage().is_none());
@@ -459,7 +459,7 @@ impl KeeperThread {
         self.is_deleted = is_intact && matches!(exists, Ok(false));
     }
 
-    /// How long it may wait for an input.
+    /// How long the thread may wait for an input.
     fn idle_time(&self) -> Duration {
         let keeper = self.store.keeper.as_ref().filter(|_| self.has_begun());
         keeper.map_or(TICK, |keeper| keeper.poll_timeout().since(self.now().time))
@@ -502,7 +502,7 @@ impl KeeperThread {
             keeper.handle_syncs(now, syncs);
         }
         self.carry_out();
-        // Until the keeper stands for its seat, every turn publishes,
+        // Until the keeper may hold its seat's role, publish on every turn,
         // so that it gets the role at once.
         if self.now().time.since(self.published_at) >= TICK / 4 || !self.stands_for_seat {
             self.publish();
@@ -622,7 +622,7 @@ impl KeeperThread {
         }
     }
 
-    /// Drops the keeper. The store is opened again only after a lack of space, memory or descriptors: after any other error, the disk may not hold what it shows.
+    /// Drops the keeper after an I/O error. The store is reopened only after a lack of space, memory or descriptors: after any other error, reads may return data that is not on the disk.
     fn fail(&mut self, error: &io::Error) {
         let seat = self.store.config.seat;
         let is_passing = is_scarcity(error);

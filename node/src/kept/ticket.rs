@@ -149,7 +149,7 @@ impl KeptTicket {
     /// Where the job is in its lifecycle, and why its last attempt has failed.
     ///
     /// The keepers know how a job has ended, and whether it has had an attempt, until a day after its time to live.
-    /// Keepers of release 0.1.2 say of every job that has not ended that it waits.
+    /// Keepers of release 0.1.2 report every unfinished job as waiting.
     /// Cancel safe.
     ///
     /// # Errors
@@ -243,9 +243,9 @@ impl KeptTicket {
         if !matches!(before, Outcome::Waiting | Outcome::Dead { .. }) {
             return Ok(false);
         }
-        // Its result may have come first.
+        // The job may have finished just before the purge.
         let after = self.outcome().await.map_err(KeptError::into_unknown)?;
-        // The oldest of very many ends is forgotten at once.
+        // The keepers remember a limited number of removals, so this one may already be unknown.
         Ok(matches!(after, Outcome::Purged | Outcome::Unknown))
     }
 
