@@ -90,7 +90,7 @@ use crate::node::layer::Core;
 pub(crate) struct Keepers {
     leader: finding::KnownLeader,
     /// The leader of each store that has sent this node a job, by the store's id.
-    lessors: std::sync::Mutex<BTreeMap<u64, Arc<finding::KnownLeader>>>,
+    leaders_by_store: std::sync::Mutex<BTreeMap<u64, Arc<finding::KnownLeader>>>,
     unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
     own: std::sync::Mutex<Option<KeeperStatus>>,

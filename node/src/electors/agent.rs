@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::elector_role;
-use super::feeds::{AtLimit, Beginning, Feed, Feeds, register_role};
+use super::feeds::{AtLimit, Feed, Feeds, PendingRole, register_role};
 use super::orders::{Order, OrderQueue};
 use super::unique::{ClaimLimit, Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
 use crate::error::{LEASE_REFUSED, RegisterError};
@@ -62,7 +62,7 @@ pub(crate) enum AgentCommand {
     /// Put a message in total order.
     Order(Order),
     /// A role is about to be registered.
-    Begin(Beginning),
+    Begin(PendingRole),
     /// Add an inbox to a role. `attached` fires once the inbox receives the role's messages.
     Attach {
         role: RoleName,
@@ -241,7 +241,7 @@ impl Agent {
                     self.core.electors().release_order(free);
                 }
             }
-            (Limit::Listened, Requester::Receiver) => self.feeds.refuse_beginning(),
+            (Limit::Listened, Requester::Receiver) => self.feeds.refuse_pending(),
             _ => {}
         }
         if now < self.limit_unlogged_until {
@@ -285,7 +285,7 @@ impl Agent {
             AgentCommand::Settle(done) => self.settling.push(done),
             AgentCommand::Requeue(lease) => self.claims.requeue(now, &lease),
             AgentCommand::Order(order) => self.orders.push(order),
-            AgentCommand::Begin(beginning) => self.feeds.begin(now, &mut self.receiver, beginning),
+            AgentCommand::Begin(pending) => self.feeds.begin(now, &mut self.receiver, pending),
             AgentCommand::Attach {
                 role,
                 feed,

@@ -48,9 +48,9 @@ pub(super) async fn register_role(
     };
     // The timeout below runs on the runtime's clock, which may differ from the node's.
     let held_from = core.clock().now_with_sleep() + patience * 3 / 4;
-    let begin = AgentCommand::Begin(Beginning {
+    let begin = AgentCommand::Begin(PendingRole {
         role: role.clone(),
-        back: replay,
+        replay,
         access,
         held_from,
         at_limit,
@@ -94,10 +94,10 @@ pub(super) async fn register_role(
 }
 
 /// A role that is about to be registered.
-pub(crate) struct Beginning {
+pub(crate) struct PendingRole {
     role: RoleName,
     /// How many of its last messages are replayed.
-    back: u32,
+    replay: u32,
     access: Access,
     /// The time from which the program may hold the role, even if `begun` has not fired.
     held_from: Time,
@@ -209,7 +209,7 @@ impl Feed {
 
 /// A role that this node holds or is about to hold.
 #[derive(Default)]
-struct Held {
+struct HeldRole {
     /// Its inbox, or those of its subscriptions. Some may be gone.
     feeds: Vec<Feed>,
     /// Messages that arrived before the inbox existed.
@@ -221,14 +221,14 @@ struct Held {
     attempts: usize,
 }
 
-impl Held {
-    fn is_fed(&self) -> bool {
+impl HeldRole {
+    fn has_open_inbox(&self) -> bool {
         self.feeds.iter().rev().any(Feed::is_open)
     }
 
     /// Whether the role has an inbox, or is about to get one. A joining subscription needs the role's position even if all other subscriptions end meanwhile.
     fn is_needed(&self) -> bool {
-        self.attempts > 0 || self.is_fed()
+        self.attempts > 0 || self.has_open_inbox()
     }
 
     /// The slowest inbox that does not skip sets the pace for all.
@@ -243,7 +243,7 @@ impl Held {
 /// All roles that this node holds.
 #[derive(Default)]
 pub(super) struct Feeds {
-    held: BTreeMap<RoleName, Held>,
+    held: BTreeMap<RoleName, HeldRole>,
     /// The roles whose registrations wait for the electors, and can still be refused.
     refusable: BTreeSet<RoleName>,
     /// Above this many roles, those without an inbox are removed.
@@ -255,15 +255,15 @@ const PRUNE_ABOVE_MIN: usize = 64;
 
 impl Feeds {
     /// Starts to follow a role that is about to be registered, with a replay of its last messages.
-    pub(super) fn begin(&mut self, now: Time, receiver: &mut Receiver, beginning: Beginning) {
-        let Beginning {
+    pub(super) fn begin(&mut self, now: Time, receiver: &mut Receiver, pending: PendingRole) {
+        let PendingRole {
             role,
-            back,
+            replay,
             access,
             held_from,
             at_limit,
             begun,
-        } = beginning;
+        } = pending;
         self.prune(receiver);
         let mut attempts = 1;
         if let Some(held) = self.held.get_mut(&role) {
@@ -271,17 +271,17 @@ impl Feeds {
             held.attempts += 1;
             attempts = held.attempts;
             // The role's inboxes continue, whether this one joins them or is refused. Dropping `begun` ends the wait too.
-            if held.is_fed() {
+            if held.has_open_inbox() {
                 return;
             }
             if is_shared {
                 return held.begun.extend((!held.has_begun).then_some(begun));
             }
         }
-        let held = Held {
+        let held = HeldRole {
             begun: vec![begun],
             attempts,
-            ..Held::default()
+            ..HeldRole::default()
         };
         self.held.insert(role.clone(), held);
         if at_limit == AtLimit::Refuse {
@@ -289,11 +289,11 @@ impl Feeds {
         } else {
             self.refusable.remove(&role);
         }
-        receiver.begin(now, role, back, held_from);
+        receiver.begin(now, role, replay, held_from);
     }
 
     /// Fails the registrations that wait for their first positions, because the electors are at their limit of roles.
-    pub(super) fn refuse_beginning(&mut self) {
+    pub(super) fn refuse_pending(&mut self) {
         for role in std::mem::take(&mut self.refusable) {
             let held = self.held.get_mut(&role).into_iter();
             for begun in held.flat_map(|held| held.begun.drain(..)) {
@@ -383,7 +383,7 @@ impl Feeds {
             .into_iter()
             .flat_map(|held| &mut held.feeds);
         feeds.for_each(Feed::report_skipped);
-        let is_full = self.held.get(role).is_some_and(Held::is_full);
+        let is_full = self.held.get(role).is_some_and(HeldRole::is_full);
         receiver.set_full(now, role, is_full);
     }
 

@@ -30,7 +30,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(500);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
 /// The interval at which retired electors leave. It is long enough for one to leave and for the others to notice.
-const TURN_TO_LEAVE: Duration = Duration::from_secs(1);
+const LEAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fits the uncommitted tail of the log and the entries kept for a voter that lags a little, with a margin.
 const PACKET_BYTES_MAX: usize = 12 << 20;
@@ -144,7 +144,7 @@ async fn retired_and_contested(core: &Core, seat: u8) {
         && await_other_claimant(core, seat).await.is_some()
     {
         // Several keepers may be retired at once. Their electors leave one by one, so that the group keeps its majority.
-        sleep(TURN_TO_LEAVE * u32::from(seat)).await;
+        sleep(LEAVE_INTERVAL * u32::from(seat)).await;
         // The keeper may have been readmitted meanwhile.
         if !is_needed(core, seat).await && keeper.borrow().is_retired {
             return;

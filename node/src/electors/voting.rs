@@ -449,7 +449,7 @@ impl<'a> ElectorTask<'a> {
         let request = decode(&payload).filter(|request: &Request| {
             let missing = missing_right(&may, &request.query);
             missing.inspect(|(right, role)| self.core.log_refusal(from, *right, role));
-            missing.is_none() && (may.is_all() || is_its_own(from, &request.query))
+            missing.is_none() && (may.is_all() || names_only_sender(from, &request.query))
         });
         if let Some(request) = request {
             if matches!(request.query, Query::Status) && wants_clock {
@@ -581,7 +581,7 @@ fn author_of(query: &Query) -> Option<NodeId> {
 }
 
 /// Whether a query names no node but its sender.
-fn is_its_own(from: NodeId, query: &Query) -> bool {
+fn names_only_sender(from: NodeId, query: &Query) -> bool {
     match query {
         Query::Register { node, .. } => *node == from,
         Query::Renew(client) | Query::Execute { client, .. } => client.node == from,

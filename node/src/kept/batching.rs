@@ -84,7 +84,7 @@ pub(super) async fn store(
         Some(room) => (room, None),
         None => {
             let waited = core.timeout_at(deadline, unsent.wait_for_room(core, cost));
-            let (room, turn) = Box::pin(waited).await.flatten().ok_or_else(crowded)?;
+            let (room, turn) = Box::pin(waited).await.flatten().ok_or_else(backlog_error)?;
             (room, Some(turn))
         }
     };
@@ -122,7 +122,7 @@ impl Unsent {
     }
 }
 
-fn crowded() -> KeptError {
+fn backlog_error() -> KeptError {
     KeptError::unavailable("earlier messages of this node are still waiting for them")
 }
 
@@ -183,12 +183,12 @@ impl Batcher {
             }
             bytes += next.message.as_bytes().len() + next.role.as_str().len();
             // A batch that reschedules jobs has one role, because the leader identifies its running jobs only by position.
-            let is_apart = |first: &Outgoing| {
+            let needs_next_batch = |first: &Outgoing| {
                 bytes > BatchBuilder::BYTES_MAX
                     || first.options != next.options
                     || next.options.reschedules && first.role != next.role
             };
-            if batch.first().is_some_and(is_apart) {
+            if batch.first().is_some_and(needs_next_batch) {
                 self.waiting.push_front(next);
                 break;
             }
@@ -209,7 +209,7 @@ impl Batcher {
         let mut query = Bytes::new();
         let mut full_until = None;
         attempts.needs_upgrade = batch.iter().any(Outgoing::needs_upgrade);
-        let mut error = crowded();
+        let mut error = backlog_error();
         loop {
             if !attempts.is_unknown {
                 // Fail messages that are about to time out. If they timed out in flight, their outcome would be unknown.
@@ -242,10 +242,10 @@ impl Batcher {
                 // The next leader may have room.
                 full_until = None;
             }
-            let goes_on = is_transient(&error)
+            let will_retry = is_transient(&error)
                 || error == KeptError::Full
                     && Instant::now() < *full_until.get_or_insert(deadline_in(FULL_FOR));
-            if error == KeptError::Full && !goes_on && batch.iter().any(Outgoing::is_awaited) {
+            if error == KeptError::Full && !will_retry && batch.iter().any(Outgoing::is_awaited) {
                 self.refused_at = Some(Instant::now());
             }
             let until = deadline_in(2 * PAUSE);
@@ -255,10 +255,10 @@ impl Batcher {
                 error.clone()
             };
             for outgoing in &mut batch {
-                outgoing.fail_if_overdue(if goes_on { until } else { outgoing.deadline }, &own);
+                outgoing.fail_if_overdue(if will_retry { until } else { outgoing.deadline }, &own);
             }
             self.fail_waiting(&error);
-            if goes_on {
+            if will_retry {
                 self.core.pause(PAUSE).await;
             }
         }
@@ -313,7 +313,7 @@ impl Batcher {
         let mut refusals = BTreeMap::new();
         for (outgoing, outcome) in batch
             .into_iter()
-            .zip(outcomes.into_iter().flat_map(each_of))
+            .zip(outcomes.into_iter().flat_map(results_per_message))
         {
             let role = outgoing.role;
             if outcome.is_ok_and(|placed| placed.has_evicted_id) {
@@ -404,7 +404,7 @@ fn answer_repeats(batch: &mut [Outgoing], known: Vec<Option<u64>>) {
 }
 
 /// Expands an outcome, which may cover a range of messages, into one result for each message.
-fn each_of(outcome: Stored) -> impl Iterator<Item = Result<Placed, Limit>> {
+fn results_per_message(outcome: Stored) -> impl Iterator<Item = Result<Placed, Limit>> {
     let is_duplicate = matches!(outcome, Stored::Duplicate(_));
     let has_evicted_id = matches!(outcome, Stored::Evicting(_));
     let (positions, limit) = match outcome {

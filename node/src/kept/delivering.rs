@@ -33,7 +33,7 @@ use crate::{Channel, HolderChange, KeptJob};
 const WINDOW_MIN: usize = 8;
 const WINDOW_MAX: usize = 8_192;
 /// The task prefetches as many messages as the workers finish in this time.
-const AHEAD: Duration = Duration::from_millis(50);
+const PREFETCH_PERIOD: Duration = Duration::from_millis(50);
 /// Reports are deferred only while at least this many messages wait for a slot, and for at most `DEFERRED_FOR`. That is half the time after which a worker asks whether its outcomes are stored.
 const DEFERRING_BACKLOG_MIN: usize = 64;
 const DEFERRED_FOR: Duration = Duration::from_millis(10);
@@ -58,7 +58,7 @@ struct DeliveryTask {
     offers: BTreeMap<u64, Offer>,
     slot_sender: mpsc::UnboundedSender<GrantedSlot>,
     slots: mpsc::UnboundedReceiver<GrantedSlot>,
-    ended: Ended,
+    throughput: Throughput,
     window: usize,
     /// The `offered_at` of the latest offer.
     last_offered: Instant,
@@ -73,8 +73,8 @@ struct AttemptContext {
     backlog: Arc<Backlog>,
 }
 
-/// How many attempts ended in the current period of [`AHEAD`], and in the one before.
-struct Ended {
+/// How many attempts ended in the current period of [`PREFETCH_PERIOD`], and in the one before.
+struct Throughput {
     current: usize,
     before: usize,
     /// When the current period began.
@@ -140,7 +140,7 @@ pub(super) async fn run(
         slot_sender,
         slots,
         offers: BTreeMap::new(),
-        ended: Ended {
+        throughput: Throughput {
             current: 0,
             before: 0,
             since: Instant::now(),
@@ -150,7 +150,7 @@ pub(super) async fn run(
         report_at: None,
     };
     // The stream yields the existing workers at once, but does not mark the last one. So the set is reported after a moment, even if it is empty.
-    let mut all_known = std::pin::pin!(sleep(AHEAD));
+    let mut all_known = std::pin::pin!(sleep(PREFETCH_PERIOD));
     let mut is_reported = false;
     loop {
         task.adjust_window();
@@ -158,7 +158,11 @@ pub(super) async fn run(
         // While the window is used up, it is reconsidered often, so that it can grow.
         let may_grow = task.offers.len().max(task.requests.len()) >= task.window.max(1)
             && task.last_offered.elapsed() < CHECK_INTERVAL;
-        let check_at = deadline_in(if may_grow { AHEAD } else { CHECK_INTERVAL });
+        let check_at = deadline_in(if may_grow {
+            PREFETCH_PERIOD
+        } else {
+            CHECK_INTERVAL
+        });
         tokio::select! {
             biased;
             Some(change) = workers.next() => task.on_worker_change(change),
@@ -190,7 +194,7 @@ impl DeliveryTask {
             Order::Detach(position) => {
                 if let Some(offer) = self.offers.remove(&position) {
                     offer.withdraw(&self.context.backlog);
-                    self.ended.current += 1;
+                    self.throughput.current += 1;
                 }
             }
             Order::Cancel(attempt, worker) => {
@@ -255,13 +259,13 @@ impl DeliveryTask {
 
     /// Tells the keeper how many messages are wanted, if that has changed by much.
     fn adjust_window(&mut self) {
-        let Ended {
+        let Throughput {
             current,
             before,
             since,
-        } = &mut self.ended;
-        if since.elapsed() >= AHEAD {
-            *before = if since.elapsed() < 2 * AHEAD {
+        } = &mut self.throughput;
+        if since.elapsed() >= PREFETCH_PERIOD {
+            *before = if since.elapsed() < 2 * PREFETCH_PERIOD {
                 *current
             } else {
                 0
@@ -270,7 +274,7 @@ impl DeliveryTask {
             *since = Instant::now();
         }
         let AttemptContext { core, backlog, .. } = &*self.context;
-        // One message is ready behind each that runs, besides those that end within `AHEAD`.
+        // One message is ready behind each that runs, besides those that end within `PREFETCH_PERIOD`.
         let demand = 2 * self.requests.len() + *current.max(before);
         let window = if !self.workers.is_empty() || core.is_startable(&backlog.queue) {
             demand.clamp(
@@ -400,7 +404,7 @@ impl DeliveryTask {
 
     fn note_end(&mut self, attempt: AttemptId, outcome: Outcome) {
         self.events.push((attempt, AttemptEvent::Ended(outcome)));
-        self.ended.current += 1;
+        self.throughput.current += 1;
     }
 
     /// Hands the events to the keeper, or defers them.

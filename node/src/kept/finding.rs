@@ -152,7 +152,8 @@ impl Probe {
     }
 
     fn has_held_messages(&self) -> bool {
-        self.affiliation().is_some_and(|own| own.has_held_messages)
+        self.affiliation()
+            .is_some_and(|affiliation| affiliation.has_held_messages)
     }
 }
 
@@ -162,7 +163,7 @@ fn store_of_own_keeper(core: &Core) -> Option<u64> {
     let status = own.as_ref().filter(|status| status.trouble.is_none())?;
     status
         .affiliation
-        .filter(|own| own.has_held_messages)?
+        .filter(|affiliation| affiliation.has_held_messages)?
         .store
 }
 
@@ -176,7 +177,9 @@ async fn search(core: &Core, own: Option<u64>) -> Result<Probe, KeptError> {
             let is_own = own.is_some() && probe.store() == own;
             // Do not wait for the remaining keepers, which may be down, unless they could belong to another store.
             let is_alone = count <= usize::from(seats)
-                && probe.affiliation().is_none_or(|own| own.rival.is_none());
+                && probe
+                    .affiliation()
+                    .is_none_or(|affiliation| affiliation.rival.is_none());
             if probe.is_leader()
                 && (is_own || is_alone && (own.is_none() || probe.store().is_none()))
             {
@@ -193,7 +196,7 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     let is_own = |probe: &Probe| own.is_some() && probe.store() == own;
     if answers
         .iter()
-        .any(|one| is_own(one) && one.has_held_messages())
+        .any(|probe| is_own(probe) && probe.has_held_messages())
     {
         answers.retain(is_own);
     } else if answers.iter().any(Probe::has_held_messages) {
@@ -217,12 +220,12 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     let is_voter = |probe: &Probe| {
         probe
             .affiliation()
-            .is_none_or(|own| own.participation == Participation::Member)
+            .is_none_or(|affiliation| affiliation.participation == Participation::Member)
     };
     // The troubles of retired keepers and newcomers do not explain why the store has no leader.
     if answers
         .iter()
-        .any(|one| one.status.is_some() && is_voter(one))
+        .any(|probe| probe.status.is_some() && is_voter(probe))
     {
         answers.retain(is_voter);
     }
@@ -284,7 +287,7 @@ async fn probe_all(core: &Core) -> Result<(FutureSet<Probe>, usize), KeptError> 
 }
 
 /// The answers of all keepers.
-pub(super) async fn probed(core: &Core) -> Result<Vec<Probe>, KeptError> {
+pub(super) async fn collect_probes(core: &Core) -> Result<Vec<Probe>, KeptError> {
     let (mut probes, count) = probe_all(core).await?;
     let mut answers = Vec::new();
     while answers.len() < count {

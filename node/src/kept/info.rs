@@ -11,7 +11,7 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
 
 use super::client::{self, PAUSE, ask, into_result, is_transient};
-use super::finding::{Probe, probed};
+use super::finding::{Probe, collect_probes};
 use super::{Kept, KeptError};
 use crate::Node;
 use crate::node::layer::Core;
@@ -213,7 +213,7 @@ impl Node {
     /// Cancel safe.
     pub async fn keepers(&self) -> Vec<KeeperInfo> {
         let core = self.core();
-        let probes = probed(&core).await.unwrap_or_default();
+        let probes = collect_probes(&core).await.unwrap_or_default();
         let probes = probes.into_iter().filter(|probe| probe.seat > 0);
         let mut all = Vec::from_iter(probes.map(KeeperInfo::new));
         let used = core.keepers().leader.store();
@@ -345,7 +345,7 @@ async fn recover(core: &Core, is_dry_run: bool) -> Result<StoreRecovery, KeptErr
 async fn try_recover(core: &Core, is_dry_run: bool) -> Result<Recovery, KeptError> {
     let query = encode(&Query::Recover { is_dry_run });
     let mut error = KeptError::unavailable("no keeper answers");
-    let mut answering = probed(core).await?;
+    let mut answering = collect_probes(core).await?;
     answering.retain(|keeper| keeper.status.is_some());
     let mut rivals = answering.iter().filter_map(|own| own.affiliation()?.rival);
     if rivals.any(|rival| rival.is_present) {

@@ -192,7 +192,7 @@ impl KeeperTask {
         let input = match message.into_parts() {
             (packet, None) => return self.on_packet(from, packet, None),
             (packet, responder) if has_packet => return self.on_packet(from, packet, responder),
-            (query, Some(responder)) if query == self.status_query => match self.held_up_status() {
+            (query, Some(responder)) if query == self.status_query => match self.status_if_slow() {
                 Some(status) => return send_reply(responder, &Reply::Status(status)),
                 None => Input::Query(from, query, responder),
             },
@@ -219,14 +219,14 @@ impl KeeperTask {
     }
 
     /// The last published status, if the disk is too slow for the thread to answer in time.
-    fn held_up_status(&self) -> Option<KeeperStatus> {
+    fn status_if_slow(&self) -> Option<KeeperStatus> {
         let keepers = self.core.keepers();
         let mut status = keepers.own().clone()?;
         let pulse = keepers.pulse();
         if pulse.is_stalled() {
             pulse.mark_stalled(&mut status);
         }
-        pulse.is_held_up().then_some(status)
+        pulse.is_slow().then_some(status)
     }
 
     /// Logs once that the keeper's thread hangs, which the thread cannot do itself.

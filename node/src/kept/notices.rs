@@ -22,7 +22,7 @@ pub(super) struct Notices {
     full_logged_at: Option<Time>,
     refusal_logged_at: Option<Time>,
     slowness_logged_at: Option<Time>,
-    trouble: Option<Lasting>,
+    trouble: Option<OngoingTrouble>,
     /// The messages that have expired unprocessed since the last line, by role and consumer.
     expired: BTreeMap<(RoleName, Option<String>), u64>,
     /// The expired messages of consumers beyond [`EXPIRY_LINES_MAX`].
@@ -33,7 +33,7 @@ pub(super) struct Notices {
     skips_logged_at: Option<Time>,
 }
 
-struct Lasting {
+struct OngoingTrouble {
     cause: Trouble,
     since: Time,
     is_logged: bool,
@@ -70,7 +70,7 @@ impl Notices {
         if !std::mem::replace(&mut self.was_leader, status.is_leader) && status.is_leader {
             tracing::info!(seat, "this node leads the keepers");
         }
-        if status.room_bytes == 0 && take_turn(&mut self.full_logged_at, LOGGED_EVERY, now) {
+        if status.room_bytes == 0 && pass_rate_limit(&mut self.full_logged_at, LOGGED_EVERY, now) {
             tracing::warn!(
                 seat,
                 store = %path.display(),
@@ -86,12 +86,12 @@ impl Notices {
         self.log_health(status, path, now);
         self.log_trouble(status, now);
         if !self.expired.is_empty()
-            && take_turn(&mut self.expiries_logged_at, EXPIRIES_LOGGED_EVERY, now)
+            && pass_rate_limit(&mut self.expiries_logged_at, EXPIRIES_LOGGED_EVERY, now)
         {
             self.log_expiries();
         }
         if !self.skipped.is_empty()
-            && take_turn(&mut self.skips_logged_at, EXPIRIES_LOGGED_EVERY, now)
+            && pass_rate_limit(&mut self.skips_logged_at, EXPIRIES_LOGGED_EVERY, now)
         {
             self.log_skips();
         }
@@ -99,7 +99,7 @@ impl Notices {
 
     fn log_health(&mut self, status: &KeeperStatus, path: &Path, now: Time) {
         if let Some(bytes) = status.health.refused_bytes
-            && take_turn(&mut self.refusal_logged_at, LOGGED_EVERY, now)
+            && pass_rate_limit(&mut self.refusal_logged_at, LOGGED_EVERY, now)
         {
             tracing::warn!(
                 bytes,
@@ -107,7 +107,9 @@ impl Notices {
             );
         }
         let sync = status.health.recent_sync;
-        if sync >= Health::SLOW_SYNC && take_turn(&mut self.slowness_logged_at, LOGGED_EVERY, now) {
+        if sync >= Health::SLOW_SYNC
+            && pass_rate_limit(&mut self.slowness_logged_at, LOGGED_EVERY, now)
+        {
             tracing::warn!(
                 seat = status.seat, store = %path.display(), ?sync,
                 "this keeper's disk is slow: look for other load on it, or for a fault"
@@ -125,7 +127,7 @@ impl Notices {
             }
             return;
         };
-        let trouble = self.trouble.get_or_insert_with(|| Lasting {
+        let trouble = self.trouble.get_or_insert_with(|| OngoingTrouble {
             cause: cause.clone(),
             since: now,
             is_logged: false,
@@ -188,7 +190,7 @@ pub(super) fn count_skips(node: NodeId, skips: ScheduleSkips) {
 }
 
 /// Rate-limits a log line. Returns true, and records the time, if the interval has passed.
-fn take_turn(logged_at: &mut Option<Time>, interval: Duration, now: Time) -> bool {
+fn pass_rate_limit(logged_at: &mut Option<Time>, interval: Duration, now: Time) -> bool {
     let is_due = logged_at.is_none_or(|at| now.since(at) >= interval);
     if is_due {
         *logged_at = Some(now);

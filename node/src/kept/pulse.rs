@@ -45,23 +45,23 @@ impl Pulse {
     }
 
     /// Whether the disk is slow or blocked, so that the thread would answer a query late.
-    pub(super) fn is_held_up(&self) -> bool {
-        !self.slack.is_zero() || self.meter.is_waiting() && self.silence() > TICK
+    pub(super) fn is_slow(&self) -> bool {
+        !self.slack.is_zero() || self.meter.is_waiting() && self.since_last_turn() > TICK
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.silence() > STALL + self.slack
+        self.since_last_turn() > STALL + self.slack
     }
 
     pub(super) fn hangs(&self) -> bool {
-        self.silence() > HANG + self.slack
+        self.since_last_turn() > HANG + self.slack
     }
 
     /// Corrects the status that the thread has published before its stall.
     pub(super) fn mark_stalled(&self, status: &mut KeeperStatus) {
         status.is_leader = false;
         status.trouble = Some(Trouble::Stopped(self.cause().to_owned()));
-        status.health.disk_wait = self.meter.is_waiting().then(|| self.silence());
+        status.health.disk_wait = self.meter.is_waiting().then(|| self.since_last_turn());
     }
 
     /// Why the thread has stalled.
@@ -74,7 +74,7 @@ impl Pulse {
     }
 
     /// The time since the last turn.
-    fn silence(&self) -> Duration {
+    fn since_last_turn(&self) -> Duration {
         self.turned_at.map_or(Duration::ZERO, |at| at.elapsed())
     }
 }

@@ -29,7 +29,7 @@ const STORED_WITHIN: Duration = Duration::from_millis(20);
 /// How long one query is repeated. A grant counts from its first attempt.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 /// How long a query with outcomes is repeated. A large result needs time on a slow link.
-const HANDED_IN_WITHIN: Duration = Duration::from_secs(30);
+const OUTCOMES_ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 /// The most renewals in one query, which keeps it short enough to overtake queued data.
 const RENEWALS_MAX: usize = 100;
 /// Once a query has this size, no further outcome is added.
@@ -55,7 +55,7 @@ pub(crate) async fn report_attempts(core: Core) {
         biased;
         _ = closed.wait_for(|closed| *closed) => {}
         () = reporter.renew() => {}
-        () = reporter.hand_in() => {}
+        () = reporter.report_outcomes() => {}
     }
 }
 
@@ -86,7 +86,7 @@ impl Reporter {
         }
     }
 
-    async fn hand_in(&self) {
+    async fn report_outcomes(&self) {
         let leases = self.0.leases();
         loop {
             let mut ended = leases.outcomes();
@@ -184,7 +184,7 @@ async fn ask(core: &Core, reports: Reports, is_urgent: bool) -> Result<Vec<Verdi
         // The map is well-formed at every point.
         let mut known = core
             .keepers()
-            .lessors
+            .leaders_by_store
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         Arc::clone(
@@ -196,7 +196,7 @@ async fn ask(core: &Core, reports: Reports, is_urgent: bool) -> Result<Vec<Verdi
     let within = if is_urgent {
         ANSWERED_WITHIN
     } else {
-        HANDED_IN_WITHIN
+        OUTCOMES_ANSWERED_WITHIN
     };
     let delay = attempts.leader.as_ref().map(|leader| leader.delay());
     let within = within + delay.unwrap_or_default();

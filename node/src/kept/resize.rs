@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::KeptError;
 use super::client::{self, ask, into_result};
-use super::finding::{Probe, probed};
+use super::finding::{Probe, collect_probes};
 use crate::electors::SeatNumber;
 use crate::electors::size::{SizeQuery, SizeReply, ask_claimant, claimants};
 use crate::error::StartError;
@@ -23,7 +23,7 @@ use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 use crate::{ElectorInfo, ElectorState, Node};
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node may take to appear, or a restart to end.
 const READY_WITHIN: Duration = Duration::from_secs(5);
 /// A resize fails when it has made no progress for this long.
@@ -72,7 +72,7 @@ impl Node {
         client::check_operator(&core, "readmit a keeper")?;
         let deadline = deadline_in(READY_WITHIN);
         loop {
-            let mut claimants = probed(&core).await?;
+            let mut claimants = collect_probes(&core).await?;
             let mut working = claimants.iter().filter_map(|probe| probe.status.as_ref());
             let leader = working.find(|status| status.is_leader);
             let seats = leader.and_then(|leader| leader.affiliation?.members);
@@ -106,7 +106,7 @@ impl Node {
             if Instant::now() >= deadline {
                 return Err(error);
             }
-            core.pause(LOOK_EVERY).await;
+            core.pause(POLL_INTERVAL).await;
         }
     }
 }
@@ -274,7 +274,7 @@ impl ResizeElectors {
                     ResizeError::Refused { reason }
                 });
             }
-            core.pause(LOOK_EVERY).await;
+            core.pause(POLL_INTERVAL).await;
         }
     }
 }
@@ -282,7 +282,7 @@ impl ResizeElectors {
 impl Survey {
     async fn take(node: &Node) -> Self {
         let core = node.core();
-        let (electors, keepers) = tokio::join!(node.electors(), probed(&core));
+        let (electors, keepers) = tokio::join!(node.electors(), collect_probes(&core));
         let mut claims = Vec::new();
         for seat in 1..=SEATS_MAX {
             let nodes = claimants(&core, seat).await;

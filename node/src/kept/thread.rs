@@ -427,20 +427,20 @@ impl KeeperThread {
     }
 
     /// Whether the node has looked for its mesh. A single keeper must not work before that, because another node may be running a copy of its directory.
-    fn has_begun(&self) -> bool {
+    fn has_looked_for_mesh(&self) -> bool {
         self.seat.seating != Seating::Looking
     }
 
     /// The keeper, once it may work.
     fn working_keeper(&mut self) -> Option<&mut Keeper> {
-        let has_begun = self.has_begun();
-        self.store.keeper.as_mut().filter(|_| has_begun)
+        let has_looked_for_mesh = self.has_looked_for_mesh();
+        self.store.keeper.as_mut().filter(|_| has_looked_for_mesh)
     }
 
     /// Tells the keeper what it has to know of its node and of the mesh.
     fn describe_mesh(&mut self) {
-        let has_begun = self.has_begun();
-        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| has_begun) {
+        let has_looked_for_mesh = self.has_looked_for_mesh();
+        if let Some(keeper) = self.store.keeper.as_mut().filter(|_| has_looked_for_mesh) {
             keeper.set_seats(self.seat.seats);
             keeper.set_seated(self.seat.seating == Seating::Seated);
             keeper.set_nodes(&self.nodes);
@@ -461,7 +461,11 @@ impl KeeperThread {
 
     /// How long the thread may wait for an input.
     fn idle_time(&self) -> Duration {
-        let keeper = self.store.keeper.as_ref().filter(|_| self.has_begun());
+        let keeper = self
+            .store
+            .keeper
+            .as_ref()
+            .filter(|_| self.has_looked_for_mesh());
         keeper.map_or(TICK, |keeper| keeper.poll_timeout().since(self.now().time))
     }
 
@@ -523,7 +527,7 @@ impl KeeperThread {
             Input::Nodes(nodes) => self.nodes.clone_from(nodes),
             _ => {}
         }
-        let has_begun = self.has_begun();
+        let has_looked_for_mesh = self.has_looked_for_mesh();
         let Some(keeper) = &mut self.store.keeper else {
             if let Input::Query(_, query, responder) = input {
                 let reply = match (decode(&query), self.status()) {
@@ -543,7 +547,7 @@ impl KeeperThread {
                 }
             }
             Input::Query(from, query, responder) => match decode(&query) {
-                Some(Query::Status) if self.is_deleted || !has_begun => {
+                Some(Query::Status) if self.is_deleted || !has_looked_for_mesh => {
                     send_reply(responder, &Reply::Status(self.status()));
                 }
                 Some(query) => {
@@ -625,8 +629,8 @@ impl KeeperThread {
     /// Drops the keeper after an I/O error. The store is reopened only after a lack of space, memory or descriptors: after any other error, reads may return data that is not on the disk.
     fn fail(&mut self, error: &io::Error) {
         let seat = self.store.config.seat;
-        let is_passing = is_scarcity(error);
-        let failure = if !is_passing {
+        let is_temporary = is_scarcity(error);
+        let failure = if !is_temporary {
             format!(
                 "keeper {seat} has stopped, because its store has failed: {error}; check the disk and restart the node"
             )
@@ -647,7 +651,7 @@ impl KeeperThread {
         }
         self.store.keeper = None;
         self.failure = Some(failure);
-        self.reopen_at = is_passing.then(|| self.now().time + REOPEN_AFTER);
+        self.reopen_at = is_temporary.then(|| self.now().time + REOPEN_AFTER);
         // The entries of these queries may have reached the disk or another keeper.
         for responder in std::mem::take(&mut self.responders).into_values() {
             send_reply(responder, &Reply::Unknown);
@@ -666,7 +670,7 @@ impl KeeperThread {
                 trouble: stopped(DELETED),
                 ..keeper.status()
             },
-            Some(keeper) if self.has_begun() => keeper.status(),
+            Some(keeper) if self.has_looked_for_mesh() => keeper.status(),
             Some(keeper) => KeeperStatus {
                 trouble: stopped(LOOKING),
                 ..keeper.status()
@@ -702,7 +706,8 @@ impl KeeperThread {
             delays_shutdown: keeper.is_some_and(Keeper::is_needed_to_shrink),
         });
         let is_seated = self.seat.seating == Seating::Seated;
-        let stands = self.has_begun() && keeper.map_or(is_seated, Keeper::stands_for_its_seat);
+        let stands =
+            self.has_looked_for_mesh() && keeper.map_or(is_seated, Keeper::stands_for_its_seat);
         if std::mem::replace(&mut self.stands_for_seat, stands) != stands {
             // The task ends only with its node.
             let _ = self.events.send(Event::StandsForSeat(stands));
