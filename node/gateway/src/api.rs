@@ -132,7 +132,7 @@ impl<'a> Call<'a> {
         RoleName::new(&self.names[0]).map_err(|error| Problem::malformed(error.to_string()))
     }
 
-    /// The same, or a pattern such as `orders:*`.
+    /// The role in the path, or a pattern such as `orders:*`.
     fn role_or_pattern(&self) -> Result<RoleName, Problem> {
         RoleName::address(&self.names[0]).map_err(|error| Problem::malformed(error.to_string()))
     }

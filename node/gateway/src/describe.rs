@@ -90,7 +90,7 @@ pub fn schedule(info: &ScheduleInfo) -> Value {
     value(&schedules::Schedule::from(info))
 }
 
-/// The same after a change.
+/// Describes a schedule that was set, paused or resumed.
 #[must_use]
 pub fn schedule_update(update: &ScheduleUpdate) -> Value {
     value(&schedules::Schedule::from(update))

@@ -175,7 +175,7 @@ impl Examiner {
         }
     }
 
-    /// The same, for a client that may not see the programs.
+    /// Returns an examiner for a client that may not see the programs.
     pub(crate) fn without_programs(&self) -> Self {
         Examiner {
             programs: Programs::default(),

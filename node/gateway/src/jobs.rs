@@ -69,7 +69,7 @@ pub(crate) struct Jobs {
     is_abandoned: watch::Sender<bool>,
     /// Has a receiver for each job that a worker has.
     unfinished: watch::Sender<()>,
-    /// The same for those that were taken before the node began to drain.
+    /// Has a receiver for each unfinished job that was taken before the node began to drain.
     earlier: watch::Sender<()>,
     unawaited_steps: AtomicUsize,
 }
@@ -99,7 +99,7 @@ pub(crate) struct TakeOptions<'a> {
     pub(crate) interval: Option<Duration>,
     /// Whether the worker can read the parts of a keyed job.
     pub(crate) reads_parts: bool,
-    /// The same for each repeat of a request whose response the worker did not get.
+    /// Identifies a request, so that a repeat after a lost response is recognised.
     pub(crate) take_id: Option<&'a str>,
 }
 

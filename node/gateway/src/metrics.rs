@@ -29,7 +29,7 @@ pub(crate) struct Counters {
     by_class: [AtomicU64; 6],
     /// How many seats of electors there were at the last scrape.
     seats: AtomicU8,
-    /// The same for keepers.
+    /// How many seats of keepers there were at the last scrape.
     keeper_seats: AtomicU8,
     /// Every queue's metrics at the last scrape, and when a scrape last found the queue.
     queues: Mutex<BTreeMap<String, (QueueInfo, Instant)>>,
@@ -78,7 +78,7 @@ impl Counters {
 pub(crate) struct Losses {
     /// How often a role without a reader was released early, to make room.
     pub(crate) roles: AtomicU64,
-    /// The same for filters.
+    /// How often a filter without a reader was released early, to make room.
     pub(crate) filters: AtomicU64,
     skipped: AtomicU64,
     logged_at: Mutex<Option<Instant>>,

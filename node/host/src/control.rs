@@ -60,7 +60,7 @@ pub enum Action {
         /// The directory with the data.
         data: Option<PathBuf>,
     },
-    /// The same, with a copy of the data.
+    /// Replaces its instances with those of a new version, which gets a copy of the data.
     DeployCopy {
         /// The file that replaces the command's executable.
         file: Option<PathBuf>,

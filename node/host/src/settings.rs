@@ -205,7 +205,7 @@ impl Program {
         self.is_on_demand || self.instances < self.instances_max()
     }
 
-    /// The same program, of which nothing should run.
+    /// Returns this program with no instances to run.
     pub(crate) fn without_instances(&self) -> Self {
         Program {
             instances: 0,

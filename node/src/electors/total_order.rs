@@ -22,7 +22,7 @@ use crate::runtime::line::{Line, Turn};
 use crate::{Channel, Envelope, Headers, Outgoing};
 
 impl Channel {
-    /// The same channel with one order for the messages of all senders.
+    /// Returns this channel with one order for the messages of all senders.
     ///
     /// Every holder of the role gets the same messages in the same order, and each message has a position ([`Message::position`](crate::Message::position)).
     /// The electors of the mesh agree on the order, and keep the last 64 MiB for holders that were cut off or are slow.

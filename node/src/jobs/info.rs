@@ -44,7 +44,7 @@ pub struct QueueInfo {
     pub failed: u64,
     /// How many jobs all workers have completed, as far as this node has seen in [`Node::queues`]. It never decreases.
     pub done_total: u64,
-    /// The same for failed attempts.
+    /// How many attempts have failed at all workers, as far as this node has seen in [`Node::queues`]. It never decreases.
     pub failed_total: u64,
     /// Whether the queue has workers, but no dispatcher has answered: then their counts are unknown, and show as 0.
     pub is_partial: bool,

@@ -83,7 +83,7 @@ impl Channel {
         self.outbox.as_ref().ok().map(|outbox| &outbox.role.name)
     }
 
-    /// The same channel, on which every send fails if the name is a pattern or `*`.
+    /// Makes every send on this channel fail if the name is a pattern or `*`.
     ///
     /// Use it whenever a part of the name comes from a user, who could otherwise reach the roles of others.
     ///
@@ -110,7 +110,7 @@ impl Channel {
         Channel { outbox, ..self }
     }
 
-    /// The same channel with another [`Dissemination`], which says how a multicast reaches the holders.
+    /// Sets the [`Dissemination`], which says how a multicast reaches the holders.
     #[must_use]
     pub fn dissemination(self, dissemination: Dissemination) -> Self {
         self.with_mode(|mode| Mode {
@@ -119,7 +119,7 @@ impl Channel {
         })
     }
 
-    /// The same channel with multicasts in another order.
+    /// Sets the order in which this channel's multicasts are delivered.
     ///
     /// [`Order::Unordered`] delivers each message as soon as it arrives, even if an earlier one is missing; a message is still delivered at most once.
     /// That makes a difference only after losses, while a missing message is fetched from another holder.
@@ -145,7 +145,7 @@ impl Channel {
         self.with_mode(|mode| Mode { order, ..mode })
     }
 
-    /// The same channel, on which no holder gets a multicast before `k` holders have received it.
+    /// Delivers a multicast to no holder before `k` holders have received it.
     ///
     /// A message that one holder acted on then survives that holder: all holders that stay up get it, as long as fewer than `k` nodes of its destination set crash or are declared down.
     /// This costs one more hop, or two if the role has fewer than `2k - 1` holders.
@@ -186,7 +186,7 @@ impl Channel {
         Channel { outbox, ..self }
     }
 
-    /// The same channel with another policy for slow holders; see [`SlowReceivers`].
+    /// Sets the policy for slow holders; see [`SlowReceivers`].
     ///
     /// Channels with different policies have separate sequences of multicasts, with no order between them.
     /// Channels with [`SlowReceivers::Wait`] share one sequence, whatever their deadlines are; those with [`SlowReceivers::Evict`] share one for each `after`.
@@ -203,13 +203,13 @@ impl Channel {
         }
     }
 
-    /// The same channel with another choice of the holder that gets an [`anycast`](Channel::anycast) or a [`request`](Channel::request).
+    /// Sets how the holder is chosen that gets an [`anycast`](Channel::anycast) or a [`request`](Channel::request).
     #[must_use]
     pub fn pick(self, pick: Pick) -> Self {
         Channel { pick, ..self }
     }
 
-    /// The same channel with links between this process and the holders, where messages would go over the daemons of [attached](Node::attach) processes.
+    /// Uses direct links to the holders, where messages would otherwise go over the daemons of [attached](Node::attach) processes.
     ///
     /// A link is dialled when there is something to send, and closes when it is idle.
     /// It applies while this channel or a clone exists, and all traffic between the two processes uses it.
@@ -333,7 +333,7 @@ impl Channel {
 
     /// Sends to one given node, if it holds the role, without a reply.
     ///
-    /// The same as [`Channel::anycast`] with [`Anycast::to`].
+    /// This is short for [`Channel::anycast`] with [`Anycast::to`].
     ///
     /// # Errors
     /// As [`Channel::anycast`].
@@ -398,7 +398,7 @@ impl fmt::Debug for Channel {
 }
 
 impl Channel {
-    /// The same channel for the holders in this site only.
+    /// Narrows the channel to the holders in this site.
     ///
     /// All promises for a role hold for its holders in one site.
     /// Messages to one site and messages to all holders have no order between them.
@@ -431,7 +431,7 @@ impl Channel {
         })
     }
 
-    /// The same channel for the holders on this host only; as [`Channel::in_site`].
+    /// Narrows the channel to the holders on this host; see [`Channel::in_site`].
     #[must_use]
     pub fn on_host(self, host: impl Into<String>) -> Self {
         self.scoped(&Place {
@@ -440,7 +440,7 @@ impl Channel {
         })
     }
 
-    /// The same channel for the nodes of a service that have this instance number; as [`Channel::in_site`].
+    /// Narrows the channel to the nodes of a service that have this instance number; see [`Channel::in_site`].
     #[must_use]
     pub fn instance(self, instance: u32) -> Self {
         self.scoped(&Place {
@@ -449,7 +449,7 @@ impl Channel {
         })
     }
 
-    /// The same channel for one node only, if it holds the role.
+    /// Narrows the channel to one node, if it holds the role.
     ///
     /// [`Channel::unicast`] sends one message to one node and waits for its arrival; this channel sends any number of messages in order, as multicasts.
     #[must_use]
@@ -460,7 +460,7 @@ impl Channel {
         })
     }
 
-    /// The same channel, but anycasts and requests go to a holder in this site as long as there is one.
+    /// Sends anycasts and requests to a holder in this site, as long as there is one.
     ///
     /// Multicasts and requests to all still go to the holders in every site.
     /// If a holder in the site refuses or cannot be reached, the others there are tried, and then the holders elsewhere.

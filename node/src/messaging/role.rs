@@ -19,7 +19,7 @@ pub(crate) struct Role {
     pub(crate) is_pattern: bool,
     /// The number of holders and pattern subscribers, readable without a lock.
     holders: AtomicUsize,
-    /// The same without the subscribers.
+    /// The number of holders, without pattern subscribers.
     callable: AtomicUsize,
     /// Whether any node observes its multicasts.
     pub(crate) is_observed: AtomicBool,
@@ -105,7 +105,7 @@ impl Role {
         }
     }
 
-    /// The same without pattern subscribers.
+    /// The number of holders without pattern subscribers, if it is known.
     #[inline]
     pub(crate) fn callable(&self) -> Option<usize> {
         Some(self.callable.load(Ordering::Acquire)).filter(|count| *count != NOT_FOLLOWED)

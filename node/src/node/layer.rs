@@ -96,7 +96,7 @@ pub(crate) enum Access {
     Skipping {
         buffer_bytes: usize,
     },
-    /// The same for an observer.
+    /// An observer's subscription, which skips what exceeds its buffer.
     Observing {
         buffer_bytes: usize,
     },
@@ -237,7 +237,7 @@ impl Core {
         self.0.spawn(task);
     }
 
-    /// The same for a task that outlives its caller's tracing span.
+    /// Spawns a task that outlives its caller's tracing span.
     pub(crate) fn spawn_without_span(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn_without_span(task);
     }
@@ -268,7 +268,7 @@ impl Core {
             .await
     }
 
-    /// The same with a filter, or for a subscription.
+    /// Holds a role as [`hold`](Self::hold) does, with a filter or for a subscription.
     pub(crate) async fn hold_matching(
         &self,
         role: RoleName,

@@ -206,7 +206,7 @@ impl Shared {
         }
     }
 
-    /// The same for a task that serves later callers too, and so must not keep the present one's span open.
+    /// Spawns a task outside the caller's tracing span. A task that serves later callers too must not keep that span open.
     pub(crate) fn spawn_without_span(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(Spawner(tasks)) = self.executor.tasks.get() {
             tasks.spawn(task);

@@ -19,7 +19,7 @@ pub(crate) struct StateDir {
     path: PathBuf,
     /// The epoch that was written last. The lock is held during a write, which serialises the writes.
     written: Arc<Mutex<Epoch>>,
-    /// The same for the version of the revocations.
+    /// The version of the revocations that was written last. Its lock serialises their writes.
     revocations_written: Arc<Mutex<u64>>,
 }
 
@@ -32,7 +32,7 @@ impl StateDir {
         }
     }
 
-    /// The same for reading only. Fails if a start could not write there.
+    /// Opens the directory for reading only. Fails if a start could not write there.
     pub(crate) fn inspect(path: PathBuf) -> Result<Self, StartError> {
         match check_directory(&path) {
             Ok(()) => Ok(StateDir::at(path)),

@@ -48,7 +48,7 @@ impl Node {
         self.visitor_token_for(self, subscribe, send, interval, valid_for)
     }
 
-    /// The same on behalf of another node in this process, and within its rights.
+    /// Issues a visitor token on behalf of another node in this process, and within that node's rights.
     pub(crate) fn visitor_token_for(
         &self,
         asker: &Node,

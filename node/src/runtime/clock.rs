@@ -102,7 +102,7 @@ impl Clock {
         Time::ZERO + shown.saturating_duration_since(self.origin)
     }
 
-    /// The same point on the runtime's clock, capped at [`TIMEOUT_MAX`].
+    /// Converts a time to an instant of the runtime's clock, capped at [`TIMEOUT_MAX`].
     pub(crate) fn instant(&self, time: Time) -> Instant {
         let shown = self.origin + time.since(Time::ZERO).min(TIMEOUT_MAX);
         self.own.as_ref().map_or(shown, |own| own.0.when(shown))

@@ -56,7 +56,7 @@ impl<T> Queue<T> {
         self.push_unless(item, |state| state.is_sealed)
     }
 
-    /// The same, also if the queue is sealed.
+    /// Pushes an item even if the queue is sealed.
     pub(crate) fn push_past_seal(&self, item: T) -> Result<(), T> {
         self.push_unless(item, |_| false)
     }

@@ -24,7 +24,7 @@ pub struct TypedChannel<T> {
 }
 
 impl<T: Serialize> TypedChannel<T> {
-    /// The same channel with values and replies in JSON, which programs in any language can read and write.
+    /// Encodes values and replies as JSON, which programs in any language can read and write.
     ///
     /// Its messages have the header `content-type: application/json`. The receivers need [`TypedInbox::json`](crate::TypedInbox::json).
     #[cfg(feature = "json")]
@@ -70,7 +70,7 @@ impl<T: Serialize> TypedChannel<T> {
         &self.channel
     }
 
-    /// The same channel with another channel underneath: `typed.with(|channel| channel.pick(..))`.
+    /// Changes the underlying channel: `typed.with(|channel| channel.pick(..))`.
     #[must_use]
     pub fn with(self, change: impl FnOnce(Channel) -> Channel) -> Self {
         TypedChannel {
@@ -217,7 +217,7 @@ pub struct TypedKeptChannel<T> {
 }
 
 impl<T: Serialize> TypedKeptChannel<T> {
-    /// The same channel with another channel underneath: `typed.with(KeptChannel::history)`.
+    /// Changes the underlying channel: `typed.with(KeptChannel::history)`.
     #[must_use]
     pub fn with(mut self, change: impl FnOnce(KeptChannel) -> KeptChannel) -> Self {
         self.channel = change(self.channel);

@@ -222,7 +222,7 @@ pub struct TypedInbox<T> {
 }
 
 impl Inbox {
-    /// The same inbox for values of type `T`, as from [`Node::register_of`](crate::Node::register_of); for a registration with options.
+    /// Decodes this inbox's messages as values of type `T`. Use it instead of [`Node::register_of`](crate::Node::register_of) for a registration with options.
     #[must_use]
     pub fn of<T: DeserializeOwned>(self) -> TypedInbox<T> {
         TypedInbox {
@@ -234,7 +234,7 @@ impl Inbox {
 }
 
 impl<T: DeserializeOwned> TypedInbox<T> {
-    /// The same inbox for values and replies in JSON; see [`TypedChannel::json`](crate::TypedChannel::json).
+    /// Uses JSON for values and replies; see [`TypedChannel::json`](crate::TypedChannel::json).
     #[cfg(feature = "json")]
     #[must_use]
     pub fn json(mut self) -> Self {

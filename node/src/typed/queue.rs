@@ -26,7 +26,7 @@ pub struct TypedQueue<T> {
 }
 
 impl<T: Serialize> TypedQueue<T> {
-    /// The same queue with jobs and results in JSON. The workers need [`TypedWorker::json`].
+    /// Uses JSON for jobs and results. The workers need [`TypedWorker::json`].
     #[cfg(feature = "json")]
     #[must_use]
     pub fn json(mut self) -> Self {
@@ -154,7 +154,7 @@ pub enum TypedJobError {
 }
 
 impl Worker {
-    /// The same for jobs that are values of type `T`.
+    /// Decodes this worker's jobs as values of type `T`.
     pub fn of<T: DeserializeOwned>(self) -> TypedWorker<T> {
         TypedWorker {
             worker: self,
@@ -193,7 +193,7 @@ pub struct TypedWorker<T> {
 }
 
 impl<T: DeserializeOwned> TypedWorker<T> {
-    /// The same worker for jobs and results in JSON; see [`TypedQueue::json`].
+    /// Uses JSON for jobs and results; see [`TypedQueue::json`].
     #[cfg(feature = "json")]
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;

@@ -13,7 +13,7 @@ use super::{DecodeError, Encoding, TypedMessage};
 use crate::{ClosedReason, Loss, Message, Subscription};
 
 impl Subscription {
-    /// The same subscription for values of type `T`.
+    /// Decodes this subscription's messages as values of type `T`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -61,7 +61,7 @@ pub enum TypedLoss {
 }
 
 impl<T: DeserializeOwned> TypedSubscription<T> {
-    /// The same subscription for values and replies in JSON; see [`TypedChannel::json`](crate::TypedChannel::json).
+    /// Uses JSON for values and replies; see [`TypedChannel::json`](crate::TypedChannel::json).
     #[cfg(feature = "json")]
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;

@@ -27,7 +27,7 @@ struct Joined {
     nodes: usize,
     /// From the start of the first process until the last one knew all.
     wall_s: f64,
-    /// The same until half of them did.
+    /// From the start of the first process until half of them knew all.
     median_s: f64,
     /// Processor time of all together until each knew all.
     cpu_s: f64,

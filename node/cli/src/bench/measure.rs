@@ -106,7 +106,7 @@ async fn start_daemons(plan: Plan) -> Result<(Vec<Process>, [Access; 2]), Failur
     Ok((daemons, accesses))
 }
 
-/// The same where every node sends to all nodes.
+/// Measures a mesh in which every node sends to all nodes.
 async fn all_to_all(plan: Plan, secs: u64, progress: &Progress) -> Result<Measured, Failure> {
     let access = Access::Secret(MeshSecret::generate().to_string());
     progress.note("starting the processes");

@@ -80,7 +80,7 @@ struct Ordered {
     comparison: Option<Comparison>,
 }
 
-/// The same without a common order.
+/// The results of the comparison run, which has no common order.
 #[derive(Debug, Serialize)]
 struct Comparison {
     against: &'static str,

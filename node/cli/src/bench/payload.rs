@@ -76,7 +76,7 @@ impl Sequence {
         }
     }
 
-    /// The same for payloads that go to so many roles in turn.
+    /// Expects payloads that go to `roles` roles in turn.
     pub(crate) fn over_roles(mut self, roles: usize) -> Self {
         if roles > 1 {
             self.next_in_role = Vec::from_iter(0..roles as u64);

@@ -36,7 +36,7 @@ pub(crate) struct Measured {
     pub(crate) peak_rss_kb: u64,
     #[serde(flatten)]
     pub(crate) wire: Option<PerDelivery>,
-    /// The same of each process, the publisher last, if that is what was to be measured.
+    /// The peak resident memory of each process, the publisher last, if it was measured.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) peak_rss_kb_each: Vec<u64>,
     #[serde(flatten)]

@@ -30,7 +30,7 @@ pub(crate) async fn ask<C: Caller>(
     measure(all, plan, control).await
 }
 
-/// The same with a task for each of `count` callers, as a program with several threads has them. `start` makes a task that calls [`Run::ask`].
+/// Measures round trips with a task for each of `count` callers, as in a program with several threads. `start` makes a task that calls [`Run::ask`].
 pub(crate) async fn ask_in_tasks<Task>(
     count: usize,
     start: impl Fn(Arc<Run>) -> Task,

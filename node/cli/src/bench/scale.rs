@@ -99,7 +99,7 @@ struct Growth {
     to_subs: usize,
     /// Processor time of a delivery with the many, for that with the few.
     cpu_growth: f64,
-    /// The same over bare QUIC, if that was measured: what the machine adds for many processes.
+    /// `cpu_growth` over bare QUIC, if that was measured: what the machine adds for many processes.
     #[serde(skip_serializing_if = "Option::is_none")]
     bare_cpu_growth: Option<f64>,
 }

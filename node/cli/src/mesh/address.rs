@@ -91,7 +91,7 @@ impl Address {
         })
     }
 
-    /// The same address for multicasts, which reach pattern subscribers too.
+    /// Returns this address for multicasts, which reach pattern subscribers too.
     pub(crate) fn with_subscribers(self) -> Self {
         let multicast_to = self.role();
         Address {

@@ -23,7 +23,7 @@ pub(crate) enum OnInterrupt {
     Done,
     /// It did not do what it was asked for.
     Incomplete,
-    /// The same, and it minds the interrupt itself, to say how far it came.
+    /// The command is incomplete, and handles the interrupt itself to report how far it got.
     Reported,
     /// An interrupt is the normal end, which the command handles itself: it finishes its work, however long that takes.
     Finishes,

@@ -17,7 +17,7 @@ use crate::terminal::failure::Failure;
 pub(crate) struct DaemonConfig {
     /// An absolute path, which may lead through links that are switched.
     spelled: PathBuf,
-    /// The same file, in the directory to which those links led at the start.
+    /// The file's path in the directory to which the links in `spelled` led at the start.
     first: PathBuf,
     /// What `--state-dir` says, as an absolute path.
     state_dir: Option<PathBuf>,

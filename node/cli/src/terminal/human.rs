@@ -23,7 +23,7 @@ pub(crate) fn payload(bytes: &[u8]) -> String {
     shown
 }
 
-/// The same for a text.
+/// Formats a text for the terminal as [`payload`] does, with control characters escaped.
 pub(crate) fn text(text: &str) -> String {
     payload(text.as_bytes())
 }

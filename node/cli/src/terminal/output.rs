@@ -51,7 +51,7 @@ impl Output {
         Output { is_lossy, ..self }
     }
 
-    /// The same for a user that waits until it has [caught up](Self::caught_up) before it prints more.
+    /// Returns a handle for a user that waits until it has [caught up](Self::caught_up) before it prints more.
     pub(crate) fn paced(&self) -> Self {
         Output {
             is_paced: true,
@@ -59,7 +59,7 @@ impl Output {
         }
     }
 
-    /// The same without warnings, for checks that are repeated.
+    /// Returns a handle without warnings, for checks that are repeated.
     pub(crate) fn without_warnings(&self) -> Self {
         Output {
             warns: false,

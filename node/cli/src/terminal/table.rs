@@ -29,7 +29,7 @@ impl Cell {
         }
     }
 
-    /// The same cell, set to the right of its column, as numbers are.
+    /// Aligns the cell to the right of its column, as numbers are.
     pub(crate) fn right(self) -> Self {
         Cell {
             right: true,
@@ -62,7 +62,7 @@ impl Table {
         }
     }
 
-    /// The same table, so many columns further right.
+    /// Indents the table by `indent` columns.
     pub(crate) fn indented(self, indent: usize) -> Self {
         Table { indent, ..self }
     }

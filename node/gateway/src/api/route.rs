@@ -108,7 +108,7 @@ pub(super) enum Kind {
     Choice(&'static [&'static str]),
     /// Any number of `NAME=VALUE`.
     Conditions,
-    /// The same, or an empty text.
+    /// Any number of texts, each `NAME=VALUE` or empty.
     Texts,
     Ticket,
 }

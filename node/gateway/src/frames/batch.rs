@@ -29,7 +29,7 @@ impl Batch {
             .expect("an item's maps have string keys");
     }
 
-    /// The same for an item that the caller writes into the result.
+    /// Adds a payload, and returns the buffer into which the caller writes its item.
     pub(crate) fn begin_item(&mut self, payload: &[u8]) -> &mut Vec<u8> {
         self.payloads.extend_from_slice(payload);
         if !self.list.is_empty() {

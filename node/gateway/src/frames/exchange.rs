@@ -89,7 +89,7 @@ impl Allowance {
         self.poll_beyond(0, waker)
     }
 
-    /// The same. Cancel safe.
+    /// Waits until some of the allowance is left, and returns how much. Cancel safe.
     pub(crate) async fn available(&self) -> usize {
         self.exceeds(0).await
     }

@@ -220,7 +220,7 @@ impl Problem {
         }
     }
 
-    /// The same as text.
+    /// The problem as JSON text.
     pub(crate) fn body(&self) -> String {
         describe::value(&self.object()).to_string()
     }

@@ -36,7 +36,7 @@ use crate::server::transports::{self, Opened, Sessions};
 
 /// How long a client may take to send a request's headers. It is also the idle timeout.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a connection beyond the limit.
+/// The header timeout for a connection beyond the limit.
 const HEALTH_HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a page has to read the end of a stream whose token has expired.
 const EXPIRY_READ_WITHIN: Duration = Duration::from_secs(2);

@@ -58,7 +58,7 @@ impl Keys {
         self.tokens_refusal.send_replace(why);
     }
 
-    /// The same for the node's configuration file.
+    /// Records whether a reload has refused the node's configuration file.
     pub fn set_config_refusal(&self, why: Option<String>) {
         self.config_refusal.send_replace(why);
     }

@@ -66,7 +66,7 @@ impl EventWriter {
         self.write_pieces(number, &Pieces::of_lines(lines), "");
     }
 
-    /// The same for an entry of a log, with what differs from reader to reader.
+    /// Writes an entry of a log as an event, with the parts that differ from reader to reader.
     pub(crate) fn write_entry(&mut self, number: u64, entry: &Entry) {
         let Some(event) = entry.event() else {
             return;

@@ -30,7 +30,7 @@ const SEARCH_LEAD: Duration = Duration::from_millis(400);
 const GRACE: Duration = Duration::from_secs(2);
 /// The descendants of a command that has ended have this long to finish, as `tee >(gzip >file)` needs.
 const LINGER: Duration = Duration::from_secs(1);
-/// The same for a filter, whose result waits meanwhile.
+/// How long the descendants of a filter have to finish. The filter's result waits meanwhile.
 const FILTER_LINGER: Duration = Duration::from_millis(500);
 /// How often the clock is read: timers stall while the machine is suspended.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

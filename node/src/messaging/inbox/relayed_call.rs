@@ -46,7 +46,7 @@ pub enum Availability {
     Unready,
     /// It does not. Without a sibling that does, calls go to a ready node if there is one, and otherwise wait.
     Away,
-    /// The same, but a one-way message that has to wait counts as delivered, as in an inbox.
+    /// Like `Away`, except that a one-way message that has to wait counts as delivered, as in an inbox.
     Storing,
 }
 

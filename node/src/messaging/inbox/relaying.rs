@@ -40,7 +40,7 @@ pub struct SkipReport {
 pub enum Relayed {
     /// The multicasts and ordered messages, whose senders wait for the relay.
     Multicasts,
-    /// The same, but receipts say nothing about the relay.
+    /// The multicasts and ordered messages, without the relay appearing in receipts.
     Unawaited,
     /// What an [observer](crate::StartSubscription::observe) gets.
     Observed,

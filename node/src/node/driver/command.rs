@@ -105,7 +105,7 @@ pub(crate) enum Command {
     },
     /// The caller has stopped waiting for this call.
     Cancel { call: CallId },
-    /// The same for a request to all, which the engine may not have numbered yet.
+    /// The caller has stopped waiting for a request to all, which the engine may not have numbered yet.
     CancelAll { call: Arc<CallState> },
     /// Answer a request.
     Reply(Reply),

@@ -361,7 +361,7 @@ const LIMIT_LOGGED_EVERY: Duration = Duration::from_secs(60);
 /// No path is this slow.
 const RTT_MAX: Duration = Duration::from_secs(30);
 const RTT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The same after a pause. QUIC's estimate soon falls to a few seconds, and then slows the link so much that it hardly falls further.
+/// The highest plausible round-trip time after a pause. QUIC's estimate soon falls to a few seconds, and then slows the link so much that it hardly falls further.
 const STRICT_RTT_MAX: Duration = Duration::from_secs(1);
 const STRICT_RTT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// One sample moves the estimate by an eighth, so a shorter pause stays below [`STRICT_RTT_MAX`].

@@ -34,7 +34,7 @@ impl Api {
         self.admit_caller()
     }
 
-    /// The same, with the role in its path.
+    /// Admits the caller as `admit_kept` does, and returns a handle on the role in the path.
     fn kept_of(&self, call: &Call<'_>) -> Result<(Kept, [SemaphorePermit<'_>; 2]), Problem> {
         let caller = self.admit_kept(call)?;
         Ok((self.node.kept(call.role()?.as_str()), caller))

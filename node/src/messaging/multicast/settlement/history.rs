@@ -338,7 +338,7 @@ const NODE_IDS_MAX: usize = 1 << 18;
 const SET_OVERHEAD: usize = 4;
 /// How many runs of superseded messages are remembered of each holder, as many as there may be keys.
 const SUPERSEDED_MAX: usize = 65_536;
-/// The same for all holders together: 16 MiB.
+/// How many runs of superseded messages are remembered for all holders together: 16 MiB.
 const SUPERSEDED_OF_ALL_MAX: usize = 16 * SUPERSEDED_MAX;
 /// How many runs of skipped messages are remembered of each holder, and of how many holders: 16 MiB.
 const SKIPPED_MAX: usize = 1_024;
