@@ -14,6 +14,7 @@ mod admission;
 pub(crate) mod attempts;
 mod bootstrap;
 mod clock;
+mod compat;
 mod contact;
 mod ending;
 mod index;
@@ -32,7 +33,6 @@ mod scheduler;
 mod space;
 mod stores;
 pub(crate) mod transfer;
-mod unleased;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher as _;

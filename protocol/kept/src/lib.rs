@@ -9,7 +9,6 @@
 //! | `query.rs` | the queries of clients, and their replies |
 //! | `lease.rs` | what workers report about their attempts |
 //! | `schedule.rs`, `timetable.rs` | schedules as clients see them, and their times |
-//! | `supplement.rs` | how replies stay readable for earlier clients |
 //! | `keeper.rs` | one keeper, and the order of its writes and its outputs |
 //! | `keeper/leading.rs`, `keeper/reading.rs` | the leader's answers to queries that change something, and to those that do not |
 //! | `keeper/purging.rs` | which messages a purge removes |
@@ -23,7 +22,6 @@
 //! | `keeper/scheduler.rs` | which of those a consumer gets next |
 //! | `keeper/attempts.rs`, `keeper/ending.rs` | how their attempts begin and end in the log |
 //! | `keeper/leases.rs` | how long those attempts last |
-//! | `keeper/unleased.rs` | the attempts of earlier formats, and of earlier releases' workers |
 //! | `keeper/peers.rs`, `keeper/contact.rs` | which other keeper counts in each seat, and what they tell each other |
 //! | `keeper/joining.rs` | when a keeper may vote: members, newcomers and retired ones |
 //! | `keeper/reconfiguring.rs` | how the leader changes the members and the format |
@@ -35,6 +33,7 @@
 //! | `command.rs` | the entries of the log |
 //! | `state.rs`, `state/` | the replicated state machine: an index of the messages, and each consumer's progress |
 //! | `store.rs`, `store/` | the log and its checkpoints in files, and how space is reused |
+//! | `compat.rs` | the store formats, and what only earlier releases and their logs need |
 //! | `disk.rs` | what the store needs of a directory |
 //! | `simulated.rs` | such a directory in memory, with faults, for simulators |
 
@@ -53,7 +52,6 @@ mod schedule;
 pub mod simulated;
 mod state;
 mod store;
-mod supplement;
 mod timetable;
 
 pub use backup::{Backup, BackupError, BackupProgress};

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `role.rs` | one role's messages and consumers |
 //! | `consumer.rs` | one consumer's settings and progress |
-//! | `attempts.rs`, `unleased.rs` | its attempts, in format 3 and before |
+//! | `attempts.rs` | one consumer's open attempts |
 //! | `ends.rs` | why unfinished messages have gone |
 //! | `storing.rs` | what a batch does |
 //! | `slots.rs`, `keys.rs`, `jobs.rs`, `ranges.rs` | a role's indexes, and sets of positions |
@@ -16,8 +16,10 @@
 //! | `members.rs` | the directories that hold the store |
 //! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
 //! | `salvage.rs` | entries that follow a loss |
+//! | `compat.rs` | how the entries of earlier formats are applied |
 
 pub(crate) mod attempts;
+mod compat;
 pub(crate) mod consumer;
 mod ends;
 mod jobs;
@@ -32,7 +34,6 @@ mod salvage;
 pub(crate) mod schedules;
 pub(crate) mod slots;
 mod storing;
-mod unleased;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

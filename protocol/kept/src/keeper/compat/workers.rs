@@ -7,14 +7,14 @@ use std::io;
 use rolecast_membership::NodeId;
 use rolecast_queue::AttemptId;
 
-use super::Order;
-use super::leading::{Leader, Proposal, message_id};
-use super::scheduler::{Fetched, Scheduler, Stage, Turn};
 use crate::command::{Command, ConsumerId};
+use crate::keeper::Order;
+use crate::keeper::leading::{Leader, Proposal, message_id};
+use crate::keeper::scheduler::{Fetched, Scheduler, Stage, Turn};
 
 impl Leader<'_> {
     /// Takes over an attempt of a former leader, or stops one that was given up.
-    pub(super) fn on_found(
+    pub(in crate::keeper) fn on_found(
         &mut self,
         turn: Turn<'_>,
         scheduler: &mut Scheduler,
@@ -55,7 +55,7 @@ impl Leader<'_> {
     }
 
     /// Tells a worker that it may leave, once the end of its attempt is committed.
-    pub(super) fn on_leaving(
+    pub(in crate::keeper) fn on_leaving(
         &mut self,
         turn: Turn<'_>,
         scheduler: &mut Scheduler,
@@ -74,7 +74,7 @@ impl Leader<'_> {
         }
     }
 
-    pub(super) fn propose_assignments(
+    pub(in crate::keeper) fn propose_assignments(
         &mut self,
         id: &ConsumerId,
         scheduler: &mut Scheduler,
@@ -94,7 +94,7 @@ impl Leader<'_> {
     }
 
     /// Lets the driver send the attempts whose workers are committed.
-    pub(super) fn on_recorded(&mut self, id: &ConsumerId, attempts: &[AttemptId]) {
+    pub(in crate::keeper) fn on_recorded(&mut self, id: &ConsumerId, attempts: &[AttemptId]) {
         self.with_scheduler(id, |leader, _, scheduler| {
             for attempt in attempts {
                 let stage = scheduler.stage_of(attempt.position);

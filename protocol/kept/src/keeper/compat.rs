@@ -1,0 +1,3 @@
+//! What a keeper does only for earlier releases.
+
+mod workers;
