@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rolecast_quorum::{LogIndex, Terms};
 use serde::{Deserialize, Serialize};
 
-use crate::command::Format;
+use crate::compat::Format;
 use crate::disk::Disk;
 use crate::keeper::transfer::missing_after;
 use crate::peer::{Part, Want};

@@ -9,7 +9,6 @@ use rolecast_queue::{AttemptId, BackOff};
 pub use rolecast_queue::{ConsumerId, DEFAULT_CONSUMER};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use crate::compat::Format;
 use crate::state::attempts::{Holder, Key};
 use crate::state::members::Members;
 use crate::state::schedules::Step;
@@ -209,15 +208,6 @@ impl Command {
             self,
             Store { .. } | Replace { .. } | Reschedule { .. } | Recur(_)
         )
-    }
-
-    /// The format that a store has after it, at least.
-    pub(crate) fn format(&self) -> Format {
-        match self {
-            Command::Upgrade => Format::V2,
-            Command::Reconfigure(_) => Format::V3,
-            _ => Format::V1,
-        }
     }
 }
 

@@ -14,7 +14,7 @@ mod admission;
 pub(crate) mod attempts;
 mod bootstrap;
 mod clock;
-mod compat;
+pub(crate) mod compat;
 mod contact;
 mod ending;
 mod index;
@@ -22,7 +22,7 @@ mod joining;
 mod leading;
 mod leases;
 pub(crate) mod pace;
-pub(crate) mod peers;
+mod peers;
 mod purging;
 mod reading;
 mod reconfiguring;
@@ -54,12 +54,11 @@ use self::pace::Pace;
 use self::peers::Peers;
 use self::transfer::Transfers;
 use crate::canary::planted;
-use crate::command::{ConsumerId, Format};
+use crate::command::ConsumerId;
+use crate::compat::Format;
 use crate::disk::Disk;
-use crate::peer::{Body, Envelope, Relay, format_of};
-use crate::query::{
-    Affiliation, Expiry, Health, KeeperStatus, Participation, Query, Reply, Trouble,
-};
+use crate::peer::{Body, Envelope, Relay};
+use crate::query::{Affiliation, Expiry, Health, KeeperStatus, Query, Reply, Trouble};
 use crate::schedule::ScheduleSkips;
 use crate::state::Effect;
 use crate::store::{Group, OpenError, Store};
@@ -201,7 +200,7 @@ impl Keeper {
     pub fn open(now: Now, config: Config, disk: Box<dyn Disk>) -> Result<Self, OpenError> {
         let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
         let store = Store::open(disk, config.bytes_max, rng.random(), now.wall_ms)?;
-        if store.format() > config.format_max {
+        if !config.format_max.includes(store.format()) {
             return Err(OpenError::Upgraded(store.format()));
         }
         let mut keeper = Keeper {
@@ -240,7 +239,7 @@ impl Keeper {
     /// Fails if [`open`](Self::open) would refuse the store on a disk, or a single keeper could not find its log there. It writes nothing, so a keeper may be using the store.
     pub fn check(config: &Config, disk: &mut dyn Disk) -> Result<(), OpenError> {
         match Store::inspect(disk, config.seats == 1)? {
-            Some(format) if format > config.format_max => Err(OpenError::Upgraded(format)),
+            Some(format) if !config.format_max.includes(format) => Err(OpenError::Upgraded(format)),
             _ => Ok(()),
         }
     }
@@ -289,18 +288,6 @@ impl Keeper {
                 leader_changes: self.leader_changes,
                 refused_bytes: (self.leading.as_ref()).and_then(|own| Some(own.refusal?.bytes)),
             },
-        }
-    }
-
-    /// Whether the nodes of earlier releases, which know only seats, should find it in its seat.
-    #[must_use]
-    pub fn stands_for_its_seat(&self) -> bool {
-        if self.rival().is_some_and(|rival| rival.is_present) {
-            return false;
-        }
-        match self.latest_members() {
-            Some(_) if self.participation() == Participation::Member => true,
-            _ => self.is_seated && !self.hears_member_of_its_seat(),
         }
     }
 
@@ -771,9 +758,7 @@ impl Keeper {
         let holders = self.other_seats();
         let holders = holders.filter_map(|seat| Some((seat, self.peers.holder(seat)?)));
         let followers = holders.filter(|(_, (peer, report))| {
-            report.is_voter_of(group)
-                && report.marks.terms.log_term == term
-                && peer.incarnation.map(format_of) == Some(Format::V2)
+            report.is_voter_of(group) && report.marks.terms.log_term == term && peer.can_take_over()
         });
         let (seat, _) = followers.max_by_key(|(_, (peer, report))| {
             (

@@ -59,8 +59,8 @@ pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Tuning};
 pub use compat::{Capability, Format};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
 pub use keeper::attempts::{AttemptEvent, Delivery};
+pub use keeper::compat::Release;
 pub use keeper::pace::Syncs;
-pub use keeper::peers::Release;
 pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
 pub use lease::{
     DEFAULT_LEASE, HELD_BYTES_MAX, LEASES, LeaseTerms, News, REPORTS_MAX, Report, Reports,

@@ -4,21 +4,18 @@ use bytes::Bytes;
 use rolecast_quorum::{LogIndex, StateMachine, Term, Terms};
 use serde::{Deserialize, Serialize};
 
-use crate::command::Format;
+use crate::compat::Format;
 use crate::message::Message;
 use crate::state::SlotId;
 use crate::state::members::{DirectoryId, Members};
 use crate::state::pieces::Piece;
 use crate::store::{Group, Marks};
 
-/// The upper half of the incarnation of a keeper that knows format 2. An envelope has no other place for that, since release 0.1.2 would misread it.
-const KNOWS_FORMAT_2: u64 = 0x524b_7632;
-
 /// A message from one keeper to another. Any may be lost, delayed, repeated or reordered.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Envelope {
     pub(crate) seat: u8,
-    /// A random number that the sender draws whenever it begins to compare its store with the others; see [`incarnation_of`].
+    /// A random number that the sender draws whenever it begins to compare its store with the others; see [`incarnation_of`](crate::compat::incarnation_of).
     pub(crate) incarnation: u64,
     /// The receiver's, as far as the sender knows. What is meant for another incarnation is ignored.
     pub(crate) to: Option<u64>,
@@ -185,20 +182,6 @@ pub(crate) enum Part {
     Copies(Vec<(SlotId, Message)>),
     /// The sender has nothing of that group, or of that transfer.
     Nothing,
-}
-
-/// An incarnation that shows earlier releases that this one knows format 2.
-pub(crate) fn incarnation_of(random: u32) -> u64 {
-    KNOWS_FORMAT_2 << 32 | u64::from(random)
-}
-
-/// The latest format that a keeper of an earlier release with this incarnation knows.
-pub(crate) fn format_of(incarnation: u64) -> Format {
-    if incarnation >> 32 == KNOWS_FORMAT_2 {
-        Format::V2
-    } else {
-        Format::V1
-    }
 }
 
 impl Report {

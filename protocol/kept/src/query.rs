@@ -9,7 +9,8 @@ use rolecast_membership::RoleName;
 use rolecast_queue::{JobInfo, JobStatus};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{ConsumerId, ConsumerSettings, Format, Tuning};
+use crate::command::{ConsumerId, ConsumerSettings, Tuning};
+use crate::compat::Format;
 use crate::lease::{LeaseTerms, Reports, Verdict};
 use crate::message::Message;
 use crate::schedule::{ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleStatus};
@@ -147,32 +148,6 @@ pub struct StoreOptions {
     pub replaces: bool,
     /// Each takes the place of the job with its id, unless that is running, done or dead.
     pub reschedules: bool,
-}
-
-impl Query {
-    /// The format that a store needs for it.
-    #[must_use]
-    pub fn format(&self) -> Format {
-        match self {
-            Query::StoreWith { .. }
-            | Query::Job(..)
-            | Query::Jobs(_)
-            | Query::SubscribeFrom(..)
-            | Query::CheckIn(_)
-            | Query::Rewind(..)
-            | Query::Limit(..)
-            | Query::Backup(_)
-            | Query::Readmit => Format::V2,
-            Query::Report(_)
-            | Query::Attempt { .. }
-            | Query::Tune(..)
-            | Query::RetryNow(_)
-            | Query::PurgeFinished { .. }
-            | Query::Schedule(_)
-            | Query::Schedules(_) => Format::V3,
-            _ => Format::V1,
-        }
-    }
 }
 
 /// The first message of a consumer.

@@ -51,8 +51,9 @@ use self::role::{Removed, Role, Table};
 use self::schedules::Schedules;
 use self::slots::Slot;
 use crate::command::{
-    self, Command, Conditions, ConsumerId, ConsumerSettings, Format, Next, Stamp, is_same_filter,
+    self, Command, Conditions, ConsumerId, ConsumerSettings, Next, Stamp, is_same_filter,
 };
+use crate::compat::{Capability, Format};
 use crate::query::{Expiry, Limit, Stored};
 
 const ROLES_MAX: usize = 10_000;
@@ -173,7 +174,7 @@ impl State {
         for role in self
             .roles
             .values_mut()
-            .filter(|_| self.format >= Format::V3)
+            .filter(|_| self.format.has(Capability::Leases))
         {
             for name in Vec::from_iter(role.consumers.keys().cloned()) {
                 role.doubt_attempts(&name, self.era.first_position, self.head.stamp);
@@ -192,7 +193,7 @@ impl State {
     /// `address` is that of the body.
     fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
         let format = self.format;
-        self.format = format.max(command.format());
+        self.format.raise_to(command.format());
         Effect::Count(match command {
             Command::Store { .. } | Command::Replace { .. } | Command::Reschedule { .. } => {
                 let (sender, number, mode) = self
@@ -209,12 +210,11 @@ impl State {
                 reserves_filter,
             } => return self.configure(&consumer, settings, first_position, reserves_filter),
             Command::Reserve(id, conditions) => return self.reserve(&id, conditions),
-            Command::Begin(..)
-            | Command::Assign(..)
-            | Command::Settle(..)
-            | Command::Open(..)
-            | Command::Grant(..)
-            | Command::Close(..) => {
+            Command::Begin(..) | Command::Assign(..) => {
+                self.change_unleased_attempts(command);
+                0
+            }
+            Command::Settle(..) | Command::Open(..) | Command::Grant(..) | Command::Close(..) => {
                 self.change_attempts(command, body.len(), address);
                 0
             }
@@ -288,14 +288,6 @@ impl State {
                     role.close(&id.name, attempt, next, result, now_ms);
                 });
             }
-            Command::Begin(id, positions) => {
-                let now_ms = (self.format >= Format::V2).then_some(now_ms);
-                let role = self.roles.get_mut(&id.role)?;
-                positions
-                    .iter()
-                    .for_each(|at| role.begin(&id.name, *at, now_ms));
-            }
-            Command::Assign(id, workers) => self.roles.get_mut(&id.role)?.assign(&id.name, workers),
             Command::Settle(id, all) => {
                 let all = all.into_iter().map(|one| (one.position, one.next));
                 self.settle(&id, all, body, address, |role, position, next, result| {
@@ -325,7 +317,7 @@ impl State {
         };
         let former = consumer.conditions().to_vec();
         let mut settings = consumer.settings.updated(newer);
-        if format >= Format::V2 {
+        if format.has(Capability::ConsumerDetails) {
             // This tells it from a consumer that only a job has created.
             consumer.unreserve(settings.conditions.get_or_insert_default());
         }
@@ -338,7 +330,7 @@ impl State {
         }
         // A restore may have forgotten the consumer, with all its attempts, however late its worker returns.
         if is_new
-            && format >= Format::V3
+            && format.has(Capability::Leases)
             && self.era.first_position > 0
             && let Some(role) = self.roles.get_mut(&id.role)
         {
@@ -395,9 +387,10 @@ impl State {
         if self.roles.len() >= ROLES_MAX && !self.roles.contains_key(name) {
             let last = &mut self.head.last_forgotten;
             self.roles.retain(|_, role| {
-                let is_forgotten = match self.format {
-                    Format::V1 => role.is_empty(),
-                    Format::V2 | Format::V3 => role.is_idle_queue(),
+                let is_forgotten = if self.format.has(Capability::IdleQueueEviction) {
+                    role.is_idle_queue()
+                } else {
+                    role.is_empty()
                 };
                 if is_forgotten {
                     *last = role.next_position.max(*last);
@@ -456,7 +449,7 @@ impl State {
                     let own = consumer
                         .as_ref()
                         .and_then(|name| role.consumers.get_mut(name));
-                    if let Some(own) = own.filter(|_| self.format >= Format::V2) {
+                    if let Some(own) = own.filter(|_| self.format.has(Capability::ExpiryCounts)) {
                         own.expired = own.expired.saturating_add(count);
                     }
                     expiries.push(Expiry {
@@ -541,7 +534,7 @@ impl State {
     /// Goes on after a recovery. The store may have lost entries, and with them positions and consumers.
     pub(crate) fn begin_era(&mut self, nonce: u64, wall_ms: u64) {
         self.skip_positions(wall_ms);
-        if self.format >= Format::V2 {
+        if self.format.has(Capability::Eras) {
             self.era.nonce = nonce;
             self.era.first_position = self.head.last_forgotten.saturating_add(1);
         }
@@ -586,7 +579,7 @@ fn purge_finished(role: &mut Role, ranges: &[Range<u64>]) -> u64 {
     for range in ranges {
         for position in positions_in(role, Table::Messages, range) {
             if !role.is_unfinished(position) && !role.keys.is_newest(position) {
-                role.evict(position, Cause::Purged, Format::V3);
+                role.evict(position, Cause::Purged, Format::LATEST);
                 removed.insert(position);
             }
         }

@@ -40,7 +40,8 @@ use self::cleaning::Cleaner;
 pub(crate) use self::cleaning::INDEX_BYTES;
 use self::journal::{Journal, kind};
 use self::messages::Unreadable;
-use crate::command::{self, Format};
+use crate::command;
+use crate::compat::Format;
 use crate::disk::is_damage;
 use crate::state::members::{DirectoryId, first_terms, step_of};
 use crate::state::{Effect, State};
@@ -331,13 +332,14 @@ impl Store {
 
     /// Names a later format in the anchor before the log needs it: an earlier release would skip the entries that it does not know.
     fn raise_format(&mut self) -> io::Result<()> {
-        if self.anchor.format == Format::LATEST {
+        if self.anchor.format.is_latest() {
             return Ok(());
         }
-        let commands = self.tail().filter_map(|entry| command::decode(entry));
-        let formats = commands.map(|(_, command, _)| command.format());
-        let format = formats.fold(self.state.format, Format::max);
-        if format > self.anchor.format {
+        let mut format = self.state.format;
+        for (_, command, _) in self.tail().filter_map(|entry| command::decode(entry)) {
+            format.raise_to(command.format());
+        }
+        if !self.anchor.format.includes(format) {
             self.anchor.format = format;
             self.write_anchor()?;
         }

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::{Command, Next};
 use crate::query::Query;
 
 /// The version of a store: which entries may occur in its log, and how they are applied.
@@ -48,6 +49,8 @@ pub enum Capability {
     FilteredDeadLetters,
     /// A job that is done keeps that outcome if its message is removed before another consumer has finished it.
     LastingJobOutcomes,
+    /// A keeper campaigns at once when a stopping leader asks it to.
+    LeadershipTransfer,
     /// The log records the store's members, so keepers can be replaced and the store resized. Keepers of earlier releases cannot take part.
     Members,
     /// An attempt has a lease, and stays in the state until an entry closes it.
@@ -77,7 +80,8 @@ impl Capability {
             | Self::ExpiryCounts
             | Self::IdleQueueEviction
             | Self::FilteredDeadLetters
-            | Self::LastingJobOutcomes => Format::V2,
+            | Self::LastingJobOutcomes
+            | Self::LeadershipTransfer => Format::V2,
             Self::Members
             | Self::Leases
             | Self::DiscardTracking
@@ -91,6 +95,9 @@ impl Capability {
 impl Format {
     /// The format that this release writes, unless an operator holds the store back.
     pub const LATEST: Format = Format::V3;
+
+    /// The format of a store that was just created.
+    pub(crate) const INITIAL: Format = Format::V1;
 
     /// The latest format that the setting `store-format` allows; `None` if the setting is invalid.
     #[must_use]
@@ -121,12 +128,125 @@ impl Format {
     pub fn is_latest(self) -> bool {
         self == Format::LATEST
     }
+
+    /// Whether this format has every capability of `other`.
+    pub(crate) fn includes(self, other: Format) -> bool {
+        self >= other
+    }
+
+    /// Upgrades this format to `other`, unless it is later already.
+    pub(crate) fn raise_to(&mut self, other: Format) {
+        *self = other.max(*self);
+    }
+
+    /// The earliest format that includes this one and has a capability.
+    pub(crate) fn with(self, capability: Capability) -> Format {
+        self.max(capability.since())
+    }
+
+    /// The latest format that all of these formats include.
+    pub(crate) fn common(formats: impl IntoIterator<Item = Format>) -> Format {
+        formats.into_iter().min().unwrap_or(Format::LATEST)
+    }
+
+    /// The latest format up to this one that a store can enter without naming its members.
+    pub(crate) fn without_members(self) -> Format {
+        self.min(Format::V2)
+    }
+
+    /// The nearest outcome of an attempt that a log in this format can record.
+    pub(crate) fn recordable(self, next: Next) -> Next {
+        match next {
+            Next::Failed { pause_ms, .. } if !self.has(Capability::FailureReasons) => {
+                Next::Retry { pause_ms }
+            }
+            Next::Discarded if !self.has(Capability::DiscardTracking) => {
+                Next::Done { result_bytes: 0 }
+            }
+            next => next,
+        }
+    }
+}
+
+/// How directories, keepers and backup clients state their formats.
+impl Format {
+    /// The first line of the anchor file.
+    pub(crate) fn anchor_line(self) -> &'static [u8] {
+        match self {
+            Format::V1 => b"rolecast store 1\n",
+            Format::V2 => b"rolecast store 2\n",
+            Format::V3 => b"rolecast store 3\n",
+        }
+    }
+
+    /// Splits an anchor into its format and the bytes after its first line; `None` if the format is unknown.
+    pub(crate) fn split_anchor(bytes: &[u8]) -> Option<(Format, &[u8])> {
+        let mut known = [Format::V1, Format::V2, Format::V3].into_iter();
+        known.find_map(|format| Some((format, bytes.strip_prefix(format.anchor_line())?)))
+    }
+
+    /// The latest format that a keeper is known to support from its incarnation alone.
+    pub(crate) fn of_incarnation(incarnation: u64) -> Format {
+        if incarnation >> 32 == KNOWS_FORMAT_2 {
+            Format::V2
+        } else {
+            Format::V1
+        }
+    }
+
+    /// The format that a backup client names in the bytes after its request. Release 0.1.3 names none.
+    pub(crate) fn of_backup_client(trailer: &[u8]) -> Format {
+        postcard::from_bytes(trailer).unwrap_or(Format::V2)
+    }
+}
+
+impl Command {
+    /// The earliest format that a store can have after this command.
+    pub(crate) fn format(&self) -> Format {
+        match self {
+            Command::Upgrade => Format::V2,
+            Command::Reconfigure(_) => Format::V3,
+            _ => Format::V1,
+        }
+    }
 }
 
 impl Query {
+    /// The format that a store needs to serve this query.
+    #[must_use]
+    pub fn format(&self) -> Format {
+        match self {
+            Query::StoreWith { .. }
+            | Query::Job(..)
+            | Query::Jobs(_)
+            | Query::SubscribeFrom(..)
+            | Query::CheckIn(_)
+            | Query::Rewind(..)
+            | Query::Limit(..)
+            | Query::Backup(_)
+            | Query::Readmit => Format::V2,
+            Query::Report(_)
+            | Query::Attempt { .. }
+            | Query::Tune(..)
+            | Query::RetryNow(_)
+            | Query::PurgeFinished { .. }
+            | Query::Schedule(_)
+            | Query::Schedules(_) => Format::V3,
+            _ => Format::V1,
+        }
+    }
+
     /// Whether a keeper of an earlier release, or a store in an earlier format, may refuse this query as unknown.
     #[must_use]
     pub fn may_need_upgrade(&self) -> bool {
         self.format() > Format::V1
     }
 }
+
+/// A keeper's incarnation, marked so that earlier releases see that the keeper supports format 2.
+pub(crate) fn incarnation_of(random: u32) -> u64 {
+    KNOWS_FORMAT_2 << 32 | u64::from(random)
+}
+
+/// The upper half of a marked incarnation. The mark has no field of its own, because release 0.1.2 would misread such an envelope.
+const KNOWS_FORMAT_2: u64 = 0x524b_7632;

@@ -14,9 +14,7 @@ use rolecast_quorum::LogIndex;
 
 use super::QueryId;
 use super::leading::{Leader, LeaderState, Proposal};
-use crate::command::{
-    Command, Conditions, ConsumerId, ConsumerSettings, Format, Tuning, is_same_filter,
-};
+use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, Tuning, is_same_filter};
 use crate::query::{CheckIn, Limit, Reply, Start};
 use crate::state::Hold;
 use crate::state::consumer::{RESERVED_MAX, RESERVED_MS};
@@ -37,7 +35,7 @@ pub(super) struct Roster {
     /// The last filter that was proposed, with the index of its entry.
     proposed: Option<(LogIndex, Conditions)>,
     /// Whether a client of release 0.1.2 has set the filter. It may be a worker, which cannot wait, so the others take the filter back when it has gone.
-    is_overridden: bool,
+    pub(super) is_overridden: bool,
 }
 
 /// A worker's last check-in.
@@ -58,6 +56,15 @@ enum Standing {
 impl Roster {
     pub(super) fn has_visits(&self) -> bool {
         !self.visits.is_empty()
+    }
+
+    /// Whether a worker has recently checked in with this filter.
+    pub(super) fn is_requested(&self, filter: &[(String, String)]) -> bool {
+        let mut requested = self
+            .visits
+            .values()
+            .filter_map(|visit| visit.conditions.as_deref());
+        requested.any(|conditions| is_same_filter(conditions, filter))
     }
 
     /// Whether it is known to have no worker.
@@ -130,36 +137,21 @@ impl Leader<'_> {
         });
     }
 
-    /// Creates a consumer or changes its settings, whatever its workers have asked for. Only clients of release 0.1.2 name no start.
+    /// Creates a consumer or changes its settings, regardless of what its workers have asked for.
     pub(super) fn subscribe(
         &mut self,
         id: QueryId,
         consumer: ConsumerId,
         settings: ConsumerSettings,
-        start: Option<Start>,
+        start: Start,
     ) -> io::Result<Option<Reply>> {
         let proposal = self.configuration(id, &consumer, &settings, Reply::Count(1));
-        if self.store.state.format == Format::V1 {
-            return self.change(&Command::Subscribe(consumer, settings), proposal);
-        }
-        let current = self.current_filter(&consumer);
-        let roster = self.state.rosters.get_mut(&consumer);
-        let mut is_in_use = false;
-        if let (Some(roster), Some(current), Some(new)) = (roster, current, &settings.conditions)
-            && !is_same_filter(&current, new)
-        {
-            let mut asked = roster
-                .visits
-                .values()
-                .filter_map(|visit| visit.conditions.as_deref());
-            is_in_use = asked.any(|conditions| is_same_filter(conditions, &current));
-            roster.is_overridden = start.is_none();
-        }
+        self.end_filter_override(&consumer, &settings);
         let command = Command::Configure {
-            first_position: start.map_or(0, |start| self.position_of(&consumer.role, start)),
+            first_position: self.position_of(&consumer.role, start),
             consumer,
             settings,
-            reserves_filter: is_in_use && start.is_none(),
+            reserves_filter: false,
         };
         self.change(&command, proposal)
     }
@@ -253,7 +245,7 @@ impl Leader<'_> {
     }
 
     /// The filter that a consumer has once all that was proposed is committed; `None` if it does not exist.
-    fn current_filter(&self, consumer: &ConsumerId) -> Option<Conditions> {
+    pub(super) fn current_filter(&self, consumer: &ConsumerId) -> Option<Conditions> {
         match self.proposed_filter(consumer) {
             Some(conditions) => Some(conditions.clone()),
             None => Some(self.store.state.consumer(consumer)?.1.conditions().to_vec()),
@@ -280,26 +272,18 @@ impl Leader<'_> {
             .is_some_and(|former| !former.is_empty() || query.is_waiting || is_in_use);
         let conditions = settings.conditions.clone();
         let conditions = conditions.or_else(|| self.current_filter(&consumer));
-        let mut proposal =
-            self.configuration(id, &consumer, &settings, Reply::Admitted(self.era()));
-        let mut command = Command::Configure {
+        let proposal = self.configuration(id, &consumer, &settings, Reply::Admitted(self.era()));
+        let command = Command::Configure {
             consumer: consumer.clone(),
             settings,
             first_position,
             reserves_filter,
         };
-        // A restore may have brought back the former filter, which has left out messages that are still held. Only format 3 knows which.
-        let era = self.store.state.era;
-        if former.is_some() && era.hold != Hold::Over && self.store.state.format < Format::V3 {
-            if let Some(refusal) = self.change(&command, Proposal::Preliminary)? {
-                return Ok(Some(refusal));
-            }
-            command = Command::Rewind(consumer.clone(), era.first_position);
-            if let Proposal::Configure { is_changed, .. } = &mut proposal {
-                *is_changed = true;
-            }
-        }
-        let refusal = self.change(&command, proposal)?;
+        let refusal = if former.is_some() && self.may_hold_untracked_discards() {
+            self.configure_and_rewind(&consumer, &command, proposal)?
+        } else {
+            self.change(&command, proposal)?
+        };
         if refusal.is_none() {
             let roster = self.state.rosters.entry(consumer).or_default();
             roster.proposed = Some((self.replica.last_index(), conditions.unwrap_or_default()));
@@ -338,7 +322,7 @@ impl Leader<'_> {
         self.change(&command, Proposal::Reply(id, Reply::Wait))
     }
 
-    fn configuration(
+    pub(super) fn configuration(
         &self,
         id: QueryId,
         consumer: &ConsumerId,

@@ -21,7 +21,8 @@ use super::leading::{Leader, Proposal};
 use super::leases::Lease;
 use super::scheduler::{Fetched, Scheduler, Stage, Turn};
 use super::{Order, Output};
-use crate::command::{Command, ConsumerId, Format};
+use crate::command::{Command, ConsumerId};
+use crate::compat::Capability;
 use crate::lease::LeaseTerms;
 use crate::message::Message;
 use crate::state::role::Removed;
@@ -155,9 +156,10 @@ impl Leader<'_> {
             .get_mut(position)
             .filter(|own| own.stage == Stage::Beginning)?;
         let open = consumer.attempts.open.get(&position);
-        let progress = consumer.progress.get(&position).filter(|_| {
-            open.is_some() || state.format < Format::V3 || consumer.attempts.numbering.key.is_none()
-        });
+        let progress = consumer
+            .progress
+            .get(&position)
+            .filter(|_| open.is_some() || consumer.is_before_leases(state.format));
         // The message may have gone, or the consumer been paused, since the attempt was proposed.
         let Some((progress, slot)) = progress
             .zip(role.messages.get(position))
@@ -178,8 +180,8 @@ impl Leader<'_> {
         let policy = policy_of(role, consumer, position, selected.kind);
         selected.stage = Stage::Offered(attempt);
         // If an earlier attempt has had no outcome, the message may have killed a leader.
-        selected.is_recorded =
-            state.format >= Format::V2 && progress.attempts > progress.failures.saturating_add(1);
+        selected.is_recorded = state.format.has(Capability::RecordedAttempts)
+            && progress.attempts > progress.failures.saturating_add(1);
         let terms = open
             .and_then(|open| self.terms_of(consumer, open.id))
             .map(|terms| LeaseTerms {
@@ -218,9 +220,7 @@ impl Leader<'_> {
         self.with_scheduler(id, |leader, turn, scheduler| {
             for &position in positions {
                 scheduler.release(turn, &leader.store.state, position);
-                if let Some((attempt, worker)) = scheduler.leaving.remove(&position) {
-                    leader.order(id, Order::Confirm(attempt, worker));
-                }
+                leader.confirm_to_leaving_worker(id, scheduler, position);
             }
         });
         self.state.changed.insert(id.role.clone());
@@ -417,7 +417,7 @@ impl Leader<'_> {
         let due = [self.state.due_ms, scheduler.due_ms()];
         self.state.due_ms = due.into_iter().flatten().min();
         let positions: Vec<u64> = selection.fetched.iter().map(|one| one.position).collect();
-        let command = if self.store.state.format >= Format::V3 {
+        let command = if self.store.state.format.has(Capability::Leases) {
             Command::Open(
                 id.clone(),
                 key.unwrap_or_else(|| self.rng.random()),
@@ -499,7 +499,7 @@ impl Leader<'_> {
                 if matches!(event, AttemptEvent::Leased(_)) {
                     selected.lease = Some(Lease::followed(turn.now_ms));
                 } else if selected.is_recorded {
-                    scheduler.assignments.push((attempt, worker.node));
+                    scheduler.unleased.on_assigned(attempt, worker.node);
                 }
             }
         }

@@ -11,7 +11,6 @@ use rolecast_quorum::Term;
 
 use super::Keeper;
 use super::joining::{Latest, UNSEATED, Voter, is_majority};
-use crate::command::Format;
 use crate::disk::SetAside;
 use crate::peer::{Report, Standing};
 use crate::query::{Recovery, Reply, Trouble};
@@ -170,14 +169,13 @@ impl Keeper {
                 seats: self.config.seats,
             };
             let others = (1..=self.config.seats).filter(|other| *other != seat);
-            // Format 3 begins with the first members.
-            let format = self.peers.common_format(others).min(Format::V2);
+            // The era has no members until its leader has named them.
+            let format = self.peers.common_format(others).without_members();
             self.compare_again();
             let membership = Membership {
                 group,
                 seat: Some(seat),
             };
-            let format = format.max(self.store.format());
             self.store.refound(membership, format, self.now.wall_ms)?;
         }
         Ok(Reply::Recovery(recovery))

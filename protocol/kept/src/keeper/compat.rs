@@ -1,3 +1,187 @@
-//! What a keeper does only for earlier releases.
+//! What a keeper does only for the keepers and clients of earlier releases, and for a store in an earlier format.
 
-mod workers;
+pub(super) mod workers;
+
+use std::io;
+
+use rolecast_membership::NodeId;
+
+use super::admission::Roster;
+use super::leading::{Leader, Proposal};
+use super::peers::{Peer, Peers};
+use super::{Keeper, QueryId};
+use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, is_same_filter};
+use crate::compat::{Capability, Format};
+use crate::peer::{Body, Report};
+use crate::query::{Participation, Reply};
+use crate::state::Hold;
+use crate::state::pieces::Piece;
+
+/// The release of another keeper, according to its node's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Release {
+    /// The keeper tells its peers apart by their stores and directories.
+    Current,
+    /// The keeper runs release 0.1.3 or earlier, and accepts any peer that claims a seat as the member in that seat.
+    Earlier,
+}
+
+/// Keepers of earlier releases.
+impl Keeper {
+    /// Whether the nodes of earlier releases, which know only seats, should find this keeper in its seat.
+    #[must_use]
+    pub fn stands_for_its_seat(&self) -> bool {
+        if self.rival().is_some_and(|rival| rival.is_present) {
+            return false;
+        }
+        match self.latest_members() {
+            Some(_) if self.participation() == Participation::Member => true,
+            _ => self.is_seated && !self.hears_member_of_its_seat(),
+        }
+    }
+
+    /// Whether this keeper may work with a peer. A peer that was downgraded would skip the entries that it does not know.
+    pub(super) fn is_compatible_with(&self, peer: &Peer, incarnation: u64) -> bool {
+        peer.release == Release::Current
+            || self.talks_to_earlier_releases()
+                && Format::of_incarnation(incarnation).includes(self.store.format())
+    }
+
+    /// Sends a report without its details, which earlier releases cannot read.
+    pub(super) fn report_to_earlier_release(&mut self, node: NodeId, report: Box<Report>) {
+        if self.talks_to_earlier_releases() {
+            self.send(node, Body::Report(report));
+        }
+    }
+
+    fn talks_to_earlier_releases(&self) -> bool {
+        self.is_seated && !self.store.format().has(Capability::Members)
+    }
+}
+
+impl Peer {
+    /// Whether the peer understands [`Body::TakeOver`].
+    pub(super) fn can_take_over(&self) -> bool {
+        let format = self.incarnation.map(Format::of_incarnation);
+        format.is_some_and(|format| format.has(Capability::LeadershipTransfer))
+    }
+
+    /// The latest format to which the peer lets its store be upgraded.
+    fn format_max(&self) -> Option<Format> {
+        let details = self.report?.details;
+        let by_release = self.incarnation.map(Format::of_incarnation);
+        details.map(|details| details.format_max).or(by_release)
+    }
+}
+
+impl Peers {
+    /// The latest format for which the holders of these seats are known to be ready.
+    pub(super) fn common_format(&self, seats: impl Iterator<Item = u8>) -> Format {
+        let formats = seats.map(|seat| self.holder(seat)?.0.format_max());
+        // A seat that does not answer counts as format 1, so that no upgrade leaves it behind.
+        Format::common(formats.map(Option::unwrap_or_default))
+    }
+}
+
+/// Stores in earlier formats.
+impl Leader<'_> {
+    /// The latest format that all keepers allow, including the leader.
+    pub(super) fn common_format(&self) -> Format {
+        let others = (1..=self.seats()).filter(|seat| *seat != self.config.seat);
+        Format::common([self.peers.common_format(others), self.config.format_max])
+    }
+
+    /// Proposes the upgrade from format 1 to format 2, once all keepers allow it. Format 3 begins with the first reconfiguration.
+    pub(super) fn propose_upgrade(&mut self) -> io::Result<()> {
+        let target = Command::Upgrade.format();
+        if !self.store.state.format.includes(target) && self.common_format().includes(target) {
+            self.state.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a filter that a restore has brought back may have rejected messages that are still held, without the state knowing which.
+    pub(super) fn may_hold_untracked_discards(&self) -> bool {
+        let state = &self.store.state;
+        state.era.hold != Hold::Over && !state.format.has(Capability::DiscardTracking)
+    }
+
+    /// Proposes a change of filter, followed by a rewind to the start of the era so that the filter sees all held messages.
+    pub(super) fn configure_and_rewind(
+        &mut self,
+        consumer: &ConsumerId,
+        configure: &Command,
+        mut proposal: Proposal,
+    ) -> io::Result<Option<Reply>> {
+        let rewind = Command::Rewind(consumer.clone(), self.store.state.era.first_position);
+        if let Some(refusal) = self.change(configure, Proposal::Preliminary)? {
+            return Ok(Some(refusal));
+        }
+        if let Proposal::Configure { is_changed, .. } = &mut proposal {
+            *is_changed = true;
+        }
+        self.change(&rewind, proposal)
+    }
+}
+
+/// Clients of release 0.1.2.
+impl Leader<'_> {
+    /// Creates a consumer or changes its settings, for a client that names no start.
+    ///
+    /// The client may be a worker that cannot wait for its turn. So its filter overrides that of the other workers, which stays in reserve.
+    pub(super) fn subscribe_without_start(
+        &mut self,
+        id: QueryId,
+        consumer: ConsumerId,
+        settings: ConsumerSettings,
+    ) -> io::Result<Option<Reply>> {
+        let proposal = self.configuration(id, &consumer, &settings, Reply::Count(1));
+        if !self.store.state.format.has(Capability::ConsumerDetails) {
+            return self.change(&Command::Subscribe(consumer, settings), proposal);
+        }
+        let mut reserves_filter = false;
+        if let Some((roster, replaced)) = self.replaced_filter(&consumer, &settings) {
+            reserves_filter = roster.is_requested(&replaced);
+            roster.is_overridden = true;
+        }
+        let command = Command::Configure {
+            consumer,
+            settings,
+            first_position: 0,
+            reserves_filter,
+        };
+        self.change(&command, proposal)
+    }
+
+    /// Ends the override by a client of release 0.1.2, if these settings replace its filter.
+    pub(super) fn end_filter_override(
+        &mut self,
+        consumer: &ConsumerId,
+        settings: &ConsumerSettings,
+    ) {
+        if let Some((roster, _)) = self.replaced_filter(consumer, settings) {
+            roster.is_overridden = false;
+        }
+    }
+
+    /// A consumer's roster and current filter, if these settings have a different filter.
+    fn replaced_filter(
+        &mut self,
+        consumer: &ConsumerId,
+        settings: &ConsumerSettings,
+    ) -> Option<(&mut Roster, Conditions)> {
+        let current = self.current_filter(consumer)?;
+        let roster = self.state.rosters.get_mut(consumer)?;
+        let is_same = is_same_filter(&current, settings.conditions.as_ref()?);
+        (!is_same).then_some((roster, current))
+    }
+}
+
+/// Drops the pieces of the state that a backup client cannot read. `trailer` is what follows the client's request.
+///
+/// Release 0.1.3 also skips the entries of format 3, and a restore needs no members.
+pub(super) fn retain_readable(pieces: &mut Vec<Piece>, trailer: &[u8]) {
+    if !Format::of_backup_client(trailer).has(Capability::Members) {
+        pieces.retain(Piece::is_in_format_2);
+    }
+}

@@ -8,10 +8,10 @@ use std::io;
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 
-use super::peers::{Peer, Release};
+use super::compat::Release;
+use super::peers::Peer;
 use super::{Keeper, Output, Phase};
-use crate::command::Format;
-use crate::peer::{Body, Details, Envelope, Report, Standing, format_of};
+use crate::peer::{Body, Details, Envelope, Report, Standing};
 use crate::query::Participation;
 use crate::state::members::step_of;
 
@@ -42,10 +42,7 @@ impl Keeper {
         let Some(&peer) = self.peers.get(from) else {
             return false;
         };
-        // A keeper that was downgraded would skip the entries that it does not know.
-        let is_understood = peer.release == Release::Current
-            || self.talks_to_earlier_releases() && format_of(incarnation) >= self.store.format();
-        if !is_understood || !(1..=SEATS_MAX).contains(&seat) {
+        if !self.is_compatible_with(&peer, incarnation) || !(1..=SEATS_MAX).contains(&seat) {
             return false;
         }
         let is_for_this = envelope.to == Some(self.incarnation);
@@ -127,10 +124,6 @@ impl Keeper {
                 && !heard.any(|(seat, report)| (seat, report.directory()) == own)
     }
 
-    fn talks_to_earlier_releases(&self) -> bool {
-        self.is_seated && self.store.format() < Format::V3
-    }
-
     pub(super) fn report(&self) -> Report {
         let membership = self.store.membership();
         let seats = self.config.seats;
@@ -182,8 +175,7 @@ impl Keeper {
             (Some(Release::Current), Some(details)) => {
                 self.send(node, Body::DetailedReport(report, Box::new(details)));
             }
-            _ if self.talks_to_earlier_releases() => self.send(node, Body::Report(report)),
-            _ => {}
+            _ => self.report_to_earlier_release(node, report),
         }
     }
 

@@ -12,7 +12,7 @@ use rolecast_queue::{
 use super::Order;
 use super::leading::{Leader, Proposal, message_id};
 use super::scheduler::{End, Scheduler, Stage, TURN_BYTES, TURN_MESSAGES, Turn};
-use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
+use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
 use crate::state::consumer::{Consumer, NO_REASON};
 use crate::state::role::Role;
@@ -28,8 +28,7 @@ impl Leader<'_> {
         position: u64,
         outcome: Outcome,
     ) {
-        // An attempt that has ended needs no worker in the log.
-        (scheduler.assignments).retain(|(attempt, _)| attempt.position != position);
+        scheduler.unleased.on_ended(position);
         let selected = scheduler
             .get_mut(position)
             .expect("a message stays selected until its attempt has ended");
@@ -144,14 +143,11 @@ impl Leader<'_> {
             Decision::Retry(pause) => {
                 scheduler.restrict(position, lifecycle.restriction().clone());
                 let pause_ms = pause.as_millis() as u64;
-                match state.format {
-                    Format::V1 => Next::Retry { pause_ms },
-                    Format::V2 | Format::V3 => Next::Failed {
-                        pause_ms,
-                        reason: reason("", LISTED_ERROR_BYTES_MAX),
-                        is_suspect: lifecycle.restriction().is_suspect,
-                    },
-                }
+                state.format.recordable(Next::Failed {
+                    pause_ms,
+                    reason: reason("", LISTED_ERROR_BYTES_MAX),
+                    is_suspect: lifecycle.restriction().is_suspect,
+                })
             }
             Decision::Requeue if is_returned => Next::Returned,
             Decision::Requeue => Next::Requeued,

@@ -15,9 +15,9 @@ use rolecast_quorum::{LogIndex, Term};
 
 use super::{Keeper, Phase};
 use crate::canary::planted;
-use crate::command::Format;
+use crate::compat::{Capability, incarnation_of};
 use crate::disk::SetAside;
-use crate::peer::{Report, Standing, incarnation_of};
+use crate::peer::{Report, Standing};
 use crate::query::{Participation, Reply, Trouble};
 use crate::state::members::{Members, step_of};
 use crate::store::{Group, Membership};
@@ -113,7 +113,7 @@ impl Keeper {
         if planted!(RetiredKeeperReturns) && !self.is_named_in(members) {
             return self.copy_as_newcomer(group, members);
         }
-        if self.config.format_max < Format::V3 {
+        if !self.config.format_max.has(Capability::Members) {
             Ok(self.stand_by(Trouble::stopped(HELD_BACK)))
         } else if !self.is_named_in(members) && self.has_voted_for_its_seat() {
             self.set_participation(Participation::Retired);
@@ -312,7 +312,7 @@ impl Keeper {
         if report.group != Some(group) || members.step <= self.store.step() {
             return;
         }
-        if !self.is_named_in(&members) || self.config.format_max < Format::V3 {
+        if !self.is_named_in(&members) || !self.config.format_max.has(Capability::Members) {
             self.compare_again();
         } else if !self.transfers.is_fetching() {
             self.phase = Phase::Behind;

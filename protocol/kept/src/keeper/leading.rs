@@ -25,7 +25,8 @@ use super::scheduler::{Fetched, Scheduler};
 use super::space::Refusal;
 use super::transfer::missing_after;
 use super::{Config, Now, Order, Output, QueryId, store_log};
-use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER, Format};
+use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER};
+use crate::compat::Capability;
 use crate::message;
 use crate::peer::{Relay, Report};
 use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
@@ -227,7 +228,7 @@ impl Leader<'_> {
             _ => StoreOptions::default(),
         };
         let reply = match query {
-            _ if self.store.state.format < query.format() => Some(Reply::NeedsUpgrade),
+            _ if !self.store.state.format.includes(query.format()) => Some(Reply::NeedsUpgrade),
             Query::Store {
                 sender,
                 number,
@@ -247,9 +248,11 @@ impl Leader<'_> {
                 };
                 self.store_batch(id, from, &batch)?
             }
-            Query::Subscribe(consumer, settings) => self.subscribe(id, consumer, settings, None)?,
+            Query::Subscribe(consumer, settings) => {
+                self.subscribe_without_start(id, consumer, settings)?
+            }
             Query::SubscribeFrom(consumer, settings, start) => {
-                self.subscribe(id, consumer, settings, Some(start))?
+                self.subscribe(id, consumer, settings, start)?
             }
             Query::Report(reports) => self.on_reports(id, from, reports),
             Query::Tune(consumer, _) | Query::RetryNow(consumer)
@@ -314,12 +317,10 @@ impl Leader<'_> {
     ) -> io::Result<Option<Reply>> {
         let number = batch.number;
         let sender = self.bound_sender(from, batch.sender);
-        // The first attempt may have been stored before the upgrade.
         let state = &self.store.state;
-        let repeated = (state.repeated(sender, number)).or_else(|| {
-            let unbound = state.repeated(batch.sender, number);
-            unbound.filter(|effect| *effect != Effect::Outdated)
-        });
+        let repeated = state
+            .repeated(sender, number)
+            .or_else(|| state.repeated_before_upgrade(batch.sender, number));
         if let Some(repeated) = repeated {
             return Ok(Some(reply_to(repeated)));
         }
@@ -406,7 +407,7 @@ impl Leader<'_> {
     ///
     /// The key is known only to keepers. In format 1, the next leader might not bind the name, and would store a repeated batch twice.
     fn bound_sender(&self, from: NodeId, claimed: u64) -> u64 {
-        if self.store.state.format == Format::V1 {
+        if !self.store.state.format.has(Capability::BoundSenders) {
             return claimed;
         }
         let key = self.store.membership().map_or(0, |own| own.group.id);
@@ -488,7 +489,7 @@ impl Leader<'_> {
             return Ok(Some(Reply::Recovery(recovery)));
         }
         let Some(role) = ids.first().map(|id| id.role.clone()) else {
-            if self.store.state.format == Format::V1 {
+            if !self.store.state.format.has(Capability::Eras) {
                 return Ok(Some(Reply::Recovery(recovery)));
             }
             let command = Command::Renew {

@@ -9,23 +9,14 @@ use rolecast_membership::{NodeId, Time};
 use rolecast_quorum::SEATS_MAX;
 
 use super::TICK;
-use crate::command::Format;
-use crate::peer::{Report, format_of};
+use super::compat::Release;
+use crate::peer::Report;
 use crate::state::members::{DirectoryId, Members};
 
 /// A keeper that is silent for this many stretched ticks is unreachable.
 const SILENT_TICKS: u16 = 6;
 /// A leader that stops gives up its role before it hands over, so its last messages still count for this many ticks.
 const GONE_TICKS: u8 = 2;
-
-/// What the record of a keeper's node says that it understands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Release {
-    /// It tells keepers apart by their stores and directories.
-    Current,
-    /// It is of release 0.1.3 or earlier, and takes every keeper that it hears for the one in that seat.
-    Earlier,
-}
 
 /// The keeper at another node.
 #[derive(Clone, Copy, Debug)]
@@ -81,13 +72,6 @@ impl Peer {
             log_bytes_max: 0,
             gone_ticks: None,
         }
-    }
-
-    /// The latest format to which it lets a store change.
-    fn format_max(&self) -> Option<Format> {
-        let details = self.report?.details;
-        let by_release = self.incarnation.map(format_of);
-        details.map(|details| details.format_max).or(by_release)
     }
 }
 
@@ -314,13 +298,5 @@ impl Peers {
     pub(super) fn wall_clocks(&self, now: Time) -> impl Iterator<Item = u64> {
         let readings = self.seats.iter().filter_map(|seat| seat.wall_clock);
         readings.map(move |(ms, at)| ms.saturating_add(now.since(at).as_millis() as u64))
-    }
-
-    /// The latest format for which the holders of these seats are known to be ready.
-    pub(super) fn common_format(&self, seats: impl Iterator<Item = u8>) -> Format {
-        let formats = seats.map(|seat| self.holder(seat)?.0.format_max());
-        // A seat that does not answer counts as format 1, so that no upgrade leaves it behind.
-        let formats = formats.map(Option::unwrap_or_default);
-        formats.min().unwrap_or(Format::LATEST)
     }
 }

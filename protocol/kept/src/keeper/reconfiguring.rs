@@ -10,7 +10,8 @@ use rolecast_quorum::{SEATS_MAX, Term};
 use super::joining::{Latest, have_entered};
 use super::leading::{Leader, Proposal};
 use super::{Keeper, Phase};
-use crate::command::{Command, Format};
+use crate::command::Command;
+use crate::compat::Capability;
 use crate::peer::Report;
 use crate::state::members::{DirectoryId, Members, first_terms};
 
@@ -87,11 +88,7 @@ impl Leader<'_> {
         }
         let Some(directories) = self.next_directories() else {
             self.state.is_removed = false;
-            if self.store.state.format == Format::V1 && self.common_format() > Format::V1 {
-                self.state.is_upgrading =
-                    self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
-            }
-            return Ok(());
+            return self.propose_upgrade();
         };
         self.state.is_removed = directories.len() < usize::from(self.config.seat);
         // A leader that removes its own seat first takes back the attempts that no worker has.
@@ -111,7 +108,7 @@ impl Leader<'_> {
             let voters = (1..=self.seats()).map(|seat| self.up_to_date_member(seat));
             return voters
                 .collect::<Option<_>>()
-                .filter(|_| self.common_format() >= Format::V3);
+                .filter(|_| self.common_format().has(Capability::Members));
         };
         let resized = self
             .agreed_seats()
@@ -177,11 +174,6 @@ impl Leader<'_> {
             seats == fewest || is_leaving && seat > fewest
         };
         (all.iter().all(agrees) && (1..=SEATS_MAX).contains(&fewest)).then_some(fewest)
-    }
-
-    fn common_format(&self) -> Format {
-        let others = (1..=self.seats()).filter(|seat| *seat != self.config.seat);
-        self.peers.common_format(others).min(self.config.format_max)
     }
 
     /// The number of seats in this configuration.

@@ -14,11 +14,13 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId};
 
+use super::compat::workers::UnleasedWorkers;
 use super::index::{Facts, Index, Pause, Subqueue};
 use super::leading::message_id;
 use super::leases::Lease;
 use crate::canary::planted;
-use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Format, Next, Settled};
+use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
+use crate::compat::Capability;
 use crate::message::{Kind, Message};
 use crate::query::JobCounts;
 use crate::state::State;
@@ -66,10 +68,7 @@ pub(super) struct Scheduler {
     reserved: BTreeSet<Conditions>,
     /// The position after the last message that waits for one of them. An in-order consumer looks no further back.
     reserved_until: u64,
-    /// The assignments that are not proposed yet.
-    pub(super) assignments: Vec<(AttemptId, NodeId)>,
-    /// The workers that wait for the commit of an end, by its position.
-    pub(super) leaving: BTreeMap<u64, (AttemptId, NodeId)>,
+    pub(super) unleased: UnleasedWorkers,
     /// The ends that are not proposed yet.
     pub(super) ends: Vec<End>,
     /// The size of their results and reasons.
@@ -185,22 +184,7 @@ impl Scheduler {
         if planted!(ForgetsRunningAttempts) {
             return scheduler;
         }
-        let (_, consumer) = state
-            .consumer(turn.id)
-            .expect("a consumer exists throughout its turn");
-        for attempt in consumer.unleased_attempts(state.format, turn.now_ms) {
-            scheduler
-                .selected
-                .entry(attempt.position)
-                .or_insert(Selected {
-                    lease: Some(Lease::new(
-                        turn.now_ms,
-                        GRACE_PERIOD.as_millis() as u64,
-                        None,
-                    )),
-                    ..Selected::new(Stage::InDoubt(attempt))
-                });
-        }
+        scheduler.doubt_unleased_attempts(turn, state);
         scheduler.start_over(turn, state);
         scheduler
     }
@@ -686,18 +670,18 @@ fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Messa
         .consumer(turn.id)
         .expect("a consumer exists throughout its turn");
     let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER && message.job_options().is_some();
-    if state.format >= Format::V2 && (is_unwanted_job || consumer.is_revived(position)) {
+    if state.format.has(Capability::FilteredDeadLetters)
+        && (is_unwanted_job || consumer.is_revived(position))
+    {
         let reason = FILTERED_OUT.to_owned();
         Next::Dead { reason }
-    } else if state.format >= Format::V3 {
-        Next::Discarded
     } else {
-        Next::Done { result_bytes: 0 }
+        state.format.recordable(Next::Discarded)
     }
 }
 
 impl Selected {
-    fn new(stage: Stage) -> Self {
+    pub(super) fn new(stage: Stage) -> Self {
         Selected {
             stage,
             subqueue: None,

@@ -12,9 +12,8 @@ use rand::RngExt as _;
 use rolecast_membership::NodeId;
 use rolecast_quorum::{LogIndex, Terms};
 
-use super::{Keeper, Phase};
+use super::{Keeper, Phase, compat};
 use crate::backup;
-use crate::command::Format;
 use crate::peer::{Body, Part, Standing, Want};
 use crate::query::{Reply, Trouble};
 use crate::state::pieces::{Piece, Pieces};
@@ -410,19 +409,15 @@ impl Keeper {
 
     pub(super) fn serve_backup(&mut self, want: &[u8]) -> Reply {
         let want = postcard::take_from_bytes(want);
-        let (Ok((want, format)), Some(own)) = (want, self.store.membership()) else {
+        let (Ok((want, trailer)), Some(own)) = (want, self.store.membership()) else {
             return Reply::Refused;
         };
         self.store.hold_entries();
         let mut part = self.serve_fetch(None, own.group.nonce, want);
-        // Release 0.1.3 names no format. It skips the entries of format 3, and a restore needs no members.
-        let format = postcard::from_bytes(format).unwrap_or(Format::V2);
         match &mut part {
             // A backup holds only what is committed.
             Part::Rest { tail, .. } => tail.clear(),
-            Part::Pieces { pieces, .. } if format < Format::V3 => {
-                pieces.retain(Piece::is_in_format_2);
-            }
+            Part::Pieces { pieces, .. } => compat::retain_readable(pieces, trailer),
             _ => {}
         }
         let served = backup::Served {

@@ -1,17 +1,64 @@
-//! The attempts of formats 1 and 2, which the state knows only by the progress of their messages.
+//! How the entries of formats 1 and 2 are applied.
 //!
-//! Those that are running when a store is upgraded end in the same way.
+//! Their attempts have no leases, and the state knows of them only through the progress of their messages.
+//! An attempt that is running during an upgrade still ends by these rules.
 
 use rolecast_membership::NodeId;
 use rolecast_queue::AttemptId;
 
 use super::consumer::{Consumer, Progress};
+use super::ends::{Cause, End};
+use super::repeats::{IdHash, KnownId, SHARED};
 use super::role::Role;
-use crate::command::Format;
+use super::{Effect, State};
+use crate::command::Command;
+use crate::compat::{Capability, Format};
+
+impl State {
+    /// Applies `Begin` or `Assign`, which concern attempts without a lease.
+    pub(super) fn change_unleased_attempts(&mut self, command: Command) -> Option<()> {
+        let now_ms = self.head.stamp.now_ms;
+        match command {
+            Command::Begin(id, positions) => {
+                let now_ms = (self.format.has(Capability::RecordedAttempts)).then_some(now_ms);
+                let role = self.roles.get_mut(&id.role)?;
+                positions
+                    .iter()
+                    .for_each(|at| role.begin(&id.name, *at, now_ms));
+            }
+            Command::Assign(id, workers) => self.roles.get_mut(&id.role)?.assign(&id.name, workers),
+            _ => unreachable!("only `Begin` and `Assign` come here"),
+        }
+        Some(())
+    }
+
+    /// Remembers a message id as format 1 does: in one list for all roles, and from when the message was stored.
+    pub(super) fn add_shared_id(&mut self, hash: IdHash, position: u64) {
+        let id = KnownId {
+            hash,
+            position,
+            since_ms: self.head.stamp.now_ms,
+        };
+        self.repeats.add_id(SHARED, id);
+    }
+
+    /// The effect of a retried batch that was first stored in format 1, under the sender id that its client has stated.
+    pub(crate) fn repeated_before_upgrade(&self, sender: u64, number: u64) -> Option<Effect> {
+        self.repeated(sender, number)
+            .filter(|effect| *effect != Effect::Outdated)
+    }
+}
 
 impl Role {
+    /// What formats 1 and 2 record about an unfinished message that is about to be removed.
+    pub(super) fn end_without_details(&self, position: u64, cause: Cause, format: Format) -> End {
+        let is_done =
+            format.has(Capability::LastingJobOutcomes) && self.results.get(position).is_some();
+        End::plain(cause, is_done)
+    }
+
     /// Counts an attempt. Format 1 does not record its time.
-    pub(super) fn begin(&mut self, name: &str, position: u64, now_ms: Option<u64>) {
+    fn begin(&mut self, name: &str, position: u64, now_ms: Option<u64>) {
         if let Some(consumer) = self.consumers.get_mut(name)
             && consumer.pending.contains(position)
         {
@@ -23,7 +70,7 @@ impl Role {
     }
 
     /// Records the workers of attempts that have begun.
-    pub(super) fn assign(&mut self, name: &str, workers: Vec<(u64, NodeId)>) {
+    fn assign(&mut self, name: &str, workers: Vec<(u64, NodeId)>) {
         let Some(consumer) = self.consumers.get_mut(name) else {
             return;
         };
@@ -36,6 +83,11 @@ impl Role {
 }
 
 impl Consumer {
+    /// Whether the consumer has had no attempt with a lease yet, so that an attempt may have begun without being open.
+    pub(crate) fn is_before_leases(&self, format: Format) -> bool {
+        !format.has(Capability::Leases) || self.attempts.numbering.key.is_none()
+    }
+
     /// The attempts that may have no end in the log. They include those of messages that an attempt without an end has left waiting.
     pub(crate) fn unleased_attempts(
         &self,
@@ -43,7 +95,8 @@ impl Consumer {
         now_ms: u64,
     ) -> impl Iterator<Item = AttemptId> {
         // Format 1 records no time, and in format 3 that stands for a requeued dead letter.
-        let times = u64::from(format >= Format::V3)..self.leased_since_ms().min(now_ms + 1);
+        let times =
+            u64::from(format.has(Capability::Leases))..self.leased_since_ms().min(now_ms + 1);
         let all = self.progress.iter();
         let open =
             all.filter(move |(_, own)| own.attempts > own.failures && times.contains(&own.due_ms));

@@ -19,7 +19,8 @@ use super::role::{Role, Table, Tags};
 use super::schedules::Schedule;
 use super::slots::{MISSING, Slot};
 use super::{Era, Head, State};
-use crate::command::{Conditions, ConsumerId, ConsumerSettings, Format, Tuning};
+use crate::command::{Conditions, ConsumerId, ConsumerSettings, Tuning};
+use crate::compat::Capability;
 
 /// The most items of a list in one piece.
 const ITEMS_MAX: usize = 512;
@@ -166,9 +167,9 @@ impl State {
         let batches = lists(self.repeats.batches.into_values()).map(Part::Batches);
         let roles = self.roles.into_iter();
         let roles = roles.flat_map(move |(name, role)| parts_of_role(name, role, with_addresses));
-        let era = (self.format >= Format::V2).then_some(Part::Era(self.era));
+        let era = (self.format.has(Capability::Eras)).then_some(Part::Era(self.era));
         let members = Part::Members(self.members, self.was_resized);
-        let members = (self.format >= Format::V3).then_some(members);
+        let members = (self.format.has(Capability::Members)).then_some(members);
         let head = [Some(Part::Head(self.head)), era, members]
             .into_iter()
             .flatten();
@@ -181,11 +182,11 @@ impl State {
         match part {
             Part::Head(head) => self.head = head,
             Part::Era(era) => {
-                self.format = self.format.max(Format::V2);
+                self.format = self.format.with(Capability::Eras);
                 self.era = era;
             }
             Part::Members(members, was_resized) => {
-                self.format = self.format.max(Format::V3);
+                self.format = self.format.with(Capability::Members);
                 self.members = members;
                 self.was_resized = was_resized;
             }

@@ -11,7 +11,8 @@ use super::jobs::{JobEntry, JobIndex};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
-use crate::command::{DEFAULT_CONSUMER, Format, Next};
+use crate::command::{DEFAULT_CONSUMER, Next};
+use crate::compat::{Capability, Format};
 use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
 
@@ -146,7 +147,11 @@ impl Role {
         }
         // Nothing can fail from here on, so a message that is refused replaces none.
         for position in replaced {
-            self.evict(position, Cause::Replaced, format.max(Format::V2));
+            self.evict(
+                position,
+                Cause::Replaced,
+                format.with(Capability::LastingJobOutcomes),
+            );
         }
         let position = self.next_position;
         self.next_position = position.saturating_add(1);
@@ -159,7 +164,7 @@ impl Role {
             self.tags.insert(position, tags);
         }
         let is_pending = self.offer(position, properties, format);
-        if format >= Format::V3 {
+        if format.has(Capability::RemovalDetails) {
             self.ends.note_expiry(slot.expires_ms);
         }
         if let Some(key) = key
@@ -189,7 +194,8 @@ impl Role {
 
     /// Makes a new message wait for the consumers that want it; returns whether there is one.
     fn offer(&mut self, position: u64, properties: &Properties<'_>, format: Format) -> bool {
-        let is_job = format >= Format::V2 && properties.job_options().is_some();
+        let is_job =
+            format.has(Capability::FilteredDeadLetters) && properties.job_options().is_some();
         let mut headers = None;
         let mut is_pending = false;
         for (name, consumer) in self
@@ -205,7 +211,7 @@ impl Role {
             if is_wanted {
                 consumer.pending.insert(position);
                 is_pending = true;
-            } else if format >= Format::V3 {
+            } else if format.has(Capability::DiscardTracking) {
                 consumer.discard(position, self.is_holding);
             }
         }
@@ -260,7 +266,7 @@ impl Role {
         let before = consumer.pending.count();
         consumer.disown_unleased(position);
         consumer.revive(position, u64::MAX);
-        if format >= Format::V3 {
+        if format.has(Capability::Leases) {
             let mut unfinished = consumer.pending.clone();
             if position < consumer.first_position {
                 unfinished.insert_all(position..consumer.first_position);
@@ -324,7 +330,7 @@ impl Role {
         // A message that goes without a record counts as taken, so its ticket would say *done*.
         if let Some(own) = self.consumers.get(name)
             && name == DEFAULT_CONSUMER
-            && format >= Format::V3
+            && format.has(Capability::RemovalDetails)
         {
             for position in own
                 .pending
@@ -527,11 +533,11 @@ impl Role {
 
     /// What is remembered of an unfinished message that is about to go.
     fn end_of(&self, position: u64, cause: Cause, format: Format) -> End {
-        if format < Format::V3 || cause == Cause::Lost {
-            return End::plain(
-                cause,
-                format >= Format::V2 && self.results.get(position).is_some(),
-            );
+        if cause == Cause::Lost {
+            return End::Lost;
+        }
+        if !format.has(Capability::RemovalDetails) {
+            return self.end_without_details(position, cause, format);
         }
         let (job, attempts) = match self.outcome(position, true) {
             Outcome::Taken(_) => (JobEnd::Done, 0),
@@ -592,7 +598,7 @@ impl Role {
                 Some(name.clone()),
                 count(&|at| {
                     consumer.pending.contains(at)
-                        || format >= Format::V3 && consumer.dead.contains_key(&at)
+                        || format.has(Capability::RemovalDetails) && consumer.dead.contains_key(&at)
                 }),
             ));
         }

@@ -11,7 +11,8 @@ use super::repeats::{LastBatch, Repeats};
 use super::role::Role;
 use super::storing::StoreMode;
 use super::{Effect, Hold, State};
-use crate::command::{self, Command, Format};
+use crate::command::{self, Command};
+use crate::compat::Capability;
 use crate::message::{self, Item, is_intact};
 use crate::query::Stored;
 
@@ -121,7 +122,7 @@ impl State {
 
     /// Keeps finished messages from here on, for a consumer whose creation may be lost.
     pub(crate) fn begin_hold(&mut self) {
-        if self.format >= Format::V2 {
+        if self.format.has(Capability::Eras) {
             self.era.hold = Hold::Beginning;
             for role in self.roles.values_mut() {
                 role.is_holding = true;

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use rolecast_membership::RoleName;
 
 use super::jobs::JobEntry;
-use super::repeats::{ID_WINDOW, IdHash, KnownId, LastBatch, Repeats, SHARED};
+use super::repeats::{ID_WINDOW, IdHash, KnownId, LastBatch, Repeats};
 use super::role::Earlier;
 use super::slots::Slot;
 use super::{Effect, State};
-use crate::command::{Command, Format};
+use crate::command::Command;
+use crate::compat::Capability;
 use crate::message::{self, Item, Kind};
 use crate::query::{Outcome, Stored};
 
@@ -24,10 +25,12 @@ impl State {
     /// The sender, the number and the mode of a command that stores a batch.
     pub(super) fn batch_of(&self, command: Command) -> Option<(u64, u64, StoreMode)> {
         let mode = |replaces, running| {
-            let earlier = match self.format {
-                _ if replaces => Earlier::Removed,
-                Format::V1 => Earlier::Untracked,
-                Format::V2 | Format::V3 => Earlier::Tracked,
+            let earlier = if replaces {
+                Earlier::Removed
+            } else if self.format.has(Capability::MessageTags) {
+                Earlier::Tracked
+            } else {
+                Earlier::Untracked
             };
             StoreMode { earlier, running }
         };
@@ -78,9 +81,8 @@ impl State {
                 Some(&limit) if self.original_of(&item).is_none() => Stored::Refused(limit),
                 _ => self.store_one(&item, address, mode),
             };
-            // Entries of earlier formats have to replay as they did.
             if let Stored::Refused(limit) = outcome
-                && self.format >= Format::V3
+                && self.format.has(Capability::GroupRefusal)
             {
                 refused.extend(group().map(|group| (group, limit)));
             }
@@ -191,7 +193,7 @@ impl State {
         let stored = self.role_or_new(&item.role).and_then(|role| {
             let position = role.store(properties, slot, mode.earlier, format)?;
             hash.inspect(|hash| role.jobs.forget_id(hash));
-            if format >= Format::V3 && properties.job_options().is_some() {
+            if format.has(Capability::JobIndex) && properties.job_options().is_some() {
                 let deadline_ms = properties
                     .timeout_ms()
                     .map(|ms| slot.due_ms.saturating_add(ms));
@@ -218,17 +220,16 @@ impl State {
             self.change(&item.role, |role| role.cancel(first, format).into());
             self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
         }
+        if !format.has(Capability::IdsPerRole) {
+            self.add_shared_id(hash, position);
+            return Stored::At(positions);
+        }
         let id = KnownId {
             hash,
             position,
-            since_ms: match self.format {
-                Format::V1 => stored_ms,
-                Format::V2 | Format::V3 => slot.due_ms,
-            },
+            since_ms: slot.due_ms,
         };
-        if self.format == Format::V1 {
-            self.repeats.add_id(SHARED, id);
-        } else if self.repeats.add_id(Repeats::owner_of(&item.role), id) {
+        if self.repeats.add_id(Repeats::owner_of(&item.role), id) {
             return Stored::Evicting(positions);
         }
         Stored::At(positions)
@@ -249,7 +250,10 @@ impl State {
 
     /// Whether a recovery has discarded a message, or it was purged before it ran, so that its sender may store it again.
     fn has_freed_its_id(&self, role: &RoleName, position: u64) -> bool {
-        let role = self.roles.get(role).filter(|_| self.format >= Format::V2);
+        let role = self
+            .roles
+            .get(role)
+            .filter(|_| self.format.has(Capability::ReusableIds));
         role.is_some_and(|role| {
             role.is_lost(position)
                 || role.seems_purged_unbegun(position)

@@ -10,7 +10,7 @@ use rolecast_queue::or_default;
 use serde::{Deserialize, Serialize};
 
 use super::OpenError;
-use crate::command::Format;
+use crate::compat::Format;
 use crate::disk::{Disk, is_damage};
 
 /// The file that every complete store has.
@@ -69,17 +69,13 @@ impl Anchor {
         if checksum != crc32fast::hash(contents).to_le_bytes() {
             return Ok(None);
         }
-        for format in [Format::V1, Format::V2, Format::V3] {
-            if let Some(encoded) = contents.strip_prefix(first_line(format)) {
-                let anchor = postcard::from_bytes(encoded).ok();
-                return Ok(anchor.map(|anchor| Anchor { format, ..anchor }));
-            }
-        }
-        Err(OpenError::LaterFormat)
+        let (format, encoded) = Format::split_anchor(contents).ok_or(OpenError::LaterFormat)?;
+        let anchor = postcard::from_bytes(encoded).ok();
+        Ok(anchor.map(|anchor| Anchor { format, ..anchor }))
     }
 
     pub(super) fn write(&self, disk: &mut dyn Disk, name: &str) -> io::Result<()> {
-        let mut block = [first_line(self.format), &super::encode(self)].concat();
+        let mut block = [self.format.anchor_line(), &super::encode(self)].concat();
         block.resize(BLOCK_BYTES - 4, 0);
         block.extend(crc32fast::hash(&block).to_le_bytes());
         for offset in [0, BLOCK_BYTES as u64] {
@@ -87,13 +83,5 @@ impl Anchor {
             disk.sync(name)?;
         }
         Ok(())
-    }
-}
-
-fn first_line(format: Format) -> &'static [u8] {
-    match format {
-        Format::V1 => b"rolecast store 1\n",
-        Format::V2 => b"rolecast store 2\n",
-        Format::V3 => b"rolecast store 3\n",
     }
 }

@@ -513,7 +513,8 @@ impl Store {
     /// Makes a synced checkpoint the current one, and recycles the segments that it does not need.
     fn finish_checkpoint(&mut self, mut anchor: Anchor, live: &BTreeSet<u64>) -> io::Result<()> {
         anchor.checkpoint.end = self.journal.end;
-        anchor.format = self.anchor.format.max(self.state.format);
+        anchor.format = self.anchor.format;
+        anchor.format.raise_to(self.state.format);
         anchor.write(&mut *self.journal.segments.disk, self.anchor_file)?;
         self.anchor = anchor;
         let replay_from = self.anchor.replay_from;

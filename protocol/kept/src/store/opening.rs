@@ -15,7 +15,7 @@ use super::parity::{Parity, place_of};
 use super::salvage::{LostPieces, Placement, Salvage};
 use super::segments::Segments;
 use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
-use crate::command::Format;
+use crate::compat::Format;
 use crate::disk::{Disk, SetAside, is_full};
 use crate::message::is_intact;
 use crate::state::pieces::Piece;
@@ -162,7 +162,8 @@ impl Store {
     ) -> io::Result<()> {
         while self.commit_next().is_some() {}
         let mut state = self.state.clone();
-        state.format = state.format.max(format);
+        state.format.raise_to(self.anchor.format);
+        state.format.raise_to(format);
         state.members = None;
         state.begin_era(0, wall_ms);
         if self.damage.is_some() {
@@ -373,7 +374,7 @@ impl Store {
         let has_lost = lost.finish(self.anchor.pieces, &mut self.state);
         if has_lost {
             self.note_damage(UNKNOWN_ENTRIES, String::new);
-            self.state.format = self.state.format.max(self.anchor.format);
+            self.state.format.raise_to(self.anchor.format);
         }
         !has_lost
     }
@@ -489,7 +490,7 @@ impl Store {
 fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
     let large = (bytes_max / 4_096).clamp(1 << 20, 16 << 20);
     Anchor {
-        format: Format::V1,
+        format: Format::INITIAL,
         salt,
         segment_bytes: 1 << large.min(bytes_max / 64).max(4_096).ilog2(),
         checkpoint: 0..0,
