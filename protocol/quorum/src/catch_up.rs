@@ -24,7 +24,7 @@ pub struct CatchUp {
     /// The number of the first batch that the asking elector has.
     before: u64,
     /// The batches before it; `None` in a query.
-    batches: Option<Vec<Ordered>>,
+    pub(crate) batches: Option<Vec<Ordered>>,
 }
 
 /// The progress of an elector that is catching up.
@@ -135,13 +135,5 @@ impl CatchUp {
             before: self.before,
             batches: Some(batches),
         }
-    }
-
-    /// The same reply for a legacy elector.
-    pub(crate) fn without_headers(mut self) -> Self {
-        for ordered in self.batches.iter_mut().flatten() {
-            ordered.batch.split_off_headers();
-        }
-        self
     }
 }

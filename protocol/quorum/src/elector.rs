@@ -20,12 +20,13 @@ use serde::{Deserialize, Serialize};
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::batch::BATCH_MESSAGES_MAX;
 use crate::catch_up::CatchUp;
+use crate::compat::or_default;
 use crate::durable::{DurableState, UsedChannels};
 use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
 use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
-use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request, or_default};
+use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
 use crate::seat::{Directory, Envelope, Rival, Seat};
 use crate::state::{
@@ -259,8 +260,7 @@ impl Elector {
     pub fn handle_query(&mut self, now: Time, id: QueryId, request: Request) {
         self.advance(now);
         let forward = request.forward;
-        // A legacy member would hand the headers to listeners that cannot read them.
-        let query = request.into_query(!self.has_legacy_member());
+        let query = request.into_query(self.seat.supports_headers());
         let refusal = match &query {
             Query::Status | Query::Recover(_) => None,
             Query::Listen(listen) if self.serves_as_follower(listen) => None,
@@ -428,7 +428,7 @@ impl Elector {
 
     fn send_envelopes(&mut self, now: Time) {
         for (seat, envelope) in self.seat.take_envelopes() {
-            let newcomer = envelope.admits(seat).filter(|voter| !voter.is_legacy());
+            let newcomer = envelope.admits(seat).filter(|voter| voter.reads_ages());
             let ages = newcomer.map(|_| PeerMessage::Ages(self.timestamps.ages(now)));
             let message = [PeerMessage::Consensus(Box::new(envelope))]
                 .into_iter()
@@ -706,12 +706,8 @@ impl Elector {
     /// Whether a client gets a lease other than the default: all members have to understand it, and to remember a long one.
     fn can_grant(&self, lease: LeaseLength) -> bool {
         lease != LeaseLength::DEFAULT
-            && !self.has_legacy_member()
+            && self.seat.supports_lease_lengths()
             && (!lease.is_long() || self.seat.all_have_directories())
-    }
-
-    fn has_legacy_member(&self) -> bool {
-        self.seat.members().iter().any(|member| member.is_legacy())
     }
 
     fn is_of_another_generation(&self, listen: &Listen) -> bool {

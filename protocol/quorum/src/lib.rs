@@ -7,7 +7,7 @@
 //! - A **seat** is a numbered slot for an elector. A **voter** is one process in a seat; a restart makes another voter.
 //! - A **group** is one configuration of voters, with a log of its own.
 //! - A **generation** is the series of groups that descends from one **bootstrap**. It ends when a majority has lost its memory.
-//! - A **fence** is a fencing token, and a **legacy** elector is one of release 0.1.1. An **outdated** one is of that release or of 0.1.2.
+//! - A **fence** is a fencing token.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -27,12 +27,14 @@
 //! | `durable.rs` | what an elector stores across a restart |
 //! | `replica.rs` | votes, log replication, commits and snapshots |
 //! | `election.rs` | heartbeats and the election timeout |
+//! | `compat.rs` | what only *legacy* and *outdated* electors, of releases 0.1.1 and 0.1.2, need |
 
 mod ages;
 mod batch;
 pub mod canary;
 mod catch_up;
 mod claimant;
+mod compat;
 mod durable;
 mod election;
 mod elector;

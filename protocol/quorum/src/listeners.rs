@@ -10,9 +10,9 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
+use crate::compat::or_default;
 use crate::durable::UsedChannels;
 use crate::elector::QueryId;
-use crate::query::or_default;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.

@@ -5,25 +5,16 @@
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::batch::Batch;
+use crate::compat::or_default;
 use crate::leases::LeaseLength;
 use crate::listeners::{Listen, Updates};
 use crate::replica::LogIndex;
 use crate::seat::Precedence;
 use crate::state::{Action, ActionResult, Client, Counts, Grant};
 use crate::voter::{Seats, Voter};
-
-/// Reads a field that a legacy peer leaves out.
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de> + Default,
-{
-    Ok(T::deserialize(deserializer).unwrap_or_default())
-}
 
 /// A query as it is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

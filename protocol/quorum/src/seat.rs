@@ -13,8 +13,10 @@
 //! | `bootstrap.rs` | who may bootstrap a group |
 //! | `reconfiguration.rs` | the members of the next group |
 //! | `storage.rs` | what waits for the state directory |
+//! | `compat.rs` | what a group can do while it has members of earlier releases |
 
 mod bootstrap;
+mod compat;
 mod peers;
 mod reconfiguration;
 mod storage;
@@ -284,14 +286,6 @@ impl<M: StateMachine> Seat<M> {
         reachable.filter(|voter| self.is_member(*voter))
     }
 
-    /// Whether a member is outdated, or has never been heard and so may be.
-    pub(crate) fn may_have_outdated_member(&self) -> bool {
-        let others = self.members().iter().filter(|member| **member != self.me);
-        others
-            .filter(|member| !member.is_vacant())
-            .any(|member| self.peers.get(*member).is_none_or(|peer| peer.is_outdated))
-    }
-
     /// Whether a node outside its group holds a seat, and may belong to another group.
     pub(crate) fn suspects_rival(&self) -> bool {
         let is_ours = |seat| self.members().iter().any(|member| member.seat == seat);
@@ -443,7 +437,7 @@ impl<M: StateMachine> Seat<M> {
             may_bootstrap: self.may_bootstrap,
         };
         let peer = self.peers.reachable_in(seat);
-        if peer.is_none_or(|peer| peer.voter.is_legacy()) {
+        if peer.is_none_or(|peer| !peer.voter.exchanges_status()) {
             return self.send(seat, Body::Hello(presence));
         }
         let status = PeerStatus {
@@ -572,8 +566,7 @@ impl<M: StateMachine> Seat<M> {
                 let group = status.durable.roster.group.as_ref();
                 group.map_or(0, |group| group.members.len())
             }
-            // A legacy voter does not say whether its group works, and never gives way.
-            None if from.is_legacy() && self.has_quorum() => usize::from(seats),
+            None if self.assumes_quorum_of(from) => usize::from(seats),
             _ => return,
         };
         let prevails = if self.has_quorum() {

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::compat::marked_nonce;
+
 /// The most seats that a mesh has.
 pub const SEATS_MAX: u8 = 7;
 
@@ -27,9 +29,6 @@ pub struct Voter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryId(u32);
 
-/// The upper 23 bits of `Voter::nonce` in every release after 0.1.1, which draws all bits at random.
-const RELEASE_MARK: u64 = 0x2e_52b8;
-const RELEASE_SHIFT: u32 = 41;
 const HAS_DIRECTORY: u64 = 1 << 40;
 const DIRECTORY_SHIFT: u32 = 16;
 const DIRECTORY_MAX: u32 = (1 << 24) - 1;
@@ -65,7 +64,7 @@ impl Voter {
             }
             None => random % HAS_DIRECTORY,
         };
-        let nonce = RELEASE_MARK << RELEASE_SHIFT | low;
+        let nonce = marked_nonce(low);
         Voter {
             seat,
             number,
@@ -82,15 +81,10 @@ impl Voter {
         self.number == 0
     }
 
-    /// Whether the voter is of release 0.1.1, which must not be sent the messages that were added later.
-    pub fn is_legacy(self) -> bool {
-        self.nonce >> RELEASE_SHIFT != RELEASE_MARK
-    }
-
     /// The state directory in which the voter stores what it has to remember.
     pub fn directory(self) -> Option<DirectoryId> {
         let id = (self.nonce >> DIRECTORY_SHIFT) as u32 & DIRECTORY_MAX;
-        (!self.is_legacy() && self.nonce & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
+        (self.has_marked_nonce() && self.nonce & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
     }
 }
 

@@ -40,7 +40,7 @@ impl Elector {
         let replica = self.seat.replica().filter(|replica| replica.is_leader());
         replica
             .map(Replica::state)
-            .filter(|_| !self.seat.may_have_outdated_member())
+            .filter(|_| self.seat.supports_forgetting())
     }
 }
 

@@ -215,7 +215,7 @@ impl Elector {
         let own = self.voter().seat;
         let (reply, ages_ms) = self.feed.serve_catch_up(now, &catch_up);
         let mut members = self.seat.members().iter();
-        let message = if members.any(|member| member.seat == from && !member.is_legacy()) {
+        let message = if members.any(|member| member.seat == from && member.reads_ages()) {
             PeerMessage::CatchUpWithAges(own, reply, ages_ms)
         } else {
             PeerMessage::CatchUp(own, reply.without_headers())

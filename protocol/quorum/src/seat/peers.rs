@@ -80,7 +80,7 @@ impl Peer {
 
     /// Whether it has sent its status, or is a legacy voter that has none.
     pub(super) fn is_introduced(&self) -> bool {
-        self.voter.is_legacy() || self.status.is_some()
+        !self.voter.exchanges_status() || self.status.is_some()
     }
 
     pub(super) fn is_leaving(&self) -> bool {

@@ -91,20 +91,10 @@ impl<M: StateMachine> Seat<M> {
         let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
         let may_forget =
             !self.durable.has_long_lease() && (is_drained || !self.all_have_directories());
-        let is_fit = (peer.voter.directory().is_some() || may_forget)
-            && (!peer.is_outdated || self.may_admit_outdated());
+        let is_fit =
+            (peer.voter.directory().is_some() || may_forget) && self.is_log_readable_by(peer);
         (peer.presence.affiliation == Affiliation::Free && peer.is_introduced() && is_fit)
             .then_some(peer.voter)
-    }
-
-    /// Whether an outdated voter could follow the log. An uncommitted entry may prevent that, unless the group has such a member already.
-    fn may_admit_outdated(&self) -> bool {
-        let mut members = self.members().iter();
-        let has_one =
-            members.any(|member| self.peers.get(*member).is_some_and(|peer| peer.is_outdated));
-        self.replica().is_some_and(|replica| {
-            replica.state().suits_outdated_voters() && (has_one || replica.is_drained())
-        })
     }
 
     /// The number of seats with which all reachable members are configured, except for those that are leaving a seat beyond it.
