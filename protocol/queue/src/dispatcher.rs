@@ -365,8 +365,7 @@ impl Dispatcher {
         if report.last_failure.len() > FAILURE_BYTES_MAX {
             "a long text".clone_into(&mut report.last_failure);
         }
-        let of_legacy_worker = report.rate.map(|rate| Duration::from_secs(1) / rate.max(1));
-        details.interval = details.interval.or(of_legacy_worker);
+        details.interval = details.interval.or(report.interval_from_rate());
         let id = WorkerId {
             node: from,
             number: details.number,

@@ -13,6 +13,7 @@
 //! A **keyed job** is one to which many clients send parts; `keys.rs` says how they all find the same worker.
 
 pub mod canary;
+mod compat;
 mod dispatcher;
 mod keys;
 mod lease;
@@ -23,6 +24,7 @@ mod retry;
 mod totals;
 mod worker_id;
 
+pub use compat::{Direction, WorkerNumbers, or_default};
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
 pub use lease::{
     ConsumerId, DEFAULT_CONSUMER, DEFAULT_LEASE, HELD_BYTES_MAX, KEPT_BYTES_MAX, LEASES,
@@ -36,8 +38,8 @@ pub use messages::{
     AttemptId, Demand, DispatchQuery, DispatchReply, Fence, Grants, HEADS_MAX, JobInfo, JobKey,
     KEY_BYTES_MAX, KeyTooLong, LISTED_ERROR_BYTES_MAX, LISTED_RETRIES_MAX, LONG_POLL_TIMEOUT,
     Locate, Location, QueueHead, QueueStatus, Released, ReportDetails, RunId, Suspects,
-    WorkerCounts, WorkerReport, WorkerStatus, or_default,
+    WorkerCounts, WorkerReport, WorkerStatus,
 };
 pub use retry::{BackOff, FailedWorkers, Restriction};
 pub use totals::Totals;
-pub use worker_id::{Direction, WorkerId, WorkerNumbers};
+pub use worker_id::WorkerId;

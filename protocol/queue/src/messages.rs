@@ -7,23 +7,12 @@ use std::fmt;
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
+use crate::compat::{WorkerNumbers, or_default};
 use crate::lifecycle::JobStatus;
 use crate::retry::FailedWorkers;
-use crate::worker_id::{Direction, WorkerId, WorkerNumbers};
-
-/// Reads a field that a legacy peer leaves out.
-///
-/// # Errors
-/// None; serde requires this signature.
-pub fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de> + Default,
-{
-    Ok(T::deserialize(deserializer).unwrap_or_default())
-}
+use crate::worker_id::WorkerId;
 
 /// The most jobs that a client lists in one demand.
 pub const HEADS_MAX: usize = 256;
@@ -150,41 +139,6 @@ pub enum DispatchQuery {
     Retries,
     /// A client asks whether it may go on reusing its slots. A legacy dispatcher drops it.
     Renew,
-}
-
-impl DispatchQuery {
-    /// Call it before the query is encoded, and after it is decoded.
-    pub fn carry_numbers(&mut self, direction: Direction) {
-        match self {
-            DispatchQuery::Demand(demand) => {
-                let returned = demand
-                    .returned
-                    .iter_mut()
-                    .chain(&mut demand.returned_by_suspects);
-                let avoided = demand.avoids.iter_mut().flat_map(FailedWorkers::iter_mut);
-                demand.numbers.carry(direction, returned.chain(avoided));
-            }
-            DispatchQuery::Locate(locate) => {
-                locate.numbers.carry(direction, locate.avoids.iter_mut());
-            }
-            _ => {}
-        }
-    }
-}
-
-impl DispatchReply {
-    /// Call it before the reply is encoded, and after it is decoded.
-    pub fn carry_numbers(&mut self, direction: Direction) {
-        if let DispatchReply::Grants(grants) = self {
-            let granted = grants
-                .workers
-                .iter_mut()
-                .chain(grants.for_suspects.iter_mut().flatten());
-            grants
-                .numbers
-                .carry(direction, granted.chain(&mut grants.alternatives));
-        }
-    }
 }
 
 /// A client's request for workers.

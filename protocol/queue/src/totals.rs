@@ -25,22 +25,7 @@ impl Totals {
     /// Adds what the workers have ended since they were last seen. A worker may be missing from some statuses, and a status may be stale.
     pub fn observe(&mut self, status: &QueueStatus) {
         self.statuses += 1;
-        let workers = status
-            .workers
-            .iter()
-            .filter(|_| status.worker_counts.is_empty());
-        let of_legacy_dispatcher = workers.map(|worker| WorkerCounts {
-            node: worker.node,
-            incarnation: 0,
-            done: worker.report.done,
-            failed: worker.report.failed,
-        });
-        for counts in status
-            .worker_counts
-            .iter()
-            .copied()
-            .chain(of_legacy_dispatcher)
-        {
+        for counts in status.counts_by_worker() {
             let done = 0;
             let failed = 0;
             let unseen = (

@@ -1,6 +1,6 @@
 //! The identity of a worker, of which a node has any number for a queue.
 //!
-//! Releases up to 0.1.3 know only nodes. So a [`WorkerId`] travels as its node, and a message lists the numbers of all its workers in a last field.
+//! Only the node of a [`WorkerId`] is serialised; `compat.rs` carries its number.
 
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
@@ -42,36 +42,5 @@ impl From<NodeId> for WorkerId {
 impl From<WorkerId> for NodeId {
     fn from(worker: WorkerId) -> Self {
         worker.node
-    }
-}
-
-/// The numbers of the workers that a message names, in their order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerNumbers(Vec<u16>);
-
-/// Whether a message is about to be encoded, or was just decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// The numbers go into the list.
-    Out,
-    /// They come out of it.
-    In,
-}
-
-impl WorkerNumbers {
-    /// Moves the numbers between these workers and the list.
-    pub fn carry<'a>(
-        &mut self,
-        direction: Direction,
-        workers: impl Iterator<Item = &'a mut WorkerId>,
-    ) {
-        match direction {
-            Direction::Out => self.0 = workers.map(|worker| worker.number).collect(),
-            Direction::In => {
-                for (worker, number) in workers.zip(std::mem::take(&mut self.0)) {
-                    worker.number = number;
-                }
-            }
-        }
     }
 }
