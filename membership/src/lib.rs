@@ -34,6 +34,7 @@ pub use links::seeds::SEEDS_MAX;
 pub use membership::own::{Description, RoleRefusal};
 pub use membership::revocations::REVOCATIONS_MAX;
 pub use membership::{MEMBERS_MAX, Membership};
+pub use record::compat::{Capability, OLD_ROLES_MAX, REVISION};
 pub use record::credential::{
     CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
 };
@@ -46,9 +47,8 @@ pub use record::patterns::INTERNAL_PREFIX;
 pub use record::place::{Place, Placed};
 pub use record::vitals::{LossHistory, Vitals};
 pub use record::{
-    Attached, LABEL_BYTES_MAX, LABELS_MAX, OLD_ROLES_MAX, RECORD_BYTES_MAX, REVISION,
-    ROLE_NAME_BYTES_MAX, ROLES_MAX, Record, RecordError, Registration, RoleName, RoleNameError,
-    Service, UNREACHABLE_MAX,
+    Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
+    Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
 };
 pub use simulation::schedule::{Due, Schedule};
 pub use time::{Profile, Time};

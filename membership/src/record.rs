@@ -1,5 +1,6 @@
 //! The record that a node publishes about itself, and the names of roles.
 
+pub(crate) mod compat;
 pub(crate) mod credential;
 pub(crate) mod difference;
 pub(crate) mod may;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use self::compat::REVISION;
 use self::credential::{CredentialInfo, SecretId};
 use self::may::{May, UNRESTRICTED};
 use self::patterns::Subscriptions;
@@ -26,10 +28,6 @@ use crate::{Identity, NodeId};
 pub const ROLE_NAME_BYTES_MAX: usize = 128;
 /// The most roles one node may hold at once.
 pub const ROLES_MAX: usize = 65_536;
-/// The most roles in a record that a node of [revision](Record::revision) 0 reads.
-pub const OLD_ROLES_MAX: usize = 4_096;
-/// The [revision](Record::revision) of this version.
-pub const REVISION: u8 = 2;
 /// The most labels one node may carry.
 pub const LABELS_MAX: usize = 64;
 /// The most members that one node lists as unreachable: beyond that, the node itself is cut off.
@@ -291,12 +289,6 @@ impl Record {
         }
     }
 
-    /// Whether the node is of a release before [revision](Record::revision) 1.
-    #[must_use]
-    pub fn is_old(&self) -> bool {
-        self.revision == 0
-    }
-
     /// Whether a process with a credential can attach to the node.
     #[must_use]
     pub fn accepts_credentials(&self) -> bool {
@@ -386,60 +378,18 @@ impl Record {
         self.encode_as(Extent::Whole)
     }
 
-    /// The record as far as an old node can read it: with the oldest registrations that fit.
-    ///
-    /// An old node passes these bytes on as the record, so they are marked, and later nodes ignore them.
-    pub(crate) fn encode_excerpt(&self) -> Bytes {
-        let mut excerpt = self.head();
-        let mut room = RECORD_BYTES_MAX.saturating_sub(excerpt.encode().len() + LENGTHS_BYTES);
-        let mut names = Vec::from_iter(self.names());
-        names.sort_by_cached_key(|name| {
-            let state = self.state(name);
-            state.inherited.or(state.registration())
-        });
-        for name in names.into_iter().take(OLD_ROLES_MAX) {
-            let state = self.state(name);
-            let Some(left) = room.checked_sub(state.encoded_bytes(name)) else {
-                break;
-            };
-            room = left;
-            excerpt.set_state(name, state);
-        }
-        excerpt.encode_as(Extent::Excerpt)
-    }
-
     fn encode_as(&self, extent: Extent) -> Bytes {
+        if self.is_old() {
+            return self.encode_revision_0();
+        }
         let attached = self.attached.as_deref();
         let access = (&self.secrets, self.may().credential());
-        let encoded = match Subscriptions::split(self) {
-            split if !self.is_old() => {
-                let (plain, rest) =
-                    split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
-                let fields = (plain, attached, rest, self.is_watching, access);
-                postcard::to_stdvec(&(fields, &self.unready, self.revision, extent))
-                    .map(|known| [&known[..], &self.later_fields].concat())
-            }
-            split if !access.0.is_empty() || access.1.is_some() || !self.unready.is_empty() => {
-                let (plain, rest) =
-                    split.unwrap_or_else(|| (self.clone(), Subscriptions::default()));
-                let fields = (plain, attached, rest, self.is_watching, access);
-                if self.unready.is_empty() {
-                    postcard::to_stdvec(&fields)
-                } else {
-                    postcard::to_stdvec(&(fields, &self.unready))
-                }
-            }
-            Some((plain, rest)) if self.is_watching => {
-                postcard::to_stdvec(&(plain, attached, rest, true))
-            }
-            Some((plain, rest)) => postcard::to_stdvec(&(plain, attached, rest)),
-            None if self.is_watching => {
-                postcard::to_stdvec(&(self, attached, Subscriptions::default(), true))
-            }
-            None if attached.is_some() => postcard::to_stdvec(&(self, attached)),
-            None => postcard::to_stdvec(self),
-        };
-        encoded.expect("a record can be encoded").into()
+        let (plain, rest) =
+            Subscriptions::split(self).unwrap_or_else(|| (self.clone(), Subscriptions::default()));
+        let fields = (plain, attached, rest, self.is_watching, access);
+        let known = postcard::to_stdvec(&(fields, &self.unready, self.revision, extent))
+            .expect("a record can be encoded");
+        [&known[..], &self.later_fields].concat().into()
     }
 
     /// Reads only the identity and the version of an encoded record.

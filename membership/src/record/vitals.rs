@@ -1,7 +1,8 @@
 //! What a node tells the operators of its mesh about itself. No protocol depends on it.
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
+use super::compat::or_none;
 use crate::{NodeId, Profile, Record, RoleName};
 
 /// The first of a record's [later fields](Record::later_fields).
@@ -58,16 +59,6 @@ impl Record {
     pub fn set_vitals(&mut self, vitals: &Vitals) {
         self.later_fields = postcard::to_stdvec(vitals).expect("writing to a Vec cannot fail");
     }
-}
-
-/// Reads a field that an earlier release leaves out.
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-fn or_none<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de>,
-{
-    Ok(Option::deserialize(deserializer).unwrap_or_default())
 }
 
 #[cfg(test)]
