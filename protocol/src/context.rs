@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
-use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
+use rolecast_membership::{Capability, Epoch, Identity, Membership, NodeId, Time};
 
 use crate::api::config::Limits;
 use crate::api::{
@@ -248,7 +248,11 @@ impl Context {
 
     /// Tells the subscriptions of a role that the start which is reported next follows a loss. From revision 2 on, the origin says so itself.
     pub(crate) fn report_passed_over(&mut self, outlet: &Outlet, key: FlowKey) {
-        if !self.group.has_subscriptions() || self.group.has_revision(key.origin, key.epoch, 2) {
+        if !self.group.has_subscriptions()
+            || self
+                .group
+                .supports(key.origin, key.epoch, Capability::PassedOverReports)
+        {
             return;
         }
         for inbox in self.group.inboxes_for(&outlet.role) {

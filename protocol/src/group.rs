@@ -314,23 +314,6 @@ impl Group {
         }
     }
 
-    /// Whether another node is a member, and [old](rolecast_membership::Record::is_old).
-    pub(crate) fn is_old(&self, node: NodeId) -> bool {
-        let member = self.membership.member(node);
-        member.is_some_and(|member| member.record.is_old())
-    }
-
-    /// Whether this incarnation of another node is a member, and not old.
-    pub(crate) fn is_current(&self, node: NodeId, epoch: Epoch) -> bool {
-        self.has_revision(node, epoch, 1)
-    }
-
-    /// Whether this incarnation of another node is a member, and has at least this [revision](rolecast_membership::Record::revision).
-    pub(crate) fn has_revision(&self, node: NodeId, epoch: Epoch, revision: u8) -> bool {
-        let record = self.membership.member(node).map(|member| &member.record);
-        record.is_some_and(|record| record.identity.epoch == epoch && record.revision >= revision)
-    }
-
     /// The epoch in which another node is a member.
     pub(crate) fn live_epoch(&self, node: NodeId) -> Option<Epoch> {
         let known = self.membership.member(node)?;

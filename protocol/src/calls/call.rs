@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::RngExt;
-use rolecast_membership::{Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Capability, Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::CallError;
 use crate::api::headers::Headers;
@@ -599,7 +599,7 @@ fn has_window(cx: &Context, one: &SingleCall) -> bool {
     let Recipient { node, epoch } = one.at;
     one.kind == CallKind::Request
         && !one.is_urgent
-        && (node == cx.me.id || cx.group.is_current(node, epoch))
+        && (node == cx.me.id || cx.group.supports(node, epoch, Capability::Bundles))
 }
 
 /// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.

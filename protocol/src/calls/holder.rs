@@ -14,11 +14,12 @@ use crate::api::{
 use crate::calls::call::express_hops;
 use crate::calls::shared::Combined;
 use crate::calls::{Calls, RequestLocation, Watch};
+use crate::compat::sticky_key_in;
 use crate::context::Context;
 use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
-use crate::wire::terms::{CallTerms, FOR_THIS_NODE, sticky_key};
+use crate::wire::terms::{CallTerms, FOR_THIS_NODE};
 use crate::wire::{DataHead, WireAnswer};
 
 /// A call that has come to this node.
@@ -344,12 +345,6 @@ impl Calls {
         };
         number.is_some()
     }
-}
-
-/// The key of a call from a node of release 0.1.3 or an earlier one, whose gateway states it in a header.
-fn sticky_key_in(headers: &Headers) -> u32 {
-    let key = headers.get("rolecast-sticky");
-    key.map_or(0, |key| sticky_key(key.as_bytes()))
 }
 
 /// Whether the caller is this node or a live member. The end of such a caller is noticed.

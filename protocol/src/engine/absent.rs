@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{INTERNAL_PREFIX, NodeId, Record, Registration, RoleName, Time};
+use rolecast_membership::{
+    Capability, INTERNAL_PREFIX, NodeId, Record, Registration, RoleName, Time,
+};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -309,8 +311,12 @@ impl Engine {
         let Some((missed, epoch)) = missed.zip(self.cx.group.live_epoch(node)) else {
             return;
         };
-        // A node of an earlier revision does not know this frame.
-        if missed.is_empty() || !self.cx.group.has_revision(node, epoch, 2) {
+        if missed.is_empty()
+            || !self
+                .cx
+                .group
+                .supports(node, epoch, Capability::PassedOverReports)
+        {
             return self.forget_absence(node);
         }
         let to = Recipient { node, epoch };

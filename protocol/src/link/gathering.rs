@@ -3,6 +3,8 @@
 //! The first one to a peer leaves at once, in a frame of its own. The others follow it when the driver has taken all outputs.
 //! Nothing is gathered behind a frame that waits for a link: a call in a frame of its own can still be withdrawn, and is then known as not sent.
 
+use rolecast_membership::Capability;
+
 use crate::context::Context;
 use crate::link::Links;
 use crate::link::session::Recipient;
@@ -29,10 +31,12 @@ impl Context {
         if stream.has_open_bundle() {
             self.links.pump(self.me.epoch, to.node, &mut self.out);
         }
-        if !self.group.is_current(to.node, to.epoch) {
+        if !self.group.supports(to.node, to.epoch, Capability::Bundles) {
             return None;
         }
-        let reads_terms = self.group.has_revision(to.node, to.epoch, 2);
+        let reads_terms = self
+            .group
+            .supports(to.node, to.epoch, Capability::CallTerms);
         let stream = self.links.data_stream(to)?;
         let is_allowed = stream.is_gathering && stream.is_handed_over();
         let head = head.of_bundle(reads_terms).filter(|_| is_allowed)?;

@@ -8,6 +8,8 @@
 //!
 //! A flow counts against every node that has been a member of it. So a node that takes nothing holds up further flows to its own roles only.
 
+mod compat;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -83,23 +85,6 @@ impl Closing {
         let known = self.receivers.get(&node);
         known.map_or(0, |known| known.open.len())
     }
-
-    fn old_receivers(&self, cx: &Context) -> Vec<(NodeId, &KnownFlows)> {
-        let receivers = self.receivers.iter().map(|(&node, known)| (node, known));
-        Vec::from_iter(receivers.filter(|(node, _)| cx.group.is_old(*node)))
-    }
-
-    /// How many of a receiver's flows cannot be closed because an old receiver knows them, and the old receiver of the latest one.
-    fn pinned(&self, cx: &Context, node: NodeId) -> (usize, Option<NodeId>) {
-        let old = self.old_receivers(cx);
-        if old.is_empty() {
-            return (0, None);
-        }
-        let flows = self.receivers[&node].open.iter();
-        let pins =
-            flows.filter_map(|(id, ())| old.iter().find(|(_, old)| old.open.get(id).is_some()));
-        pins.fold((0, None), |(count, _), &(by, _)| (count + 1, Some(by)))
-    }
 }
 
 impl FlowOut {
@@ -167,25 +152,13 @@ impl Sender {
         now: Time,
         holders: &[Holder],
     ) -> Result<(), OpenFlowError> {
-        let max = FLOWS_PER_RECEIVER_MAX;
         let mut blocker = None;
         for &Holder { node, .. } in holders {
-            let count = self.closing.count(node);
-            if count < max {
-                continue;
+            if self.closing.count(node) >= FLOWS_PER_RECEIVER_MAX
+                && !self.closing.has_room_beside_pinned(cx, node)?
+            {
+                blocker = Some(node);
             }
-            if cx.group.is_old(node) {
-                return Err(OpenFlowError::OldReceiver { node, max });
-            }
-            // Flows that old receivers keep open get room of their own, or they would block this node for good.
-            let (pinned, by) = self.closing.pinned(cx, node);
-            if count < max + pinned.min(max) {
-                continue;
-            }
-            if let Some(node) = by.filter(|_| pinned > max) {
-                return Err(OpenFlowError::OldReceiver { node, max });
-            }
-            blocker = Some(node);
         }
         if blocker.is_none() && self.by_role.len() >= OPEN_FLOWS_MAX {
             let receivers = self.closing.receivers.iter();

@@ -17,7 +17,7 @@ const ENGINE: Layers = &[
         &["vec_map"],
     ],
     &[&["api", "wire"]],
-    &[&["flow"], &["group"]],
+    &[&["flow"], &["group", "compat"]],
     &[&["link", "context"]],
     &[&["sender"], &["receiver"], &["calls"]],
     &[&["ordering"]],

@@ -1,0 +1,48 @@
+//! Flows to [old](rolecast_membership::Record::is_old) receivers. Such a receiver cannot forget a flow, so its flows are *pinned*: they are never closed.
+
+use rolecast_membership::NodeId;
+
+use super::{Closing, FLOWS_PER_RECEIVER_MAX, KnownFlows};
+use crate::api::error::OpenFlowError;
+use crate::context::Context;
+
+impl Closing {
+    /// Whether a receiver at its limit may get another flow. Pinned flows have room of their own, or they would block the receiver for good.
+    ///
+    /// Fails if waiting for flows to close cannot help, because of an old receiver.
+    pub(super) fn has_room_beside_pinned(
+        &self,
+        cx: &Context,
+        node: NodeId,
+    ) -> Result<bool, OpenFlowError> {
+        let max = FLOWS_PER_RECEIVER_MAX;
+        if cx.group.is_old(node) {
+            return Err(OpenFlowError::OldReceiver { node, max });
+        }
+        let (pinned, by) = self.pinned(cx, node);
+        if self.count(node) < max + pinned.min(max) {
+            return Ok(true);
+        }
+        if let Some(node) = by.filter(|_| pinned > max) {
+            return Err(OpenFlowError::OldReceiver { node, max });
+        }
+        Ok(false)
+    }
+
+    pub(super) fn old_receivers(&self, cx: &Context) -> Vec<(NodeId, &KnownFlows)> {
+        let receivers = self.receivers.iter().map(|(&node, known)| (node, known));
+        Vec::from_iter(receivers.filter(|(node, _)| cx.group.is_old(*node)))
+    }
+
+    /// How many of a receiver's flows cannot be closed because an old receiver knows them, and the old receiver of the latest one.
+    fn pinned(&self, cx: &Context, node: NodeId) -> (usize, Option<NodeId>) {
+        let old = self.old_receivers(cx);
+        if old.is_empty() {
+            return (0, None);
+        }
+        let flows = self.receivers[&node].open.iter();
+        let pins =
+            flows.filter_map(|(id, ())| old.iter().find(|(_, old)| old.open.get(id).is_some()));
+        pins.fold((0, None), |(count, _), &(by, _)| (count + 1, Some(by)))
+    }
+}
