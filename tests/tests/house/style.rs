@@ -98,7 +98,7 @@ fn tuple(text: &str) -> Option<(usize, &str)> {
     None
 }
 
-fn lines_where(folders: &[&str], is_found: fn(&str) -> bool) -> Vec<String> {
+pub(crate) fn lines_where(folders: &[&str], is_found: fn(&str) -> bool) -> Vec<String> {
     let mut found = Vec::new();
     let mut paths: Vec<_> = folders.iter().map(|folder| root().join(folder)).collect();
     let mut files = 0;
