@@ -19,6 +19,8 @@ pub const OLD_ROLES_MAX: usize = 4_096;
 pub enum Capability {
     /// The node reads several calls or answers in one frame.
     Bundles,
+    /// The node reports the marks that the flow control of requests needs.
+    CallWindows,
     /// The node reads the terms of a call.
     CallTerms,
     /// The node reads express frames.
@@ -32,7 +34,7 @@ impl Capability {
     #[inline]
     const fn since(self) -> u8 {
         match self {
-            Self::Bundles => 1,
+            Self::Bundles | Self::CallWindows => 1,
             Self::CallTerms | Self::ExpressFrames | Self::PassedOverReports => 2,
         }
     }

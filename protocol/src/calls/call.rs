@@ -599,7 +599,7 @@ fn has_window(cx: &Context, one: &SingleCall) -> bool {
     let Recipient { node, epoch } = one.at;
     one.kind == CallKind::Request
         && !one.is_urgent
-        && (node == cx.me.id || cx.group.supports(node, epoch, Capability::Bundles))
+        && (node == cx.me.id || cx.group.supports(node, epoch, Capability::CallWindows))
 }
 
 /// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.
