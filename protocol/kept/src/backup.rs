@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::compat::Format;
 use crate::disk::Disk;
 use crate::keeper::transfer::missing_after;
-use crate::peer::{Part, Want};
+use crate::peer::{FetchReply, FetchRequest};
 use crate::query::Query;
 use crate::state::State;
 use crate::store::{Group, Membership, Store};
 
 /// A backup fails after this many requests for messages in a row that have brought it no nearer.
-const VAIN_REQUESTS_MAX: u32 = 20;
+const STALLED_REQUESTS_MAX: u32 = 20;
 /// How often it may start over with the state.
 const TRANSFERS_MAX: u64 = 20;
 
@@ -29,11 +29,11 @@ pub struct Backup {
     disk: Option<Box<dyn Disk>>,
     copy: Option<(Store, Membership)>,
     seed: u64,
-    want: Want,
+    want: FetchRequest,
     /// The pieces so far.
     state: State,
     transfers: u64,
-    vain_requests: u32,
+    stalled_requests: u32,
 }
 
 /// How far a backup is.
@@ -83,7 +83,7 @@ pub(crate) struct Served {
     pub(crate) bytes_max: u64,
     /// A recovery ranks the backup by these among the copies of the keepers.
     pub(crate) terms: Terms,
-    pub(crate) part: Part,
+    pub(crate) part: FetchReply,
 }
 
 impl Backup {
@@ -94,13 +94,13 @@ impl Backup {
             disk: Some(disk),
             copy: None,
             seed,
-            want: Want::State {
+            want: FetchRequest::State {
                 transfer: seed,
                 index: 0,
             },
             state: State::default(),
             transfers: 0,
-            vain_requests: 0,
+            stalled_requests: 0,
         }
     }
 
@@ -129,7 +129,7 @@ impl Backup {
         };
         self.write(&mut store, membership, served)?;
         let size = store.state.size();
-        let is_complete = size.missing == 0 && !matches!(self.want, Want::State { .. });
+        let is_complete = size.missing == 0 && !matches!(self.want, FetchRequest::State { .. });
         if is_complete {
             store.finish_backup(membership)?;
         } else {
@@ -138,7 +138,7 @@ impl Backup {
         }
         let progress = BackupProgress {
             is_complete,
-            is_stalled: self.vain_requests > 1,
+            is_stalled: self.stalled_requests > 1,
             messages: size.messages,
             bytes: size.bytes,
             copied_bytes: size.bytes - size.missing_bytes,
@@ -160,12 +160,12 @@ impl Backup {
         let mut has_room = true;
         match (served.part, &mut self.want) {
             (
-                Part::Pieces {
+                FetchReply::Pieces {
                     commit_index,
                     pieces,
                     is_last,
                 },
-                Want::State { index, .. },
+                FetchRequest::State { index, .. },
             ) => {
                 pieces.into_iter().for_each(|piece| self.state.add(piece));
                 if !is_last {
@@ -173,26 +173,26 @@ impl Backup {
                     return Ok(());
                 }
                 let mut state = std::mem::take(&mut self.state);
-                store.lend_copies(&mut state);
+                store.link_local_copies(&mut state);
                 if commit_index < store.marks().commit_index {
                     return self.start_over();
                 }
                 store.install(state, commit_index, membership)?;
                 store.terms = served.terms;
-                self.want = Want::Copies(missing_after(&store.state, None));
+                self.want = FetchRequest::Copies(missing_after(&store.state, None));
             }
-            (Part::Entries(entries), Want::EntriesAfter(_)) => {
+            (FetchReply::Entries(entries), FetchRequest::EntriesAfter(_)) => {
                 has_room = store.learn(&entries)?;
-                self.want = Want::EntriesAfter(store.marks().commit_index);
+                self.want = FetchRequest::EntriesAfter(store.marks().commit_index);
             }
-            (Part::Rest { entries, .. }, Want::EntriesAfter(_)) => {
+            (FetchReply::Rest { entries, .. }, FetchRequest::EntriesAfter(_)) => {
                 store.terms = served.terms;
                 has_room = store.learn(&entries)?;
-                self.want = Want::Copies(missing_after(&store.state, None));
+                self.want = FetchRequest::Copies(missing_after(&store.state, None));
             }
-            (part, Want::Copies(ids)) => {
+            (part, FetchRequest::Copies(ids)) => {
                 let asked = std::mem::take(ids);
-                let copies = if let Part::Copies(copies) = part {
+                let copies = if let FetchReply::Copies(copies) = part {
                     copies
                 } else {
                     Vec::new()
@@ -200,12 +200,12 @@ impl Backup {
                 for (id, message) in &copies {
                     has_room &= store.repair(id, message)?;
                 }
-                self.vain_requests += 1;
+                self.stalled_requests += 1;
                 // What has not come may have gone, and then the entries tell.
                 self.want = if copies.len() < asked.len() {
-                    Want::EntriesAfter(store.marks().commit_index)
+                    FetchRequest::EntriesAfter(store.marks().commit_index)
                 } else {
-                    Want::Copies(missing_after(&store.state, asked.last()))
+                    FetchRequest::Copies(missing_after(&store.state, asked.last()))
                 };
             }
             _ => return self.start_over(),
@@ -214,9 +214,9 @@ impl Backup {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         if store.state.size().missing != missing {
-            self.vain_requests = 0;
+            self.stalled_requests = 0;
         }
-        if self.vain_requests > VAIN_REQUESTS_MAX {
+        if self.stalled_requests > STALLED_REQUESTS_MAX {
             return Err(BackupError::Unreadable);
         }
         Ok(())
@@ -229,7 +229,7 @@ impl Backup {
             return Err(BackupError::Overtaken);
         }
         self.state = State::default();
-        self.want = Want::State {
+        self.want = FetchRequest::State {
             transfer: self.seed.wrapping_add(self.transfers),
             index: 0,
         };

@@ -116,7 +116,7 @@ impl Stamp {
         self.wall_ms & Self::DOUBTFUL != 0
     }
 
-    pub(crate) fn believed_wall_ms(self) -> u64 {
+    pub(crate) fn trusted_wall_ms(self) -> u64 {
         self.wall_ms & !Self::DOUBTFUL
     }
 }

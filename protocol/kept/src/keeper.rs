@@ -48,7 +48,7 @@ use rolecast_quorum::{Entry, LogIndex, Message, Replica, Term};
 use siphasher::sip::SipHasher13;
 
 use self::attempts::{AttemptEvent, Delivery};
-use self::joining::{Comparing, Latest};
+use self::joining::{Comparing, LatestConfiguration};
 use self::leading::{Leader, LeaderState};
 use self::pace::Pace;
 use self::peers::Peers;
@@ -164,7 +164,7 @@ pub struct Keeper {
     /// Whether its node's elector has the seat.
     is_seated: bool,
     is_leaving: bool,
-    latest: Option<Latest>,
+    latest: Option<LatestConfiguration>,
     /// The id of the last rival store that it has met.
     rival: Option<u64>,
     /// Whether a peer has ever reported a store that has held messages.
@@ -232,7 +232,7 @@ impl Keeper {
             outputs: VecDeque::new(),
         };
         keeper.store.tick();
-        keeper.compare_again();
+        keeper.restart_comparison();
         Ok(keeper)
     }
 
@@ -414,7 +414,7 @@ impl Keeper {
         let term = leader.state.term;
         // This sends every follower all entries.
         leader.replica.confirm();
-        self.follow_replica();
+        self.drain_replica();
         let configuration = self.configuration();
         if let Some(node) = self.successor(term) {
             self.send(
@@ -443,7 +443,7 @@ impl Keeper {
         if self.store.verify_some() {
             self.report_to_all();
         }
-        self.lead_on()
+        self.advance_leader()
     }
 
     /// Syncs all changes, and releases the messages that depend on them.
@@ -456,7 +456,7 @@ impl Keeper {
         if let Phase::Voting(replica) = &mut self.phase {
             replica.handle_synced();
         }
-        self.lead_on()
+        self.advance_leader()
     }
 
     /// The next thing to do.
@@ -478,22 +478,22 @@ impl Keeper {
 
 impl Keeper {
     fn tick(&mut self) -> io::Result<()> {
-        let is_counted = self.count_tick();
-        self.peers.tick(is_counted);
+        let is_timeout_tick = self.advance_timeout_tick();
+        self.peers.tick(is_timeout_tick);
         self.store.tick();
-        if is_counted {
+        if is_timeout_tick {
             self.tick_replica();
         } else if let Phase::Voting(replica) = &mut self.phase {
             replica.tick_without_timers();
         }
-        self.follow_replica();
+        self.drain_replica();
         self.note_leader();
         if let Some(mut leader) = self.leader() {
             leader.tick()?;
         } else {
             self.store.state.forget_removed();
         }
-        if is_counted {
+        if is_timeout_tick {
             self.tick_transfers();
         }
         self.compare()?;
@@ -502,18 +502,18 @@ impl Keeper {
     }
 
     fn tick_replica(&mut self) {
-        let is_unfit = self.should_leave_the_lead();
+        let is_unfit = self.should_step_down();
         self.abstaining_ticks = if is_unfit {
             ABSTAINING_TICKS
         } else {
             self.abstaining_ticks.saturating_sub(1)
         };
         let leading = self.leading.as_mut();
-        let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.may_make_way));
+        let has_refused = leading.is_some_and(|leading| std::mem::take(&mut leading.may_step_down));
         // A new replica starts as a follower, so a keeper with room can become the leader.
         if is_unfit && has_refused {
-            self.follow_replica();
-            self.vote();
+            self.drain_replica();
+            self.start_voting();
         }
         if let Phase::Voting(replica) = &mut self.phase {
             if self.abstaining_ticks > 0 {
@@ -560,7 +560,7 @@ impl Keeper {
     /// Campaigns at once, if the leader that asks for it is still this keeper's.
     fn take_over(&mut self, configuration: u64, term: Term) {
         let is_own = configuration == self.configuration();
-        let has_room = !self.should_leave_the_lead();
+        let has_room = !self.should_step_down();
         if let Phase::Voting(replica) = &mut self.phase
             && is_own
             && replica.terms().term == term
@@ -568,15 +568,15 @@ impl Keeper {
         {
             replica.campaign();
         }
-        self.follow_replica();
+        self.drain_replica();
     }
 
     /// Lets a leader work on what has been committed.
-    fn lead_on(&mut self) -> io::Result<()> {
-        self.follow_replica();
+    fn advance_leader(&mut self) -> io::Result<()> {
+        self.drain_replica();
         if let Some(mut leader) = self.leader() {
             leader.advance()?;
-            self.follow_replica();
+            self.drain_replica();
         }
         Ok(())
     }
@@ -601,7 +601,7 @@ impl Keeper {
         {
             replica.handle(usize::from(seat - 1), message);
         }
-        self.follow_replica();
+        self.drain_replica();
         Ok(())
     }
 
@@ -657,7 +657,7 @@ impl Keeper {
     }
 
     /// Brings the store up to date with the replica, and takes the replica's messages.
-    fn follow_replica(&mut self) {
+    fn drain_replica(&mut self) {
         let mut applied = Vec::new();
         let mut messages = Vec::new();
         let mut term = None;
@@ -704,10 +704,10 @@ impl Keeper {
     }
 
     /// Makes a replica of what the store holds, unless that has retired this keeper.
-    fn vote(&mut self) {
+    fn start_voting(&mut self) {
         let members = self.store.state.members;
         if members.is_some_and(|members| !self.is_named_in(&members)) {
-            return self.compare_again();
+            return self.restart_comparison();
         }
         self.note_latest_members();
         let marks = self.store.marks();
@@ -728,7 +728,7 @@ impl Keeper {
             self.tick_at = self.now.time;
         }
         self.phase = Phase::Voting(Box::new(replica));
-        self.follow_replica();
+        self.drain_replica();
         self.report_to_all();
     }
 
@@ -801,7 +801,7 @@ impl Keeper {
     }
 
     /// Whether the candidate of a term has a seat. Only a faulty peer names another one.
-    fn is_possible(&self, term: Term) -> bool {
+    fn is_valid_term(&self, term: Term) -> bool {
         let members = self.store.state.members;
         term.voter < usize::from(members.map_or(self.config.seats, |members| members.seats()))
     }

@@ -37,11 +37,11 @@ pub(crate) enum Body {
     Fetch {
         nonce: u64,
         number: u64,
-        want: Want,
+        want: FetchRequest,
     },
     Fetched {
         number: u64,
-        part: Part,
+        part: FetchReply,
     },
     /// The leader of this term stops. As with Raft's `TimeoutNow`, the receiver campaigns at once.
     TakeOver {
@@ -104,7 +104,7 @@ impl StateMachine for Relay {
 pub(crate) struct Report {
     /// The number of seats that its node asks for.
     pub(crate) seats: u8,
-    pub(crate) standing: Standing,
+    pub(crate) directory_state: DirectoryState,
     pub(crate) group: Option<Group>,
     pub(crate) marks: Marks,
     pub(crate) wall_ms: u64,
@@ -139,7 +139,7 @@ pub(crate) struct Details {
 
 /// What a keeper's directory is worth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Standing {
+pub(crate) enum DirectoryState {
     /// It is intact, and has voted for its seat.
     Voter,
     /// It is new, or a copy of another seat's.
@@ -152,7 +152,7 @@ pub(crate) enum Standing {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Want {
+pub(crate) enum FetchRequest {
     EntriesAfter(LogIndex),
     /// The next pieces of the state. The first request of a transfer has the index 0.
     State {
@@ -163,7 +163,7 @@ pub(crate) enum Want {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Part {
+pub(crate) enum FetchReply {
     Entries(Vec<Bytes>),
     /// The last committed entries, and the rest of the sender's log.
     Rest {
@@ -191,7 +191,7 @@ impl Report {
     }
 
     pub(crate) fn is_voter_of(&self, group: Group) -> bool {
-        self.standing == Standing::Voter && self.group == Some(group)
+        self.directory_state == DirectoryState::Voter && self.group == Some(group)
     }
 
     /// Whether its directory holds something that did not lead to this group.
@@ -201,7 +201,7 @@ impl Report {
     }
 
     pub(crate) fn is_intact(&self) -> bool {
-        !matches!(self.standing, Standing::Damaged { .. })
+        !matches!(self.directory_state, DirectoryState::Damaged { .. })
     }
 
     /// A keeper of an earlier release is silent while its elector lacks the seat.

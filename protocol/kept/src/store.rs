@@ -269,7 +269,7 @@ impl Store {
     /// Points another keeper's state at the copies in this store.
     ///
     /// Those in the tail count too: they may be the ones for which a sender has its confirmation.
-    pub(crate) fn lend_copies(&self, other: &mut State) {
+    pub(crate) fn link_local_copies(&self, other: &mut State) {
         let mut own = self.state.clone();
         for Uncommitted { entry, address, .. } in &self.tail {
             if !other.includes(&own, entry) {

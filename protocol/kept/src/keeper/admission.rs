@@ -22,7 +22,7 @@ use crate::state::consumer::{RESERVED_MAX, RESERVED_MS};
 /// How long a check-in is remembered.
 const REMEMBERED_MS: u64 = 10_000;
 /// How long it may take until the driver knows of a worker that has started.
-const NEWS_MS: u64 = 1_000;
+const WORKER_DISCOVERY_MS: u64 = 1_000;
 /// A filter stays in reserve for so long before that is renewed.
 const RENEWED_AFTER_MS: u64 = RESERVED_MS / 5;
 
@@ -31,7 +31,7 @@ const RENEWED_AFTER_MS: u64 = RESERVED_MS / 5;
 pub(super) struct Roster {
     /// The nodes that have one; `None` until the driver has said.
     nodes: Option<BTreeSet<NodeId>>,
-    visits: BTreeMap<NodeId, Visit>,
+    check_ins: BTreeMap<NodeId, LastCheckIn>,
     /// The last filter that was proposed, with the index of its entry.
     proposed: Option<(LogIndex, Conditions)>,
     /// Whether a client of release 0.1.2 has set the filter. It may be a worker, which cannot wait, so the others take the filter back when it has gone.
@@ -39,14 +39,14 @@ pub(super) struct Roster {
 }
 
 /// A worker's last check-in.
-struct Visit {
+struct LastCheckIn {
     at_ms: u64,
     conditions: Option<Conditions>,
-    standing: Standing,
+    admission: Admission,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum Admission {
     Waiting,
     /// It was admitted with this check-in.
     Entering,
@@ -54,45 +54,51 @@ enum Standing {
 }
 
 impl Roster {
-    pub(super) fn has_visits(&self) -> bool {
-        !self.visits.is_empty()
+    pub(super) fn has_check_ins(&self) -> bool {
+        !self.check_ins.is_empty()
     }
 
     /// Whether a worker has recently checked in with this filter.
     pub(super) fn is_requested(&self, filter: &[(String, String)]) -> bool {
         let mut requested = self
-            .visits
+            .check_ins
             .values()
-            .filter_map(|visit| visit.conditions.as_deref());
+            .filter_map(|check_in| check_in.conditions.as_deref());
         requested.any(|conditions| is_same_filter(conditions, filter))
     }
 
     /// Whether it is known to have no worker.
-    pub(super) fn is_deserted(&self) -> bool {
+    pub(super) fn has_no_workers(&self) -> bool {
         self.nodes.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
     /// Whether a worker that wants the filter `wanted` has to give way to another one.
     ///
     /// One that enters gives way to any other. One that works does so only to a worker that has asked for the current filter, and not after an operator has changed it.
-    fn has_rival(&self, from: NodeId, visit: &Visit, current: &[(String, String)]) -> bool {
+    fn has_filter_conflict(
+        &self,
+        from: NodeId,
+        check_in: &LastCheckIn,
+        current: &[(String, String)],
+    ) -> bool {
         let Some(nodes) = &self.nodes else {
-            return visit.standing == Standing::Entering;
+            return check_in.admission == Admission::Entering;
         };
-        let newcomers = self.visits.iter().filter(|(_, other)| {
-            other.standing == Standing::Entering && other.at_ms + NEWS_MS > visit.at_ms
+        let newcomers = self.check_ins.iter().filter(|(_, other)| {
+            other.admission == Admission::Entering
+                && other.at_ms + WORKER_DISCOVERY_MS > check_in.at_ms
         });
         let live = nodes.iter().chain(newcomers.map(|(node, _)| node));
-        let wanted = visit.conditions.as_deref().unwrap_or_default();
+        let wanted = check_in.conditions.as_deref().unwrap_or_default();
         live.filter(|node| **node != from).any(|node| {
-            let other = self.visits.get(node);
+            let other = self.check_ins.get(node);
             let asks_for = |filter| {
                 let conditions = other.and_then(|other| other.conditions.as_deref());
                 conditions.is_some_and(|conditions| is_same_filter(conditions, filter))
             };
-            if other.is_some_and(|other| other.standing == Standing::Waiting) {
+            if other.is_some_and(|other| other.admission == Admission::Waiting) {
                 false
-            } else if visit.standing == Standing::Entering {
+            } else if check_in.admission == Admission::Entering {
                 !asks_for(wanted)
             } else {
                 asks_for(current)
@@ -129,11 +135,11 @@ impl Leader<'_> {
         roster.nodes = Some(nodes);
     }
 
-    pub(super) fn forget_old_visits(&mut self) {
+    pub(super) fn forget_old_check_ins(&mut self) {
         let now_ms = self.now_ms();
         self.state.rosters.retain(|consumer, roster| {
-            (roster.visits).retain(|_, visit| visit.at_ms + REMEMBERED_MS > now_ms);
-            roster.has_visits() || self.state.schedulers.contains_key(consumer)
+            (roster.check_ins).retain(|_, check_in| check_in.at_ms + REMEMBERED_MS > now_ms);
+            roster.has_check_ins() || self.state.schedulers.contains_key(consumer)
         });
     }
 
@@ -176,7 +182,7 @@ impl Leader<'_> {
     }
 
     /// Whether a worker's settings wait for their commit. Until then, the consumer's filter may discard what that worker wants.
-    pub(super) fn is_being_entered(&self, consumer: &ConsumerId) -> bool {
+    pub(super) fn has_pending_admission(&self, consumer: &ConsumerId) -> bool {
         self.proposed_filter(consumer).is_some()
     }
 
@@ -210,13 +216,13 @@ impl Leader<'_> {
         let roster = self.state.rosters.get(&query.consumer);
         let is_overridden = other_filter.is_some() && roster.is_some_and(|own| own.is_overridden);
         let is_entering = is_new || is_overridden;
-        let mut visit = Visit {
+        let mut check_in = LastCheckIn {
             at_ms: self.now_ms(),
             conditions: query.settings.conditions.clone(),
-            standing: if is_entering {
-                Standing::Entering
+            admission: if is_entering {
+                Admission::Entering
             } else {
-                Standing::Working
+                Admission::Working
             },
         };
         let roster = self
@@ -225,22 +231,22 @@ impl Leader<'_> {
             .entry(query.consumer.clone())
             .or_default();
         if let Some(current) = &other_filter
-            && (query.has_local_rival || roster.has_rival(from, &visit, current))
+            && (query.has_local_rival || roster.has_filter_conflict(from, &check_in, current))
         {
-            visit.standing = Standing::Waiting;
+            check_in.admission = Admission::Waiting;
         }
-        let standing = visit.standing;
+        let admission = check_in.admission;
         // Otherwise the rival speaks for this node.
-        if !(query.has_local_rival && standing == Standing::Waiting) {
-            roster.visits.insert(from, visit);
+        if !(query.has_local_rival && admission == Admission::Waiting) {
+            roster.check_ins.insert(from, check_in);
         }
         if !self.state.schedulers.contains_key(&query.consumer) {
             self.state.changed.insert(query.consumer.role.clone());
         }
-        match standing {
-            Standing::Waiting => self.reserve(id, query),
-            Standing::Entering => self.enter(id, query, other_filter),
-            Standing::Working => Ok(Some(Reply::Admitted(era))),
+        match admission {
+            Admission::Waiting => self.reserve(id, query),
+            Admission::Entering => self.enter(id, query, other_filter),
+            Admission::Working => Ok(Some(Reply::Admitted(era))),
         }
     }
 

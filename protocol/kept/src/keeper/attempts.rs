@@ -227,11 +227,11 @@ impl Leader<'_> {
     }
 
     /// Makes a role's schedulers file all messages again, after some have become pending.
-    pub(super) fn start_over(&mut self, role: &RoleName) {
+    pub(super) fn rebuild_index(&mut self, role: &RoleName) {
         let ids = self.state.schedulers.keys().filter(|id| id.role == *role);
         for id in Vec::from_iter(ids.cloned()) {
             self.with_scheduler(&id, |leader, turn, scheduler| {
-                scheduler.start_over(turn, &leader.store.state);
+                scheduler.rebuild_index(turn, &leader.store.state);
             });
         }
         self.state.changed.insert(role.clone());
@@ -318,7 +318,7 @@ impl Leader<'_> {
         let mut unused = Vec::new();
         for (id, scheduler) in &mut self.state.schedulers {
             let is_used = scheduler.window > 0
-                || !scheduler.is_at_rest()
+                || !scheduler.is_idle()
                 || needs_scheduler(&self.store.state, &self.state.rosters, id);
             let since_ms = scheduler.unused_since_ms.unwrap_or(now_ms);
             scheduler.unused_since_ms = (!is_used).then_some(since_ms);
@@ -412,7 +412,7 @@ impl Leader<'_> {
             return Ok(());
         }
         let may_begin =
-            !self.state.is_removed && !self.is_being_entered(id) && !consumer.is_paused();
+            !self.state.is_removed && !self.has_pending_admission(id) && !consumer.is_paused();
         let selection = scheduler.select(turn, self.store, may_begin);
         let due = [self.state.due_ms, scheduler.due_ms()];
         self.state.due_ms = due.into_iter().flatten().min();
@@ -515,6 +515,6 @@ fn needs_scheduler(state: &State, rosters: &BTreeMap<ConsumerId, Roster>, id: &C
     state.consumer(id).is_some_and(|(_, consumer)| {
         consumer.has_work()
             || !consumer.is_implicit(&id.name)
-            || rosters.get(id).is_some_and(Roster::has_visits)
+            || rosters.get(id).is_some_and(Roster::has_check_ins)
     })
 }

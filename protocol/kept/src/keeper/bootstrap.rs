@@ -10,14 +10,14 @@ use rand::RngExt as _;
 use rolecast_quorum::Term;
 
 use super::Keeper;
-use super::joining::{Latest, UNSEATED, Voter, is_majority};
+use super::joining::{LatestConfiguration, UNSEATED, Voter, is_majority};
 use crate::disk::SetAside;
-use crate::peer::{Report, Standing};
+use crate::peer::{DirectoryState, Report};
 use crate::query::{Recovery, Reply, Trouble};
 use crate::store::{Group, Membership};
 
 /// The seated keepers that answer and have the same number of seats, this one included.
-struct Answers {
+struct SeatReports {
     reports: Vec<(u8, Report)>,
     absent: Vec<u8>,
 }
@@ -26,22 +26,22 @@ impl Keeper {
     /// Takes the next step towards voting in an era without members. `store` is the one that it has to belong to.
     pub(super) fn join_by_seats(&mut self, store: Option<u64>) -> io::Result<Option<Trouble>> {
         let own = self.report();
-        let answers = self.answers();
-        self.adopt_promises(answers.reports.iter().map(|(_, report)| *report));
-        let group = match self.choose_group(&own, &answers) {
+        let seat_reports = self.seat_reports();
+        self.adopt_highest_term(seat_reports.reports.iter().map(|(_, report)| *report));
+        let group = match self.choose_group(&own, &seat_reports) {
             Err(trouble) => return Ok(Some(trouble)),
             Ok(group) if store.is_some() && group.map(|group| group.id) != store => {
                 return Ok(Some(Trouble::Foreign));
             }
             Ok(Some(group)) => group,
             // A keeper that has not answered yet may have the mesh's store.
-            Ok(None) if !self.peers.has_heard_all() => return Ok(Some(Trouble::Electing)),
-            Ok(None) => return self.found().map(|()| None),
+            Ok(None) if !self.peers.has_finished_discovery() => return Ok(Some(Trouble::Electing)),
+            Ok(None) => return self.bootstrap().map(|()| None),
         };
         if self.damage().is_some() {
             return self.start_over(Some(SetAside::Damaged)).map(|()| None);
         }
-        let voters = answers.voters(group).map(|(seat, report)| Voter {
+        let voters = seat_reports.voters(group).map(|(seat, report)| Voter {
             node: (self.peers.seated_in(seat).map(|(node, _)| node))
                 .filter(|_| seat != self.config.seat),
             report,
@@ -49,34 +49,42 @@ impl Keeper {
         Ok(self.catch_up_and_vote(group, &Vec::from_iter(voters)))
     }
 
-    fn answers(&self) -> Answers {
+    fn seat_reports(&self) -> SeatReports {
         let seats = self.config.seats;
-        let mut answers = Answers {
+        let mut seat_reports = SeatReports {
             reports: Vec::new(),
             absent: Vec::new(),
         };
         for seat in (1..=seats).filter(|seat| *seat != self.config.seat) {
             match self.peers.seated_in(seat) {
-                Some((_, report)) if report.seats == seats => answers.reports.push((seat, report)),
-                _ => answers.absent.push(seat),
+                Some((_, report)) if report.seats == seats => {
+                    seat_reports.reports.push((seat, report))
+                }
+                _ => seat_reports.absent.push(seat),
             }
         }
-        answers.reports.push((self.config.seat, self.report()));
-        answers
+        seat_reports.reports.push((self.config.seat, self.report()));
+        seat_reports
     }
 
     /// The group that this keeper may join; `None` if it is to found one.
-    fn choose_group(&self, own: &Report, answers: &Answers) -> Result<Option<Group>, Trouble> {
-        let Answers { reports, absent } = answers;
+    fn choose_group(
+        &self,
+        own: &Report,
+        seat_reports: &SeatReports,
+    ) -> Result<Option<Group>, Trouble> {
+        let SeatReports { reports, absent } = seat_reports;
         let wait = || match own.group {
-            Some(group) if own.standing == Standing::Resized => Trouble::Resized(group.seats),
+            Some(group) if own.directory_state == DirectoryState::Resized => {
+                Trouble::Resized(group.seats)
+            }
             _ if absent.is_empty() => Trouble::NeedsRecovery,
             _ => Trouble::Absent(absent.clone()),
         };
         if self.config.seat > self.config.seats {
             return Err(Trouble::stopped("its seat was removed: stop this node"));
         }
-        let Some(group) = answers.best_group() else {
+        let Some(group) = seat_reports.best_group() else {
             let is_blank = absent.is_empty() && reports.iter().all(|(_, report)| !report.is_used());
             return match (is_blank, self.config.seat) {
                 // Only the first seat bootstraps a store, so that the seats do not create one each.
@@ -88,15 +96,15 @@ impl Keeper {
         if own.is_foreign_to(group) {
             return Err(Trouble::Foreign);
         }
-        let has_majority = answers.voters(group).count() > usize::from(self.config.seats) / 2;
+        let has_majority = seat_reports.voters(group).count() > usize::from(self.config.seats) / 2;
         let may_join = if own.is_voter_of(group) {
-            has_majority && self.are_gone(absent)
+            has_majority && self.have_timed_out(absent)
         } else {
-            absent.is_empty() && (has_majority || answers.is_bootstrapping(group))
+            absent.is_empty() && (has_majority || seat_reports.is_bootstrapping(group))
         };
         if may_join {
             Ok(Some(group))
-        } else if absent.is_empty() && answers.is_bootstrapping(group) {
+        } else if absent.is_empty() && seat_reports.is_bootstrapping(group) {
             Err(Trouble::Electing)
         } else if reports.iter().any(|(_, own)| own.is_foreign_to(group)) {
             Err(Trouble::Foreign)
@@ -105,7 +113,7 @@ impl Keeper {
         }
     }
 
-    fn found(&mut self) -> io::Result<()> {
+    fn bootstrap(&mut self) -> io::Result<()> {
         let group = Group {
             id: self.rng.random(),
             era: 0,
@@ -120,8 +128,8 @@ impl Keeper {
 
     /// Begins the next era from this keeper's store, if that is the best one of a group that has stopped.
     pub(super) fn recover(&mut self, is_dry_run: bool) -> io::Result<Reply> {
-        let answers = self.answers();
-        let seat = match self.seat_to_recover_from(&answers) {
+        let seat_reports = self.seat_reports();
+        let seat = match self.seat_to_recover_from(&seat_reports) {
             Ok(seat) if seat == self.config.seat => seat,
             Ok(seat) => return Ok(Reply::Elsewhere(seat)),
             Err(trouble) => return Ok(Reply::Unavailable(trouble)),
@@ -141,11 +149,12 @@ impl Keeper {
         // No confirmed entry is lost if only the number of seats has changed, and a majority of the
         // former seats has answered with intact copies.
         let is_complete = own.group.filter(|_| !is_backup).is_some_and(|group| {
-            let reports = answers.reports.iter();
+            let reports = seat_reports.reports.iter();
             let intact = reports.filter(|(_, report)| {
-                report.standing == Standing::Resized && report.group == own.group
+                report.directory_state == DirectoryState::Resized && report.group == own.group
             });
-            own.standing == Standing::Resized && intact.count() > usize::from(group.seats) / 2
+            own.directory_state == DirectoryState::Resized
+                && intact.count() > usize::from(group.seats) / 2
         });
         let recovery = Recovery {
             seat,
@@ -154,11 +163,11 @@ impl Keeper {
             unreadable: size.missing,
             has_gaps: !own.is_intact(),
             lost_since_ms: (!is_complete)
-                .then(|| self.now.wall_ms.saturating_sub(stamp.believed_wall_ms())),
+                .then(|| self.now.wall_ms.saturating_sub(stamp.trusted_wall_ms())),
             follows_resize: false,
         };
         if !is_dry_run {
-            let groups = answers.used_groups();
+            let groups = seat_reports.used_groups();
             let era = groups.iter().map(|group| group.era).max();
             // A later era may be known only from a keeper that has no seat, or has gone.
             let era = era.max(self.latest.map(|latest| latest.group.era));
@@ -171,58 +180,59 @@ impl Keeper {
             let others = (1..=self.config.seats).filter(|other| *other != seat);
             // The era has no members until its leader has named them.
             let format = self.peers.common_format(others).without_members();
-            self.compare_again();
+            self.restart_comparison();
             let membership = Membership {
                 group,
                 seat: Some(seat),
             };
-            self.store.refound(membership, format, self.now.wall_ms)?;
+            self.store
+                .bootstrap_era(membership, format, self.now.wall_ms)?;
         }
         Ok(Reply::Recovery(recovery))
     }
 
     /// The seat with the best copy, if the store has stopped and all seats answer.
-    fn seat_to_recover_from(&self, answers: &Answers) -> Result<u8, Trouble> {
+    fn seat_to_recover_from(&self, seat_reports: &SeatReports) -> Result<u8, Trouble> {
         if !self.is_seated || self.config.seat > self.config.seats {
             return Err(Trouble::stopped(UNSEATED));
         }
-        if !answers.absent.is_empty() {
-            return Err(Trouble::Absent(answers.absent.clone()));
+        if !seat_reports.absent.is_empty() {
+            return Err(Trouble::Absent(seat_reports.absent.clone()));
         }
-        let groups = answers.used_groups();
+        let groups = seat_reports.used_groups();
         if groups.iter().any(|group| group.id != groups[0].id) {
             return Err(Trouble::Foreign);
         }
         let is_working = match self.latest {
-            Some(Latest {
+            Some(LatestConfiguration {
                 group,
                 members: Some(members),
             }) => {
                 // The only copy of the entry that names them may have gone with a former member.
                 let mut reports = self
                     .peers
-                    .heard()
+                    .reachable()
                     .map(|(_, own)| own)
                     .chain([self.report()]);
                 reports.any(|own| (own.group, own.members()) == (Some(group), Some(members)))
-                    && is_majority(&self.members_heard(group, &members), members.seats())
+                    && is_majority(&self.reachable_members(group, &members), members.seats())
             }
-            _ => answers.best_group().is_some_and(|group| {
-                answers.voters(group).count() > usize::from(self.config.seats) / 2
-                    || answers.is_bootstrapping(group)
+            _ => seat_reports.best_group().is_some_and(|group| {
+                seat_reports.voters(group).count() > usize::from(self.config.seats) / 2
+                    || seat_reports.is_bootstrapping(group)
             }),
         };
-        let best = best_copy(answers.reports.iter().copied());
+        let best = best_copy(seat_reports.reports.iter().copied());
         let Some((seat, best)) = best.filter(|_| !is_working) else {
             return Err(Trouble::Electing);
         };
         let store = |report: &Report| report.group.map(|group| group.id);
         let progress = |own: &Report| (own.group.map(|group| group.era), own.marks.rank());
-        let mut heard = self.peers.heard();
-        let newer = heard.find(|(_, own)| {
+        let mut reachable = self.peers.reachable();
+        let newer = reachable.find(|(_, own)| {
             store(own) == store(&best) && own.is_intact() && progress(own) > progress(&best)
         });
-        match newer.filter(|(_, own)| answers.reports.iter().all(|(_, other)| other != own)) {
+        match newer.filter(|(_, own)| seat_reports.reports.iter().all(|(_, other)| other != own)) {
             None => Ok(seat),
             Some((newer, _)) => Err(Trouble::Stopped(format!(
                 "a recovery would discard the newer copy of a keeper that claims seat {newer}: give that keeper a seat of its own, or stop it"
@@ -231,7 +241,7 @@ impl Keeper {
     }
 }
 
-impl Answers {
+impl SeatReports {
     fn voters(&self, group: Group) -> impl Iterator<Item = (u8, Report)> {
         let reports = self.reports.iter().copied();
         reports.filter(move |(_, report)| report.is_voter_of(group))
@@ -247,7 +257,7 @@ impl Answers {
         let voters = self
             .reports
             .iter()
-            .filter(|(_, report)| report.standing == Standing::Voter);
+            .filter(|(_, report)| report.directory_state == DirectoryState::Voter);
         let voters =
             voters.filter_map(|(seat, report)| Some((*seat, report.is_used(), report.group?)));
         let is_latest = |group: Group| {
@@ -276,8 +286,8 @@ impl Answers {
 /// The best intact log, unless a damaged one has more.
 fn best_copy(reports: impl Iterator<Item = (u8, Report)>) -> Option<(u8, Report)> {
     let era = |report: &Report| report.group.map(|group| group.era);
-    let entries = |report: &Report| match report.standing {
-        Standing::Damaged { lost_entries } => report
+    let entries = |report: &Report| match report.directory_state {
+        DirectoryState::Damaged { lost_entries } => report
             .marks
             .commit_index
             .saturating_sub(lost_entries.max(1)),

@@ -35,7 +35,7 @@ pub(super) struct Clock {
     /// That of the last entry, committed or not.
     last: Stamp,
     /// The store's time at the last reading of the wall clocks that was believed.
-    believed_at_ms: u64,
+    trusted_at_ms: u64,
     /// The last entry before the wall clocks last jumped ahead.
     before_jump: Option<Stamp>,
 }
@@ -53,7 +53,7 @@ impl Clock {
         }
         self.last = stamp;
         if !stamp.is_doubtful() {
-            self.believed_at_ms = stamp.now_ms;
+            self.trusted_at_ms = stamp.now_ms;
         }
     }
 }
@@ -67,7 +67,7 @@ fn has_jumped(earlier: Stamp, later: Stamp) -> bool {
 /// What the wall clocks show at this time of the store, if they have run evenly since an entry.
 fn wall_ms_at(since: Stamp, now_ms: u64) -> u64 {
     let passed_ms = now_ms.saturating_sub(since.now_ms);
-    since.believed_wall_ms().saturating_add(passed_ms)
+    since.trusted_wall_ms().saturating_add(passed_ms)
 }
 
 impl Leader<'_> {
@@ -78,7 +78,7 @@ impl Leader<'_> {
             origin: self.now.time,
             origin_ms: last.now_ms.saturating_add(passed_ms),
             last,
-            believed_at_ms: last.now_ms,
+            trusted_at_ms: last.now_ms,
             before_jump: None,
         });
     }
@@ -99,22 +99,22 @@ impl Leader<'_> {
     /// The stamp for the next entry.
     pub(super) fn stamp(&self) -> Stamp {
         let wall = self.wall_ms();
-        let believed_ms = self.state.clock.map_or(0, |clock| {
+        let trusted_ms = self.state.clock.map_or(0, |clock| {
             // Clocks that are back on their earlier course undo the jump. Otherwise no downtime would count until real time had caught up.
             let on_course_ms = (clock.before_jump)
                 .map(|before| wall_ms_at(before, self.now_ms()))
                 .filter(|ms| ms.abs_diff(wall.end) <= JUMP_MS);
-            let last_ms = clock.last.believed_wall_ms();
+            let last_ms = clock.last.trusted_wall_ms();
             on_course_ms.map_or(last_ms, |ms| ms.min(last_ms))
         });
-        let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(believed_ms);
+        let is_doubtful = wall.start.saturating_add(TOLERANCE_MS) < wall.end.max(trusted_ms);
         Stamp {
             leader: self.state.id,
             now_ms: self.now_ms(),
             wall_ms: if is_doubtful {
-                believed_ms | Stamp::DOUBTFUL
+                trusted_ms | Stamp::DOUBTFUL
             } else {
-                wall.end.max(believed_ms)
+                wall.end.max(trusted_ms)
             },
         }
     }
@@ -147,8 +147,8 @@ impl Leader<'_> {
         let medians = self.medians();
         // An even number of clocks has no majority. The earlier one counts, unless it has fallen behind what the log has seen.
         let expected_ms = self.state.clock.map_or(0, |clock| {
-            let passed_ms = self.now_ms().saturating_sub(clock.believed_at_ms);
-            clock.last.believed_wall_ms().saturating_add(passed_ms)
+            let passed_ms = self.now_ms().saturating_sub(clock.trusted_at_ms);
+            clock.last.trusted_wall_ms().saturating_add(passed_ms)
         });
         let is_behind = medians.start.saturating_add(TOLERANCE_MS) < expected_ms;
         // A peer's clock may show anything.
@@ -161,7 +161,7 @@ impl Leader<'_> {
     }
 
     /// Whether most of the keepers' wall clocks show about this time.
-    pub(super) fn do_clocks_show(&self, wall_ms: u64) -> bool {
+    pub(super) fn do_clocks_agree_on(&self, wall_ms: u64) -> bool {
         let agreeing = (self.wall_clocks()).filter(|ms| ms.abs_diff(wall_ms) <= TOLERANCE_MS);
         2 * agreeing.count() > self.wall_clocks().count()
     }

@@ -36,7 +36,7 @@ impl Keeper {
         }
         match self.latest_members() {
             Some(_) if self.participation() == Participation::Member => true,
-            _ => self.is_seated && !self.hears_member_of_its_seat(),
+            _ => self.is_seated && !self.is_own_seat_held_by_peer(),
         }
     }
 

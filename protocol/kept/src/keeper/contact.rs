@@ -11,7 +11,7 @@ use rolecast_quorum::SEATS_MAX;
 use super::compat::Release;
 use super::peers::Peer;
 use super::{Keeper, Output, Phase};
-use crate::peer::{Body, Details, Envelope, Report, Standing};
+use crate::peer::{Body, Details, DirectoryState, Envelope, Report};
 use crate::query::Participation;
 use crate::state::members::step_of;
 
@@ -28,7 +28,7 @@ impl Keeper {
         let has_changed = std::mem::replace(&mut self.is_seated, is_seated) != is_seated;
         // Another process may have had the seat meanwhile.
         if has_changed && (self.store.state.members.is_none() || !self.is_claiming()) {
-            self.compare_again();
+            self.restart_comparison();
         }
     }
 
@@ -48,7 +48,7 @@ impl Keeper {
         let is_for_this = envelope.to == Some(self.incarnation);
         if matches!(envelope.body, Body::Fenced) {
             if is_for_this && !matches!(self.phase, Phase::Comparing(_)) {
-                self.compare_again();
+                self.restart_comparison();
             }
             return false;
         }
@@ -80,7 +80,8 @@ impl Keeper {
             self.report_to(from);
         }
         if seat != self.config.seat {
-            self.peers.seat_if_fit(from, seat, incarnation, &report);
+            self.peers
+                .assign_seat_if_eligible(from, seat, incarnation, &report);
         }
         // A report that does not name this incarnation may be old,
         // so it only introduces its sender.
@@ -93,11 +94,11 @@ impl Keeper {
         if before.is_none() {
             self.report_to(from);
         }
-        self.meet_other_store(report)?;
+        self.on_other_store(report)?;
         self.note_latest_members();
         if !matches!(self.phase, Phase::Comparing(_)) {
             if self.is_superseded_by(report) || !self.is_claiming() {
-                self.compare_again();
+                self.restart_comparison();
             } else {
                 self.follow_later_members(from, report);
             }
@@ -118,23 +119,25 @@ impl Keeper {
     /// Whether it acts for its seat. Of two copies of one directory, only that at the seated elector does.
     pub(super) fn is_claiming(&self) -> bool {
         let own = (self.config.seat, Some(self.store.directory()));
-        let mut heard = self.peers.heard();
+        let mut reachable = self.peers.reachable();
         self.is_seated
             || self.latest_members().is_some()
-                && !heard.any(|(seat, report)| (seat, report.directory()) == own)
+                && !reachable.any(|(seat, report)| (seat, report.directory()) == own)
     }
 
     pub(super) fn report(&self) -> Report {
         let membership = self.store.membership();
         let seats = self.config.seats;
         let members = self.store.state.members;
-        let standing = match (self.store.damage(), membership) {
-            (Some(damage), _) => Standing::Damaged {
+        let directory_state = match (self.store.damage(), membership) {
+            (Some(damage), _) => DirectoryState::Damaged {
                 lost_entries: damage.lost_entries,
             },
-            (None, Some(own)) if members.is_none() && own.group.seats != seats => Standing::Resized,
-            (None, Some(own)) if own.seat == Some(self.config.seat) => Standing::Voter,
-            (None, _) => Standing::Learner,
+            (None, Some(own)) if members.is_none() && own.group.seats != seats => {
+                DirectoryState::Resized
+            }
+            (None, Some(own)) if own.seat == Some(self.config.seat) => DirectoryState::Voter,
+            (None, _) => DirectoryState::Learner,
         };
         let is_voting = matches!(self.phase, Phase::Voting(_));
         let details = Details {
@@ -154,7 +157,7 @@ impl Keeper {
         };
         Report {
             seats,
-            standing,
+            directory_state,
             group: membership.map(|own| own.group),
             marks: self.store.marks(),
             wall_ms: self.now.wall_ms,

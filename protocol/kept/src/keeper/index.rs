@@ -29,7 +29,7 @@ pub(super) struct Subqueue {
 
 /// What the state, and the leader's memory, say about a consumer's messages.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(super) struct ConsumerView<'a> {
     pub(super) role: &'a Role,
     pub(super) consumer: &'a Consumer,
     /// The restrictions of the messages that have failed under this leader.
@@ -61,7 +61,7 @@ pub(super) struct Index {
     queued: BTreeSet<(u64, u64)>,
 }
 
-impl Facts<'_> {
+impl ConsumerView<'_> {
     pub(super) fn is_in_order(&self) -> bool {
         self.consumer.settings.is_in_order == Some(true)
     }
@@ -83,8 +83,8 @@ impl Facts<'_> {
 
     pub(super) fn subqueue(&self, position: u64) -> Subqueue {
         let restriction = self.restrictions.get(&position).cloned();
-        let setback = self.consumer.setbacks.get(&position);
-        let is_suspect = setback.is_some_and(|setback| setback.is_suspect);
+        let last_failure = self.consumer.last_failures.get(&position);
+        let is_suspect = last_failure.is_some_and(|last_failure| last_failure.is_suspect);
         Subqueue {
             restriction: restriction.unwrap_or_else(|| Restriction {
                 is_suspect,
@@ -114,17 +114,21 @@ impl Facts<'_> {
 
 impl Index {
     /// Files the messages that have come, and those whose pause is over. Returns false if there is more of that to do.
-    pub(super) fn catch_up(&mut self, facts: Facts<'_>, is_selected: impl Fn(u64) -> bool) -> bool {
+    pub(super) fn catch_up(
+        &mut self,
+        view: ConsumerView<'_>,
+        is_selected: impl Fn(u64) -> bool,
+    ) -> bool {
         for _ in 0..TURN_MESSAGES {
             if let Some(&(due_ms, position)) = self.by_due_time.first()
-                && due_ms <= facts.now_ms
+                && due_ms <= view.now_ms
             {
                 self.unpause(position);
-                self.place(facts, position);
-            } else if let Some(position) = facts.consumer.pending.first_from(self.cursor) {
+                self.place(view, position);
+            } else if let Some(position) = view.consumer.pending.first_from(self.cursor) {
                 self.cursor = position + 1;
                 if !is_selected(position) {
-                    self.file(facts, position);
+                    self.insert(view, position);
                 }
             } else {
                 return true;
@@ -174,25 +178,25 @@ impl Index {
     }
 
     /// Ends the selection of a message. It is filed again if it is still pending, and its group goes on.
-    pub(super) fn put_back(&mut self, facts: Facts<'_>, position: u64) {
+    pub(super) fn put_back(&mut self, view: ConsumerView<'_>, position: u64) {
         let group = self.leave_group(position);
-        if position < self.cursor && facts.consumer.pending.contains(position) {
-            self.file(facts, position);
+        if position < self.cursor && view.consumer.pending.contains(position) {
+            self.insert(view, position);
         }
-        self.advance_group(facts, group);
+        self.advance_group(view, group);
     }
 
     /// Forgets a message that was taken, and lets its group go on.
-    pub(super) fn forget_taken(&mut self, facts: Facts<'_>, position: u64) {
+    pub(super) fn forget_taken(&mut self, view: ConsumerView<'_>, position: u64) {
         let group = self.leave_group(position);
-        self.advance_group(facts, group);
+        self.advance_group(view, group);
     }
 
     /// Forgets a message, wherever it is.
-    pub(super) fn remove(&mut self, facts: Facts<'_>, position: u64) {
+    pub(super) fn remove(&mut self, view: ConsumerView<'_>, position: u64) {
         self.take(position);
         self.unpause(position);
-        self.forget_taken(facts, position);
+        self.forget_taken(view, position);
     }
 
     /// When the next pause is over.
@@ -221,22 +225,22 @@ impl Index {
         }
     }
 
-    fn file(&mut self, facts: Facts<'_>, position: u64) {
-        let Some(group) = facts.group(position) else {
-            return self.place(facts, position);
+    fn insert(&mut self, view: ConsumerView<'_>, position: u64) {
+        let Some(group) = view.group(position) else {
+            return self.place(view, position);
         };
         self.groups.insert(position, group);
         self.queued.insert((group, position));
-        self.advance_group(facts, Some(group));
+        self.advance_group(view, Some(group));
     }
 
     /// Pauses a message that waits for no other one, or makes it ready.
-    fn place(&mut self, facts: Facts<'_>, position: u64) {
-        match facts.pause(position) {
+    fn place(&mut self, view: ConsumerView<'_>, position: u64) {
+        match view.pause(position) {
             Some(pause) => self.pause(position, pause),
             None => self
                 .ready
-                .entry(facts.subqueue(position))
+                .entry(view.subqueue(position))
                 .or_default()
                 .insert(position),
         }
@@ -258,7 +262,7 @@ impl Index {
     }
 
     /// Makes the oldest message of a group its head, unless it has one.
-    fn advance_group(&mut self, facts: Facts<'_>, group: Option<u64>) {
+    fn advance_group(&mut self, view: ConsumerView<'_>, group: Option<u64>) {
         let Some(group) = group.filter(|group| !self.has_head(*group)) else {
             return;
         };
@@ -266,7 +270,7 @@ impl Index {
             self.queued.remove(&next);
             self.heads.insert(next);
             let (_, position) = next;
-            self.place(facts, position);
+            self.place(view, position);
         }
     }
 

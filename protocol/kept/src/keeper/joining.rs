@@ -17,7 +17,7 @@ use super::{Keeper, Phase};
 use crate::canary::planted;
 use crate::compat::{Capability, incarnation_of};
 use crate::disk::SetAside;
-use crate::peer::{Report, Standing};
+use crate::peer::{DirectoryState, Report};
 use crate::query::{Participation, Reply, Trouble};
 use crate::state::members::{Members, step_of};
 use crate::store::{Group, Membership};
@@ -39,7 +39,7 @@ pub(super) struct Comparing {
 
 /// The latest era of a store, and its latest configuration, as far as a keeper has heard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Latest {
+pub(super) struct LatestConfiguration {
     pub(super) group: Group,
     pub(super) members: Option<Members>,
 }
@@ -53,14 +53,14 @@ pub(super) struct Voter {
 
 impl Keeper {
     /// Stops voting until this keeper has compared its store with the others.
-    pub(super) fn compare_again(&mut self) {
+    pub(super) fn restart_comparison(&mut self) {
         self.phase = Phase::Comparing(Comparing {
             target: None,
             trouble: Trouble::Absent(self.other_seats().collect()),
             participation: Participation::Member,
         });
         // The replica is gone, so this makes a leader resign.
-        self.follow_replica();
+        self.drain_replica();
         // Only reports that name this incarnation count, so none is older than the comparison.
         self.incarnation = incarnation_of(self.rng.random());
         self.peers.forget_reports();
@@ -74,10 +74,10 @@ impl Keeper {
     pub(super) fn start_over(&mut self, why: Option<SetAside>) -> io::Result<()> {
         // The replica has to be gone, and a leader has to resign, before the store is emptied.
         self.phase = Phase::Behind;
-        self.follow_replica();
+        self.drain_replica();
         self.store.start_over(self.rng.random(), why)?;
         self.store.tick();
-        self.compare_again();
+        self.restart_comparison();
         Ok(())
     }
 
@@ -92,11 +92,11 @@ impl Keeper {
             _ if !self.is_claiming() => self.stand_by(Trouble::stopped(UNSEATED)),
             (
                 _,
-                Some(Latest {
+                Some(LatestConfiguration {
                     group,
                     members: Some(members),
                 }),
-            ) => self.approach(group, &members)?,
+            ) => self.join_configuration(group, &members)?,
             (Ok(store), _) => {
                 self.set_participation(Participation::Member);
                 self.join_by_seats(store)?
@@ -109,7 +109,11 @@ impl Keeper {
     }
 
     /// Like the functions below, it returns what the keeper waits for.
-    fn approach(&mut self, group: Group, members: &Members) -> io::Result<Option<Trouble>> {
+    fn join_configuration(
+        &mut self,
+        group: Group,
+        members: &Members,
+    ) -> io::Result<Option<Trouble>> {
         if planted!(RetiredKeeperReturns) && !self.is_named_in(members) {
             return self.copy_as_newcomer(group, members);
         }
@@ -117,36 +121,39 @@ impl Keeper {
             Ok(self.stand_by(Trouble::stopped(HELD_BACK)))
         } else if !self.is_named_in(members) && self.has_voted_for_its_seat() {
             self.set_participation(Participation::Retired);
-            if self.is_its_seat_asked_for(group, members) && self.readmit()? == Reply::Count(1) {
+            if self.is_own_seat_requested(group, members) && self.readmit()? == Reply::Count(1) {
                 return Ok(None);
             }
             Ok(Some(self.why_retired(group, members)))
         } else if self.is_named_in(members) && self.damage().is_none() {
             self.set_participation(Participation::Member);
-            Ok(self.return_as_member(group, members))
+            Ok(self.rejoin_as_member(group, members))
         } else {
             self.copy_as_newcomer(group, members)
         }
     }
 
-    fn return_as_member(&mut self, group: Group, members: &Members) -> Option<Trouble> {
+    fn rejoin_as_member(&mut self, group: Group, members: &Members) -> Option<Trouble> {
         let own = self.report();
         if own.group != Some(group) || step_of(own.members()) < members.step {
             let has_it =
                 |report: &Report| (report.group, report.members()) == (Some(group), Some(*members));
-            let source = self.peers.heard_at().find(|(.., report)| has_it(report));
+            let source = self
+                .peers
+                .reachable_with_nodes()
+                .find(|(.., report)| has_it(report));
             let Some((source, ..)) = source else {
                 return Some(self.why_no_majority(group, members));
             };
             self.fetch_from(source, group);
             return Some(Trouble::CatchingUp);
         }
-        let voters = self.members_heard(group, members);
-        self.adopt_promises(voters.iter().map(|voter| voter.report));
+        let voters = self.reachable_members(group, members);
+        self.adopt_highest_term(voters.iter().map(|voter| voter.report));
         let absent = self.absent_seats(members.seats());
         if !is_majority(&voters, members.seats()) {
             Some(self.why_no_majority(group, members))
-        } else if !self.are_gone(&absent) {
+        } else if !self.have_timed_out(&absent) {
             // An absent seat may be the only one that knows a promise which this disk has lost.
             Some(Trouble::Absent(absent))
         } else {
@@ -155,17 +162,17 @@ impl Keeper {
     }
 
     fn copy_as_newcomer(&mut self, group: Group, members: &Members) -> io::Result<Option<Trouble>> {
-        if self.hears_member_of_its_seat() {
+        if self.is_own_seat_held_by_peer() {
             return Ok(self.stand_by(Trouble::stopped(SEAT_TAKEN)));
         }
-        let voters = self.members_heard(group, members);
-        let best = best_of(&voters).filter(|_| have_entered(&voters, members));
+        let voters = self.reachable_members(group, members);
+        let best = best_of(&voters).filter(|_| has_majority_entered(&voters, members));
         let Some((source, best)) = best.and_then(|best| Some((best.node?, best.report))) else {
             self.set_participation(Participation::Copying);
             return Ok(Some(self.why_no_majority(group, members)));
         };
         // The member of this seat may be among the keepers that have not answered yet.
-        if self.participation() != Participation::Ready && !self.peers.has_heard_all() {
+        if self.participation() != Participation::Ready && !self.peers.has_finished_discovery() {
             self.set_participation(Participation::Copying);
             return Ok(Some(Trouble::CatchingUp));
         }
@@ -224,46 +231,51 @@ impl Keeper {
             return Some(Trouble::CatchingUp);
         }
         // A member was counted as a copy when it was admitted.
-        let is_new = own.standing != Standing::Voter && own.members().is_none();
+        let is_new = own.directory_state != DirectoryState::Voter && own.members().is_none();
         if is_new && self.store.state.size().missing > 0 && !self.is_repair_exhausted() {
             self.repair();
             return Some(Trouble::CatchingUp);
         }
         let seat = Some(self.config.seat);
         self.store.set_membership(Membership { group, seat });
-        self.vote();
+        self.start_voting();
         None
     }
 
     /// Adopts the highest term that is promised in this keeper's configuration.
-    pub(super) fn adopt_promises(&mut self, reports: impl Iterator<Item = Report>) {
+    pub(super) fn adopt_highest_term(&mut self, reports: impl Iterator<Item = Report>) {
         let own = self.report();
-        if own.group.is_none() || !matches!(own.standing, Standing::Voter | Standing::Learner) {
+        if own.group.is_none()
+            || !matches!(
+                own.directory_state,
+                DirectoryState::Voter | DirectoryState::Learner
+            )
+        {
             return;
         }
         let reports =
             reports.filter(|report| (report.group, report.members()) == (own.group, own.members()));
         let terms = reports.map(|report| report.marks.terms.term);
-        let possible = terms.filter(|term| self.is_possible(*term));
+        let possible = terms.filter(|term| self.is_valid_term(*term));
         self.store.terms.term = possible.fold(self.store.terms.term, Term::max);
     }
 
     /// Lets a retired keeper start over as a newcomer, if the store does not need its copy.
     pub(super) fn readmit(&mut self) -> io::Result<Reply> {
-        let Some(Latest {
+        let Some(LatestConfiguration {
             group,
             members: Some(members),
         }) = self.latest
         else {
             return Ok(Reply::Count(0));
         };
-        let mut complete = self.members_heard(group, &members);
+        let mut complete = self.reachable_members(group, &members);
         complete.retain(|voter| voter.report.details.is_some_and(|own| own.has_caught_up));
         Ok(if self.participation() != Participation::Retired {
             Reply::Count(0)
-        } else if self.hears_member_of_its_seat() {
+        } else if self.is_own_seat_held_by_peer() {
             Reply::Unavailable(Trouble::stopped(SEAT_TAKEN))
-        } else if !have_entered(&complete, &members) {
+        } else if !has_majority_entered(&complete, &members) {
             Reply::Unavailable(Trouble::NoMajority)
         } else {
             self.start_over(Some(SetAside::Retired))?;
@@ -279,9 +291,13 @@ impl Keeper {
         let own = self.report();
         let store = self.chosen_store().ok().flatten();
         let is_comparing = matches!(self.phase, Phase::Comparing(_));
-        let reports = self.peers.heard().map(|(_, report)| report).chain([own]);
+        let reports = self
+            .peers
+            .reachable()
+            .map(|(_, report)| report)
+            .chain([own]);
         let known = reports.filter_map(|report| {
-            Some(Latest {
+            Some(LatestConfiguration {
                 group: report.group?,
                 members: report.members(),
             })
@@ -292,7 +308,7 @@ impl Keeper {
         });
         // Two recoveries may have begun the same era.
         // A keeper then stays with its own, and the nonce makes all others choose alike.
-        self.latest = known.max_by_key(|Latest { group, members }| {
+        self.latest = known.max_by_key(|LatestConfiguration { group, members }| {
             let is_own = Some(*group) == own.group;
             (group.era, is_own, group.nonce, step_of(*members))
         });
@@ -313,10 +329,10 @@ impl Keeper {
             return;
         }
         if !self.is_named_in(&members) || !self.config.format_max.has(Capability::Members) {
-            self.compare_again();
+            self.restart_comparison();
         } else if !self.transfers.is_fetching() {
             self.phase = Phase::Behind;
-            self.follow_replica();
+            self.drain_replica();
             if !self.transfers.lacks_room() {
                 self.fetch_from(from, group);
             }
@@ -324,9 +340,9 @@ impl Keeper {
     }
 
     /// Whether a peer reports that this keeper's configuration is closed.
-    pub(super) fn hears_of_later_members(&self) -> bool {
+    pub(super) fn has_peer_with_later_members(&self) -> bool {
         let group = self.store.membership().map(|own| own.group);
-        let mut reports = self.peers.heard().map(|(_, report)| report);
+        let mut reports = self.peers.reachable().map(|(_, report)| report);
         reports.any(|own| own.group == group && step_of(own.members()) > self.store.step())
     }
 
@@ -334,7 +350,7 @@ impl Keeper {
     pub(super) fn is_superseded_by(&self, report: &Report) -> bool {
         let own = self.store.membership().map(|own| own.group);
         let groups = own.zip(report.group);
-        report.standing == Standing::Voter
+        report.directory_state == DirectoryState::Voter
             && groups.is_some_and(|(own, theirs)| own.id == theirs.id && own.era < theirs.era)
     }
 
@@ -343,12 +359,12 @@ impl Keeper {
     }
 
     /// Whether this keeper's seat was removed, and an operator has told all members to add it again.
-    fn is_its_seat_asked_for(&self, group: Group, members: &Members) -> bool {
+    fn is_own_seat_requested(&self, group: Group, members: &Members) -> bool {
         let seat = self.config.seat;
-        let heard = self.members_heard(group, members);
+        let reachable = self.reachable_members(group, members);
         seat > members.seats()
-            && heard.len() == usize::from(members.seats())
-            && heard.iter().all(|voter| voter.report.seats >= seat)
+            && reachable.len() == usize::from(members.seats())
+            && reachable.iter().all(|voter| voter.report.seats >= seat)
     }
 
     fn has_voted_for_its_seat(&self) -> bool {
@@ -356,18 +372,18 @@ impl Keeper {
     }
 
     /// Whether another keeper answers with the intact directory of this seat's member.
-    pub(super) fn hears_member_of_its_seat(&self) -> bool {
+    pub(super) fn is_own_seat_held_by_peer(&self) -> bool {
         let seat = self.config.seat;
         let member = self.latest_members().and_then(|own| own.in_seat(seat));
-        let mut heard = self.peers.heard();
+        let mut reachable = self.peers.reachable();
         member.is_some()
-            && heard.any(|(own, report)| {
+            && reachable.any(|(own, report)| {
                 (own, report.directory()) == (seat, member) && report.is_intact()
             })
     }
 
     /// The members that answer with intact directories, this keeper included.
-    pub(super) fn members_heard(&self, group: Group, members: &Members) -> Vec<Voter> {
+    pub(super) fn reachable_members(&self, group: Group, members: &Members) -> Vec<Voter> {
         let others = self.peers.holders().map(|(seat, report)| Voter {
             node: self.peers.node_in(seat),
             report,
@@ -385,21 +401,21 @@ impl Keeper {
     fn absent_seats(&self, seats: u8) -> Vec<u8> {
         let others = (1..=seats).filter(|seat| *seat != self.config.seat);
         others
-            .filter(|seat| self.peers.answer_for(*seat).is_none())
+            .filter(|seat| self.peers.report_for_seat(*seat).is_none())
             .collect()
     }
 
-    pub(super) fn are_gone(&self, seats: &[u8]) -> bool {
+    pub(super) fn have_timed_out(&self, seats: &[u8]) -> bool {
         let is_gone = |seat: &u8| self.peers.silent_ticks_in(*seat) >= ABSENT_TICKS;
         seats.iter().all(is_gone)
     }
 
     fn why_no_majority(&self, group: Group, members: &Members) -> Trouble {
-        let mut answers = (1..=members.seats()).filter_map(|seat| self.peers.answer_for(seat));
+        let mut answers = (1..=members.seats()).filter_map(|seat| self.peers.report_for_seat(seat));
         let absent = self.absent_seats(self.config.seats);
         if answers.any(|report| report.is_foreign_to(group)) {
             Trouble::Foreign
-        } else if is_majority(&self.members_heard(group, members), members.seats()) {
+        } else if is_majority(&self.reachable_members(group, members), members.seats()) {
             Trouble::CatchingUp
         } else if absent.is_empty() {
             Trouble::NeedsRecovery
@@ -453,7 +469,7 @@ pub(super) fn is_majority(voters: &[Voter], seats: u8) -> bool {
 }
 
 /// Whether a majority has the entry that began its configuration. Until then, a former member may have the only copy of that.
-pub(super) fn have_entered(voters: &[Voter], members: &Members) -> bool {
+pub(super) fn has_majority_entered(voters: &[Voter], members: &Members) -> bool {
     let entered = voters
         .iter()
         .filter(|own| own.report.members() == Some(*members));

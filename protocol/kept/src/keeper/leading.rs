@@ -55,11 +55,11 @@ pub(super) struct LeaderState {
     pub(super) applied: Vec<(LogIndex, Effect)>,
     proposals: BTreeMap<LogIndex, Proposal>,
     /// Whether one of the entries that no query has asked for waits for its commit.
-    is_tidying: bool,
+    is_housekeeping_pending: bool,
     /// Whether it has refused a batch for lack of room since the last tick.
     pub(super) has_refused: bool,
     /// The same since the last stretched tick.
-    pub(super) may_make_way: bool,
+    pub(super) may_step_down: bool,
     /// The last batch that it has refused, for as long as that would not fit.
     pub(super) refusal: Option<Refusal>,
     /// The roles whose schedulers and waiting queries have to be looked at.
@@ -102,7 +102,7 @@ pub(super) enum Proposal {
     Renew(QueryId, Recovery),
     Upgrade,
     Reconfigure,
-    Tidy,
+    Housekeeping,
     /// An entry after which nothing has to be done.
     Preliminary,
     Begin(ConsumerId, Vec<Fetched>),
@@ -146,9 +146,9 @@ impl LeaderState {
             is_removed: false,
             applied: Vec::new(),
             proposals: BTreeMap::new(),
-            is_tidying: false,
+            is_housekeeping_pending: false,
             has_refused: false,
-            may_make_way: false,
+            may_step_down: false,
             refusal: None,
             changed: BTreeSet::new(),
             due_ms: None,
@@ -467,7 +467,7 @@ impl Leader<'_> {
         let is_foreign = |report: &Report| {
             report.is_used() && report.group.is_some_and(|group| Some(group.id) != own)
         };
-        let mut answers = (1..=self.seats()).filter_map(|seat| self.peers.answer_for(seat));
+        let mut answers = (1..=self.seats()).filter_map(|seat| self.peers.report_for_seat(seat));
         if answers.any(|report| is_foreign(&report)) {
             return Ok(Some(Reply::Unavailable(Trouble::Foreign)));
         }
@@ -545,9 +545,9 @@ impl Leader<'_> {
                 .values()
                 .for_each(Scheduler::assert_invariants);
         }
-        self.forget_old_visits();
+        self.forget_old_check_ins();
         self.reconfigure()?;
-        self.tidy()?;
+        self.propose_housekeeping()?;
         self.state.has_refused = false;
         self.review_refusal();
         Ok(())
@@ -564,20 +564,20 @@ impl Leader<'_> {
         let roles = self.store.state.roles.iter();
         let with_work = roles.filter(|(_, role)| role.has_work());
         changed.extend(with_work.map(|(name, _)| name.clone()));
-        let busy = schedulers.iter().filter(|(_, own)| !own.is_at_rest());
+        let busy = schedulers.iter().filter(|(_, own)| !own.is_idle());
         changed.extend(busy.map(|(id, _)| id.role.clone()));
         changed.extend(reads.awaited_roles().cloned());
     }
 
     /// Proposes the next entry that the passing of time calls for.
-    fn tidy(&mut self) -> io::Result<()> {
-        if self.state.is_tidying {
+    fn propose_housekeeping(&mut self) -> io::Result<()> {
+        if self.state.is_housekeeping_pending {
             return Ok(());
         }
         let now_ms = self.now_ms();
         let is_hold_over = match self.store.state.era.hold {
             Hold::Over | Hold::Beginning => false,
-            Hold::Until(until_ms) => until_ms <= now_ms || self.is_hold_in_the_way(),
+            Hold::Until(until_ms) => until_ms <= now_ms || self.does_hold_block_sends(),
         };
         let command = if is_hold_over {
             Command::EndHold
@@ -589,12 +589,12 @@ impl Leader<'_> {
         } else {
             return Ok(());
         };
-        self.state.is_tidying = self.propose(&command, &[], Proposal::Tidy)?;
+        self.state.is_housekeeping_pending = self.propose(&command, &[], Proposal::Housekeeping)?;
         Ok(())
     }
 
     /// Whether sends fail, or soon would, while finished messages are held.
-    fn is_hold_in_the_way(&self) -> bool {
+    fn does_hold_block_sends(&self) -> bool {
         self.state.has_refused || self.store.room_bytes() < 2 * self.store.segment_bytes()
     }
 
@@ -656,14 +656,14 @@ impl Leader<'_> {
                 for consumer in Vec::from_iter(consumers.cloned()) {
                     self.retract_behind_revived(&consumer);
                 }
-                self.start_over(&role);
+                self.rebuild_index(&role);
                 (id, reply_to(effect))
             }
             (Proposal::Rewind(id, consumer, position), effect) => {
                 // Further attempts may have begun since the entry was proposed.
                 self.mark_rewound(&consumer, position)?;
                 self.retract_all(&consumer);
-                self.start_over(&consumer.role);
+                self.rebuild_index(&consumer.role);
                 (id, reply_to(effect))
             }
             (Proposal::Purge { id, role, left }, effect) => {
@@ -684,7 +684,7 @@ impl Leader<'_> {
             ) => {
                 if is_changed {
                     self.retract_all(&consumer);
-                    self.start_over(&consumer.role);
+                    self.rebuild_index(&consumer.role);
                 }
                 self.state.changed.insert(consumer.role);
                 (id, reply)
@@ -703,7 +703,7 @@ impl Leader<'_> {
                 // Workers may refuse what has the fence of the era before.
                 for consumer in Vec::from_iter(self.state.schedulers.keys().cloned()) {
                     self.retract_all(&consumer);
-                    self.start_over(&consumer.role);
+                    self.rebuild_index(&consumer.role);
                 }
                 (id, Reply::Recovery(recovery))
             }
@@ -722,11 +722,11 @@ impl Leader<'_> {
                     Effect::Stored(outcomes) => outcomes,
                     _ => Vec::new(),
                 };
-                self.on_recurred(pending, &outcomes);
+                self.on_schedules_committed(pending, &outcomes);
                 return Ok(());
             }
             (Proposal::Preliminary, _) => return Ok(()),
-            (Proposal::Tidy, effect) => return self.on_tidied(effect),
+            (Proposal::Housekeeping, effect) => return self.on_housekeeping_committed(effect),
             // The scheduler that proposed it has ended, and another may have the same consumer.
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
                 if self
@@ -754,8 +754,8 @@ impl Leader<'_> {
         Ok(())
     }
 
-    fn on_tidied(&mut self, effect: Effect) -> io::Result<()> {
-        self.state.is_tidying = false;
+    fn on_housekeeping_committed(&mut self, effect: Effect) -> io::Result<()> {
+        self.state.is_housekeeping_pending = false;
         self.note_busy_roles();
         let Effect::Expired(count, expiries) = effect else {
             return Ok(());
@@ -764,7 +764,7 @@ impl Leader<'_> {
             .extend(expiries.into_iter().map(Output::Expired));
         // The entry has reached its limit, so more may have expired.
         if count == REMOVED_MAX as u64 {
-            self.tidy()?;
+            self.propose_housekeeping()?;
         }
         Ok(())
     }

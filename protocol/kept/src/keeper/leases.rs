@@ -21,7 +21,7 @@ use crate::lease::{
     last_lease,
 };
 use crate::query::{self, Reply, Trouble};
-use crate::state::attempts::{Holder, Standing};
+use crate::state::attempts::{AttemptState, Holder};
 use crate::state::consumer::Consumer;
 
 /// The most reports that wait for their verdicts.
@@ -240,7 +240,7 @@ impl Leader<'_> {
             lease.length_ms = open.lease_ms;
         }
         // Only the node that has handed out the job watches its time limit.
-        if open.standing == Standing::Cancelled || takes_over && holder.is_overdue(turn.now_ms) {
+        if open.state == AttemptState::Cancelled || takes_over && holder.is_overdue(turn.now_ms) {
             lease.grant_last(turn.now_ms);
         }
         if is_recorded && open.holder != Some(holder) {
@@ -332,14 +332,14 @@ impl Leader<'_> {
                         .is_some_and(|lease| lease.is_over(now_ms, resumed_ms))
                 });
                 for attempt in Vec::from_iter(over.filter_map(|own| own.stage.attempt())) {
-                    leader.give_up(turn, scheduler, attempt);
+                    leader.expire_attempt(turn, scheduler, attempt);
                 }
             });
         }
     }
 
     /// Ends an attempt without its worker. It counts only if that worker is known.
-    fn give_up(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, attempt: AttemptId) {
+    fn expire_attempt(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, attempt: AttemptId) {
         let (_, consumer) = self
             .store
             .state
@@ -443,7 +443,7 @@ impl Leader<'_> {
                 _ if !is_done && holder.is_some_and(|holder| holder.node != *from) => Verdict::Over,
                 News::Replied { .. } | News::End(_) => Verdict::Missing,
                 _ if holder.is_none() => Verdict::Over,
-                _ if open.standing == Standing::Cancelled => Verdict::Cancelled,
+                _ if open.state == AttemptState::Cancelled => Verdict::Cancelled,
                 _ if query.takes_over
                     && holder.is_some_and(|own| own.is_overdue(self.now_ms())) =>
                 {
@@ -454,7 +454,7 @@ impl Leader<'_> {
                 News::Claim { .. }
                     if !consumer.pending.contains(position)
                         || consumer.is_paused()
-                        || open.standing == Standing::Rewound =>
+                        || open.state == AttemptState::Rewound =>
                 {
                     Verdict::Cancelled
                 }

@@ -34,7 +34,7 @@ pub(super) struct Pace {
     probe_at: Time,
     /// The length of a stretched tick, as of the last tick.
     pub(super) tick: Duration,
-    counted_at: Time,
+    timeout_tick_at: Time,
 }
 
 impl Keeper {
@@ -63,7 +63,7 @@ impl Keeper {
     }
 
     /// Whether this tick brings timeouts nearer.
-    pub(super) fn count_tick(&mut self) -> bool {
+    pub(super) fn advance_timeout_tick(&mut self) -> bool {
         let own = (false, self.longest_turn());
         let others = self.other_seats().map(|seat| {
             let turn = self.peers.longest_turn_in(seat).min(TURN_MAX);
@@ -75,11 +75,12 @@ impl Keeper {
         let majority = turns.iter().take(turns.len() / 2 + 1);
         let pace = &mut self.pace;
         pace.tick = majority.fold(TICK, |longest, (_, turn)| longest.max(*turn));
-        let is_counted = pace.tick == TICK || self.now.time.since(pace.counted_at) >= pace.tick;
-        if is_counted {
-            pace.counted_at = self.now.time;
+        let is_timeout_tick =
+            pace.tick == TICK || self.now.time.since(pace.timeout_tick_at) >= pace.tick;
+        if is_timeout_tick {
+            pace.timeout_tick_at = self.now.time;
         }
-        is_counted
+        is_timeout_tick
     }
 
     /// Whether it has to sync although nothing has changed.

@@ -109,28 +109,29 @@ impl Peers {
     }
 
     /// The reachable keepers, each with its seat.
-    pub(super) fn heard(&self) -> impl Iterator<Item = (u8, Report)> {
-        self.heard_at().map(|(_, seat, report)| (seat, report))
+    pub(super) fn reachable(&self) -> impl Iterator<Item = (u8, Report)> {
+        self.reachable_with_nodes()
+            .map(|(_, seat, report)| (seat, report))
     }
 
     /// The same, with their nodes.
-    pub(super) fn heard_at(&self) -> impl Iterator<Item = (NodeId, u8, Report)> {
+    pub(super) fn reachable_with_nodes(&self) -> impl Iterator<Item = (NodeId, u8, Report)> {
         let peers = self.nodes.iter();
         peers.filter_map(|(node, peer)| Some((*node, peer.seat, peer.report?)))
     }
 
     /// Whether every keeper in the mesh has answered, or has had the time for it.
-    pub(super) fn has_heard_all(&self) -> bool {
+    pub(super) fn has_finished_discovery(&self) -> bool {
         let mut peers = self.nodes.values();
         peers.all(|peer| peer.report.is_some() || peer.silent_ticks >= SILENT_TICKS)
     }
 
-    pub(super) fn tick(&mut self, is_counted: bool) {
+    pub(super) fn tick(&mut self, is_timeout_tick: bool) {
         // Seats count every tick, because the length of a stretched one depends on their silence.
         for seat in &mut self.seats {
             seat.silent_ticks = seat.silent_ticks.saturating_add(1);
         }
-        if !is_counted {
+        if !is_timeout_tick {
             return;
         }
         self.nodes.retain(|_, peer| {
@@ -163,7 +164,7 @@ impl Peers {
         peer.silent_ticks = 0;
         let seat = peer.seat;
         // The clock and the disk of a spare or a retired keeper must not count for the seat.
-        if self.node_in(seat) == Some(node) && self.fits(seat, report) {
+        if self.node_in(seat) == Some(node) && self.is_eligible(seat, report) {
             let seat = &mut self.seats[usize::from(seat)];
             seat.silent_ticks = 0;
             seat.wall_clock = Some((report.wall_ms, now));
@@ -193,13 +194,13 @@ impl Peers {
             if let Some((report, incarnation)) = peer.report.zip(peer.incarnation)
                 && !self.is_contested(node, peer.seat, incarnation, &report)
             {
-                self.seat_if_fit(node, peer.seat, incarnation, &report);
+                self.assign_seat_if_eligible(node, peer.seat, incarnation, &report);
             }
         }
     }
 
     /// Whether a keeper may act for its seat.
-    fn fits(&self, seat: u8, report: &Report) -> bool {
+    fn is_eligible(&self, seat: u8, report: &Report) -> bool {
         match (self.members, report.details) {
             (None, _) => report.is_seated(),
             (Some(members), Some(details)) => {
@@ -219,19 +220,19 @@ impl Peers {
         report: &Report,
     ) -> bool {
         let holder = self.seats[usize::from(seat)].holder;
-        self.fits(seat, report)
+        self.is_eligible(seat, report)
             && holder.is_some_and(|own| (own.node, own.incarnation) != (node, incarnation))
     }
 
     /// Makes a process the holder of its seat, if it fits.
-    pub(super) fn seat_if_fit(
+    pub(super) fn assign_seat_if_eligible(
         &mut self,
         node: NodeId,
         seat: u8,
         incarnation: u64,
         report: &Report,
     ) {
-        if self.fits(seat, report) {
+        if self.is_eligible(seat, report) {
             self.seats[usize::from(seat)].holder = Some(Holder {
                 node,
                 incarnation,
@@ -250,7 +251,9 @@ impl Peers {
     /// The holder of a seat, with its report, if it is reachable.
     pub(super) fn holder(&self, seat: u8) -> Option<(&Peer, Report)> {
         let peer = self.nodes.get(&self.node_in(seat)?)?;
-        let report = peer.report.filter(|report| self.fits(seat, report))?;
+        let report = peer
+            .report
+            .filter(|report| self.is_eligible(seat, report))?;
         Some((peer, report))
     }
 
@@ -261,14 +264,14 @@ impl Peers {
 
     /// The keeper whose elector has a seat.
     pub(super) fn seated_in(&self, seat: u8) -> Option<(NodeId, Report)> {
-        let heard = self.heard_at();
-        let seated = heard.filter(|(_, own, report)| *own == seat && report.is_seated());
+        let reachable = self.reachable_with_nodes();
+        let seated = reachable.filter(|(_, own, report)| *own == seat && report.is_seated());
         let best = seated.max_by_key(|(node, ..)| self.node_in(seat) == Some(*node));
         best.map(|(node, _, report)| (node, report))
     }
 
     /// The holder of a seat, or else the keeper that has come in its place.
-    pub(super) fn answer_for(&self, seat: u8) -> Option<Report> {
+    pub(super) fn report_for_seat(&self, seat: u8) -> Option<Report> {
         let holder = self.holder(seat).map(|(_, report)| report);
         holder.or_else(|| Some(self.seated_in(seat)?.1))
     }

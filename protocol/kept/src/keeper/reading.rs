@@ -38,10 +38,10 @@ pub(super) struct Reads {
 
 struct Read {
     id: QueryId,
-    asked: Asked,
+    asked: ReadRequest,
 }
 
-enum Asked {
+enum ReadRequest {
     Query(May, Query),
     /// The reply is known, and holds if this keeper still led when it was made.
     Answered(Reply),
@@ -60,14 +60,14 @@ impl Reads {
         if self.fresh.len() + self.unconfirmed.len() >= WAITING_MAX {
             return Some(Reply::Unavailable(Trouble::Busy));
         }
-        let asked = Asked::Query(may.clone(), query);
+        let asked = ReadRequest::Query(may.clone(), query);
         self.fresh.push(Read { id, asked });
         None
     }
 
     /// Holds back the reply to a request that has turned out to change nothing.
     pub(super) fn add_reply(&mut self, id: QueryId, reply: Reply) {
-        let asked = Asked::Answered(reply);
+        let asked = ReadRequest::Answered(reply);
         self.fresh.push(Read { id, asked });
     }
 
@@ -122,8 +122,8 @@ impl Leader<'_> {
     /// `None` if the query goes on waiting.
     fn answer(&mut self, Read { id, asked }: Read) -> Option<Reply> {
         let (may, query) = match asked {
-            Asked::Query(may, query) => (may, query),
-            Asked::Answered(reply) => return Some(reply),
+            ReadRequest::Query(may, query) => (may, query),
+            ReadRequest::Answered(reply) => return Some(reply),
         };
         Some(match query {
             Query::Read(role, from) => {
@@ -192,10 +192,10 @@ impl Leader<'_> {
             Reply::Outcome(Outcome::Purged) => JobStatus::of(JobPhase::Cancelled),
             _ => return Some(reply),
         };
-        let fate = self
+        let removal = self
             .role(&consumer.role)
-            .and_then(|role| role.ends.fate_of(position));
-        status.attempt = fate.map_or(0, |fate| fate.attempts);
+            .and_then(|role| role.ends.removal_of(position));
+        status.attempt = removal.map_or(0, |removal| removal.attempts);
         // An outcome has no field for the attempts of a job that was removed.
         Some(if status.attempt > 0 {
             Reply::Job(status)
@@ -210,7 +210,7 @@ impl Leader<'_> {
         let scheduler = self.state.schedulers.get(id)?;
         let now_ms = self.now_ms();
         let status = || scheduler.status(Turn { id, now_ms }, &self.store.state, position);
-        (consumer.pending.contains(position) || scheduler.is_at_work(position)).then(status)
+        (consumer.pending.contains(position) || scheduler.is_being_processed(position)).then(status)
     }
 
     /// Only the first jobs of a long list have their sender and their id, which take a read from disk.

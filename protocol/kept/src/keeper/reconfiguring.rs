@@ -7,7 +7,7 @@ use std::io;
 
 use rolecast_quorum::{SEATS_MAX, Term};
 
-use super::joining::{Latest, have_entered};
+use super::joining::{LatestConfiguration, has_majority_entered};
 use super::leading::{Leader, Proposal};
 use super::{Keeper, Phase};
 use crate::command::Command;
@@ -22,7 +22,7 @@ impl Keeper {
             return;
         }
         if self.store.state.members.is_none() {
-            self.compare_again();
+            self.restart_comparison();
         }
         // The keepers that go may have the only intact copy of a message that nobody has read since the start.
         let members = self.store.state.members;
@@ -42,7 +42,7 @@ impl Keeper {
     #[must_use]
     pub fn is_needed_to_shrink(&self) -> bool {
         let seat = self.config.seat;
-        let Some(Latest {
+        let Some(LatestConfiguration {
             group,
             members: Some(members),
         }) = self.latest
@@ -50,7 +50,7 @@ impl Keeper {
             return false;
         };
         if seat > members.seats() {
-            return !have_entered(&self.members_heard(group, &members), &members);
+            return !has_majority_entered(&self.reachable_members(group, &members), &members);
         }
         let mut remaining = self.peers.holders().filter(|(other, _)| *other < seat);
         remaining.any(|(_, report)| report.seats < seat)
@@ -67,7 +67,7 @@ impl Keeper {
         let (Some(members), Some(leading), Phase::Voting(replica)) =
             (members, leading, &mut self.phase)
         else {
-            return self.vote();
+            return self.start_voting();
         };
         leading.term = Term {
             voter: usize::from(self.config.seat - 1),
@@ -147,8 +147,8 @@ impl Leader<'_> {
         if seat == self.config.seat || member.is_some() {
             return None;
         }
-        let heard = self.peers.heard();
-        let newcomers = heard.filter(|(own, report)| *own == seat && !report.is_voting());
+        let reachable = self.peers.reachable();
+        let newcomers = reachable.filter(|(own, report)| *own == seat && !report.is_voting());
         let ready =
             newcomers.filter_map(|(_, own)| Some((own.is_seated(), self.directory_of_copy(&own)?)));
         // Of several newcomers, the one whose elector has the seat wins.

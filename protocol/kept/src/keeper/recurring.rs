@@ -59,7 +59,7 @@ struct Request {
 /// What the leader does when an entry for schedules is committed.
 #[derive(Default)]
 pub(super) struct Pending {
-    replies: Vec<(QueryId, Awaited)>,
+    replies: Vec<(QueryId, PendingReply)>,
     /// The queues that get jobs.
     queues: BTreeSet<RoleName>,
     /// Each schedule with its skips before the entry.
@@ -67,7 +67,7 @@ pub(super) struct Pending {
 }
 
 /// The reply that a request gets then.
-enum Awaited {
+enum PendingReply {
     Status(String),
     /// The same, for a schedule that had this other queue.
     Move(String, RoleName),
@@ -171,7 +171,7 @@ impl Leader<'_> {
             return Ok(());
         }
         own.blocked_until.take_if(|until| *until <= self.now.time);
-        let Some(now_ms) = self.believe_clocks() else {
+        let Some(now_ms) = self.trusted_wall_ms() else {
             return Ok(());
         };
         let mut draft = Draft {
@@ -210,7 +210,7 @@ impl Leader<'_> {
     }
 
     /// `outcomes` are those of the entry's jobs.
-    pub(super) fn on_recurred(&mut self, pending: Pending, outcomes: &[Stored]) {
+    pub(super) fn on_schedules_committed(&mut self, pending: Pending, outcomes: &[Stored]) {
         self.state.recurring.is_proposing = false;
         self.state.changed.extend(pending.queues);
         for (name, before) in pending.skips {
@@ -221,12 +221,12 @@ impl Leader<'_> {
         }
         for (id, awaited) in pending.replies {
             let reply = match awaited {
-                Awaited::Removal => Reply::Schedule(ScheduleReply::Removed),
-                Awaited::Status(name) => self.schedule_reply(&name, ScheduleReply::Changed),
-                Awaited::Move(name, former) => {
+                PendingReply::Removal => Reply::Schedule(ScheduleReply::Removed),
+                PendingReply::Status(name) => self.schedule_reply(&name, ScheduleReply::Changed),
+                PendingReply::Move(name, former) => {
                     self.schedule_reply(&name, |status| ScheduleReply::Moved(status, former))
                 }
-                Awaited::Job(queue, index) => match outcomes.get(index) {
+                PendingReply::Job(queue, index) => match outcomes.get(index) {
                     Some(Stored::At(at) | Stored::Evicting(at)) => {
                         Reply::Schedule(ScheduleReply::Submitted(queue, at.start))
                     }
@@ -241,11 +241,11 @@ impl Leader<'_> {
     /// The median of the wall clocks; `None` while an old report may explain what is odd about it.
     ///
     /// After a stall, a keeper's clock seems behind until its old reports are read. Together with one wrong clock, that would decide the median.
-    fn believe_clocks(&mut self) -> Option<u64> {
+    fn trusted_wall_ms(&mut self) -> Option<u64> {
         let now_ms = self.median_wall_ms();
         let all = &self.store.state.schedules;
-        let is_odd =
-            all.ahead_of(now_ms + TOLERANCE_MS).next().is_some() || !self.do_clocks_show(now_ms);
+        let is_odd = all.ahead_of(now_ms + TOLERANCE_MS).next().is_some()
+            || !self.do_clocks_agree_on(now_ms);
         let now = self.now.time;
         let since = &mut self.state.recurring.doubted_since;
         *since = is_odd.then(|| since.unwrap_or(now));
@@ -279,7 +279,7 @@ impl Leader<'_> {
         &mut self,
         draft: &mut Draft,
         request: Request,
-    ) -> io::Result<Result<Awaited, Reply>> {
+    ) -> io::Result<Result<PendingReply, Reply>> {
         let Request {
             from, may, asked, ..
         } = request;
@@ -307,14 +307,14 @@ impl Leader<'_> {
                 let mut caught_up = self.catch_up_at_once(draft, name, &former)?;
                 caught_up.progress.is_paused = is_paused;
                 draft.add(name, Some(&former), Some(caught_up));
-                Ok(Awaited::Status(name.to_owned()))
+                Ok(PendingReply::Status(name.to_owned()))
             }
             (ScheduleChange::RunNow(nonce), Some(former)) => {
                 self.draft_extra_job(draft, name, &former, nonce)?
             }
             (ScheduleChange::Remove, Some(_)) => {
                 draft.add(name, None, None);
-                Ok(Awaited::Removal)
+                Ok(PendingReply::Removal)
             }
         })
     }
@@ -326,7 +326,7 @@ impl Leader<'_> {
         former: Option<&Schedule>,
         spec: ScheduleSpec,
         origin: NodeId,
-    ) -> io::Result<Result<Awaited, Reply>> {
+    ) -> io::Result<Result<PendingReply, Reply>> {
         let invalid = |why| Ok(Err(Reply::Schedule(ScheduleReply::Invalid(why))));
         let timetable = match spec.timing.timetable() {
             Ok(timetable) => timetable,
@@ -368,8 +368,8 @@ impl Leader<'_> {
         }
         draft.add(name, former, Some(caught_up));
         let awaited = match former.filter(|former| former.spec.queue != spec.queue) {
-            Some(former) => Awaited::Move(name.to_owned(), former.spec.queue.clone()),
-            None => Awaited::Status(name.to_owned()),
+            Some(former) => PendingReply::Move(name.to_owned(), former.spec.queue.clone()),
+            None => PendingReply::Status(name.to_owned()),
         };
         draft
             .steps
@@ -385,7 +385,7 @@ impl Leader<'_> {
         name: &str,
         schedule: &Schedule,
         nonce: u64,
-    ) -> io::Result<Result<Awaited, Reply>> {
+    ) -> io::Result<Result<PendingReply, Reply>> {
         let Schedule { spec, origin, .. } = schedule;
         let state = &self.store.state;
         // The id makes a repeated request find the job of the first.
@@ -394,7 +394,7 @@ impl Leader<'_> {
             let reply = ScheduleReply::Submitted(spec.queue.clone(), position);
             return Ok(Err(Reply::Schedule(reply)));
         }
-        if let Some(last) = state.obstacle_to(schedule) {
+        if let Some(last) = state.blocking_job(schedule) {
             let reply = ScheduleReply::Unfinished(last.queue.clone(), last.position);
             return Ok(Err(Reply::Schedule(reply)));
         }
@@ -404,7 +404,7 @@ impl Leader<'_> {
         if !self.admit(draft.bytes + cost_of(&message))? {
             return Ok(Err(Reply::Full));
         }
-        let awaited = Awaited::Job(spec.queue.clone(), draft.jobs);
+        let awaited = PendingReply::Job(spec.queue.clone(), draft.jobs);
         let mut progress = schedule.progress.clone();
         self.note_next_job(schedule, &mut progress);
         let is_extra = true;
@@ -417,7 +417,8 @@ impl Leader<'_> {
     fn draft_due(&mut self, draft: &mut Draft) -> io::Result<()> {
         let all = &self.store.state.schedules;
         let ahead = all.ahead_of(draft.now_ms + TOLERANCE_MS);
-        let due = (all.due(draft.now_ms)).filter(|name| !self.awaits_news(&all.by_name[*name]));
+        let due =
+            (all.due(draft.now_ms)).filter(|name| !self.awaits_worker_report(&all.by_name[*name]));
         let names = ahead.chain(due).take(STEPS_MAX);
         let names: Vec<Arc<str>> = names.cloned().collect();
         let mut counted = 0;
@@ -494,7 +495,7 @@ impl Leader<'_> {
         // A missed time is not remembered,
         // so it can still run if the clocks were wrong and go back.
         progress.remember(due);
-        if self.store.state.obstacle_to(schedule).is_some() {
+        if self.store.state.blocking_job(schedule).is_some() {
             progress.is_held_up = true;
             progress.skips.overlapping += 1;
             return without_job(progress);
@@ -509,10 +510,10 @@ impl Leader<'_> {
     }
 
     /// Whether a schedule's last job may have ended while there was no leader to tell. Its worker does so within a lease.
-    fn awaits_news(&self, schedule: &Schedule) -> bool {
+    fn awaits_worker_report(&self, schedule: &Schedule) -> bool {
         let state = &self.store.state;
         self.time_as_leader() < DEFAULT_LEASE
-            && (state.obstacle_to(schedule)).is_some_and(|last| state.is_attempted(last))
+            && (state.blocking_job(schedule)).is_some_and(|last| state.is_attempted(last))
     }
 }
 

@@ -111,8 +111,8 @@ impl Leader<'_> {
     /// How many attempts a job had when it expired or was cancelled.
     fn attempts_of_gone(&self, run: &Run) -> u32 {
         let role = self.store.state.roles.get(&run.queue);
-        let fate = role.and_then(|role| role.ends.fate_of(run.position));
-        fate.map_or(0, |fate| fate.attempts)
+        let removal = role.and_then(|role| role.ends.removal_of(run.position));
+        removal.map_or(0, |removal| removal.attempts)
     }
 
     fn trouble_of(&self, schedule: &Schedule) -> Option<ScheduleTrouble> {
@@ -147,7 +147,7 @@ impl Leader<'_> {
         let patience_ms = WORKER_WITHIN_MS.min(schedule.spec.ttl_ms / 2);
         let roster = self.state.rosters.get(&consumer_of(last));
         self.age_ms(earlier.unwrap_or(last)) >= Some(patience_ms)
-            && roster.is_some_and(|roster| roster.is_deserted())
+            && roster.is_some_and(|roster| roster.has_no_workers())
     }
 
     fn age_ms(&self, run: &Run) -> Option<u64> {

@@ -15,7 +15,7 @@ use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId};
 
 use super::compat::workers::UnleasedWorkers;
-use super::index::{Facts, Index, Pause, Subqueue};
+use super::index::{ConsumerView, Index, Pause, Subqueue};
 use super::leading::message_id;
 use super::leases::Lease;
 use crate::canary::planted;
@@ -24,7 +24,7 @@ use crate::compat::Capability;
 use crate::message::{Kind, Message};
 use crate::query::JobCounts;
 use crate::state::State;
-use crate::state::attempts::{Holder, Standing};
+use crate::state::attempts::{AttemptState, Holder};
 use crate::state::role::Removed;
 use crate::store::Store;
 
@@ -157,15 +157,15 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    fn facts<'a>(
+    fn view<'a>(
         self,
         state: &'a State,
         restrictions: &'a BTreeMap<u64, Restriction>,
-    ) -> Facts<'a> {
+    ) -> ConsumerView<'a> {
         let (role, consumer) = state
             .consumer(self.id)
             .expect("a consumer exists throughout its turn");
-        Facts {
+        ConsumerView {
             role,
             consumer,
             restrictions,
@@ -185,7 +185,7 @@ impl Scheduler {
             return scheduler;
         }
         scheduler.doubt_unleased_attempts(turn, state);
-        scheduler.start_over(turn, state);
+        scheduler.rebuild_index(turn, state);
         scheduler
     }
 
@@ -194,19 +194,19 @@ impl Scheduler {
         if planted!(ForgetsRunningAttempts) {
             return;
         }
-        let facts = turn.facts(state, &self.restrictions);
+        let view = turn.view(state, &self.restrictions);
         let count = self.selected.len();
         let grace_ms = GRACE_PERIOD.as_millis() as u64;
-        for (&position, open) in &facts.consumer.attempts.open {
+        for (&position, open) in &view.consumer.attempts.open {
             // Without a holder it has only just begun, if at all, or its worker knows only the grace period.
             let (stage, length_ms) = match open.holder {
                 Some(holder) => (Stage::Running(open.id, holder.node.into()), open.lease_ms),
-                None if open.group.is_some() || facts.is_in_order() => {
+                None if open.group.is_some() || view.is_in_order() => {
                     (Stage::InDoubt(open.id), open.lease_ms.max(grace_ms))
                 }
                 None => (Stage::InDoubt(open.id), grace_ms),
             };
-            let is_cancelled = open.standing == Standing::Cancelled;
+            let is_cancelled = open.state == AttemptState::Cancelled;
             let mut lease = Lease::new(turn.now_ms, length_ms, open.holder);
             if is_cancelled {
                 lease.grant_last(turn.now_ms);
@@ -220,18 +220,18 @@ impl Scheduler {
         }
         // The index has to learn which groups these attempts hold up.
         if self.selected.len() > count {
-            self.start_over(turn, state);
+            self.rebuild_index(turn, state);
         }
     }
 
     /// Files all messages again, after some have become pending or the consumer's settings have changed.
-    pub(super) fn start_over(&mut self, turn: Turn<'_>, state: &State) {
-        let facts = turn.facts(state, &self.restrictions);
+    pub(super) fn rebuild_index(&mut self, turn: Turn<'_>, state: &State) {
+        let view = turn.view(state, &self.restrictions);
         self.index = Index::default();
         self.reserved_until = 0;
         for (&position, selected) in &self.selected {
-            let group = selected.group.or(facts.group(position));
-            if let Some(group) = group.filter(|_| !facts.is_in_order())
+            let group = selected.group.or(view.group(position));
+            if let Some(group) = group.filter(|_| !view.is_in_order())
                 && selected.stage != Stage::Skipped
             {
                 self.index.hold_group(group, position);
@@ -247,7 +247,7 @@ impl Scheduler {
     }
 
     /// Whether no attempt is under way, and nothing waits to be proposed.
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.selected.is_empty() && self.ends.is_empty()
     }
 
@@ -260,11 +260,11 @@ impl Scheduler {
     ) -> Selection {
         self.follow_reserve(turn, &store.state);
         self.withheld.retain(|_, until_ms| *until_ms > turn.now_ms);
-        let facts = turn.facts(&store.state, &self.restrictions);
-        let is_in_order = facts.is_in_order();
+        let view = turn.view(&store.state, &self.restrictions);
+        let is_in_order = view.is_in_order();
         let is_selected = |position| self.selected.contains_key(&position);
         let mut selection = Selection {
-            is_unfinished: !self.index.catch_up(facts, is_selected),
+            is_unfinished: !self.index.catch_up(view, is_selected),
             ..Selection::default()
         };
         // Until the index has caught up, it may lack the most urgent message.
@@ -300,7 +300,7 @@ impl Scheduler {
     }
 
     /// Whether a worker has the message, and was not told to stop. The message itself may have expired or been replaced.
-    pub(super) fn is_at_work(&self, position: u64) -> bool {
+    pub(super) fn is_being_processed(&self, position: u64) -> bool {
         let selected = self.selected.get(&position);
         selected.is_some_and(|own| matches!(own.stage, Stage::Running(..)) && !own.is_cancelled)
     }
@@ -319,8 +319,8 @@ impl Scheduler {
 
     /// Takes a message into its subqueue's window.
     pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
-        let facts = turn.facts(state, &self.restrictions);
-        let subqueue = facts.subqueue(fetched.position);
+        let view = turn.view(state, &self.restrictions);
+        let subqueue = view.subqueue(fetched.position);
         // An adopted attempt is selected already, and stays cancelled or rewound.
         let in_doubt = self.selected.get(&fetched.position);
         let bytes = fetched.message.as_bytes().len();
@@ -334,7 +334,7 @@ impl Scheduler {
             kind: Some(fetched.message.properties().kind),
             is_cancelled: in_doubt.is_some_and(|selected| selected.is_cancelled),
             is_rewound: in_doubt.is_some_and(|selected| selected.is_rewound),
-            group: facts.role.tags(fetched.position).group,
+            group: view.role.tags(fetched.position).group,
             ..Selected::new(stage)
         };
         let before = self.selected.insert(fetched.position, selected);
@@ -350,11 +350,11 @@ impl Scheduler {
         if self.selected.remove(&position).is_none() {
             return;
         }
-        if !turn.facts(state, &self.restrictions).is_open(position) {
+        if !turn.view(state, &self.restrictions).is_open(position) {
             self.restrictions.remove(&position);
         }
         self.index
-            .put_back(turn.facts(state, &self.restrictions), position);
+            .put_back(turn.view(state, &self.restrictions), position);
     }
 
     /// Makes room for another message, because the driver does not hold this one any more.
@@ -381,7 +381,7 @@ impl Scheduler {
         state: &State,
         position: u64,
     ) -> Restriction {
-        turn.facts(state, &self.restrictions)
+        turn.view(state, &self.restrictions)
             .subqueue(position)
             .restriction
     }
@@ -428,14 +428,14 @@ impl Scheduler {
                 None if consumer.pending.contains(position) => {}
                 None => self
                     .index
-                    .remove(turn.facts(state, &self.restrictions), position),
+                    .remove(turn.view(state, &self.restrictions), position),
                 Some(selected) if open.is_none() && matches!(selected.stage, Stage::InDoubt(_)) => {
                     self.release(turn, state, position);
                 }
                 Some(selected) => {
                     selected.is_cancelled = open
                         .map_or(removed.cancelled.contains(position), |open| {
-                            open.standing == Standing::Cancelled
+                            open.state == AttemptState::Cancelled
                         });
                     under_way.push(position);
                 }
@@ -449,18 +449,18 @@ impl Scheduler {
         self.index.due_ms().filter(|_| self.window > 0)
     }
 
-    /// The status of a message that is pending, or [at work](Self::is_at_work).
+    /// The status of a message that is pending, or [at work](Self::is_being_processed).
     pub(super) fn status(&self, turn: Turn<'_>, state: &State, position: u64) -> JobStatus {
-        let facts = turn.facts(state, &self.restrictions);
-        let progress = facts.consumer.progress.get(&position);
-        let setback = facts.consumer.setbacks.get(&position);
+        let view = turn.view(state, &self.restrictions);
+        let progress = view.consumer.progress.get(&position);
+        let last_failure = view.consumer.last_failures.get(&position);
         let mut status = JobStatus::default();
         status.attempt = progress.map_or(0, |progress| progress.attempts);
         if let Some(Stage::Running(attempt, _)) = self.stage_of(position) {
             status.attempt = attempt.number;
         }
-        status.last_error = setback.map(|setback| setback.reason.to_string());
-        match (self.stage_of(position), facts.pause(position)) {
+        status.last_error = last_failure.map(|last_failure| last_failure.reason.to_string());
+        match (self.stage_of(position), view.pause(position)) {
             (
                 Some(
                     Stage::Running(_, WorkerId { node: worker, .. })
@@ -532,13 +532,13 @@ impl Scheduler {
     /// Files all messages again if a filter has left the reserve.
     fn follow_reserve(&mut self, turn: Turn<'_>, state: &State) {
         let reserved = turn
-            .facts(state, &self.restrictions)
+            .view(state, &self.restrictions)
             .consumer
             .reserved
             .iter();
         let reserved = reserved.map(|one| one.conditions.clone()).collect();
         if !std::mem::replace(&mut self.reserved, reserved).is_subset(&self.reserved) {
-            self.start_over(turn, state);
+            self.rebuild_index(turn, state);
         }
     }
 
@@ -574,8 +574,8 @@ impl Scheduler {
             if self.selected.len() >= TURN_MESSAGES {
                 return;
             }
-            let facts = turn.facts(&store.state, &self.restrictions);
-            let Some(position) = facts.consumer.pending.first_from(from) else {
+            let view = turn.view(&store.state, &self.restrictions);
+            let Some(position) = view.consumer.pending.first_from(from) else {
                 return;
             };
             from = position + 1;
@@ -583,7 +583,7 @@ impl Scheduler {
                 continue;
             }
             // A message that has expired is removed with the next tick.
-            if !facts.is_open(position) || !self.index.take(position) {
+            if !view.is_open(position) || !self.index.take(position) {
                 return;
             }
             if !self.fetch(turn, store, position, selection) {
@@ -602,9 +602,9 @@ impl Scheduler {
     ) -> bool {
         selection.count += 1;
         selection.is_unfinished = selection.count >= TURN_MESSAGES;
-        let facts = turn.facts(&store.state, &self.restrictions);
-        if !facts.is_open(position) {
-            self.index.forget_taken(facts, position);
+        let view = turn.view(&store.state, &self.restrictions);
+        if !view.is_open(position) {
+            self.index.forget_taken(view, position);
             return true;
         }
         let is_wanted = !self.is_withheld(turn, position);
@@ -620,8 +620,8 @@ impl Scheduler {
         };
         selection.bytes += message.as_bytes().len();
         selection.is_unfinished |= selection.bytes >= TURN_BYTES;
-        let facts = turn.facts(&store.state, &self.restrictions);
-        let consumer = facts.consumer;
+        let view = turn.view(&store.state, &self.restrictions);
+        let consumer = view.consumer;
         let next = if consumer.filter.is_empty() || consumer.filter.accepts(&message.headers()) {
             let attempts = || {
                 message
@@ -645,13 +645,13 @@ impl Scheduler {
             // It stays the head of its group until the filters change.
             return false;
         } else if consumer.reserves(&message.headers()) {
-            self.index.forget_taken(facts, position);
+            self.index.forget_taken(view, position);
             self.reserved_until = self.reserved_until.max(position + 1);
             return true;
         } else {
             end_of_excluded(turn, &store.state, position, &message)
         };
-        self.index.forget_taken(facts, position);
+        self.index.forget_taken(view, position);
         self.selected
             .insert(position, Selected::new(Stage::Skipped));
         self.push_end(End {

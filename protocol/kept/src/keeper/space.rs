@@ -59,7 +59,7 @@ impl Keeper {
     }
 
     /// Whether its disk is nearly full, and a majority without it has clearly more room.
-    pub(super) fn should_leave_the_lead(&self) -> bool {
+    pub(super) fn should_step_down(&self) -> bool {
         let own = self.store.room_bytes();
         if !self.store.is_bound_by_disk() || own >= LEADER_ROOM_BYTES {
             return false;
@@ -88,7 +88,7 @@ impl Leader<'_> {
         };
         self.state.refusal = Some(Refusal { bytes, room_bytes });
         self.state.has_refused = true;
-        self.state.may_make_way = true;
+        self.state.may_step_down = true;
         Ok(false)
     }
 
@@ -121,9 +121,11 @@ fn rooms<'a>(peers: &'a Peers, store: &Store) -> impl Iterator<Item = Room> + us
     let group = store.membership().map(|own| own.group);
     let holders = (1..=SEATS_MAX).filter_map(|seat| peers.holder(seat));
     let voters = holders.filter(move |(_, report)| report.group == group);
-    let said = voters.map(|(peer, _)| peer.log_bytes_max);
-    said.filter(|said| *said != NOT_VOTING).map(|said| Room {
-        log_bytes_max: said & !BOUND_BY_DISK,
-        is_bound_by_disk: said & BOUND_BY_DISK != 0,
-    })
+    let advertised = voters.map(|(peer, _)| peer.log_bytes_max);
+    advertised
+        .filter(|advertised| *advertised != NOT_VOTING)
+        .map(|advertised| Room {
+            log_bytes_max: advertised & !BOUND_BY_DISK,
+            is_bound_by_disk: advertised & BOUND_BY_DISK != 0,
+        })
 }

@@ -22,7 +22,7 @@ impl Keeper {
             return Ok(Some(group.id));
         }
         let stores_where = |is_so: fn(&Report) -> bool| {
-            let reports = self.peers.heard().map(|(_, report)| report);
+            let reports = self.peers.reachable().map(|(_, report)| report);
             BTreeSet::from_iter(reports.filter(is_so).filter_map(|own| Some(own.group?.id)))
         };
         // A stray directory keeps nobody from joining a store that works.
@@ -44,7 +44,7 @@ impl Keeper {
     }
 
     /// Yields to the store of a peer, or remembers it as a rival.
-    pub(super) fn meet_other_store(&mut self, report: &Report) -> io::Result<()> {
+    pub(super) fn on_other_store(&mut self, report: &Report) -> io::Result<()> {
         self.has_seen_messages |= report.has_held_messages();
         let own = self.store.membership().map(|own| own.group);
         let Some((own, theirs)) = own.zip(report.group) else {
@@ -55,14 +55,14 @@ impl Keeper {
         }
         // Of two stores without messages, either may go on.
         let prevails = report.has_held_messages() || report.has_majority() && theirs.id > own.id;
-        if own.id != theirs.id && prevails && self.may_give_up(own) {
+        if own.id != theirs.id && prevails && self.may_abandon_store(own) {
             self.start_over(None)?;
         }
         Ok(())
     }
 
-    fn may_give_up(&self, own: Group) -> bool {
-        let mut reports = self.peers.heard().map(|(_, report)| report);
+    fn may_abandon_store(&self, own: Group) -> bool {
+        let mut reports = self.peers.reachable().map(|(_, report)| report);
         self.damage().is_none()
             && self.store.has_never_held_messages()
             && !reports.any(|report| report.group == Some(own) && report.has_held_messages())
@@ -82,7 +82,7 @@ impl Keeper {
     pub(super) fn rival(&self) -> Option<Rival> {
         Some(Rival {
             store: self.rival?,
-            is_present: self.peers.heard().any(|(_, own)| self.is_rival(&own)),
+            is_present: self.peers.reachable().any(|(_, own)| self.is_rival(&own)),
         })
     }
 }

@@ -14,7 +14,7 @@ use rolecast_quorum::{LogIndex, Terms};
 
 use super::{Keeper, Phase, compat};
 use crate::backup;
-use crate::peer::{Body, Part, Standing, Want};
+use crate::peer::{Body, DirectoryState, FetchReply, FetchRequest};
 use crate::query::{Reply, Trouble};
 use crate::state::pieces::{Piece, Pieces};
 use crate::state::slots::MISSING;
@@ -50,7 +50,7 @@ pub(super) struct Transfers {
 struct Request {
     source: NodeId,
     number: u64,
-    want: Want,
+    want: FetchRequest,
     silent_ticks: u8,
 }
 
@@ -79,7 +79,7 @@ struct Served {
     commit_index: LogIndex,
     pieces: Pieces,
     /// The last reply and its index, in case it was lost.
-    last: Option<(u64, Part)>,
+    last: Option<(u64, FetchReply)>,
     idle_ticks: u8,
 }
 
@@ -104,13 +104,13 @@ impl Keeper {
         if self.store.membership().map(|own| own.group) != Some(group) {
             return self.fetch_state(source, group);
         }
-        let want = Want::EntriesAfter(self.store.marks().commit_index);
+        let want = FetchRequest::EntriesAfter(self.store.marks().commit_index);
         self.continue_fetch(source, group, want, State::default());
     }
 
     fn fetch_state(&mut self, source: NodeId, group: Group) {
         let transfer = self.rng.random();
-        let want = Want::State { transfer, index: 0 };
+        let want = FetchRequest::State { transfer, index: 0 };
         self.continue_fetch(source, group, want, State::default());
     }
 
@@ -122,7 +122,7 @@ impl Keeper {
         }
     }
 
-    fn continue_fetch(&mut self, source: NodeId, group: Group, want: Want, state: State) {
+    fn continue_fetch(&mut self, source: NodeId, group: Group, want: FetchRequest, state: State) {
         let request = self.request(source, group, want);
         self.transfers.fetch = Some(Fetch {
             group,
@@ -131,7 +131,7 @@ impl Keeper {
         });
     }
 
-    fn request(&mut self, source: NodeId, group: Group, want: Want) -> Request {
+    fn request(&mut self, source: NodeId, group: Group, want: FetchRequest) -> Request {
         self.transfers.requests += 1;
         let request = Request {
             source,
@@ -154,9 +154,9 @@ impl Keeper {
             self.transfers.fetch = Some(fetch);
         }
         self.transfers.full_ticks = self.transfers.full_ticks.saturating_sub(1);
-        let is_at_rest = !self.transfers.is_fetching() && !self.transfers.lacks_room();
-        if matches!(self.phase, Phase::Behind) && is_at_rest && !self.hears_of_later_members() {
-            self.vote();
+        let is_idle = !self.transfers.is_fetching() && !self.transfers.lacks_room();
+        if matches!(self.phase, Phase::Behind) && is_idle && !self.has_peer_with_later_members() {
+            self.start_voting();
         }
         if let Some(group) = self.store.membership().map(|own| own.group)
             && let Some(mut request) = self.transfers.repair.request.take()
@@ -189,7 +189,12 @@ impl Keeper {
         is_reachable && request.silent_ticks < GIVE_UP_TICKS
     }
 
-    pub(super) fn on_fetched(&mut self, from: NodeId, number: u64, part: Part) -> io::Result<()> {
+    pub(super) fn on_fetched(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        part: FetchReply,
+    ) -> io::Result<()> {
         let is_awaited = |request: &Request| (request.source, request.number) == (from, number);
         if (self.transfers.repair.request)
             .take_if(|request| is_awaited(request))
@@ -207,32 +212,33 @@ impl Keeper {
         let group = fetch.group;
         match (part, &fetch.request.want) {
             // Without room for the entries, the state tells which messages are no longer needed.
-            (Part::Entries(entries) | Part::Rest { entries, .. }, Want::EntriesAfter(_))
-                if !self.store.learn(&entries)? =>
-            {
+            (
+                FetchReply::Entries(entries) | FetchReply::Rest { entries, .. },
+                FetchRequest::EntriesAfter(_),
+            ) if !self.store.learn(&entries)? => {
                 self.fetch_state_for_room(from, group);
             }
-            (Part::Entries(_), Want::EntriesAfter(_)) => self.fetch_from(from, group),
+            (FetchReply::Entries(_), FetchRequest::EntriesAfter(_)) => self.fetch_from(from, group),
             (
-                Part::Rest {
+                FetchReply::Rest {
                     commit_index,
                     terms,
                     tail,
                     ..
                 },
-                Want::EntriesAfter(_),
+                FetchRequest::EntriesAfter(_),
             ) if self.adopt_log(commit_index, terms, &tail)? => match self.phase {
-                Phase::Behind => self.vote(),
+                Phase::Behind => self.start_voting(),
                 _ => self.compare()?,
             },
-            (Part::TooOld, Want::EntriesAfter(_)) => self.fetch_state(from, group),
+            (FetchReply::TooOld, FetchRequest::EntriesAfter(_)) => self.fetch_state(from, group),
             (
-                Part::Pieces {
+                FetchReply::Pieces {
                     commit_index,
                     pieces,
                     is_last,
                 },
-                Want::State { .. },
+                FetchRequest::State { .. },
             ) => self.on_pieces(fetch, pieces, is_last.then_some(commit_index))?,
             // The next tick tries again.
             _ => {}
@@ -247,7 +253,7 @@ impl Keeper {
         if let Some(known) = own
             .commit_index
             .checked_sub(after)
-            .filter(|_| rank > own.rank() && self.is_possible(terms.log_term))
+            .filter(|_| rank > own.rank() && self.is_valid_term(terms.log_term))
         {
             if !self.store.make_room_for(after, tail, 0)? {
                 return Ok(false);
@@ -275,12 +281,12 @@ impl Keeper {
         } = fetch;
         pieces.into_iter().for_each(|piece| state.add(piece));
         let Some(commit_index) = last else {
-            if let Want::State { transfer, index } = request.want {
+            if let FetchRequest::State { transfer, index } = request.want {
                 let index = index + 1;
                 self.continue_fetch(
                     request.source,
                     group,
-                    Want::State { transfer, index },
+                    FetchRequest::State { transfer, index },
                     state,
                 );
             }
@@ -288,7 +294,7 @@ impl Keeper {
         };
         let own = self.store.membership().filter(|own| own.group == group);
         let is_news = own.is_none() || commit_index > self.store.marks().commit_index;
-        self.store.lend_copies(&mut state);
+        self.store.link_local_copies(&mut state);
         if !is_news || commit_index >= 1 << 63 {
             return Ok(());
         }
@@ -342,15 +348,16 @@ impl Keeper {
         match ids.last() {
             Some(last) => {
                 repair.pass = Some((source, Some(last.clone())));
-                self.transfers.repair.request = Some(self.request(node, group, Want::Copies(ids)));
+                self.transfers.repair.request =
+                    Some(self.request(node, group, FetchRequest::Copies(ids)));
             }
             None if repair.tried.insert(source) => {}
             None => repair.pause_ticks = REPEAT_TICKS,
         }
     }
 
-    fn on_copies(&mut self, part: Part) -> io::Result<()> {
-        let Part::Copies(copies) = part else {
+    fn on_copies(&mut self, part: FetchReply) -> io::Result<()> {
+        let FetchReply::Copies(copies) = part else {
             self.transfers.repair.pass = None;
             return Ok(());
         };
@@ -371,9 +378,10 @@ impl Keeper {
     fn sources(&self) -> impl Iterator<Item = (u8, NodeId)> {
         let group = self.store.membership().map(|own| own.group);
         self.peers
-            .heard_at()
+            .reachable_with_nodes()
             .filter_map(move |(node, seat, report)| {
-                let has_voted = report.standing == Standing::Voter && report.members().is_some();
+                let has_voted =
+                    report.directory_state == DirectoryState::Voter && report.members().is_some();
                 let is_source = has_voted || self.peers.node_in(seat) == Some(node);
                 (is_source && report.group == group && report.is_intact()).then_some((seat, node))
             })
@@ -385,25 +393,30 @@ impl Keeper {
         // No seat was asked for what has gone missing since the last tick.
         let is_tried =
             |seat| repair.tried.contains(&seat) && self.store.size().missing <= repair.missing;
-        let is_settled = |seat| is_tried(seat) || self.peers.answer_for(seat).is_some();
+        let is_settled = |seat| is_tried(seat) || self.peers.report_for_seat(seat).is_some();
         self.other_seats().all(is_settled) && self.sources().all(|(seat, _)| is_tried(seat))
     }
 }
 
 /// Serving.
 impl Keeper {
-    pub(super) fn serve_fetch(&mut self, to: Option<NodeId>, nonce: u64, want: Want) -> Part {
+    pub(super) fn serve_fetch(
+        &mut self,
+        to: Option<NodeId>,
+        nonce: u64,
+        want: FetchRequest,
+    ) -> FetchReply {
         let is_own = self
             .store
             .membership()
             .is_some_and(|own| own.group.nonce == nonce);
         if !is_own || self.store.damage().is_some() {
-            return Part::Nothing;
+            return FetchReply::Nothing;
         }
         match want {
-            Want::EntriesAfter(index) => self.serve_entries(index),
-            Want::State { transfer, index } => self.serve_state(to, transfer, index),
-            Want::Copies(ids) => self.serve_copies(ids),
+            FetchRequest::EntriesAfter(index) => self.serve_entries(index),
+            FetchRequest::State { transfer, index } => self.serve_state(to, transfer, index),
+            FetchRequest::Copies(ids) => self.serve_copies(ids),
         }
     }
 
@@ -416,8 +429,8 @@ impl Keeper {
         let mut part = self.serve_fetch(None, own.group.nonce, want);
         match &mut part {
             // A backup holds only what is committed.
-            Part::Rest { tail, .. } => tail.clear(),
-            Part::Pieces { pieces, .. } => compat::retain_readable(pieces, trailer),
+            FetchReply::Rest { tail, .. } => tail.clear(),
+            FetchReply::Pieces { pieces, .. } => compat::retain_readable(pieces, trailer),
             _ => {}
         }
         let served = backup::Served {
@@ -431,7 +444,7 @@ impl Keeper {
     }
 
     /// A message that is left out is known to be missing here.
-    fn serve_copies(&mut self, ids: Vec<SlotId>) -> Part {
+    fn serve_copies(&mut self, ids: Vec<SlotId>) -> FetchReply {
         let mut copies = Vec::new();
         let mut bytes = 0;
         for id in ids.into_iter().take(COPIES_MAX) {
@@ -439,7 +452,7 @@ impl Keeper {
                 Ok(message) => message,
                 Err(Trouble::Unreadable) => continue,
                 // After a passing error, this keeper must not seem to lack the message.
-                Err(_) => return Part::Nothing,
+                Err(_) => return FetchReply::Nothing,
             };
             bytes += message.as_bytes().len();
             if bytes > COPIES_BYTES_MAX {
@@ -447,18 +460,18 @@ impl Keeper {
             }
             copies.push((id, message));
         }
-        Part::Copies(copies)
+        FetchReply::Copies(copies)
     }
 
-    fn serve_entries(&mut self, index: LogIndex) -> Part {
+    fn serve_entries(&mut self, index: LogIndex) -> FetchReply {
         self.store.hold_entries();
         let marks = self.store.marks();
         match self.store.entries_after(index, PART_BYTES) {
-            None => Part::TooOld,
+            None => FetchReply::TooOld,
             Some(entries) if index.saturating_add(entries.len() as u64) < marks.commit_index => {
-                Part::Entries(entries)
+                FetchReply::Entries(entries)
             }
-            Some(entries) => Part::Rest {
+            Some(entries) => FetchReply::Rest {
                 entries,
                 commit_index: marks.commit_index,
                 terms: marks.terms,
@@ -467,7 +480,7 @@ impl Keeper {
         }
     }
 
-    fn serve_state(&mut self, to: Option<NodeId>, transfer: u64, index: u64) -> Part {
+    fn serve_state(&mut self, to: Option<NodeId>, transfer: u64, index: u64) -> FetchReply {
         self.store.hold_entries();
         let all = &mut self.transfers.served;
         if index == 0
@@ -488,13 +501,13 @@ impl Keeper {
             .get_mut(&to)
             .filter(|served| served.transfer == transfer)
         else {
-            return Part::Nothing;
+            return FetchReply::Nothing;
         };
         served.idle_ticks = 0;
         // Taking pieces consumes them, so a repeated request gets the last reply again.
         if served.last.as_ref().map_or(0, |(last, _)| last + 1) == index {
             let pieces: Vec<Piece> = served.pieces.by_ref().take(PIECES_MAX).collect();
-            let part = Part::Pieces {
+            let part = FetchReply::Pieces {
                 commit_index: served.commit_index,
                 is_last: pieces.len() < PIECES_MAX,
                 pieces,
@@ -503,7 +516,7 @@ impl Keeper {
         }
         match &served.last {
             Some((last, part)) if *last == index => part.clone(),
-            _ => Part::Nothing,
+            _ => FetchReply::Nothing,
         }
     }
 }

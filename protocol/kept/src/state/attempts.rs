@@ -59,7 +59,7 @@ pub(crate) struct OpenAttempt {
     pub(crate) id: AttemptId,
     pub(crate) lease_ms: u64,
     pub(crate) holder: Option<Holder>,
-    pub(crate) standing: Standing,
+    pub(crate) state: AttemptState,
     /// These are its message's, which may go first.
     pub(crate) group: Option<u64>,
     stored_ms: u64,
@@ -78,7 +78,7 @@ pub(crate) struct Holder {
 
 /// What the outcome of an attempt is worth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Standing {
+pub(crate) enum AttemptState {
     /// It decides what becomes of the message.
     Deciding,
     /// The message runs again in any case.
@@ -120,7 +120,7 @@ impl Attempts {
     pub(super) fn is_deciding(&self, position: u64) -> bool {
         self.open
             .get(&position)
-            .is_some_and(|open| open.standing == Standing::Deciding)
+            .is_some_and(|open| open.state == AttemptState::Deciding)
     }
 
     pub(super) fn grant(&mut self, id: AttemptId, holder: Holder) {
@@ -132,15 +132,15 @@ impl Attempts {
     /// Returns whether the message has an open attempt.
     pub(super) fn cancel(&mut self, position: u64) -> bool {
         let open = self.open.get_mut(&position);
-        open.map(|open| open.standing = Standing::Cancelled)
+        open.map(|open| open.state = AttemptState::Cancelled)
             .is_some()
     }
 
     /// The messages `all` are about to wait again, and only those that are `pending` have not been finished.
     pub(super) fn rewind(&mut self, all: &Ranges, pending: &Ranges) {
         for (_, open) in self.open.iter_mut().filter(|(at, _)| all.contains(**at)) {
-            if open.standing == Standing::Deciding {
-                open.standing = Standing::Rewound;
+            if open.state == AttemptState::Deciding {
+                open.state = AttemptState::Rewound;
             }
         }
         for position in all.ranges().flatten().filter(|at| !pending.contains(*at)) {
@@ -174,9 +174,9 @@ impl Role {
     }
 
     /// The end of an open attempt may yet show that it has run.
-    pub(super) fn seems_purged_unbegun(&self, position: u64) -> bool {
-        let fate = self.ends.fate_of(position);
-        fate.is_some_and(|fate| fate.cause == Cause::Purged && !fate.was_begun)
+    pub(super) fn seems_purged_before_start(&self, position: u64) -> bool {
+        let removal = self.ends.removal_of(position);
+        removal.is_some_and(|removal| removal.cause == Cause::Purged && !removal.was_begun)
     }
 
     pub(super) fn open(&mut self, name: &str, key: Key, positions: &[u64], now_ms: u64) {
@@ -220,7 +220,7 @@ impl Role {
                 },
                 lease_ms,
                 holder: None,
-                standing: Standing::Deciding,
+                state: AttemptState::Deciding,
                 group: self.tags.get(&position).and_then(|tags| tags.group),
                 stored_ms: slot.stored_ms,
                 expires_ms: slot.expires_ms,
@@ -273,7 +273,7 @@ impl Role {
         }
         // A rewound or cancelled attempt decides nothing,
         // but gives its number back if it never ran.
-        if open.standing == Standing::Deciding || !is_begun {
+        if open.state == AttemptState::Deciding || !is_begun {
             self.settle(name, position, next, result, now_ms);
         }
         if is_begun && self.messages.get(position).is_some() {
@@ -296,14 +296,14 @@ impl Role {
             self.jobs.remove(position);
         }
         let is_done = is_for_ticket
-            && open.standing == Standing::Deciding
+            && open.state == AttemptState::Deciding
             && matches!(next, Next::Done { .. });
-        self.ends.amend(position, |fate| {
-            fate.was_begun |= *next != Next::Returned;
+        self.ends.amend(position, |removal| {
+            removal.was_begun |= *next != Next::Returned;
             if is_done {
-                fate.job = JobEnd::Done;
+                removal.job = JobEnd::Done;
             } else if is_for_ticket && *next == Next::Returned {
-                fate.attempts = fate.attempts.saturating_sub(1);
+                removal.attempts = removal.attempts.saturating_sub(1);
             }
         });
         if is_done && next.result_bytes() > 0 {

@@ -18,7 +18,7 @@ use crate::lease::DEFAULT_LEASE;
 /// The memory for the reasons of one consumer's dead letters. Beyond it, a dead letter has [`NO_REASON`].
 const REASON_BYTES_MAX: u64 = 16 << 20;
 /// The same for the reasons of messages that are retried.
-const SETBACK_BYTES_MAX: u64 = 4 << 20;
+const LAST_FAILURE_BYTES_MAX: u64 = 4 << 20;
 pub(crate) const NO_REASON: &str = "(no space for the reason)";
 /// How long a filter stays in reserve, unless its worker renews that.
 pub(crate) const RESERVED_MS: u64 = 5 * 60 * 1_000;
@@ -39,8 +39,8 @@ pub(crate) struct Consumer {
     /// The workers of the attempts that are [recorded](crate::Delivery::is_recorded), and have not ended. Empty in format 1.
     pub(crate) assignments: BTreeMap<u64, NodeId>,
     /// The pending messages that have failed. Empty in format 1.
-    pub(crate) setbacks: BTreeMap<u64, Setback>,
-    setback_bytes: u64,
+    pub(crate) last_failures: BTreeMap<u64, LastFailure>,
+    last_failure_bytes: u64,
     pub(crate) dead: BTreeMap<u64, Dead>,
     /// How many messages have expired while they were pending.
     pub(super) expired: u64,
@@ -75,7 +75,7 @@ pub(crate) struct Progress {
 
 /// The last failure of a message that is retried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Setback {
+pub(crate) struct LastFailure {
     pub(crate) reason: Box<str>,
     pub(crate) is_suspect: bool,
 }
@@ -166,10 +166,10 @@ impl Consumer {
         self.progress.remove(&position);
         self.assignments.remove(&position);
         self.attempts.forget(position);
-        self.remove_setback(position);
+        self.remove_last_failure(position);
         self.pending.remove(position);
         self.left_out.remove(position);
-        self.unbury(position);
+        self.remove_dead_letter(position);
     }
 
     /// Whether a message was a dead letter, and has had no attempt since it was requeued.
@@ -229,29 +229,29 @@ impl Consumer {
         }
     }
 
-    pub(super) fn add_setback(&mut self, position: u64, setback: Setback) {
-        self.remove_setback(position);
-        self.setback_bytes += setback.reason.len() as u64;
-        self.setbacks.insert(position, setback);
+    pub(super) fn set_last_failure(&mut self, position: u64, last_failure: LastFailure) {
+        self.remove_last_failure(position);
+        self.last_failure_bytes += last_failure.reason.len() as u64;
+        self.last_failures.insert(position, last_failure);
     }
 
-    pub(super) fn remove_setback(&mut self, position: u64) {
-        if let Some(setback) = self.setbacks.remove(&position) {
-            self.setback_bytes -= setback.reason.len() as u64;
+    pub(super) fn remove_last_failure(&mut self, position: u64) {
+        if let Some(last_failure) = self.last_failures.remove(&position) {
+            self.last_failure_bytes -= last_failure.reason.len() as u64;
         }
     }
 
-    pub(super) fn has_room_for_setbacks(&self) -> bool {
-        self.setback_bytes < SETBACK_BYTES_MAX
+    pub(super) fn has_room_for_last_failures(&self) -> bool {
+        self.last_failure_bytes < LAST_FAILURE_BYTES_MAX
     }
 
-    pub(super) fn bury(&mut self, position: u64, dead: Dead) {
-        self.unbury(position);
+    pub(super) fn add_dead_letter(&mut self, position: u64, dead: Dead) {
+        self.remove_dead_letter(position);
         self.reason_bytes += dead.reason.len() as u64;
         self.dead.insert(position, dead);
     }
 
-    pub(super) fn unbury(&mut self, position: u64) -> Option<Dead> {
+    pub(super) fn remove_dead_letter(&mut self, position: u64) -> Option<Dead> {
         let dead = self.dead.remove(&position)?;
         self.reason_bytes -= dead.reason.len() as u64;
         Some(dead)
@@ -263,7 +263,9 @@ impl Consumer {
         let dead: Vec<u64> = dead.take_while(|at| *at < end).collect();
         for &position in &dead {
             let progress = Progress {
-                attempts: self.unbury(position).map_or(0, |dead| dead.attempts),
+                attempts: self
+                    .remove_dead_letter(position)
+                    .map_or(0, |dead| dead.attempts),
                 ..Progress::default()
             };
             self.progress.insert(position, progress);
@@ -280,8 +282,8 @@ impl Consumer {
         self.attempts.abandoned.clear();
         self.left_out = Ranges::default();
         self.assignments.clear();
-        self.setbacks.clear();
-        self.setback_bytes = 0;
+        self.last_failures.clear();
+        self.last_failure_bytes = 0;
         self.dead.clear();
         self.reason_bytes = 0;
     }
@@ -289,7 +291,7 @@ impl Consumer {
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let entries = self.progress.len()
             + 2 * self.assignments.len()
-            + self.setbacks.len()
+            + self.last_failures.len()
             + self.dead.len()
             + self.left_out.ranges().len()
             + self.pending.ranges().len();
@@ -303,7 +305,7 @@ impl Consumer {
             .sum();
         512 + (20 * entries + filters) as u64
             + self.reason_bytes
-            + self.setback_bytes
+            + self.last_failure_bytes
             + self.attempts.checkpoint_bytes()
     }
 }

@@ -25,11 +25,11 @@ pub(crate) enum End {
     /// The same for `Purged`.
     DoneAndPurged,
     /// Format 3 has only this and `Lost`.
-    Known(Fate),
+    Known(Removal),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Fate {
+pub(crate) struct Removal {
     pub(super) cause: Cause,
     /// How far the default consumer had come, and with how many attempts.
     pub(super) job: JobEnd,
@@ -91,7 +91,7 @@ impl End {
 
     pub(super) fn outcome(self, is_job: bool) -> Outcome {
         match self {
-            End::Known(Fate {
+            End::Known(Removal {
                 cause: Cause::Expired,
                 job: JobEnd::Dead,
                 attempts,
@@ -100,8 +100,12 @@ impl End {
                 let reason = "the reason has expired with the dead letter".to_owned();
                 Outcome::Dead { attempts, reason }
             }
-            End::Known(fate) if fate.cause == Cause::Forgotten && !is_job => Outcome::Taken(None),
-            End::Known(fate) => End::plain(fate.cause, fate.job == JobEnd::Done).outcome(is_job),
+            End::Known(removal) if removal.cause == Cause::Forgotten && !is_job => {
+                Outcome::Taken(None)
+            }
+            End::Known(removal) => {
+                End::plain(removal.cause, removal.job == JobEnd::Done).outcome(is_job)
+            }
             End::DoneAndExpired | End::DoneAndPurged if is_job => Outcome::Taken(None),
             End::Expired | End::DoneAndExpired => Outcome::Expired,
             End::Purged | End::DoneAndPurged => Outcome::Purged,
@@ -128,20 +132,20 @@ impl Ends {
         }
     }
 
-    pub(crate) fn fate_of(&self, position: u64) -> Option<Fate> {
+    pub(crate) fn removal_of(&self, position: u64) -> Option<Removal> {
         match self.of(position)? {
-            End::Known(fate) => Some(fate),
+            End::Known(removal) => Some(removal),
             _ => None,
         }
     }
 
     /// Changes the fate of one message, if that is known.
-    pub(super) fn amend(&mut self, position: u64, change: impl FnOnce(&mut Fate)) {
-        let Some(mut fate) = self.fate_of(position) else {
+    pub(super) fn amend(&mut self, position: u64, change: impl FnOnce(&mut Removal)) {
+        let Some(mut removal) = self.removal_of(position) else {
             return;
         };
-        change(&mut fate);
-        self.set(position, End::Known(fate));
+        change(&mut removal);
+        self.set(position, End::Known(removal));
     }
 
     /// Records the end of one message, in place of any earlier record.

@@ -10,7 +10,7 @@ use rolecast_queue::AttemptId;
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{Numbering, OpenAttempt};
-use super::consumer::{Consumer, Dead, Progress, Setback};
+use super::consumer::{Consumer, Dead, LastFailure, Progress};
 use super::ends::{End, Ends, Retention};
 use super::jobs::JobEntry;
 use super::members::Members;
@@ -60,7 +60,7 @@ enum Part {
         reserved: Vec<(Conditions, u64)>,
     },
     Tags(RoleName, Vec<(u64, Tags)>),
-    Setbacks(ConsumerId, Vec<(u64, Setback)>),
+    LastFailures(ConsumerId, Vec<(u64, LastFailure)>),
     Assignments(ConsumerId, Vec<(u64, NodeId)>),
     /// Marks format 3. The flag says whether they were resized.
     Members(Option<Members>, bool),
@@ -119,7 +119,7 @@ impl Piece {
             | Part::Progress(consumer, _)
             | Part::Dead(consumer, _)
             | Part::ConsumerDetails { consumer, .. }
-            | Part::Setbacks(consumer, _)
+            | Part::LastFailures(consumer, _)
             | Part::OfConsumer(consumer, _)
             | Part::Assignments(consumer, _) => Some(&consumer.role),
         }
@@ -253,17 +253,17 @@ impl State {
             }
             Part::Progress(id, progress) => self.consumer_or_new(id).progress.extend(progress),
             Part::Tags(name, tags) => self.roles.entry(name).or_default().tags.extend(tags),
-            Part::Setbacks(id, all) => {
+            Part::LastFailures(id, all) => {
                 let consumer = self.consumer_or_new(id);
-                for (position, setback) in all {
-                    consumer.add_setback(position, setback);
+                for (position, last_failure) in all {
+                    consumer.set_last_failure(position, last_failure);
                 }
             }
             Part::Assignments(id, all) => self.consumer_or_new(id).assignments.extend(all),
             Part::Dead(id, all) => {
                 let consumer = self.consumer_or_new(id);
                 all.into_iter()
-                    .for_each(|(at, dead)| consumer.bury(at, dead));
+                    .for_each(|(at, dead)| consumer.add_dead_letter(at, dead));
             }
         }
     }
@@ -417,7 +417,8 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
     let pending = (ids().zip(lists(pending))).map(|(id, list)| Part::Pending(id, list));
     let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
     let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
-    let setbacks = (ids().zip(lists(consumer.setbacks))).map(|(id, list)| Part::Setbacks(id, list));
+    let last_failures =
+        (ids().zip(lists(consumer.last_failures))).map(|(id, list)| Part::LastFailures(id, list));
     let assignments = ids().zip(lists(consumer.assignments));
     let assignments = assignments.map(|(id, list)| Part::Assignments(id, list));
     let has_details =
@@ -433,7 +434,7 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
     head.chain(details)
         .chain(pending)
         .chain(progress)
-        .chain(setbacks)
+        .chain(last_failures)
         .chain(assignments)
         .chain(dead)
         .chain(further)

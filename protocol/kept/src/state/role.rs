@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::consumer::{Consumer, Dead, NO_REASON, Setback};
-use super::ends::{Cause, End, Ends, Fate, JobEnd};
+use super::consumer::{Consumer, Dead, LastFailure, NO_REASON};
+use super::ends::{Cause, End, Ends, JobEnd, Removal};
 use super::jobs::{JobEntry, JobIndex};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
@@ -368,11 +368,12 @@ impl Role {
                 }
                 if name == DEFAULT_CONSUMER {
                     // A consumer that was forgotten may have been created again.
-                    self.ends.amend(position, |fate| fate.job = JobEnd::Done);
+                    self.ends
+                        .amend(position, |removal| removal.job = JobEnd::Done);
                 }
                 consumer.attempts.forget(position);
                 consumer.pending.remove(position);
-                consumer.remove_setback(position);
+                consumer.remove_last_failure(position);
                 if let Some(job) = self.messages.get(position).filter(|_| result_bytes > 0) {
                     let address = result;
                     let bytes = result_bytes;
@@ -389,10 +390,10 @@ impl Role {
             Next::Dead { reason } => {
                 consumer.attempts.restored.remove(position);
                 consumer.pending.remove(position);
-                consumer.remove_setback(position);
+                consumer.remove_last_failure(position);
                 let reason = consumer.fitting_reason(&reason).into();
                 let attempts = progress.attempts;
-                return consumer.bury(position, Dead { attempts, reason });
+                return consumer.add_dead_letter(position, Dead { attempts, reason });
             }
             Next::Retry { pause_ms } | Next::Failed { pause_ms, .. } => {
                 progress.failures = progress.failures.saturating_add(1);
@@ -401,9 +402,9 @@ impl Role {
                     reason, is_suspect, ..
                 } = next
                 {
-                    let has_room = consumer.has_room_for_setbacks();
+                    let has_room = consumer.has_room_for_last_failures();
                     let reason = if has_room { &reason } else { NO_REASON }.into();
-                    consumer.add_setback(position, Setback { reason, is_suspect });
+                    consumer.set_last_failure(position, LastFailure { reason, is_suspect });
                 }
             }
             Next::Requeued => progress.due_ms = now,
@@ -476,9 +477,9 @@ impl Role {
         // It may have expired during its attempt.
         let is_running = self.is_undecided(position);
         if is_running {
-            self.ends.amend(position, |fate| {
-                if fate.cause == Cause::Expired {
-                    fate.cause = Cause::Purged;
+            self.ends.amend(position, |removal| {
+                if removal.cause == Cause::Expired {
+                    removal.cause = Cause::Purged;
                 }
             });
         }
@@ -556,7 +557,7 @@ impl Role {
                 .consumers
                 .values()
                 .any(|own| own.attempts.repeated.contains(position));
-        End::Known(Fate {
+        End::Known(Removal {
             cause,
             job,
             attempts,

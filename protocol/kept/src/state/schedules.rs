@@ -201,7 +201,7 @@ impl State {
     }
 
     /// The job that keeps a schedule from submitting another. One that waits in a former queue, perhaps a mistyped one, does not.
-    pub(crate) fn obstacle_to<'a>(&self, schedule: &'a Schedule) -> Option<&'a Run> {
+    pub(crate) fn blocking_job<'a>(&self, schedule: &'a Schedule) -> Option<&'a Run> {
         let last = schedule.last.as_ref().filter(|_| !schedule.spec.overlaps)?;
         let is_own = last.queue == schedule.spec.queue;
         (self.is_attempted(last) || is_own && self.is_unfinished(last)).then_some(last)

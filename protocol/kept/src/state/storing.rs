@@ -137,7 +137,7 @@ impl State {
     pub(crate) fn is_id_in_doubt(&self, item: &Item<'_>) -> bool {
         self.position_of(item).is_some_and(|first| {
             self.roles.get(&item.role).is_some_and(|role| {
-                role.seems_purged_unbegun(first)
+                role.seems_purged_before_start(first)
                     && role.attempts_at(first).any(|open| open.holder.is_none())
             })
         })
@@ -256,7 +256,7 @@ impl State {
             .filter(|_| self.format.has(Capability::ReusableIds));
         role.is_some_and(|role| {
             role.is_lost(position)
-                || role.seems_purged_unbegun(position)
+                || role.seems_purged_before_start(position)
                     && role.attempts_at(position).next().is_none()
         })
     }

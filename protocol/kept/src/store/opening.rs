@@ -68,7 +68,7 @@ impl Store {
         for &((_, number), bytes) in logs.iter().filter(|((own, _), _)| *own == segments.salt) {
             segments.numbers.insert(number);
             if bytes != segments.length {
-                segments.misshapen.insert(number);
+                segments.wrong_sized.insert(number);
             }
         }
         if found.is_none() {
@@ -77,7 +77,7 @@ impl Store {
         }
         let last_frame = store.load(wall_ms);
         // A read that has failed for a passing reason must not be taken for damage.
-        if let Some(error) = store.journal.segments.passing_error.take() {
+        if let Some(error) = store.journal.segments.transient_error.take() {
             return Err(error.into());
         }
         if store.damage.is_none() {
@@ -139,7 +139,7 @@ impl Store {
         let segments = &mut self.journal.segments;
         segments.salt = salt;
         segments.length = self.anchor.segment_bytes;
-        (segments.numbers, segments.misshapen) = Default::default();
+        (segments.numbers, segments.wrong_sized) = Default::default();
         (self.state, self.tail, self.recent) = Default::default();
         (self.terms, self.written, self.cleaner) = Default::default();
         self.placements.clear();
@@ -154,7 +154,7 @@ impl Store {
     }
 
     /// Makes all that this store has the committed beginning of another era.
-    pub(crate) fn refound(
+    pub(crate) fn bootstrap_era(
         &mut self,
         membership: Membership,
         format: Format,
@@ -183,8 +183,8 @@ impl Store {
             salt: anchor.salt,
             length: anchor.segment_bytes,
             numbers: BTreeSet::new(),
-            misshapen: BTreeSet::new(),
-            passing_error: None,
+            wrong_sized: BTreeSet::new(),
+            transient_error: None,
         };
         Store {
             journal: Journal::new(segments, 0),
@@ -234,7 +234,7 @@ impl Store {
         let segments = &mut self.journal.segments;
         // A power cut may have left only some of the newest segments.
         let is_usable = |number: &u64| {
-            segments.numbers.contains(number) && !segments.misshapen.contains(number)
+            segments.numbers.contains(number) && !segments.wrong_sized.contains(number)
         };
         let usable = (self.journal.end / segments.length..).take_while(is_usable);
         let until = (self.journal.end / segments.length + usable.count() as u64) * segments.length;

@@ -18,9 +18,9 @@ pub(super) struct Segments {
     pub(super) length: u64,
     pub(super) numbers: BTreeSet<u64>,
     /// The segments whose files have another length, and cannot be used again.
-    pub(super) misshapen: BTreeSet<u64>,
+    pub(super) wrong_sized: BTreeSet<u64>,
     /// The first read that has failed for another reason than damage. Nothing can be concluded from what was read since.
-    pub(super) passing_error: Option<io::Error>,
+    pub(super) transient_error: Option<io::Error>,
 }
 
 impl Segments {
@@ -82,7 +82,7 @@ impl Segments {
         for &number in dead {
             let name = self.name(number);
             let next = self.end() / self.length;
-            if !self.misshapen.remove(&number) && self.end() < until {
+            if !self.wrong_sized.remove(&number) && self.end() < until {
                 self.disk.rename(&name, &self.name(next))?;
                 self.numbers.insert(next);
             } else {
@@ -121,7 +121,7 @@ impl Segments {
             return true;
         };
         if !is_damage(&error) {
-            self.passing_error.get_or_insert(error);
+            self.transient_error.get_or_insert(error);
         }
         false
     }
