@@ -13,8 +13,8 @@ use crate::voter::Seats;
 /// The approximate size of one piece.
 const PIECE_BYTES: usize = 4 << 20;
 /// How many ticks to wait for an answer at first, and at most: on a slow link, repeated queries would only delay it.
-const PATIENCE_TICKS: u8 = 10;
-const PATIENCE_TICKS_MAX: u8 = 160;
+const TIMEOUT_TICKS: u8 = 10;
+const TIMEOUT_TICKS_MAX: u8 = 160;
 
 /// A request for kept messages, or the reply to one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub(crate) struct CatchUpProgress {
     /// The seats that remain to be asked; the last one is the current source.
     sources: Vec<u8>,
     silent_ticks: u8,
-    patience_ticks: u8,
+    timeout_ticks: u8,
 }
 
 impl CatchUpProgress {
@@ -41,7 +41,7 @@ impl CatchUpProgress {
         CatchUpProgress {
             sources,
             silent_ticks: 0,
-            patience_ticks: PATIENCE_TICKS,
+            timeout_ticks: TIMEOUT_TICKS,
         }
     }
 
@@ -59,15 +59,13 @@ impl CatchUpProgress {
         history: &History,
         reachable: Seats,
     ) -> Option<(u8, CatchUp)> {
-        let is_late = self.silent_ticks >= self.patience_ticks;
+        let is_late = self.silent_ticks >= self.timeout_ticks;
         if is_late {
             match self.sources.pop_if(|seat| !reachable.contains(*seat)) {
-                Some(_) => self.patience_ticks = PATIENCE_TICKS,
+                Some(_) => self.timeout_ticks = TIMEOUT_TICKS,
                 None => {
-                    self.patience_ticks = self
-                        .patience_ticks
-                        .saturating_mul(2)
-                        .min(PATIENCE_TICKS_MAX);
+                    self.timeout_ticks =
+                        self.timeout_ticks.saturating_mul(2).min(TIMEOUT_TICKS_MAX);
                 }
             }
         }

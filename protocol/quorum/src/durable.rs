@@ -208,7 +208,7 @@ pub struct UsedChannels {
 
 impl UsedChannels {
     /// Whether this is that generation, and it had no message for a role or a pattern.
-    pub(crate) fn spared(&self, generation: u64, name: &RoleName) -> bool {
+    pub(crate) fn had_no_message_for(&self, generation: u64, name: &RoleName) -> bool {
         let mut channels = self.channels.iter();
         self.generation == generation && !channels.any(|channel| receives(name, channel))
     }

@@ -167,7 +167,7 @@ impl Election {
         let has_live_leader = match role_kind {
             RoleKind::Follower => hears_leader && leader.heartbeat.has_live_leader,
             RoleKind::Candidate => is_in_grace,
-            RoleKind::Leader => is_in_grace || reaches_quorum && self.reserves_slot(term),
+            RoleKind::Leader => is_in_grace || reaches_quorum && self.is_followed_by_quorum(term),
         };
         self.has_live_leader = has_live_leader;
         let reachable = self.peers.iter().filter(|peer| peer.is_reachable());
@@ -217,7 +217,7 @@ impl Election {
     }
 
     /// Whether a majority hears the leader of this term, which is this voter.
-    fn reserves_slot(&self, term: Term) -> bool {
+    fn is_followed_by_quorum(&self, term: Term) -> bool {
         let voters = 0..self.peers.len();
         let followers = voters.filter(|voter| self.is_follower(*voter, term));
         followers.count() >= self.quorum

@@ -484,7 +484,7 @@ impl Elector {
                 let is_guest = listen.is_guest;
                 let is_caught_up = self.feed.note_sent(now, listener, is_guest, &updates);
                 if is_caught_up && !is_claimant {
-                    updates.sooner = self.sooner_for(listener.node);
+                    updates.sooner = self.faster_follower_for(listener.node);
                 }
                 QueryReply::Updates(updates)
             }
@@ -726,7 +726,7 @@ impl Elector {
     }
 
     /// As the leader, the follower that can serve this node's listeners sooner. The nodes are spread over the followers.
-    fn sooner_for(&self, node: NodeId) -> Option<u8> {
+    fn faster_follower_for(&self, node: NodeId) -> Option<u8> {
         let seats = self.seat.informed_seats();
         let hash = usize::from(node.as_bytes()[0]);
         seats.get(hash % seats.len().max(1)).copied()

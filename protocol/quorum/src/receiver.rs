@@ -270,7 +270,7 @@ impl Receiver {
                 Since::Position {
                     generation: own,
                     position: next,
-                } if used.is_some_and(|used| used.spared(own, channel)) => {
+                } if used.is_some_and(|used| used.had_no_message_for(own, channel)) => {
                     next.max(first_position(generation))
                 }
                 // The channel has continued at the floor, and none of its batches was evicted unread.

@@ -39,7 +39,7 @@ use crate::wait_reason::WaitReason;
 /// A voter stays awake for this many ticks after its last activity.
 const AWAKE_TICKS: u8 = 20;
 /// A member that has lacked a quorum for this many ticks gives way to a group that has one.
-const OUTLIVED_TICKS: u16 = 20;
+const YIELD_AFTER_TICKS: u16 = 20;
 /// A voter that hears no other waits this many ticks before it believes that no group exists, and longer if it remembers one.
 const ALONE_TICKS: u16 = 60;
 const ALONE_WITH_ROSTER_TICKS: u16 = 200;
@@ -314,17 +314,17 @@ impl<M: StateMachine> Seat<M> {
             Some(_) => ALONE_WITH_ROSTER_TICKS,
             None => ALONE_TICKS,
         };
-        let has_company = self.peers.reachable().next().is_some();
-        self.peers.silent().is_empty() && (has_company || self.waited_ticks > ticks)
+        let has_reachable_peer = self.peers.reachable().next().is_some();
+        self.peers.silent().is_empty() && (has_reachable_peer || self.waited_ticks > ticks)
     }
 
     /// Whether every reachable peer has been heard since this voter last rested.
     pub(crate) fn is_current(&self) -> bool {
-        !self.is_resting() && self.peers.are_fresh()
+        !self.is_quiesced() && self.peers.are_fresh()
     }
 
     /// Whether the next tick can wait.
-    pub(crate) fn is_resting(&self) -> bool {
+    pub(crate) fn is_quiesced(&self) -> bool {
         self.awake_ticks == 0
     }
 
@@ -334,7 +334,7 @@ impl<M: StateMachine> Seat<M> {
     }
 
     fn stay_awake(&mut self, ticks: u8) {
-        if self.is_resting() && ticks > 0 {
+        if self.is_quiesced() && ticks > 0 {
             self.peers.reset_timeouts();
             if let Phase::Member(group) = &mut self.phase {
                 group.replica.reset_timeouts();
@@ -344,7 +344,7 @@ impl<M: StateMachine> Seat<M> {
     }
 
     /// Whether the group works, and nothing is in flight.
-    fn may_rest(&self) -> bool {
+    fn may_quiesce(&self) -> bool {
         let is_drained = self.replica().is_some_and(Replica::is_drained);
         is_drained && self.wait_reason().is_none() && !self.peers.is_any_overdue()
     }
@@ -410,7 +410,7 @@ impl<M: StateMachine> Seat<M> {
         if let Phase::Member(group) = &mut self.phase {
             group.replica.tick(nonce);
         }
-        if self.may_rest() {
+        if self.may_quiesce() {
             self.awake_ticks = self.awake_ticks.saturating_sub(1);
         } else {
             self.wake();
@@ -572,7 +572,7 @@ impl<M: StateMachine> Seat<M> {
         let prevails = if self.has_quorum() {
             Some(Precedence { size, generation }) > self.precedence()
         } else {
-            self.waited_ticks > OUTLIVED_TICKS
+            self.waited_ticks > YIELD_AFTER_TICKS
         };
         if self.has_quorum() && self.known_rival.replace(generation) != Some(generation) {
             let seat = from.seat;

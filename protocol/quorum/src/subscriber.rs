@@ -194,7 +194,7 @@ impl Subscription {
         let lost_from = match self.cursor {
             Cursor::Start { .. } => matches.lost_from,
             Cursor::At { generation, .. }
-                if used.is_some_and(|used| used.spared(generation, pattern)) =>
+                if used.is_some_and(|used| used.had_no_message_for(generation, pattern)) =>
             {
                 Some(first)
             }

@@ -17,7 +17,7 @@ use crate::voter::{SEATS_MAX, Seats};
 use crate::wait_reason::WaitReason;
 
 /// The tick interval of a resting group.
-const RESTING_TICK: Duration = Duration::from_millis(1_500);
+const QUIESCED_TICK: Duration = Duration::from_millis(1_500);
 /// A leader wakes its group if a confirmation takes this many ticks.
 const UNCONFIRMED_TICKS: u32 = 3;
 
@@ -76,8 +76,8 @@ impl Elector {
     }
 
     fn next_tick(&self) -> Time {
-        let pause = if self.seat.is_resting() {
-            RESTING_TICK
+        let pause = if self.seat.is_quiesced() {
+            QUIESCED_TICK
         } else {
             self.timing.tick
         };
@@ -89,7 +89,7 @@ impl Elector {
         let oldest = self
             .pending_reads
             .front()
-            .filter(|_| self.seat.is_resting())?;
+            .filter(|_| self.seat.is_quiesced())?;
         Some(oldest.since + self.timing.tick * UNCONFIRMED_TICKS)
     }
 

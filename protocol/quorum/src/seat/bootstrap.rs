@@ -33,7 +33,7 @@ pub(super) struct Recovery {
 impl<M: StateMachine> Seat<M> {
     /// Bootstraps a group with the processes in these seats, regardless of their rosters. Returns false if a majority is reachable, so that there is nothing to recover.
     pub(crate) fn recover(&mut self, seats: Seats) -> bool {
-        if self.has_quorum() || self.hears_quorum() || !seats.contains(self.me.seat) {
+        if self.has_quorum() || self.has_peer_with_quorum() || !seats.contains(self.me.seat) {
             return false;
         }
         if self.recovery.is_none_or(|known| known.seats != seats) {
@@ -47,7 +47,7 @@ impl<M: StateMachine> Seat<M> {
     }
 
     /// Whether a reachable peer is a member of a group that has a quorum.
-    fn hears_quorum(&self) -> bool {
+    fn has_peer_with_quorum(&self) -> bool {
         let mut statuses = self
             .peers
             .reachable()
@@ -69,7 +69,7 @@ impl<M: StateMachine> Seat<M> {
             Phase::Free => false,
             Phase::Bootstrapping(members) => {
                 let mut others = members.iter().filter(|member| !member.is_vacant());
-                is_stalled || others.any(|member| self.has_defected(*member, members))
+                is_stalled || others.any(|member| self.has_left_bootstrap(*member, members))
             }
             Phase::Member(group) => {
                 let members = group.members.iter();
@@ -83,7 +83,7 @@ impl<M: StateMachine> Seat<M> {
     }
 
     /// Whether a voter will never bootstrap a group with these founders.
-    fn has_defected(&self, voter: Voter, founders: &[Voter]) -> bool {
+    fn has_left_bootstrap(&self, voter: Voter, founders: &[Voter]) -> bool {
         let is_elsewhere = |peer: &Peer| match &peer.presence.affiliation {
             Affiliation::Free => false,
             Affiliation::Bootstrapping(theirs) => theirs != founders,
@@ -130,10 +130,10 @@ impl<M: StateMachine> Seat<M> {
 
     /// The founders with which this free voter may bootstrap a group, or why it may not.
     pub(super) fn founders(&self) -> Result<Vec<Voter>, WaitReason> {
-        if let Some(recovery) = self.recovery.filter(|_| !self.hears_quorum()) {
+        if let Some(recovery) = self.recovery.filter(|_| !self.has_peer_with_quorum()) {
             return self.recovering_founders(recovery.seats);
         }
-        if let Some(wait_reason) = self.living_group() {
+        if let Some(wait_reason) = self.reason_not_admitted() {
             return Err(wait_reason);
         }
         if !self.peers.reachable().all(Peer::is_introduced) {
@@ -159,7 +159,7 @@ impl<M: StateMachine> Seat<M> {
     }
 
     /// If this voter hears of a running group, why it is not a member.
-    fn living_group(&self) -> Option<WaitReason> {
+    fn reason_not_admitted(&self) -> Option<WaitReason> {
         let votes = |peer: &&Peer| matches!(peer.presence.affiliation, Affiliation::Member(_));
         let peer = self.peers.reachable().find(votes)?;
         let Some(status) = &peer.status else {
@@ -168,7 +168,7 @@ impl<M: StateMachine> Seat<M> {
         let group = status.durable.roster.group.as_ref();
         let members = group.map_or(&[][..], |group| &group.members);
         let has_seat = members.iter().any(|member| member.seat == self.me.seat);
-        Some(if !self.hears_quorum() {
+        Some(if !self.has_peer_with_quorum() {
             WaitReason::GroupWithoutQuorum
         } else if !has_seat {
             WaitReason::Surplus(members.len())
@@ -216,7 +216,7 @@ impl<M: StateMachine> Seat<M> {
     /// The members of the last group, with vacancies for those that are not back.
     fn stored_majority(&self) -> Option<Vec<Voter>> {
         let last = self.durable.roster.group.as_ref()?;
-        let may_found = |voter: &Voter| {
+        let is_eligible = |voter: &Voter| {
             let may_bootstrap = self
                 .peers
                 .get(*voter)
@@ -225,7 +225,7 @@ impl<M: StateMachine> Seat<M> {
         };
         let seated = last.members.iter();
         let seated = seated.filter_map(|member| self.voter_in(member.seat));
-        let present: Vec<Voter> = seated.filter(may_found).collect();
+        let present: Vec<Voter> = seated.filter(is_eligible).collect();
         self.check_roster(&present, false).ok()?;
         let occupant = |member: &Voter| {
             let voter = present.iter().find(|voter| voter.seat == member.seat);

@@ -51,8 +51,8 @@ impl<M: StateMachine> Seat<M> {
         };
         let replica = &group.replica;
         // A proposal is remembered even if it is never committed, so it must not replace the majority.
-        let reserves_slot = replica.is_leader() && self.reaches_majority_of(&group.members);
-        if !reserves_slot || replica.log().is_closed() {
+        let leads_majority = replica.is_leader() && self.reaches_majority_of(&group.members);
+        if !leads_majority || replica.log().is_closed() {
             return;
         }
         let Some(next) = self.next_members(&group.members) else {
@@ -91,9 +91,9 @@ impl<M: StateMachine> Seat<M> {
         let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
         let may_forget =
             !self.durable.has_long_lease() && (is_drained || !self.all_have_directories());
-        let is_fit =
+        let is_eligible =
             (peer.voter.directory().is_some() || may_forget) && self.is_log_readable_by(peer);
-        (peer.presence.affiliation == Affiliation::Free && peer.is_introduced() && is_fit)
+        (peer.presence.affiliation == Affiliation::Free && peer.is_introduced() && is_eligible)
             .then_some(peer.voter)
     }
 
