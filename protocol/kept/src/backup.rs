@@ -18,9 +18,9 @@ use crate::query::Query;
 use crate::state::State;
 use crate::store::{Group, Membership, Store};
 
-/// A backup fails after this many requests for messages in a row that have brought it no nearer.
+/// A backup fails after this many consecutive requests for messages that have made no progress.
 const STALLED_REQUESTS_MAX: u32 = 20;
-/// How often it may start over with the state.
+/// How often the backup may start over with the state.
 const TRANSFERS_MAX: u64 = 20;
 
 /// A backup that is being written. Its driver sends each [`query`](Self::query) to the leader, and hands in the reply.
@@ -43,11 +43,11 @@ pub struct BackupProgress {
     pub is_complete: bool,
     /// Whether the leader lacks a message itself, so that the next query should wait a moment.
     pub is_stalled: bool,
-    /// The messages that it will have.
+    /// The messages that the backup will have.
     pub messages: u64,
     /// Their size, with that of the results.
     pub bytes: u64,
-    /// How much of that is there.
+    /// How many of those bytes have been copied.
     pub copied_bytes: u64,
     /// The size of its files.
     pub file_bytes: u64,
@@ -81,7 +81,7 @@ pub enum BackupError {
 pub(crate) struct Served {
     pub(crate) group: Group,
     pub(crate) bytes_max: u64,
-    /// A recovery ranks the backup by these among the copies of the keepers.
+    /// The leader's terms, by which a recovery ranks the backup among the keepers' copies.
     pub(crate) terms: Terms,
     pub(crate) part: FetchReply,
 }
@@ -201,7 +201,7 @@ impl Backup {
                     has_room &= store.repair(id, message)?;
                 }
                 self.stalled_requests += 1;
-                // What has not come may have gone, and then the entries tell.
+                // A message that the leader has not sent may have been removed, which the next entries show.
                 self.want = if copies.len() < asked.len() {
                     FetchRequest::EntriesAfter(store.marks().commit_index)
                 } else {

@@ -16,7 +16,7 @@ use crate::state::schedules::Step;
 /// Conditions on headers, as names and values.
 pub(crate) type Conditions = Vec<(String, String)>;
 
-/// How a consumer gets its messages. What is `None` stays as it was, or has its default.
+/// How a consumer gets its messages. A field that is `None` keeps its previous value, or its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerSettings {
     /// The conditions on headers, as names and values.
@@ -46,7 +46,7 @@ impl ConsumerSettings {
     }
 }
 
-/// The settings of a consumer that format 3 has added. What is `None` stays as it was, or has its default.
+/// Further settings of a consumer. A field that is `None` keeps its previous value, or its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tuning {
     /// The length of a lease.
@@ -104,7 +104,7 @@ pub(crate) struct Stamp {
     /// A random number for each leadership.
     pub(crate) leader: u32,
     pub(crate) now_ms: u64,
-    /// With [`Stamp::DOUBTFUL`], the last reading that was believed.
+    /// The wall-clock time. If [`Stamp::DOUBTFUL`] is set, this is the last reading that was trusted.
     pub(crate) wall_ms: u64,
 }
 
@@ -130,7 +130,7 @@ pub(crate) enum Command {
         number: u64,
     },
     Subscribe(ConsumerId, ConsumerSettings),
-    /// Counts an attempt of each message, before any worker sees it.
+    /// Counts an attempt of each message, before any worker sees it. Only formats without leases use this instead of `Open`.
     Begin(ConsumerId, Vec<u64>),
     /// Ends attempts. The entry's body has their results, one after the other.
     Settle(ConsumerId, Vec<Settled>),
@@ -139,7 +139,7 @@ pub(crate) enum Command {
     Purge(RoleName, Vec<Range<u64>>),
     /// Removes messages of which no keeper has an intact copy.
     GiveUp(RoleName, Vec<u64>),
-    /// Makes dead letters wait again.
+    /// Requeues dead letters.
     Revive {
         role: RoleName,
         consumer: Option<String>,
@@ -148,12 +148,12 @@ pub(crate) enum Command {
     Forget(ConsumerId),
     /// Begins format 2. The variants below occur only after it.
     Upgrade,
-    /// As `Store`, and each message removes the earlier ones with its key.
+    /// Stores a batch like `Store`, and each message removes the earlier messages with its key.
     Replace {
         sender: u64,
         number: u64,
     },
-    /// As `Subscribe`. A consumer that it creates gets no message below `first_position`.
+    /// Creates a consumer, or changes its settings. A new consumer gets no message below `first_position`.
     Configure {
         consumer: ConsumerId,
         settings: ConsumerSettings,
@@ -163,7 +163,7 @@ pub(crate) enum Command {
     },
     /// Keeps the messages that match a filter for a while, because a worker waits to use it.
     Reserve(ConsumerId, Conditions),
-    /// Makes the stored messages from a position on wait again.
+    /// Redelivers the stored messages from a position on.
     Rewind(ConsumerId, u64),
     Limit(RoleName, Option<u64>),
     /// Begins an era in a store that works, since it may have been restored.
@@ -173,7 +173,7 @@ pub(crate) enum Command {
     },
     /// Removes the finished messages that were held since the era began.
     EndHold,
-    /// As `Store` or `Replace`, and each job takes the place of the one with its id, unless that is running or has run to its end.
+    /// Stores a batch in which each job replaces the job with the same id, unless that job is running or has ended.
     Reschedule {
         sender: u64,
         number: u64,
@@ -185,16 +185,16 @@ pub(crate) enum Command {
     Assign(ConsumerId, Vec<(u64, NodeId)>),
     /// The last entry of a configuration, which names the next one. It begins format 3.
     Reconfigure(Members),
-    /// As `Begin`, for attempts that stay in the state until they are closed. A consumer keeps the first key that it gets.
+    /// Begins an attempt of each message, which stays in the state until `Close` ends it. A consumer keeps the first key that it gets.
     Open(ConsumerId, Key, Vec<u64>),
     /// Records who holds the leases of open attempts.
     Grant(ConsumerId, Vec<(AttemptId, Holder)>),
-    /// As `Settle`, for attempts that were opened. A result counts also after its attempt was closed.
+    /// Ends attempts that `Open` has begun. The entry's body has their results, which count even if the attempt was closed before.
     Close(ConsumerId, Vec<(AttemptId, Next)>),
     Tune(ConsumerId, Tuning),
     /// Ends the back-off of all messages.
     RetryNow(ConsumerId),
-    /// As `Purge`, for results and for the messages that all consumers have finished.
+    /// Removes the results in these ranges, and the messages that all consumers have finished.
     PurgeFinished(RoleName, Vec<Range<u64>>),
     /// Changes schedules. The entry's body is a batch with their jobs.
     Recur(Vec<Step>),
@@ -221,29 +221,29 @@ pub(crate) struct Settled {
 /// What becomes of a message at one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Next {
-    /// It is finished, with a result of this length, or with none.
+    /// The message is finished, with a result of this length, or with none.
     Done {
         result_bytes: u32,
     },
-    /// It has failed, and is due again after a pause.
+    /// The attempt has failed, and the message is due again after a pause. Only format 1 uses this instead of `Failed`.
     Retry {
         pause_ms: u64,
     },
     Dead {
         reason: String,
     },
-    /// No worker has seen it, so the attempt is taken back.
+    /// No worker has seen the message, so the attempt is taken back.
     Returned,
-    /// As `Retry`, in format 2.
+    /// The attempt has failed for this reason, and the message is due again after a pause.
     Failed {
         pause_ms: u64,
         reason: String,
         /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
         is_suspect: bool,
     },
-    /// A program may have begun it, so the attempt's number is used up, but it has not failed. In format 3.
+    /// A program may have begun the attempt, so its number is used up, but it does not count as a failure.
     Requeued,
-    /// The filter leaves it out. In format 3.
+    /// The consumer's filter rejects the message.
     Discarded,
 }
 

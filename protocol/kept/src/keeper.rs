@@ -7,7 +7,7 @@
 //! 3. It calls [`Keeper::flush`], which blocks on the disk, and carries out the outputs. Every other message to a peer leaves only now.
 //! 4. It reports how long the disk has taken, with [`Keeper::handle_syncs`].
 //!
-//! So a keeper whose disk hangs sends no heartbeats, and is replaced; `pace.rs` tells that from a slow disk.
+//! So a keeper whose disk hangs sends no heartbeats, and is replaced. `pace.rs` distinguishes a hanging disk from a slow one.
 //! After any error the keeper has to be dropped: what its disk holds is unknown.
 
 mod admission;
@@ -67,9 +67,10 @@ use crate::store::{Group, OpenError, Store};
 pub const TICK: Duration = Duration::from_millis(250);
 /// A leader that has had no majority for this many ticks gives up its queries and its deliveries.
 const ISOLATED_TICKS: u8 = 8;
-/// A keeper on a full disk does not campaign for so long after the others last had more room. A candidate stops voting for a moment when it has to catch up.
+/// For how many ticks a keeper with a full disk does not campaign after its peers last had more room.
+/// A campaign would be harmful, because a candidate stops voting while it catches up.
 const ABSTAINING_TICKS: u8 = 12;
-/// Messages that the others have not committed after this long may use this keeper's reserve.
+/// After a follower has refused entries for this long, it may use its reserved space for those that are still uncommitted.
 const NEEDED_AFTER: Duration = Duration::from_secs(2);
 /// The least time between two writes of the anchor that only record where the log ends.
 const END_MARKED_TICKS: u8 = 40;
@@ -79,15 +80,15 @@ const NO_ROOM: &str = "it has no room to catch up with the other keepers: free s
 /// What a keeper is started with.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Its seat, from 1.
+    /// The keeper's seat, from 1.
     pub seat: u8,
-    /// The number of seats that its node asks for, at most seven.
+    /// The number of seats that the keeper's node asks for, at most seven.
     pub seats: u8,
-    /// The latest format to which it lets the store change.
+    /// The latest format to which the keeper lets the store change.
     pub format_max: Format,
-    /// The limit for the size of its files.
+    /// The limit for the size of the keeper's files.
     pub bytes_max: u64,
-    /// It has to differ from that of every other process.
+    /// The seed of the random generator, which has to differ from that of every other process.
     pub seed: u64,
 }
 
@@ -113,7 +114,7 @@ pub enum Output {
     Reply(QueryId, Reply),
     /// Do something for a consumer.
     Consumer(ConsumerId, Order),
-    /// Tell the operator.
+    /// Tell the operator that messages have expired unprocessed.
     Expired(Expiry),
     /// Tell the operator that the schedule with this name has skipped so many further times.
     Skipped(String, ScheduleSkips),
@@ -124,9 +125,9 @@ pub enum Output {
 /// What the driver has to do for one consumer. It reports with [`Keeper::handle_attempt_events`].
 #[derive(Debug)]
 pub enum Order {
-    /// Watch for its workers, ask each one for its attempts, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
+    /// Watch for the consumer's workers, ask each one for its attempts, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
     Serve(Fence),
-    /// Offer these messages to its workers.
+    /// Offer these messages to the consumer's workers.
     Deliver(Vec<Delivery>),
     /// Send the [recorded](Delivery::is_recorded) attempt of the message at this position to its worker.
     Proceed(u64),
@@ -140,14 +141,14 @@ pub enum Order {
     Cancel(AttemptId, NodeId),
     /// Tell this [leaving](AttemptEvent::Leaving) worker that the outcome of an attempt is stored, or is not needed.
     Confirm(AttemptId, NodeId),
-    /// Drop its attempts, and stop watching: it was removed, or this keeper no longer leads.
+    /// Drop the consumer's attempts, and stop watching its workers: the consumer was removed, or this keeper has stopped leading.
     Retire,
 }
 
 enum Phase {
-    /// It does not vote before it knows that its store has all that it has promised.
+    /// The keeper compares its store with its peers'. It does not vote until it knows that its disk has lost no vote and no acknowledged entry.
     Comparing(Comparing),
-    /// It does not vote while it fetches committed entries.
+    /// The keeper does not vote while it fetches committed entries.
     Behind,
     Voting(Box<Replica<Relay>>),
 }
@@ -161,29 +162,29 @@ pub struct Keeper {
     store: Store,
     incarnation: u64,
     peers: Peers,
-    /// Whether its node's elector has the seat.
+    /// Whether the keeper's node's elector has the seat.
     is_seated: bool,
     is_leaving: bool,
     latest: Option<LatestConfiguration>,
-    /// The id of the last rival store that it has met.
+    /// The id of the last rival store that the keeper has met.
     rival: Option<u64>,
     /// Whether a peer has ever reported a store that has held messages.
     has_seen_messages: bool,
     phase: Phase,
-    /// The step of the configuration in which it last voted.
+    /// The step of the configuration in which the keeper last voted.
     replica_step: u64,
     transfers: Transfers,
     leading: Option<LeaderState>,
     pace: Pace,
-    /// The configuration and the term of the last leader that it has known.
+    /// The configuration and the term of the last leader that the keeper has known.
     last_leader: Option<(u64, Term)>,
     leader_changes: u64,
     isolated_ticks: u8,
-    /// For how many more ticks it does not campaign.
+    /// For how many more ticks the keeper does not campaign.
     abstaining_ticks: u8,
-    /// Since when it has had no room for the leader's next entries.
+    /// Since when the keeper has had no room for the leader's next entries.
     refusing_since: Option<Time>,
-    /// The ticks since the end of the log was recorded, and the last index at the last one.
+    /// The ticks since the anchor last recorded the end of the log. `ticked_index` is the log's last index at the previous tick.
     unmarked_ticks: u8,
     ticked_index: LogIndex,
     /// The messages that wait for the next sync.
@@ -250,7 +251,7 @@ impl Keeper {
         self.store.damage().map(|damage| damage.what.as_str())
     }
 
-    /// Whether its directory has never belonged to a group of keepers.
+    /// Whether the keeper's directory has never belonged to a group of keepers.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.store.membership().is_none() && self.damage().is_none()
@@ -310,7 +311,7 @@ impl Keeper {
         if let Some(peer) = self.peers.get_mut(from) {
             peer.log_bytes_max = envelope.log_bytes_max;
         }
-        // Any keeper may report and fetch, but only the holder of a seat speaks for it.
+        // Any keeper may report and fetch, but only the holder of a seat takes part in consensus.
         let seat = Some(envelope.seat).filter(|seat| self.peers.node_in(*seat) == Some(from));
         match (envelope.body, seat) {
             (Body::Replica(configuration, message), Some(seat)) => {
@@ -378,7 +379,9 @@ impl Keeper {
         Ok(())
     }
 
-    /// Sets how many messages of a consumer may be delivered and not ended, of those that are equally urgent and that the same workers may take; 0 while it has no worker.
+    /// Sets how many attempts of a consumer may be in flight; 0 while the consumer has no worker.
+    ///
+    /// The limit applies separately to each set of messages that have the same priority and that the same workers may take.
     pub fn set_window(&mut self, consumer: &ConsumerId, count: usize) {
         if let Some(mut leader) = self.leader() {
             leader.set_window(consumer, count);
@@ -529,7 +532,7 @@ impl Keeper {
         }
     }
 
-    /// Counts the elections that had a winner. A leader that goes on in the next configuration has won none.
+    /// Counts changes of leader. A leader that continues into the next configuration is not a change.
     fn note_leader(&mut self) {
         let Phase::Voting(replica) = &self.phase else {
             return;
@@ -543,7 +546,7 @@ impl Keeper {
         }
     }
 
-    /// Does for a keeper that is killed what [`close`](Self::close) does, without delaying any entry.
+    /// Records the end of the log while the keeper is idle, because a keeper that is killed never calls [`close`](Self::close).
     fn mark_end_when_idle(&mut self) -> io::Result<()> {
         let index = self.store.marks().last_index;
         let is_idle = std::mem::replace(&mut self.ticked_index, index) == index
@@ -622,7 +625,8 @@ impl Keeper {
         }
         let own_index = self.store.marks().commit_index;
         let refused_for = self.refusing_since.map(|at| self.now.time.since(at));
-        // A leader that does not hear this keeper knows nothing of its space. But entries that stay uncommitted are needed here.
+        // A leader that gets no reports from this keeper does not know that its disk is full.
+        // If the entries stay uncommitted, the quorum needs this keeper, so they may use the reserve.
         let (their_index, optional_until) = match *message {
             Message::Append { commit_index, .. } if refused_for < Some(NEEDED_AFTER) => {
                 (commit_index, LogIndex::MAX)
@@ -703,7 +707,7 @@ impl Keeper {
         }
     }
 
-    /// Makes a replica of what the store holds, unless that has retired this keeper.
+    /// Restores a replica from the store and starts to vote, unless the store's configuration excludes this keeper.
     fn start_voting(&mut self) {
         let members = self.store.state.members;
         if members.is_some_and(|members| !self.is_named_in(&members)) {
@@ -752,7 +756,7 @@ impl Keeper {
         })
     }
 
-    /// The node of the follower that is best placed to lead: it knows how to take over, has room, was heard lately and is up to date.
+    /// The node of the best follower to transfer leadership to: one that has reported recently, has room, and has the longest log.
     fn successor(&self, term: Term) -> Option<NodeId> {
         let group = self.store.membership()?.group;
         let holders = self.other_seats();
@@ -770,7 +774,7 @@ impl Keeper {
         self.peers.node_in(seat)
     }
 
-    /// What marks the messages of its replica.
+    /// The id of the current configuration, which every consensus message carries.
     fn configuration(&self) -> u64 {
         let nonce = self.store.membership().map_or(0, |own| own.group.nonce);
         nonce.wrapping_add(self.store.step())

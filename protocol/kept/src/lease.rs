@@ -15,26 +15,26 @@ pub const REPORTS_MAX: usize = 4_096;
 /// The bits that every [secret](LeaseTerms::secret) has above its random ones. JSON holds 53 bits exactly.
 pub const SECRET_MARK: u64 = 0b11 << 51;
 
-/// A node's news about attempts of one consumer.
+/// A node's reports about attempts of one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reports {
     /// The id of their store.
     pub store: u64,
     /// The consumer.
     pub consumer: ConsumerId,
-    /// Whether their worker has got them through another node, and speaks through this one from now on.
+    /// Whether the worker got these attempts through another node, and reports through this node from now on.
     pub takes_over: bool,
     /// At most [`REPORTS_MAX`].
     pub reports: Vec<Report>,
 }
 
-/// The news about one attempt.
+/// The report about one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The attempt.
     pub attempt: AttemptId,
     /// See [`LeaseTerms::secret`].
     pub secret: u64,
-    /// What has become of it.
+    /// What has become of the attempt.
     pub news: News,
 }

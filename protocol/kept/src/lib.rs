@@ -1,33 +1,43 @@
 //! Kept messages: a replicated log on disk, and the queues that it describes.
 //!
 //! A [`Keeper`] is one replica. It has no clock, entropy or I/O of its own: its driver feeds it the time, peer messages and queries, hands it a [`Disk`], and carries out its outputs.
-//! The keepers agree on new entries with the [`Replica`](rolecast_quorum::Replica) that the electors use too. Everything that is committed travels outside of it, in pieces.
+//! The keepers agree on new entries with the [`Replica`](rolecast_quorum::Replica) that the electors use too. A keeper that lags fetches committed entries and snapshots separately.
+//!
+//! The log works like Raft's. These terms are not Raft's:
+//!
+//! - A **seat** is a numbered slot for a keeper. A **member** is the directory that votes in a seat, and a **newcomer** is a learner that is copying the store.
+//! - An **era** lasts from a store's bootstrap or recovery until its next recovery. A **group** is the keepers of one era.
+//! - A **turn** is one iteration of the driver's loop, which ends with a sync.
+//! - A **position** is a message's sequence number within its role.
+//! - A **consumer** is a durable subscription to a role, and an **attempt** is one delivery of a message to one of its workers.
+//! - A **piece** is one chunk of a snapshot, and a **checkpoint** is a snapshot on disk.
+//! - The **hold** is the time after a recovery in which finished messages are not removed.
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `message.rs` | a message as it travels and as it lies on disk, and batches of them |
+//! | `message.rs` | the encoding of messages and batches, on the wire and on disk |
 //! | `query.rs` | the queries of clients, and their replies |
 //! | `lease.rs` | what workers report about their attempts |
 //! | `schedule.rs`, `timetable.rs` | schedules as clients see them, and their times |
 //! | `keeper.rs` | one keeper, and the order of its writes and its outputs |
 //! | `keeper/leading.rs`, `keeper/reading.rs` | the leader's answers to queries that change something, and to those that do not |
 //! | `keeper/purging.rs` | which messages a purge removes |
-//! | `keeper/recurring.rs`, `keeper/schedule_status.rs` | how it runs and changes schedules, and what it says about them |
+//! | `keeper/recurring.rs`, `keeper/schedule_status.rs` | how the leader runs and changes schedules, and their status |
 //! | `keeper/rights.rs` | which queries a node may make |
 //! | `keeper/clock.rs` | the store's time, and how it outlasts a leader |
 //! | `keeper/pace.rs` | how timeouts adapt to slow disks |
-//! | `keeper/space.rs` | whose lack of room stops the sends |
+//! | `keeper/space.rs` | when a lack of disk space refuses sends |
 //! | `keeper/admission.rs` | which workers may take a consumer's messages |
 //! | `keeper/index.rs` | which messages could start, and what the others wait for |
 //! | `keeper/scheduler.rs` | which of those a consumer gets next |
 //! | `keeper/attempts.rs`, `keeper/ending.rs` | how their attempts begin and end in the log |
 //! | `keeper/leases.rs` | how long those attempts last |
-//! | `keeper/peers.rs`, `keeper/contact.rs` | which other keeper counts in each seat, and what they tell each other |
+//! | `keeper/peers.rs`, `keeper/contact.rs` | which peer holds each seat, and the reports that keepers exchange |
 //! | `keeper/joining.rs` | when a keeper may vote: members, newcomers and retired ones |
 //! | `keeper/reconfiguring.rs` | how the leader changes the members and the format |
 //! | `keeper/bootstrap.rs` | how an era begins, at a first start or with a recovery |
 //! | `keeper/stores.rs` | what happens when two stores meet |
-//! | `keeper/transfer.rs` | how it fetches entries, the state and single messages from another one |
+//! | `keeper/transfer.rs` | catch-up: fetching entries, snapshots and single messages from a peer |
 //! | `backup.rs` | a copy that is fetched in the same way |
 //! | `peer.rs` | the messages between keepers |
 //! | `command.rs` | the entries of the log |

@@ -17,7 +17,7 @@ pub const PAYLOAD_BYTES_MAX: usize = rolecast_queue::KEPT_BYTES_MAX;
 pub const NAME_BYTES_MAX: usize = 256;
 /// The header that carries a message's group. [`Properties`] cannot grow, since clients of release 0.1.2 read them.
 pub const GROUP_HEADER: &str = "rolecast-group";
-/// The same for the milliseconds within which a job has to be done, from when it is due.
+/// The header that carries a job's timeout: the milliseconds within which it has to be done, from when it is due.
 pub const TIMEOUT_HEADER: &str = "rolecast-timeout-ms";
 
 /// Everything about a message except its payload.
@@ -105,7 +105,7 @@ impl Message {
         )
     }
 
-    /// Its properties and its payload, for the price of one of them.
+    /// The properties and the payload, which are decoded in one pass.
     #[must_use]
     pub fn parts(&self) -> (Properties<'_>, &[u8]) {
         split(&self.0).expect("a message is validated when it is created")

@@ -17,7 +17,7 @@ pub struct Envelope {
     pub(crate) seat: u8,
     /// A random number that the sender draws whenever it begins to compare its store with the others; see [`incarnation_of`](crate::compat::incarnation_of).
     pub(crate) incarnation: u64,
-    /// The receiver's, as far as the sender knows. What is meant for another incarnation is ignored.
+    /// The receiver's incarnation, as far as the sender knows. A message for another incarnation is ignored.
     pub(crate) to: Option<u64>,
     pub(crate) is_comparing: bool,
     /// The size of the log up to which the sender has room for new messages; see `keeper/space.rs`.
@@ -31,7 +31,7 @@ pub(crate) enum Body {
     Report(Box<Report>),
     /// The sender knows another process in the receiver's seat, so the receiver has to compare again.
     Fenced,
-    /// Between the replicas of one configuration, which the sum of its group's nonce and its step identifies.
+    /// A consensus message, with the id of its configuration: the sum of the group's nonce and the configuration's step.
     Replica(u64, rolecast_quorum::Message<Relay>),
     /// A numbered request for what the group with this nonce has committed.
     Fetch {
@@ -48,12 +48,12 @@ pub(crate) enum Body {
         configuration: u64,
         term: Term,
     },
-    /// Sent with every tick to all other keepers.
+    /// The report that is sent with every tick to the keepers of the current release.
     DetailedReport(Box<Report>, Box<Details>),
 }
 
 impl Envelope {
-    /// Whether it is a leader's `Append`, which its receiver answers after its next sync.
+    /// Whether the message is a leader's `Append`, which its receiver answers after its next sync.
     #[must_use]
     pub fn is_append(&self) -> bool {
         matches!(
@@ -99,10 +99,10 @@ impl StateMachine for Relay {
     }
 }
 
-/// What a keeper says of itself.
+/// The state that a keeper reports to its peers with every tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// The number of seats that its node asks for.
+    /// The number of seats that the keeper's node asks for.
     pub(crate) seats: u8,
     pub(crate) directory_state: DirectoryState,
     pub(crate) group: Option<Group>,
@@ -118,33 +118,33 @@ pub(crate) struct Report {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(crate) struct Details {
     pub(crate) directory: DirectoryId,
-    /// The last configuration that it has committed.
+    /// The last configuration that the keeper has committed.
     pub(crate) members: Option<Members>,
-    /// The latest format to which it lets a store change.
+    /// The latest format to which the keeper lets a store change.
     pub(crate) format_max: Format,
     pub(crate) has_held_messages: bool,
-    /// Whether its node's elector has the seat.
+    /// Whether the keeper's node's elector has the seat.
     pub(crate) is_seated: bool,
-    /// Whether it acts for its seat, if it is the member.
+    /// Whether the keeper claims its seat. The claim counts only if its directory is the member for that seat.
     pub(crate) is_claiming: bool,
     pub(crate) is_voting: bool,
     pub(crate) has_majority: bool,
-    /// Whether it follows the log, and has every message that it can get.
+    /// Whether the keeper follows the log, and has every message that it can get.
     pub(crate) has_caught_up: bool,
-    /// Whether its node is about to shut down.
+    /// Whether the keeper's node is about to shut down.
     pub(crate) is_leaving: bool,
     /// See [`Keeper::longest_turn`](crate::Keeper::longest_turn).
     pub(crate) longest_turn_ms: u16,
 }
 
-/// What a keeper's directory is worth.
+/// The condition of a keeper's directory, which decides whether the keeper may vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DirectoryState {
-    /// It is intact, and has voted for its seat.
+    /// The directory is intact, and has voted for its seat.
     Voter,
-    /// It is new, or a copy of another seat's.
+    /// The directory is new, or a copy of another seat's.
     Learner,
-    /// Its era has no members, and began with another number of seats.
+    /// The directory's era has no members, and began with another number of seats.
     Resized,
     Damaged {
         lost_entries: u64,
@@ -185,7 +185,7 @@ pub(crate) enum FetchReply {
 }
 
 impl Report {
-    /// Whether its directory has ever taken part in an election, or holds anything.
+    /// Whether the keeper's directory has ever taken part in an election, or holds anything.
     pub(crate) fn is_used(&self) -> bool {
         self.marks != Marks::default() || !self.is_intact()
     }
@@ -194,7 +194,7 @@ impl Report {
         self.directory_state == DirectoryState::Voter && self.group == Some(group)
     }
 
-    /// Whether its directory holds something that did not lead to this group.
+    /// Whether the keeper's directory holds data of an unrelated group, or of a later era than this group's.
     pub(crate) fn is_foreign_to(&self, group: Group) -> bool {
         let is_other = |own: Group| own.is_unrelated_to(group) || own.era > group.era;
         self.is_used() && self.group.is_some_and(is_other)
@@ -204,7 +204,7 @@ impl Report {
         !matches!(self.directory_state, DirectoryState::Damaged { .. })
     }
 
-    /// A keeper of an earlier release is silent while its elector lacks the seat.
+    /// Whether the keeper's elector has the seat. A keeper of an earlier release reports only while that is so.
     pub(crate) fn is_seated(&self) -> bool {
         self.details.is_none_or(|details| details.is_seated)
     }

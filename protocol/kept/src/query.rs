@@ -1,4 +1,4 @@
-//! What clients ask the keepers, and what these reply.
+//! The queries of clients, and the keepers' replies.
 
 use std::fmt;
 use std::ops::Range;
@@ -48,7 +48,7 @@ pub enum Query {
         /// Only messages whose headers meet these conditions.
         conditions: Vec<(String, String)>,
     },
-    /// Makes dead letters wait again; [`Reply::Count`] says how many.
+    /// Requeues dead letters; [`Reply::Count`] says how many.
     Revive {
         /// The role.
         role: RoleName,
@@ -81,12 +81,12 @@ pub enum Query {
         /// Only roles that sort after this one.
         after: Option<RoleName>,
     },
-    /// Makes a stopped store go on with what is left, and begins an era in one that works. The keeper with the best copy replies with [`Reply::Recovery`], and the others name it.
+    /// Restarts a stopped store from its remaining data, or begins an era in a working store. The keeper with the best copy replies with [`Reply::Recovery`], and the others redirect to it.
     Recover {
         /// Whether to change nothing.
         is_dry_run: bool,
     },
-    /// As `Store`, for a batch with options, or one in which a message has a group.
+    /// Stores a batch that has options, or a message with a group; the reply is [`Reply::Stored`].
     StoreWith {
         /// See [`sender_id`](crate::sender_id).
         sender: u64,
@@ -97,7 +97,7 @@ pub enum Query {
         /// What its messages do to earlier ones.
         options: StoreOptions,
     },
-    /// As `Subscribe`, with the start of a consumer that it creates.
+    /// Creates a consumer with this start, or changes its settings; the reply is [`Reply::Count`].
     SubscribeFrom(ConsumerId, ConsumerSettings, Start),
     /// A worker starts, or is still there; the reply is [`Reply::Admitted`], [`Reply::Wait`], or [`Reply::NoConsumer`] if its consumer was forgotten.
     CheckIn(CheckIn),
@@ -119,14 +119,14 @@ pub enum Query {
     Attempt {
         /// See [`LeaseTerms::secret`].
         secret: u64,
-        /// Whether it may also have ended without its program.
+        /// Whether the caller has a result, so that an abandoned attempt is found too.
         has_result: bool,
     },
     /// Changes further settings; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
     Tune(ConsumerId, Tuning),
     /// Ends the back-off of a consumer's messages; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
     RetryNow(ConsumerId),
-    /// As `Purge`, for results and for the messages that all consumers have finished.
+    /// Removes results, and messages that all consumers have finished; the reply is [`Reply::Purged`].
     PurgeFinished {
         /// The role.
         role: RoleName,
@@ -137,16 +137,16 @@ pub enum Query {
     },
     /// Changes a schedule; the reply is [`Reply::Schedule`].
     Schedule(ScheduleRequest),
-    /// The reply is [`Reply::Schedules`].
+    /// Lists schedules; the reply is [`Reply::Schedules`].
     Schedules(ScheduleSelection),
 }
 
 /// What the messages of a batch do to earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreOptions {
-    /// Each removes the earlier ones with its key.
+    /// Whether each message removes the earlier messages with its key.
     pub replaces: bool,
-    /// Each takes the place of the job with its id, unless that is running, done or dead.
+    /// Whether each job replaces the job with the same id, unless that job is running, done or dead.
     pub reschedules: bool,
 }
 
@@ -168,15 +168,15 @@ pub enum Start {
 pub struct CheckIn {
     /// Its consumer.
     pub consumer: ConsumerId,
-    /// The settings that it has given.
+    /// The settings that the worker has given.
     pub settings: ConsumerSettings,
     /// Where the consumer starts if it has to be created.
     pub start: Start,
     /// The era in which the worker was last admitted, if it ever was.
     pub era: Option<u64>,
-    /// Whether it gets no jobs at the moment.
+    /// Whether the worker gets no jobs at the moment.
     pub is_waiting: bool,
-    /// Whether its own node has a worker with another filter, as a gateway may.
+    /// Whether the worker's own node has a worker with another filter, as a gateway may.
     pub has_local_rival: bool,
 }
 
@@ -213,7 +213,7 @@ pub enum Reply {
     Roles(Vec<RoleStatus>, bool),
     /// What a recovery has done, or would do.
     Recovery(Recovery),
-    /// As `Full`, but some messages of the batch were stored before with their ids: the position of each, in order.
+    /// The store is full, but some messages of the batch are duplicates. This has the position of each original, in the batch's order.
     FullWithRepeats(Vec<Option<u64>>),
     /// Nothing was done: the query needs a later format than the store has.
     NeedsUpgrade,
@@ -229,7 +229,7 @@ pub enum Reply {
     Job(JobStatus),
     /// The first of the jobs that were asked for.
     Jobs(Vec<JobInfo>),
-    /// One for each report.
+    /// One verdict for each report.
     Verdicts(Vec<Verdict>),
     /// `None` if no such attempt is open.
     Attempt(Option<(ConsumerId, LeaseTerms)>),
@@ -242,13 +242,13 @@ pub enum Reply {
 /// What became of one message of a batch, or of several in a row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stored {
-    /// They have these positions.
+    /// The messages have these positions.
     At(Range<u64>),
     /// A message with its id has this position.
     Duplicate(u64),
-    /// It was not stored.
+    /// The message was not stored.
     Refused(Limit),
-    /// As `At`, and the id of each has evicted an id of its role before its time.
+    /// The messages have these positions, and each of their ids has evicted an id of the same role before its window ended.
     Evicting(Range<u64>),
 }
 
@@ -315,20 +315,20 @@ pub struct DeadLetter {
 /// What became of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// A consumer has not finished with it, or there is none.
+    /// A consumer has not finished with the message, or there is none.
     Waiting,
-    /// Every consumer has finished with it; with the result of a job, while that is kept.
+    /// Every consumer has finished with the message; with the result of a job, while that is kept.
     Taken(Option<Message>),
-    /// A consumer has given it up.
+    /// A consumer has given the message up.
     Dead {
         /// The number of the last attempt.
         attempts: u32,
         /// Why that one failed.
         reason: String,
     },
-    /// Its time to live ended first.
+    /// The message's time to live ended first.
     Expired,
-    /// It was purged first.
+    /// The message was purged first.
     Purged,
     /// The store does not know the position, or no longer knows its outcome.
     Unknown,
@@ -377,7 +377,7 @@ pub struct ConsumerStatus {
     /// How many messages have expired while they waited for it. It travels in the supplement of the reply.
     #[serde(skip)]
     pub expired: u64,
-    /// What those that it has not finished are doing. It travels in the supplement too.
+    /// How many unfinished messages are in each phase. This travels in the supplement too.
     #[serde(skip)]
     pub jobs: JobCounts,
     /// How many messages its filter has left out. It travels in the supplement too.
@@ -394,13 +394,13 @@ pub struct ConsumerStatus {
 /// How many of a consumer's unfinished messages are in each phase. The others wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobCounts {
-    /// Their delay is not over.
+    /// The messages whose delay is not over.
     pub scheduled: u64,
-    /// Their back-off is not over.
+    /// The messages whose back-off is not over.
     pub retrying: u64,
-    /// Workers have them.
+    /// The messages that workers are processing.
     pub running: u64,
-    /// Of those that wait, the ones for which the leader is asking the queue's dispatcher.
+    /// The waiting messages for which the leader is asking the queue's dispatcher for a worker.
     pub offered: u64,
 }
 
@@ -422,17 +422,17 @@ pub struct KeeperStatus {
     pub seat: u8,
     /// The number of seats that its store has, or the larger one that its node asks for.
     pub seats: u8,
-    /// Whether it leads, and can answer queries.
+    /// Whether the keeper leads, and can answer queries.
     pub is_leader: bool,
-    /// What keeps it from being a member of a working group.
+    /// What keeps the keeper from being a member of a working group.
     pub trouble: Option<Trouble>,
     /// The size of its files.
     pub bytes: u64,
     /// Its limit for that.
     pub bytes_max: u64,
-    /// How many more bytes it would accept.
+    /// How many more bytes the keeper would accept.
     pub room_bytes: u64,
-    /// The messages of which it has no intact copy yet.
+    /// The messages of which the keeper has no intact copy yet.
     pub missing: u64,
     /// The index of the last entry that it has applied.
     pub commit_index: u64,
@@ -449,17 +449,17 @@ pub struct KeeperStatus {
 pub struct Health {
     /// The syncs since its store was opened.
     pub syncs: u64,
-    /// How long those have taken together.
+    /// The total duration of the syncs.
     pub synced: Duration,
-    /// The mean time of the last few.
+    /// The mean duration of the last few syncs.
     pub recent_sync: Duration,
     /// How long a turn may take, of this keeper or of a majority: at least a tick.
     pub turn: Duration,
-    /// For how long it has been waiting for its disk, if that hangs. Only its driver can tell.
+    /// For how long the keeper has been waiting for its disk, if that hangs. Only its driver can tell.
     pub disk_wait: Option<Duration>,
-    /// How often it has seen the leader change since its store was opened.
+    /// How often the keeper has seen the leader change since its store was opened.
     pub leader_changes: u64,
-    /// Of a leader: the size of the last batch that it has refused, while there is no room for that.
+    /// The size of the last batch that this keeper has refused as the leader, while there is still no room for it.
     pub refused_bytes: Option<u64>,
 }
 
@@ -479,15 +479,15 @@ impl Health {
 pub struct Affiliation {
     /// The id of the store in its directory.
     pub store: Option<u64>,
-    /// Whether that has ever stored a message.
+    /// Whether the store has ever held a message.
     pub has_held_messages: bool,
     /// The format of its directory.
     pub format: Format,
-    /// The latest format to which it lets a store change.
+    /// The latest format to which the keeper lets a store change.
     pub format_max: Format,
     /// The number of members in its log, if that names any.
     pub members: Option<u8>,
-    /// What it does for that store.
+    /// What the keeper does for that store.
     pub participation: Participation,
     /// Another store that it has met.
     pub rival: Option<Rival>,
@@ -496,47 +496,47 @@ pub struct Affiliation {
 /// What a keeper does for its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Participation {
-    /// It votes, or will once it has compared its store with the others.
+    /// The keeper votes, or will once it has compared its store with the others.
     Member,
-    /// It is a newcomer, and lacks a part of the store.
+    /// The keeper is a newcomer, and lacks a part of the store.
     Copying,
-    /// It is a newcomer that has caught up.
+    /// The keeper is a newcomer that has caught up.
     Ready,
-    /// It does nothing while another keeper has its seat.
+    /// The keeper does nothing while another keeper has its seat.
     Standby,
-    /// It was a member, and does nothing until it is readmitted.
+    /// The keeper was a member, and does nothing until it is readmitted.
     Retired,
 }
 
-/// A working store with messages, as another one with messages has met it.
+/// Another working store in the same mesh, when both stores have held messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rival {
     /// Its id.
     pub store: u64,
-    /// Whether it is still heard.
+    /// Whether one of its keepers is still reachable.
     pub is_present: bool,
 }
 
 /// Why a keeper cannot answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trouble {
-    /// It waits for the keepers in these seats.
+    /// The keeper waits for the keepers in these seats.
     Absent(Vec<u8>),
-    /// It reaches no majority.
+    /// The keeper reaches no majority.
     NoMajority,
     /// The keepers have no leader at the moment.
     Electing,
-    /// It fetches what it lacks from another keeper.
+    /// The keeper fetches what it lacks from another keeper.
     CatchingUp,
     /// No majority of the keepers has an intact store.
     NeedsRecovery,
-    /// Its store belongs to a group of this many keepers.
+    /// The keeper's store belongs to a group of this many keepers.
     Resized(u8),
-    /// Its store is not that of the other keepers.
+    /// The keeper's store is not that of the other keepers.
     Foreign,
-    /// Too much work waits for it.
+    /// Too much work waits for the keeper.
     Busy,
-    /// It is fetching an intact copy of the message.
+    /// The keeper is fetching an intact copy of the message.
     Unreadable,
     /// Anything else, in words.
     Stopped(String),

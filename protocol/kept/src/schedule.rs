@@ -32,7 +32,7 @@ pub struct ScheduleSpec {
     pub job: JobOptions,
     /// Their time to live.
     pub ttl_ms: u64,
-    /// Whether even the latest of the times that an outage has passed is skipped.
+    /// Whether all runs that an outage has missed are skipped. Otherwise the latest one runs late.
     pub skips_missed: bool,
     /// Whether a job is submitted while the one before is unfinished.
     pub overlaps: bool,
@@ -52,28 +52,28 @@ pub struct ScheduleRequest {
 /// What can be done to a schedule. Each may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleChange {
-    /// Creates or replaces it. One that is paused stays so.
+    /// Creates or replaces the schedule. One that is paused stays so.
     Set(Box<ScheduleSpec>),
-    /// Pauses it, or with `false` resumes it.
+    /// Pauses the schedule, or with `false` resumes it.
     Pause(bool),
-    /// Submits one further job for each of these numbers, which clients keep unique.
+    /// Submits one extra job. The number is a nonce, so a repeated request submits no second job.
     RunNow(u64),
-    /// Removes it, and leaves its jobs.
+    /// Removes the schedule, and leaves its jobs.
     Remove,
 }
 
 /// What has become of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleReply {
-    /// It was set, paused or resumed, and is now like this.
+    /// The schedule was set, paused or resumed, and has this status.
     Changed(Box<ScheduleStatus>),
-    /// The same, and until now it had this other queue.
+    /// The schedule was moved to another queue. This has its status and its former queue.
     Moved(Box<ScheduleStatus>, RoleName),
-    /// It was already as asked.
+    /// The schedule was already as asked.
     Unchanged(Box<ScheduleStatus>),
     /// The further job has this queue and position.
     Submitted(RoleName, u64),
-    /// It is gone.
+    /// The schedule is gone.
     Removed,
     /// Nothing was done: there is no such schedule.
     Missing,
@@ -101,15 +101,15 @@ pub enum ScheduleSelection {
 pub struct ScheduleStatus {
     /// Its name.
     pub name: String,
-    /// What it submits, and when.
+    /// What the schedule submits, and when.
     pub spec: ScheduleSpec,
     /// Whether it is paused.
     pub is_paused: bool,
-    /// Its next three times, or in a list only one. There are none while it is paused.
+    /// The times of the next three runs, or of only one in a list. A paused schedule has none.
     pub next_ms: Vec<u64>,
-    /// How many of its times have given a job.
+    /// How many runs have submitted a job.
     pub runs: u64,
-    /// How many have given none.
+    /// How many runs were skipped.
     pub skips: ScheduleSkips,
     /// Its last job, with the status unless the store has forgotten that.
     pub last: Option<(Run, Option<JobStatus>)>,
@@ -128,7 +128,7 @@ pub struct Run {
     pub time_ms: u64,
 }
 
-/// How many of a schedule's times have given no job, by cause.
+/// How many of a schedule's runs were skipped, by cause.
 // The fields are a format on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -147,13 +147,13 @@ pub struct ScheduleSkips {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ScheduleTrouble {
-    /// Its latest job that has ended an attempt has failed.
+    /// The schedule's latest job that has ended an attempt has failed.
     Failing,
-    /// Its last job waits in a queue without workers, or has expired before one took it.
+    /// The schedule's last job waits in a queue without workers, or has expired before one took it.
     NoWorker,
-    /// Its queue was at a limit at its last time.
+    /// The queue was at a limit at the last run.
     Refused,
-    /// Its last job has been unfinished for a quarter of an hour, and later times were skipped for it.
+    /// The schedule's last job has been unfinished for a quarter of an hour, and later times were skipped for it.
     Overrunning,
 }
 
@@ -176,7 +176,7 @@ impl ScheduleSkips {
         counts.fold(0, u64::saturating_add)
     }
 
-    /// Those that have been added to an earlier count.
+    /// The skips since an earlier count.
     pub(crate) fn since(self, earlier: Self) -> Self {
         ScheduleSkips {
             missed: self.missed.saturating_sub(earlier.missed),
@@ -235,7 +235,7 @@ impl ScheduleSpec {
         self.job_headers(name, 0).map(drop)
     }
 
-    /// The job for one time. `id` may be empty.
+    /// The job for one run. `id` may be empty.
     pub(crate) fn job_for(&self, name: &str, origin: NodeId, time_ms: u64, id: &str) -> Message {
         let headers = self.job_headers(name, time_ms);
         let properties = Properties {
@@ -265,7 +265,7 @@ impl ScheduleSpec {
         Ok(headers)
     }
 
-    /// About how much of a checkpoint its schedule takes, rather more than less.
+    /// A generous estimate of the schedule's size in a checkpoint.
     pub(crate) fn checkpoint_bytes(&self, name: &str) -> u64 {
         let timing = match &self.timing {
             Timing::Cron { expression, zone } => expression.len() + zone.len(),

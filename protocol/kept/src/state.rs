@@ -79,17 +79,17 @@ pub(crate) struct State {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
-    /// That of the last entry.
+    /// The stamp of the last entry.
     pub(crate) stamp: Stamp,
     /// The size of all entries so far.
     pub(crate) log_bytes: u64,
     /// No role that the state has forgotten had a position above this.
     last_forgotten: u64,
-    /// The last leaders, each after the `log_bytes` before its first entry.
+    /// The most recent leaders, as pairs of the log offset of the first entry and the leader's id.
     leaders: Vec<(u64, u32)>,
 }
 
-/// What the last recovery has begun. Format 1 has only the default.
+/// The era that the last recovery has begun.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Era {
     /// Tells the eras of one group of keepers apart.
@@ -99,12 +99,12 @@ pub(crate) struct Era {
     pub(crate) hold: Hold,
 }
 
-/// Whether finished messages stay.
+/// Whether finished messages are held after a recovery, for consumers that the recovery has lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Hold {
     #[default]
     Over,
-    /// The time begins with the next entry, since the store may have been down for long.
+    /// The hold's timer starts with the next entry, since the store may have been down for a long time.
     Beginning,
     Until(u64),
 }
@@ -190,7 +190,7 @@ impl State {
         self.repeats.forget_old(self.head.stamp.now_ms);
     }
 
-    /// `address` is that of the body.
+    /// Executes a command whose body is at `address` in the log.
     fn execute(&mut self, command: Command, body: &[u8], address: u64) -> Effect {
         let format = self.format;
         self.format.raise_to(command.format());
@@ -270,7 +270,7 @@ impl State {
         })
     }
 
-    /// `body` is the length of the entry's body.
+    /// Applies a command that opens, grants or ends attempts. `body` is the length of the entry's body.
     fn change_attempts(&mut self, command: Command, body: usize, address: u64) -> Option<()> {
         let now_ms = self.head.stamp.now_ms;
         match command {
@@ -318,7 +318,7 @@ impl State {
         let former = consumer.conditions().to_vec();
         let mut settings = consumer.settings.updated(newer);
         if format.has(Capability::ConsumerDetails) {
-            // This tells it from a consumer that only a job has created.
+            // Setting `conditions` distinguishes this consumer from one that only a job has created.
             consumer.unreserve(settings.conditions.get_or_insert_default());
         }
         consumer.configure(settings);
@@ -351,7 +351,7 @@ impl State {
 
     /// Whether this state includes an entry that follows an earlier state of the same log.
     ///
-    /// A leader proposes one entry for each place, so the place and the leader identify it, as index and term do in Raft.
+    /// A leader proposes one entry for each offset, so the offset and the leader identify an entry, as index and term do in Raft.
     pub(crate) fn includes(&self, earlier: &State, entry: &[u8]) -> bool {
         let offset = earlier.head.log_bytes;
         let mut leaders = self.head.leaders.iter();
@@ -365,14 +365,14 @@ impl State {
         self.roles.get_mut(role).map_or(0, change)
     }
 
-    /// Whether it has ever given out a position, or has a schedule, which is as bad to lose.
+    /// Whether the store has ever assigned a position, or has a schedule, which is as bad to lose as a message.
     pub(crate) fn has_held_messages(&self) -> bool {
         self.head.last_forgotten > 0
             || !self.schedules.by_name.is_empty()
             || self.roles.values().any(|role| role.next_position > 1)
     }
 
-    /// For a keeper that does not lead, and so schedules nothing.
+    /// Clears the lists of removed messages on a follower, which has no schedulers to consume them.
     pub(crate) fn forget_removed(&mut self) {
         for role in self.roles.values_mut() {
             role.removed = Removed::default();
@@ -382,7 +382,7 @@ impl State {
         }
     }
 
-    /// At the limit, the roles that hold nothing make room. Their positions are not used again.
+    /// Finds or creates a role. At the limit, empty roles are forgotten to make room, and their positions are not reused.
     fn role_or_new(&mut self, name: &RoleName) -> Result<&mut Role, Limit> {
         if self.roles.len() >= ROLES_MAX && !self.roles.contains_key(name) {
             let last = &mut self.head.last_forgotten;
@@ -531,7 +531,7 @@ impl State {
         size
     }
 
-    /// Goes on after a recovery. The store may have lost entries, and with them positions and consumers.
+    /// Begins an era after a recovery. The store may have lost entries, and with them positions and consumers.
     pub(crate) fn begin_era(&mut self, nonce: u64, wall_ms: u64) {
         self.skip_positions(wall_ms);
         if self.format.has(Capability::Eras) {
@@ -547,7 +547,7 @@ impl State {
     pub(crate) fn skip_positions(&mut self, wall_ms: u64) {
         let used = self.roles.values().map(|role| role.next_position).max();
         let used = used.unwrap_or(0).max(self.head.last_forgotten);
-        // Even with a clock that is set back.
+        // The positions jump ahead even if the clock was set back.
         let first = wall_ms
             .saturating_mul(1_000)
             .max(used.saturating_add(1 << 32));

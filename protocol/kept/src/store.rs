@@ -57,13 +57,13 @@ pub enum OpenError {
     /// The directory cannot be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It has a format that this release does not know.
+    /// The store has a format that this release does not know.
     #[error("it was written by a later release")]
     LaterFormat,
-    /// It is beyond the format at which its keeper is to stay.
+    /// The store is beyond the format at which its keeper is to stay.
     #[error("it has format {} already, and cannot go back: remove `--store-format`", .0.number())]
     Upgraded(Format),
-    /// Only a [check](crate::Keeper::check) says this. The keeper opens the store, and waits for a recovery.
+    /// The anchor is damaged. Only a [check](crate::Keeper::check) returns this: a keeper opens such a store, and waits for a recovery.
     #[error(
         "its file `store` is damaged, so after a start it needs `rolecast kept recover` or a backup"
     )]
@@ -73,11 +73,11 @@ pub enum OpenError {
 /// The keepers that share one log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Group {
-    /// Drawn when the store is created.
+    /// A random id, drawn when the store is created.
     pub(crate) id: u64,
-    /// How often it was recovered.
+    /// How often the store was recovered.
     pub(crate) era: u64,
-    /// Drawn for each era.
+    /// A random number, drawn for each era.
     pub(crate) nonce: u64,
     /// The number of seats with which the era began.
     pub(crate) seats: u8,
@@ -94,7 +94,7 @@ impl Group {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Membership {
     pub(crate) group: Group,
-    /// The seat for which it votes; `None` until it has caught up for the first time.
+    /// The seat for which the directory votes; `None` until it has caught up for the first time.
     pub(crate) seat: Option<u8>,
 }
 
@@ -116,7 +116,7 @@ impl Marks {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
     pub(crate) what: String,
-    /// About how many entries it has cost.
+    /// About how many entries the damage has cost.
     pub(crate) lost_entries: u64,
 }
 
@@ -180,7 +180,7 @@ impl Store {
         }
     }
 
-    /// The salt is hashed, so that no sender learns what a frame's tag looks like.
+    /// The id of this directory. It is a hash of the salt, so that no sender learns what a frame's tag looks like.
     pub(crate) fn directory(&self) -> DirectoryId {
         let mut hasher = SipHasher13::new();
         hasher.write(&self.anchor.salt.to_le_bytes());
@@ -268,7 +268,7 @@ impl Store {
 
     /// Points another keeper's state at the copies in this store.
     ///
-    /// Those in the tail count too: they may be the ones for which a sender has its confirmation.
+    /// The copies in uncommitted entries count too, because a sender's acknowledgement may depend on them.
     pub(crate) fn link_local_copies(&self, other: &mut State) {
         let mut own = self.state.clone();
         for Uncommitted { entry, address, .. } in &self.tail {
@@ -280,7 +280,7 @@ impl Store {
         other.use_copies_of(&own);
     }
 
-    /// Whether a promise or an entry is not synced. The commit index need not be: it is learned again.
+    /// Whether a term or an entry is not synced yet. The commit index need not be synced, because it is learned again after a restart.
     pub(crate) fn is_dirty(&self) -> bool {
         let marks = self.marks();
         let has_changed = marks.terms != self.written.terms || marks.rank() != self.written.rank();

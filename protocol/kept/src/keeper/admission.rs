@@ -1,7 +1,8 @@
 //! Which workers may take a consumer's messages.
 //!
 //! A worker checks in when it starts, and every few seconds after that. Its settings are applied once in each era, so a consumer comes back after a restore, but not after it was forgotten.
-//! A consumer has one filter. A worker that asks for another one waits until the workers of that filter have gone, and meanwhile its own filter is in reserve.
+//! A consumer has one filter. A worker that asks for a different filter waits until the workers of the current filter have left.
+//! Meanwhile its own filter is *in reserve*: the messages that match it stay stored.
 //!
 //! The driver says which nodes have a worker, since the workers of earlier releases do not check in.
 
@@ -23,18 +24,18 @@ use crate::state::consumer::{RESERVED_MAX, RESERVED_MS};
 const REMEMBERED_MS: u64 = 10_000;
 /// How long it may take until the driver knows of a worker that has started.
 const WORKER_DISCOVERY_MS: u64 = 1_000;
-/// A filter stays in reserve for so long before that is renewed.
+/// The age at which a check-in renews the reservation of a filter.
 const RENEWED_AFTER_MS: u64 = RESERVED_MS / 5;
 
 /// What the leader knows of one consumer's workers.
 #[derive(Default)]
 pub(super) struct Roster {
-    /// The nodes that have one; `None` until the driver has said.
+    /// The nodes that have a worker; `None` until the driver has reported them.
     nodes: Option<BTreeSet<NodeId>>,
     check_ins: BTreeMap<NodeId, LastCheckIn>,
     /// The last filter that was proposed, with the index of its entry.
     proposed: Option<(LogIndex, Conditions)>,
-    /// Whether a client of release 0.1.2 has set the filter. It may be a worker, which cannot wait, so the others take the filter back when it has gone.
+    /// Whether a client of release 0.1.2 has overridden the filter (`compat.rs`). The other workers restore their filter once that client has left.
     pub(super) is_overridden: bool,
 }
 
@@ -48,7 +49,7 @@ struct LastCheckIn {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Admission {
     Waiting,
-    /// It was admitted with this check-in.
+    /// The worker was admitted with this check-in.
     Entering,
     Working,
 }
@@ -67,14 +68,15 @@ impl Roster {
         requested.any(|conditions| is_same_filter(conditions, filter))
     }
 
-    /// Whether it is known to have no worker.
+    /// Whether the consumer is known to have no worker.
     pub(super) fn has_no_workers(&self) -> bool {
         self.nodes.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
-    /// Whether a worker that wants the filter `wanted` has to give way to another one.
+    /// Whether the worker with this check-in has to wait for a worker with another filter.
     ///
-    /// One that enters gives way to any other. One that works does so only to a worker that has asked for the current filter, and not after an operator has changed it.
+    /// A starting worker waits for every active worker that has not asked for the same filter.
+    /// A running worker yields only to a worker that has asked for the `current` filter, so it keeps running when an operator changes the filter.
     fn has_filter_conflict(
         &self,
         from: NodeId,
@@ -204,7 +206,7 @@ impl Leader<'_> {
             if current.is_none() {
                 return Ok(Some(Reply::NoConsumer));
             }
-            // It has started before. At most it takes its filter back.
+            // The worker's settings were already applied in this era, so only its filter may be applied again.
             query.settings = ConsumerSettings {
                 conditions: query.settings.conditions,
                 ..ConsumerSettings::default()
@@ -236,7 +238,7 @@ impl Leader<'_> {
             check_in.admission = Admission::Waiting;
         }
         let admission = check_in.admission;
-        // Otherwise the rival speaks for this node.
+        // A waiting worker must not overwrite the check-in of the active worker on the same node.
         if !(query.has_local_rival && admission == Admission::Waiting) {
             roster.check_ins.insert(from, check_in);
         }
@@ -269,7 +271,8 @@ impl Leader<'_> {
         let CheckIn {
             consumer, settings, ..
         } = query;
-        // The workers of the former filter may only be restarting. A consumer that has neither a filter nor a past has had none.
+        // The former filter stays in reserve, because its workers may only be restarting.
+        // A consumer without a filter, pending messages or attempts has had no workers.
         let known = self.store.state.consumer(&consumer);
         let is_in_use = known.is_some_and(|(_, own)| {
             own.pending.count() > 0 || own.attempts.numbering.key.is_some()
@@ -298,7 +301,7 @@ impl Leader<'_> {
         Ok(refusal)
     }
 
-    /// Where a worker's consumer starts. One that a restore may have forgotten gets all messages of this era.
+    /// The first position of a worker's consumer. A consumer that a restore may have lost gets all messages of this era.
     fn first_position(&self, query: &CheckIn) -> u64 {
         let era = self.store.state.era;
         let asked = self.position_of(&query.consumer.role, query.start);

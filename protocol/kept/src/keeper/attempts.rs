@@ -1,11 +1,11 @@
 //! The leader's part in the attempts of kept messages.
 //!
-//! It commits that an attempt begins before a worker sees the message, so the numbers of attempts rise across any crash.
+//! The leader commits that an attempt begins before a worker sees the message, so the numbers of attempts rise across any crash.
 //! The driver finds a worker, as a client of the consumer's queue, and reports the outcome. What follows is in `ending.rs`.
 //!
-//! A message may kill a process that is both its worker and the leader, and then nobody reports an outcome.
-//! So once an attempt has had no end, the worker of each later one is committed before it begins, and the next leader counts that worker as lost.
-//! The same holds for a job that has only one attempt.
+//! A message may crash a process that is both its worker and the leader, and then no outcome is reported.
+//! So after an attempt without an outcome, the worker of each later attempt is committed before it begins, and the next leader counts the loss of that worker as a failure.
+//! The worker of a job that has only one attempt is always committed first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,36 +34,36 @@ const UNUSED_MS: u64 = 5_000;
 /// A message to be offered to a consumer's workers.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// Its attempt.
+    /// The message's attempt.
     pub attempt: AttemptId,
-    /// Whether a failure makes it a dead letter.
+    /// Whether a failure makes the message a dead letter.
     pub is_last: bool,
-    /// Its lease, in format 3.
+    /// The attempt's lease; `None` if the store's format has no leases.
     pub terms: Option<LeaseTerms>,
     /// Whether a worker without leases has to be in the log first. The driver reports [`AttemptEvent::Assigned`] once, and waits for [`Order::Proceed`].
     pub is_recorded: bool,
-    /// The workers that may take it.
+    /// The workers that may take the message.
     pub restriction: Restriction,
-    /// How long it has left to live.
+    /// How long the message has left to live.
     pub left_ms: u64,
     /// The message.
     pub message: Message,
-    /// The leader.
+    /// The fencing token of the leader.
     pub fence: Fence,
 }
 
 /// What the driver reports about an attempt.
 #[derive(Clone, Debug)]
 pub enum AttemptEvent {
-    /// It is being sent to this worker, with its lease.
+    /// The attempt is being sent to this worker, with its lease.
     Leased(WorkerId),
-    /// It is being sent to this worker, without a lease.
+    /// The attempt is being sent to this worker, without a lease.
     Assigned(WorkerId),
-    /// That worker has not begun it, and the driver looks for another one.
+    /// The assigned worker has not begun the attempt, and the driver looks for another worker.
     Unassigned,
-    /// It is over.
+    /// The attempt is over.
     Ended(Outcome),
-    /// It has ended at this worker, which leaves as soon as it gets [`Order::Confirm`], and cannot tell a later leader.
+    /// The attempt has ended at this worker, which leaves as soon as it gets [`Order::Confirm`], and cannot tell a later leader.
     Leaving(NodeId),
     /// This worker says that it has the attempt, or has had it lately.
     Found {
@@ -140,7 +140,7 @@ impl Leader<'_> {
         });
     }
 
-    /// `None` if the message is not to be delivered after all.
+    /// Prepares the delivery of a message whose attempt is committed; `None` if it is not to be delivered after all.
     fn offer(
         &mut self,
         turn: Turn<'_>,
@@ -151,7 +151,7 @@ impl Leader<'_> {
         let (role, consumer) = state
             .consumer(turn.id)
             .expect("a consumer exists throughout its turn");
-        // A leader that stops has returned it.
+        // The stage differs if a stopping leader has taken the attempt back.
         let selected = scheduler
             .get_mut(position)
             .filter(|own| own.stage == Stage::Beginning)?;
@@ -215,7 +215,7 @@ impl Leader<'_> {
         self.state.changed.insert(id.role.clone());
     }
 
-    /// Lets messages wait again, or forgets them, once their ends are committed.
+    /// Requeues or forgets messages, once the outcomes of their attempts are committed.
     pub(super) fn on_settled(&mut self, id: &ConsumerId, positions: &[u64]) {
         self.with_scheduler(id, |leader, turn, scheduler| {
             for &position in positions {
@@ -226,7 +226,7 @@ impl Leader<'_> {
         self.state.changed.insert(id.role.clone());
     }
 
-    /// Makes a role's schedulers file all messages again, after some have become pending.
+    /// Rebuilds the indexes of a role's schedulers, after earlier messages have become pending again.
     pub(super) fn rebuild_index(&mut self, role: &RoleName) {
         let ids = self.state.schedulers.keys().filter(|id| id.role == *role);
         for id in Vec::from_iter(ids.cloned()) {
@@ -237,7 +237,7 @@ impl Leader<'_> {
         self.state.changed.insert(role.clone());
     }
 
-    /// Lets the attempts that are under way from a position on run again; the ends that are known come before that.
+    /// Marks the attempts in flight from a position on to run again. Known outcomes are proposed first, so that they precede the rewind in the log.
     pub(super) fn mark_rewound(&mut self, id: &ConsumerId, position: u64) -> io::Result<()> {
         self.with_scheduler(id, |leader, _, scheduler| {
             scheduler.rewind(position);
@@ -246,7 +246,7 @@ impl Leader<'_> {
         .unwrap_or(Ok(()))
     }
 
-    /// Retracts what no worker has begun, because it was selected under a consumer's former settings, or before earlier messages came back.
+    /// Retracts the attempts that no worker has begun. They were selected under the consumer's former settings, or before earlier messages were requeued.
     pub(super) fn retract_all(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
             for position in scheduler.positions_where(Stage::may_be_retracted) {
@@ -255,7 +255,7 @@ impl Leader<'_> {
         });
     }
 
-    /// Retracts what no worker has begun, if its order puts it behind a requeued dead letter.
+    /// Retracts the attempts that no worker has begun, and that have to run after a requeued dead letter of their group.
     pub(super) fn retract_behind_revived(&mut self, id: &ConsumerId) {
         self.with_scheduler(id, |leader, _, scheduler| {
             let state = &leader.store.state;
@@ -283,7 +283,7 @@ impl Leader<'_> {
         });
     }
 
-    /// Begins no attempt of a message for a moment, and retracts one that no worker has. Returns false while it is open whether a worker has one.
+    /// Blocks attempts of a message briefly, and retracts an attempt that no worker has. Returns false while it is unknown whether a worker has the message.
     pub(super) fn withhold(&mut self, id: &ConsumerId, position: u64) -> bool {
         let stage = self.with_scheduler(id, |_, turn, scheduler| {
             scheduler.withhold(turn, position);
@@ -438,7 +438,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Retracts the attempt of a message that has gone. If a worker has it, that goes on unless the message was cancelled.
+    /// Retracts the attempt of a message that was removed. A running attempt continues, unless the message was cancelled.
     fn withdraw(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, position: u64) {
         let id = turn.id;
         let selected = scheduler
@@ -510,7 +510,7 @@ fn is_unassigned(stage: Stage) -> bool {
     matches!(stage, Stage::Beginning | Stage::Offered(_))
 }
 
-/// Whether a consumer has messages or workers to look after. One that only its jobs have created needs nothing between them.
+/// Whether a consumer needs a scheduler. A consumer that only jobs have created needs none while it has no jobs and no workers.
 fn needs_scheduler(state: &State, rosters: &BTreeMap<ConsumerId, Roster>, id: &ConsumerId) -> bool {
     state.consumer(id).is_some_and(|(_, consumer)| {
         consumer.has_work()

@@ -1,7 +1,7 @@
 //! How an era begins: with empty directories, or from the best copy when an operator recovers a store.
 //!
 //! Until its log names members, the keepers of an era are those whose electors have the seats. A store that stays in format 2 never gets further.
-//! A directory that has not voted for its seat may then stand for one that has, so it votes only after all other seats have answered.
+//! An empty directory may then have replaced one that has voted, so it votes only after all other seats have reported.
 
 use std::cmp::Reverse;
 use std::io;
@@ -16,14 +16,14 @@ use crate::peer::{DirectoryState, Report};
 use crate::query::{Recovery, Reply, Trouble};
 use crate::store::{Group, Membership};
 
-/// The seated keepers that answer and have the same number of seats, this one included.
+/// The reports of the reachable keepers whose electors have seats, and that are configured with the same number of seats. This keeper is included.
 struct SeatReports {
     reports: Vec<(u8, Report)>,
     absent: Vec<u8>,
 }
 
 impl Keeper {
-    /// Takes the next step towards voting in an era without members. `store` is the one that it has to belong to.
+    /// Takes the next step towards voting in an era without members. If `store` is set, the keeper joins only the store with that id.
     pub(super) fn join_by_seats(&mut self, store: Option<u64>) -> io::Result<Option<Trouble>> {
         let own = self.report();
         let seat_reports = self.seat_reports();
@@ -67,7 +67,7 @@ impl Keeper {
         seat_reports
     }
 
-    /// The group that this keeper may join; `None` if it is to found one.
+    /// The group that this keeper may join; `None` if it should bootstrap one.
     fn choose_group(
         &self,
         own: &Report,
@@ -208,7 +208,7 @@ impl Keeper {
                 group,
                 members: Some(members),
             }) => {
-                // The only copy of the entry that names them may have gone with a former member.
+                // The only copy of the entry that names the members may have been lost with a former member.
                 let mut reports = self
                     .peers
                     .reachable()
@@ -252,7 +252,7 @@ impl SeatReports {
         used.filter_map(|(_, report)| report.group).collect()
     }
 
-    /// Of the groups that have a voter and no later era: one that was used, then the largest one.
+    /// The group to join, among those that have a voter and no later era. A group that has been used is preferred, and then the one with the most voters.
     fn best_group(&self) -> Option<Group> {
         let voters = self
             .reports
@@ -271,7 +271,7 @@ impl SeatReports {
         best.map(|(_, _, group)| group)
     }
 
-    /// Whether a group has never had an election, and takes nothing from any keeper that joins it.
+    /// Whether a group has never held an election, and every keeper can join it without giving up another store's data.
     fn is_bootstrapping(&self, group: Group) -> bool {
         self.reports.iter().all(|(_, report)| {
             if report.group == Some(group) {
@@ -283,7 +283,7 @@ impl SeatReports {
     }
 }
 
-/// The best intact log, unless a damaged one has more.
+/// The seat and the report of the best intact log, or of a damaged log that has more entries left.
 fn best_copy(reports: impl Iterator<Item = (u8, Report)>) -> Option<(u8, Report)> {
     let era = |report: &Report| report.group.map(|group| group.era);
     let entries = |report: &Report| match report.directory_state {

@@ -1,11 +1,11 @@
 //! The store's time, by which messages expire.
 //!
-//! It runs with the leader's monotonic clock. Each entry also has the time of the wall clocks, so that the next leader can add what has passed since.
-//! Where the wall clocks leave doubt, no time is added, and messages expire late:
+//! The store's time advances with the leader's monotonic clock. Each entry also records the wall-clock time, so that the next leader can add the time that has passed since.
+//! If the wall clocks are unreliable, no time is added, and messages expire late:
 //!
-//! - Clocks that show an earlier time than the last entry, or that disagree, are not believed.
+//! - Clocks that show an earlier time than the last entry, or that disagree, are not trusted.
 //! - When the clocks jump ahead, the leader writes an entry at once, or its successor would take the jump for downtime.
-//!   If they return to their earlier course while it leads, they are believed again.
+//!   If the clocks jump back under the same leader, they are trusted again.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -32,16 +32,16 @@ pub(super) struct Clock {
     /// The store's time at a moment of the monotonic clock.
     origin: Time,
     origin_ms: u64,
-    /// That of the last entry, committed or not.
+    /// The stamp of the last entry, committed or not.
     last: Stamp,
-    /// The store's time at the last reading of the wall clocks that was believed.
+    /// The store's time at the last trusted reading of the wall clocks.
     trusted_at_ms: u64,
     /// The last entry before the wall clocks last jumped ahead.
     before_jump: Option<Stamp>,
 }
 
 impl Clock {
-    /// When the store's time will be this.
+    /// Converts a time of the store to the monotonic clock.
     pub(super) fn time_of(&self, ms: u64) -> Time {
         let after_ms = ms.saturating_sub(self.origin_ms);
         self.origin + Duration::from_millis(after_ms.min(1 << 42))
@@ -83,7 +83,7 @@ impl Leader<'_> {
         });
     }
 
-    /// For how long it has served.
+    /// For how long this leader has been serving.
     pub(super) fn time_as_leader(&self) -> Duration {
         (self.state.clock).map_or(Duration::ZERO, |clock| self.now.time.since(clock.origin))
     }
@@ -119,7 +119,7 @@ impl Leader<'_> {
         }
     }
 
-    /// Whether the next leader would draw a wrong conclusion from the last entry.
+    /// Whether an entry has to be written only for its stamp, because the next leader would compute a wrong time from the last one.
     pub(super) fn needs_stamp(&self) -> bool {
         let Some(Clock { last, .. }) = self.state.clock else {
             return false;
@@ -136,7 +136,7 @@ impl Leader<'_> {
         last.is_doubtful() || has_jumped(last, next) || has_returned
     }
 
-    /// The store's time when the wall clocks showed this, as far as this leader can tell.
+    /// Converts a wall-clock time to the store's time, as far as this leader can tell.
     pub(super) fn store_time_of(&self, wall_ms: u64) -> u64 {
         let age_ms = self.wall_ms().end.saturating_sub(wall_ms);
         self.now_ms().saturating_sub(age_ms)
@@ -177,10 +177,10 @@ impl Leader<'_> {
         all[(all.len() - 1) / 2]..all[all.len() / 2]
     }
 
-    /// The two medians, for the store's time.
+    /// The lower and the upper median of the wall clocks, adjusted for computing the store's time.
     ///
-    /// An entry has the upper one, and the next leader compares it with the lower one. So one wrong clock cannot make messages expire.
-    /// The clocks of the others seem slow by the age of their reports, which would let the store's time run ahead. So the upper one is this keeper's own if that is only a little later.
+    /// An entry records the upper median, and the next leader compares that with its lower median. So one wrong clock cannot make messages expire.
+    /// The peers' clocks seem slow by the age of their reports, which would let the store's time run ahead. So this keeper's own clock replaces the upper median if it is only slightly later.
     fn wall_ms(&self) -> Range<u64> {
         let own = self.now.wall_ms;
         let Range {

@@ -1,4 +1,4 @@
-//! Which messages of other keepers count, and what this one tells them.
+//! The reports that keepers exchange, and the fencing of processes that have lost their seats.
 //!
 //! Every keeper of a mesh reports to every other with each tick, whatever their stores.
 
@@ -23,7 +23,7 @@ impl Keeper {
         }
     }
 
-    /// Reports whether this node's elector has the seat. That decides between two claims where no log does.
+    /// Reports whether this node's elector has the seat. This decides between two keepers that claim a seat, when the log cannot.
     pub fn set_seated(&mut self, is_seated: bool) {
         let has_changed = std::mem::replace(&mut self.is_seated, is_seated) != is_seated;
         // Another process may have had the seat meanwhile.
@@ -32,9 +32,9 @@ impl Keeper {
         }
     }
 
-    /// Whether a message is from a process that this keeper knows, and for this one.
+    /// Registers the sender of a message, and returns whether the message is from a known process and addressed to this incarnation.
     ///
-    /// A process takes a seat over by comparing. An earlier one that is still running is made to compare again.
+    /// A process can take over a seat only while it compares stores (`joining.rs`). A previous holder that is still running is fenced, and has to compare again.
     pub(super) fn accepts(&mut self, from: NodeId, envelope: &Envelope) -> bool {
         let Envelope {
             seat, incarnation, ..
@@ -57,7 +57,7 @@ impl Keeper {
         let Some(report) = envelope.body.report() else {
             return is_known && is_for_this;
         };
-        // A keeper without a vote has relied on no process.
+        // Only members fence, because only they have counted the votes of the seat's holder.
         if self.participation() == Participation::Member
             && !envelope.is_comparing
             && self.peers.is_contested(from, seat, incarnation, &report)
@@ -108,7 +108,7 @@ impl Keeper {
             && before.is_none_or(|before| !before.is_voting() || step(&before) != step(report));
         if let Some(mut leader) = self.leader() {
             if has_begun_to_vote {
-                // It has dropped all that was sent before.
+                // The peer dropped all entries while it was not voting, so the leader contacts it at once.
                 leader.replica.confirm();
             }
             leader.reconfigure()?;
@@ -116,7 +116,7 @@ impl Keeper {
         self.compare()
     }
 
-    /// Whether it acts for its seat. Of two copies of one directory, only that at the seated elector does.
+    /// Whether this keeper claims its seat. If two keepers run from copies of one directory, only the one whose elector has the seat does.
     pub(super) fn is_claiming(&self) -> bool {
         let own = (self.config.seat, Some(self.store.directory()));
         let mut reachable = self.peers.reachable();

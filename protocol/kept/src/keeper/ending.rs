@@ -95,7 +95,7 @@ impl Leader<'_> {
         let selected = &scheduler.selected[&position];
         let mut policy = policy_of(role, consumer, position, selected.kind);
         if selected.lease.is_some() {
-            // Its worker has been waited for.
+            // The lease has already covered the wait for a lost worker.
             policy.pause_after_loss = Duration::ZERO;
         }
         let failures = consumer
@@ -196,7 +196,7 @@ impl Leader<'_> {
         self.order(turn.id, Order::Retract(position));
     }
 
-    /// At the limit, an end must not need more space than its message frees.
+    /// The space that is left for a result or a failure's reason. In a full store, an outcome must not need more space than its message frees.
     fn room_for_end(&self, scheduler: &Scheduler) -> usize {
         let room = usize::try_from(self.store.room_bytes()).unwrap_or(usize::MAX);
         room.saturating_sub(scheduler.end_bytes)
@@ -246,7 +246,7 @@ impl Leader<'_> {
     }
 }
 
-/// A job's own options override the consumer's settings.
+/// The retry policy of a message. A job's own options override the consumer's settings.
 pub(super) fn policy_of(
     role: &Role,
     consumer: &Consumer,
@@ -265,7 +265,7 @@ pub(super) fn policy_of(
     )
 }
 
-/// A message that went before this leader could read it may have been a job.
+/// Whether the result of an attempt is stored. A message of unknown kind, which was removed before this leader read it, may have been a job.
 fn keeps_result(id: &ConsumerId, kind: Option<Kind>) -> bool {
     id.name == DEFAULT_CONSUMER && matches!(kind, None | Some(Kind::Job(_)))
 }

@@ -1,12 +1,12 @@
 //! Which of a consumer's pending messages could start, and what the others wait for.
 //!
 //! The leader derives this from the state, so it is neither replicated nor stored.
-//! A message that it has filed is in one place:
+//! Each indexed message is in exactly one state:
 //!
 //! - **queued** behind another message of its group;
 //! - **paused** until its delay or its back-off is over;
 //! - **ready**, in the subqueue of its priority and its restriction;
-//! - or **selected**: the scheduler has it, and it holds up its group.
+//! - or **selected**: the scheduler has taken it, and it blocks its group.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::state::consumer::Consumer;
 use crate::state::ranges::Ranges;
 use crate::state::role::Role;
 
-/// How many messages one turn files.
+/// How many messages one turn indexes.
 const TURN_MESSAGES: usize = 32_768;
 
 /// Messages that the same workers may take, and that are equally urgent.
@@ -27,7 +27,7 @@ pub(super) struct Subqueue {
     pub(super) priority: Reverse<u8>,
 }
 
-/// What the state, and the leader's memory, say about a consumer's messages.
+/// A read-only view of a consumer's messages, from the replicated state and the leader's memory.
 #[derive(Clone, Copy)]
 pub(super) struct ConsumerView<'a> {
     pub(super) role: &'a Role,
@@ -46,18 +46,18 @@ pub(super) struct Pause {
 
 #[derive(Default)]
 pub(super) struct Index {
-    /// Every pending message below this position was filed.
+    /// Every pending message below this position has been indexed.
     cursor: u64,
     ready: BTreeMap<Subqueue, Ranges>,
     paused: BTreeMap<u64, Pause>,
-    /// The positions in `paused`, after the end of each one's pause.
+    /// The paused messages, as pairs of due time and position.
     by_due_time: BTreeSet<(u64, u64)>,
     paused_counts: BTreeMap<JobPhase, u64>,
     /// The group of each message that has one.
     groups: BTreeMap<u64, u64>,
-    /// The groups, each with the position of the message that holds it up.
+    /// The message at the head of each group, as pairs of group and position.
     heads: BTreeSet<(u64, u64)>,
-    /// The same for the messages behind those.
+    /// The messages that wait behind the head of their group, as pairs of group and position.
     queued: BTreeSet<(u64, u64)>,
 }
 
@@ -73,7 +73,7 @@ impl ConsumerView<'_> {
             && slot.is_some_and(|slot| slot.expires_ms > self.now_ms)
     }
 
-    /// To an in-order consumer, groups make no difference.
+    /// The group of a message; `None` at an in-order consumer, where groups make no difference.
     pub(super) fn group(&self, position: u64) -> Option<u64> {
         self.role
             .tags(position)
@@ -88,7 +88,7 @@ impl ConsumerView<'_> {
         Subqueue {
             restriction: restriction.unwrap_or_else(|| Restriction {
                 is_suspect,
-                // Only the former leader knew whether that was its first death.
+                // Only the former leader knew how many workers died with this message, so it is isolated.
                 is_isolated: is_suspect,
                 ..Restriction::default()
             }),
@@ -96,7 +96,7 @@ impl ConsumerView<'_> {
         }
     }
 
-    /// `None` if the message is due.
+    /// Why a message is paused; `None` if it is due.
     pub(super) fn pause(&self, position: u64) -> Option<Pause> {
         let pause = match self.consumer.progress.get(&position) {
             Some(progress) => Pause {
@@ -113,7 +113,7 @@ impl ConsumerView<'_> {
 }
 
 impl Index {
-    /// Files the messages that have come, and those whose pause is over. Returns false if there is more of that to do.
+    /// Indexes new messages, and resumes those whose pause is over. Returns false if work is left for another turn.
     pub(super) fn catch_up(
         &mut self,
         view: ConsumerView<'_>,
@@ -142,7 +142,7 @@ impl Index {
         self.ready.keys().cloned().collect()
     }
 
-    /// Takes the oldest message of a subqueue. It goes on holding up its group, until it is removed or put back.
+    /// Takes the oldest message of a subqueue. The message keeps blocking its group until it is removed or put back.
     pub(super) fn take_from(&mut self, subqueue: &Subqueue) -> Option<u64> {
         let ready = self.ready.get_mut(subqueue)?;
         let position = ready.first_from(0)?;
@@ -153,7 +153,7 @@ impl Index {
         Some(position)
     }
 
-    /// As [`take_from`](Self::take_from), for one message; returns whether it was ready.
+    /// Takes one message out of its subqueue, and returns whether it was ready.
     pub(super) fn take(&mut self, position: u64) -> bool {
         let mut was_ready = false;
         self.ready.retain(|_, ready| {
@@ -163,7 +163,7 @@ impl Index {
         was_ready
     }
 
-    /// Lets a message hold up its group that was selected before this index was made.
+    /// Blocks a group for a message that was selected before this index was built.
     pub(super) fn hold_group(&mut self, group: u64, position: u64) {
         self.groups.insert(position, group);
         self.heads.insert((group, position));
@@ -177,7 +177,7 @@ impl Index {
         *self.paused_counts.entry(pause.phase).or_default() += 1;
     }
 
-    /// Ends the selection of a message. It is filed again if it is still pending, and its group goes on.
+    /// Ends the selection of a message, and unblocks its group. The message is indexed again if it is still pending.
     pub(super) fn put_back(&mut self, view: ConsumerView<'_>, position: u64) {
         let group = self.leave_group(position);
         if position < self.cursor && view.consumer.pending.contains(position) {
@@ -186,7 +186,7 @@ impl Index {
         self.advance_group(view, group);
     }
 
-    /// Forgets a message that was taken, and lets its group go on.
+    /// Forgets a message that was taken, and unblocks its group.
     pub(super) fn forget_taken(&mut self, view: ConsumerView<'_>, position: u64) {
         let group = self.leave_group(position);
         self.advance_group(view, group);
@@ -215,7 +215,7 @@ impl Index {
         positions.take(self.count_paused(phase) as usize)
     }
 
-    /// Panics if a message waits for nothing.
+    /// Panics if the tables disagree, or a queued message has no head to wait for.
     pub(super) fn assert_invariants(&self) {
         assert_eq!(self.paused.len(), self.by_due_time.len());
         assert_eq!(self.groups.len(), self.heads.len() + self.queued.len());
@@ -253,7 +253,7 @@ impl Index {
         }
     }
 
-    /// Returns the group that the message had.
+    /// Removes a message from its group, and returns that group.
     fn leave_group(&mut self, position: u64) -> Option<u64> {
         let group = self.groups.remove(&position)?;
         self.heads.remove(&(group, position));

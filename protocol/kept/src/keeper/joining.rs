@@ -1,11 +1,11 @@
 //! When a keeper may vote: after a restart, with a new disk, and as its store's members change.
 //!
-//! A disk may have gone back in time. So a member that starts asks every other seat for its state, and adopts the highest promise and the best log.
-//! Whatever it once promised or acknowledged, the candidate or the leader to which it did so has that too.
+//! A disk may have been restored to an earlier state. So a member that starts *compares* its store: it collects the reports of all other seats, and adopts the highest term and the most up-to-date log.
+//! Every vote or acknowledgement that the disk has lost is still known to the candidate or the leader that received it.
 //! This is the recovery of Viewstamped Replication (Liskov and Cowling, section 4.3), with all seats in place of a majority. It settles for a majority once the rest has been silent for ten seconds.
 //!
 //! Any other directory is a *newcomer*: it copies the store without a vote, until the leader makes it a member (`reconfiguring.rs`).
-//! A directory that was a member and is none any more is *retired*, and does nothing.
+//! A directory that was removed from the members is *retired*, and does nothing.
 
 use std::io;
 
@@ -31,20 +31,20 @@ const SEAT_TAKEN: &str =
 pub(super) const UNSEATED: &str = "waiting for this node's elector to get its seat";
 
 pub(super) struct Comparing {
-    /// The best log when all reports were there. The others may move on while this keeper fetches that.
+    /// The rank of the best log at the time when all reports had arrived. It stays fixed, so that catching up ends even while the peers append.
     target: Option<(Group, (Term, LogIndex))>,
     pub(super) trouble: Trouble,
     pub(super) participation: Participation,
 }
 
-/// The latest era of a store, and its latest configuration, as far as a keeper has heard.
+/// The latest era and configuration of a store that a keeper knows of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LatestConfiguration {
     pub(super) group: Group,
     pub(super) members: Option<Members>,
 }
 
-/// A keeper whose log counts. This one has no node.
+/// A keeper whose log takes part in the comparison. `node` is `None` for the local keeper.
 #[derive(Clone, Copy)]
 pub(super) struct Voter {
     pub(super) node: Option<NodeId>,
@@ -70,7 +70,7 @@ impl Keeper {
         self.report_to_all();
     }
 
-    /// Goes on with an empty directory, which has another id.
+    /// Starts over with an empty directory, which has another id.
     pub(super) fn start_over(&mut self, why: Option<SetAside>) -> io::Result<()> {
         // The replica has to be gone, and a leader has to resign, before the store is emptied.
         self.phase = Phase::Behind;
@@ -108,7 +108,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Like the functions below, it returns what the keeper waits for.
+    /// Takes the next step towards joining this configuration, as a member or a newcomer. Returns what the keeper is waiting for.
     fn join_configuration(
         &mut self,
         group: Group,
@@ -154,7 +154,7 @@ impl Keeper {
         if !is_majority(&voters, members.seats()) {
             Some(self.why_no_majority(group, members))
         } else if !self.have_timed_out(&absent) {
-            // An absent seat may be the only one that knows a promise which this disk has lost.
+            // An absent seat may be the only one that knows of a vote which this disk has lost.
             Some(Trouble::Absent(absent))
         } else {
             self.catch_up_and_vote(group, &voters)
@@ -224,13 +224,13 @@ impl Keeper {
         let rank = best.report.marks.rank();
         comparing.target.take_if(|(of, _)| *of != group);
         let (_, target) = *comparing.target.get_or_insert((group, rank));
-        // If its source has gone, the best of the rest is all there is.
+        // If the peer with the target log has gone, the best remaining log is the target.
         let is_behind = own.marks.rank() < target.min(rank);
         if let Some(source) = best.node.filter(|_| own.group != Some(group) || is_behind) {
             self.fetch_from(source, group);
             return Some(Trouble::CatchingUp);
         }
-        // A member was counted as a copy when it was admitted.
+        // Only a keeper that is not a member has to fetch missing messages first: a member did so before it was admitted.
         let is_new = own.directory_state != DirectoryState::Voter && own.members().is_none();
         if is_new && self.store.state.size().missing > 0 && !self.is_repair_exhausted() {
             self.repair();
@@ -242,7 +242,7 @@ impl Keeper {
         None
     }
 
-    /// Adopts the highest term that is promised in this keeper's configuration.
+    /// Adopts the highest term that a peer in this keeper's configuration reports.
     pub(super) fn adopt_highest_term(&mut self, reports: impl Iterator<Item = Report>) {
         let own = self.report();
         if own.group.is_none()
@@ -286,7 +286,7 @@ impl Keeper {
 
 /// The members.
 impl Keeper {
-    /// Finds the latest configuration of this keeper's store in its own log and in the reports. What is committed stays true.
+    /// Finds the latest configuration of this keeper's store, in its own log and in the reports. A configuration stays known after the peer that reported it has gone.
     pub(super) fn note_latest_members(&mut self) {
         let own = self.report();
         let store = self.chosen_store().ok().flatten();
@@ -371,7 +371,7 @@ impl Keeper {
         self.store.membership().and_then(|own| own.seat) == Some(self.config.seat)
     }
 
-    /// Whether another keeper answers with the intact directory of this seat's member.
+    /// Whether a reachable peer has the intact directory that is the member for this keeper's seat.
     pub(super) fn is_own_seat_held_by_peer(&self) -> bool {
         let seat = self.config.seat;
         let member = self.latest_members().and_then(|own| own.in_seat(seat));
@@ -382,7 +382,7 @@ impl Keeper {
             })
     }
 
-    /// The members that answer with intact directories, this keeper included.
+    /// The reachable members with intact directories, including this keeper.
     pub(super) fn reachable_members(&self, group: Group, members: &Members) -> Vec<Voter> {
         let others = self.peers.holders().map(|(seat, report)| Voter {
             node: self.peers.node_in(seat),
@@ -468,7 +468,7 @@ pub(super) fn is_majority(voters: &[Voter], seats: u8) -> bool {
     voters.len() > usize::from(seats) / 2
 }
 
-/// Whether a majority has the entry that began its configuration. Until then, a former member may have the only copy of that.
+/// Whether a majority has committed the entry that began this configuration. Until then, a former member may have the only copy of that entry.
 pub(super) fn has_majority_entered(voters: &[Voter], members: &Members) -> bool {
     let entered = voters
         .iter()

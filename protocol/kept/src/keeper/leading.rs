@@ -1,6 +1,6 @@
 //! The leader: it turns queries into entries, and replies when those are committed.
 //!
-//! It serves only once it has applied all that earlier leaders may have committed.
+//! The leader serves only once it has applied all that earlier leaders may have committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher as _;
@@ -37,30 +37,30 @@ use crate::store::{INDEX_BYTES, Store};
 /// The state that only a leader has.
 pub(super) struct LeaderState {
     pub(super) term: Term,
-    /// Its first term, which may be one of an earlier configuration.
+    /// The term in which the leader was elected, which may belong to an earlier configuration.
     pub(super) elected_in: Term,
-    /// What it stamps its entries with.
+    /// A random id of this leadership, which the stamp of each entry carries.
     pub(super) id: u32,
-    /// Its last index when it began to lead.
+    /// The last index of the log when this leader was elected.
     ready_at: LogIndex,
-    /// `None` until that is committed.
+    /// The store's clock; `None` until `ready_at` is committed.
     pub(super) clock: Option<Clock>,
     /// Whether [`Command::Upgrade`] waits for its commit. No query is served meanwhile, so each one is judged by the format of its entry.
     pub(super) is_upgrading: bool,
-    /// The same for [`Command::Reconfigure`], after which nothing may be appended.
+    /// Whether a [`Command::Reconfigure`] waits for its commit. Nothing may be appended after that entry.
     pub(super) is_closing: bool,
-    /// Whether the next configuration will not have its seat, so that it begins no attempts.
+    /// Whether the next configuration removes the leader's seat. If so, the leader begins no attempts.
     pub(super) is_removed: bool,
     /// The entries that were applied since the last turn.
     pub(super) applied: Vec<(LogIndex, Effect)>,
     proposals: BTreeMap<LogIndex, Proposal>,
-    /// Whether one of the entries that no query has asked for waits for its commit.
+    /// Whether an entry from `propose_housekeeping` waits for its commit.
     is_housekeeping_pending: bool,
-    /// Whether it has refused a batch for lack of room since the last tick.
+    /// Whether the leader has refused a batch for lack of room since the last tick.
     pub(super) has_refused: bool,
-    /// The same since the last stretched tick.
+    /// Whether the leader has refused a batch for lack of room since the last timeout tick.
     pub(super) may_step_down: bool,
-    /// The last batch that it has refused, for as long as that would not fit.
+    /// The last batch that the leader has refused, for as long as that would not fit.
     pub(super) refusal: Option<Refusal>,
     /// The roles whose schedulers and waiting queries have to be looked at.
     pub(super) changed: BTreeSet<RoleName>,
@@ -79,9 +79,9 @@ pub(super) enum Proposal {
         id: QueryId,
         roles: BTreeSet<RoleName>,
     },
-    /// Dead letters wait again, and come before the messages that were offered.
+    /// Messages were requeued, and come before the messages that are already offered to workers.
     Revive(QueryId, RoleName),
-    /// The same for a consumer's messages from a position on.
+    /// A consumer's messages from a position on are pending again, and come before those that are already offered.
     Rewind(QueryId, ConsumerId, u64),
     Purge {
         id: QueryId,
@@ -111,7 +111,7 @@ pub(super) enum Proposal {
     Recur(Pending),
 }
 
-/// A batch of messages, with its sender's name for it.
+/// A batch of messages, with the sender id and the sequence number by which it is deduplicated.
 struct Batch {
     sender: u64,
     number: u64,
@@ -182,7 +182,7 @@ impl LeaderState {
         })
     }
 
-    /// Ends all that this leader has begun.
+    /// Fails all pending queries, and retires all consumers.
     pub(super) fn resign(self, outputs: &mut VecDeque<Output>) {
         // The next leader may still commit these entries, so their outcome is unknown.
         for proposal in self.proposals.into_values() {
@@ -308,7 +308,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Like the functions below, it returns the reply if that need not wait for a commit.
+    /// Proposes to store a batch. Returns the reply if it need not wait for a commit.
     fn store_batch(
         &mut self,
         id: QueryId,
@@ -384,7 +384,7 @@ impl Leader<'_> {
         })
     }
 
-    /// Keeps those jobs from the workers for a moment. Returns false while it is open whether a worker gets one; the sender then tries again.
+    /// Briefly withholds the jobs that a batch reschedules. Returns false while it is unknown whether a worker has one of them; the sender then retries.
     fn withhold_among(&mut self, batch: &[u8]) -> bool {
         let mut is_certain = true;
         for (consumer, position) in Vec::from_iter(self.jobs_among(batch)) {
@@ -393,7 +393,7 @@ impl Leader<'_> {
         is_certain
     }
 
-    /// The positions of those jobs that a worker has, and that are not cancelled.
+    /// The positions of the jobs with the ids in a batch that are running and not cancelled.
     fn running_among(&self, batch: &[u8]) -> Vec<u64> {
         let running = self.jobs_among(batch).filter_map(|(consumer, position)| {
             let scheduler = self.state.schedulers.get(&consumer)?;
@@ -403,9 +403,9 @@ impl Leader<'_> {
         running.collect()
     }
 
-    /// The name under which a sender's batches are counted. It depends on the node that the query came from, so no node can use up another one's numbers.
+    /// The id under which a sender's batches are deduplicated. It depends on the node that sent the query, so no node can use up another node's batch numbers.
     ///
-    /// The key is known only to keepers. In format 1, the next leader might not bind the name, and would store a repeated batch twice.
+    /// Only keepers know the hash key. Without the capability, the next leader might use the claimed id, and would store a retried batch twice.
     fn bound_sender(&self, from: NodeId, claimed: u64) -> u64 {
         if !self.store.state.format.has(Capability::BoundSenders) {
             return claimed;
@@ -441,7 +441,7 @@ impl Leader<'_> {
         self.change(&Command::Rewind(consumer, position), proposal)
     }
 
-    /// The position of a role that a start stands for, by what is committed.
+    /// Resolves a start to a position in a role, from the committed state.
     pub(super) fn position_of(&self, role: &RoleName, start: Start) -> u64 {
         let since_ms = match start {
             Start::Position(position) => return position,
@@ -460,9 +460,9 @@ impl Leader<'_> {
 
     /// While the store works, a recovery removes the messages that no keeper can read, a role at a time.
     ///
-    /// When there are none, it begins an era: copies of the files work at once, and no keeper can tell that they were restored.
+    /// When no such message is left, it begins an era. This is for a store that was restored from copies of its files, which the keepers cannot detect.
     fn recover(&mut self, id: QueryId, is_dry_run: bool) -> io::Result<Option<Reply>> {
-        // It may be the backup that the operator means to restore.
+        // A peer with another store may hold the backup that the operator means to restore.
         let own = self.store.membership().map(|own| own.group.id);
         let is_foreign = |report: &Report| {
             report.is_used() && report.group.is_some_and(|group| Some(group.id) != own)
@@ -553,7 +553,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Has the next turn look at the roles in which something may be left to do. Thousands of others may be idle.
+    /// Marks the roles that may have work for the next turn, so that it can skip thousands of idle roles.
     fn note_busy_roles(&mut self) {
         let LeaderState {
             changed,
@@ -569,7 +569,7 @@ impl Leader<'_> {
         changed.extend(reads.awaited_roles().cloned());
     }
 
-    /// Proposes the next entry that the passing of time calls for.
+    /// Proposes an entry that ends the hold, expires messages or records the time, if one is due.
     fn propose_housekeeping(&mut self) -> io::Result<()> {
         if self.state.is_housekeeping_pending {
             return Ok(());
@@ -598,7 +598,7 @@ impl Leader<'_> {
         self.state.has_refused || self.store.room_bytes() < 2 * self.store.segment_bytes()
     }
 
-    /// Finishes what was committed, and lets the schedulers and the queries go on.
+    /// Handles the committed proposals, runs the schedulers, and answers waiting queries.
     pub(super) fn advance(&mut self) -> io::Result<()> {
         let applied = std::mem::take(&mut self.state.applied);
         if self.state.clock.is_none() {
@@ -690,7 +690,7 @@ impl Leader<'_> {
                 (id, reply)
             }
             (Proposal::Forget(id, consumer), effect) => {
-                // A later entry may have created it again, and then it gets a fresh scheduler.
+                // A later entry may have created the consumer again, and then it gets a fresh scheduler.
                 self.retire(&consumer);
                 self.state.changed.insert(consumer.role);
                 (id, reply_to(effect))
@@ -700,7 +700,7 @@ impl Leader<'_> {
                 (id, Reply::Recovery(recovery))
             }
             (Proposal::Renew(id, recovery), _) => {
-                // Workers may refuse what has the fence of the era before.
+                // Workers may refuse deliveries that carry the previous era's fence.
                 for consumer in Vec::from_iter(self.state.schedulers.keys().cloned()) {
                     self.retract_all(&consumer);
                     self.rebuild_index(&consumer.role);
@@ -727,7 +727,7 @@ impl Leader<'_> {
             }
             (Proposal::Preliminary, _) => return Ok(()),
             (Proposal::Housekeeping, effect) => return self.on_housekeeping_committed(effect),
-            // The scheduler that proposed it has ended, and another may have the same consumer.
+            // The scheduler that proposed the entry has ended, and another may have the same consumer.
             (Proposal::Begin(consumer, _) | Proposal::Settle(consumer, _), _)
                 if self
                     .state

@@ -1,4 +1,4 @@
-//! How long the leader waits for an attempt, and what it answers to the workers' reports.
+//! The leases of attempts, and the leader's verdicts on workers' reports.
 //!
 //! An attempt ends when its worker says so, or when its lease runs out. The leader counts from the arrival of a renewal, and the worker from its sending.
 //! A grant waits until a majority has confirmed the leader, and a new leader begins with full leases, so only the holder of a lease is in the log.
@@ -26,7 +26,7 @@ use crate::state::consumer::Consumer;
 
 /// The most reports that wait for their verdicts.
 const WAITING_MAX: usize = 64 * REPORTS_MAX;
-/// A leader that has taken no turn for this long could not hear renewals either.
+/// A leader that has taken no turn for this long has stalled, and could not receive renewals.
 const STALL_MS: u64 = 1_000;
 
 /// The leader's view of a lease.
@@ -37,7 +37,7 @@ pub(super) struct Lease {
     /// `None` until a worker has reported the attempt.
     pub(super) holder: Option<Holder>,
     pub(super) is_followed: bool,
-    /// Whether it need not be waited for, because its worker has gone with its node.
+    /// Whether the lease ends early, because its worker has died with its node.
     is_forfeit: bool,
     is_last: bool,
 }
@@ -55,7 +55,7 @@ pub(super) struct Reporters {
 struct Reporter {
     id: QueryId,
     from: NodeId,
-    /// Without outcomes.
+    /// The reports, with their outcomes removed to save memory.
     query: Reports,
     /// The round that confirms the leader, and the entry that has to be committed; `None` until they are proposed.
     awaits: Option<(u64, LogIndex)>,
@@ -80,7 +80,7 @@ impl Lease {
         }
     }
 
-    /// Gives a worker the time to stop. No renewal extends that.
+    /// Grants a final lease in which the worker has to stop. Renewals do not extend it.
     pub(super) fn grant_last(&mut self, now_ms: u64) {
         if !std::mem::replace(&mut self.is_last, true) {
             self.renewed_ms = now_ms;
@@ -227,7 +227,7 @@ impl Leader<'_> {
             _ => None,
         };
         // A renewal knows neither the margin of the claim nor, at another node, the time limit.
-        // So it never shortens the one or moves the other.
+        // So it never shortens the margin, and never moves the deadline.
         let holder = Holder {
             node: from,
             margin_ms: margin_ms.max(lease.margin_ms()),
@@ -255,7 +255,7 @@ impl Leader<'_> {
         }
     }
 
-    /// The driver's request has ended without an outcome.
+    /// Handles a delivery whose request has ended without an outcome. From here on, the lease decides when the attempt ends.
     pub(super) fn on_unfollowed(
         &mut self,
         turn: Turn<'_>,
@@ -301,11 +301,11 @@ impl Leader<'_> {
         let now_ms = self.now_ms();
         let reporters = &mut self.state.reporters;
         let before_ms = std::mem::replace(&mut reporters.reviewed_ms, now_ms);
-        // No renewal could be heard during a stall, so all leases are extended by its length.
+        // No renewal could be received during a stall, so all leases are extended by its length.
         // A leader's first review has no earlier one to compare with.
         if before_ms > 0 && now_ms > before_ms + STALL_MS {
             reporters.resumed_ms = Some(now_ms);
-            // Each turn still counts for something, or no lease would ever run out on a slow disk.
+            // The first `STALL_MS` still count, or no lease would ever run out on a slow disk.
             let stalled_ms = now_ms - before_ms - STALL_MS;
             let all = self
                 .state
@@ -338,7 +338,7 @@ impl Leader<'_> {
         }
     }
 
-    /// Ends an attempt without its worker. It counts only if that worker is known.
+    /// Ends an attempt whose lease has run out. It counts as a failure only if its worker is known.
     fn expire_attempt(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, attempt: AttemptId) {
         let (_, consumer) = self
             .store
@@ -403,7 +403,7 @@ impl Leader<'_> {
             .push_back(Output::Reply(reporter.id, Reply::Verdicts(verdicts)));
     }
 
-    /// What the committed state says about each report.
+    /// The verdict on each report, from the committed state.
     fn verdicts(&self, Reporter { from, query, .. }: &Reporter) -> Vec<Verdict> {
         let Some((role, consumer)) = self.store.state.consumer(&query.consumer) else {
             return vec![Verdict::Over; query.reports.len()];
@@ -450,7 +450,7 @@ impl Leader<'_> {
                     Verdict::Cancelled
                 }
                 // A running attempt would go on in these cases.
-                // This one has not begun, and need not.
+                // A claimed attempt has not begun yet, so it is cancelled.
                 News::Claim { .. }
                     if !consumer.pending.contains(position)
                         || consumer.is_paused()
@@ -485,7 +485,7 @@ impl Leader<'_> {
         })
     }
 
-    /// The open attempt with a secret, among those that a node may work on. A result also finds an abandoned one.
+    /// Finds the open attempt with a secret, among those that a node may work on. With `has_result`, abandoned attempts are searched too.
     pub(super) fn find_attempt(&mut self, may: &May, secret: u64, has_result: bool) -> Reply {
         let mut allowed = self.state.schedulers.keys().filter(|id| may.hold(&id.role));
         let found = allowed.find_map(|id| {

@@ -1,8 +1,9 @@
-//! How fast the disks are, and how patient the keepers have to be with each other.
+//! Election timeouts that grow with fsync latency.
 //!
-//! A keeper sends nothing while it syncs. If its peers counted that as silence, slow disks would cause one election after the other.
-//! So each keeper reports how long its disk has held it up lately, and timeouts count in *stretched* ticks: as long as the quickest majority needs for a turn.
-//! A slow leader is still replaced if a majority is quick.
+//! A keeper sends nothing while it syncs. With fixed timeouts, slow disks would cause one election after another.
+//! So each keeper reports its longest recent wait for the disk, and timeouts count *timeout ticks* instead of heartbeat ticks.
+//! A timeout tick lasts as long as the fastest majority needs for a turn, and at least one [`TICK`].
+//! A slow leader is still replaced if a majority has fast disks.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use super::{Keeper, Now, TICK};
 
 /// How many turns with a sync are remembered.
 const RECENT_TURNS: usize = 8;
-/// A disk that takes longer hangs, and is not waited for.
+/// A disk that takes longer than this counts as hanging, so timeouts grow no further.
 const TURN_MAX: Duration = Duration::from_secs(10);
 /// How often an idle keeper syncs a slow disk, to notice that it has recovered.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,9 +22,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Some syncs, and how long they have taken together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Syncs {
-    /// Their number.
+    /// The number of syncs.
     pub count: u64,
-    /// Their time, with that of the writes before them.
+    /// The total duration of the syncs, including the writes before them.
     pub time: Duration,
 }
 
@@ -32,7 +33,7 @@ pub(super) struct Pace {
     recent: VecDeque<Syncs>,
     pub(super) total: Syncs,
     probe_at: Time,
-    /// The length of a stretched tick, as of the last tick.
+    /// The current length of a timeout tick.
     pub(super) tick: Duration,
     timeout_tick_at: Time,
 }
@@ -55,14 +56,14 @@ impl Keeper {
         };
     }
 
-    /// The longest time for which its disk has held up one of its recent turns, up to ten seconds.
+    /// The longest time that the keeper has waited for its disk in a recent turn, up to ten seconds.
     #[must_use]
     pub fn longest_turn(&self) -> Duration {
         let turns = self.pace.recent.iter().map(|syncs| syncs.time);
         turns.max().unwrap_or_default().min(TURN_MAX)
     }
 
-    /// Whether this tick brings timeouts nearer.
+    /// Updates the length of a timeout tick, and returns whether one has elapsed.
     pub(super) fn advance_timeout_tick(&mut self) -> bool {
         let own = (false, self.longest_turn());
         let others = self.other_seats().map(|seat| {
@@ -83,14 +84,14 @@ impl Keeper {
         is_timeout_tick
     }
 
-    /// Whether it has to sync although nothing has changed.
+    /// Whether the keeper should sync although nothing has changed, to measure a slow disk again.
     pub(super) fn is_probe_due(&self) -> bool {
         self.now.time >= self.pace.probe_at && self.longest_turn() > TICK
     }
 }
 
 impl Pace {
-    /// The mean time of its recent syncs. Those that it has not made yet count as instant, so that a first slow one proves nothing.
+    /// The mean duration of the recent syncs. Missing samples count as zero, so that one slow sync after the start does not mark the disk as slow.
     pub(super) fn recent_sync(&self) -> Duration {
         let count: u64 = self.recent.iter().map(|syncs| syncs.count).sum();
         let time: Duration = self.recent.iter().map(|syncs| syncs.time).sum();

@@ -1,6 +1,6 @@
-//! What a keeper knows of the other keepers in its mesh, and which of them it counts in each seat.
+//! The other keepers in the mesh, and which of them holds each seat.
 //!
-//! Several may claim one seat: its member, a retired one, a spare, or that of another store.
+//! Several keepers may claim one seat: its member, a retired keeper, a spare, or a keeper of another store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::compat::Release;
 use crate::peer::Report;
 use crate::state::members::{DirectoryId, Members};
 
-/// A keeper that is silent for this many stretched ticks is unreachable.
+/// A keeper that sends no report for this many timeout ticks (`pace.rs`) is unreachable.
 const SILENT_TICKS: u16 = 6;
 /// A leader that stops gives up its role before it hands over, so its last messages still count for this many ticks.
 const GONE_TICKS: u8 = 2;
@@ -22,14 +22,14 @@ const GONE_TICKS: u8 = 2;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Peer {
     pub(super) release: Release,
-    /// 0 until it is heard.
+    /// The seat that the peer claims; 0 until its first report.
     pub(super) seat: u8,
     pub(super) incarnation: Option<u64>,
-    /// Its last report that was meant for this incarnation.
+    /// The peer's last report that was addressed to this keeper's incarnation.
     pub(super) report: Option<Report>,
     pub(super) silent_ticks: u16,
     pub(super) log_bytes_max: u64,
-    /// The ticks since its node has stopped claiming a keeper.
+    /// The timeout ticks since the peer's node stopped advertising a keeper.
     pub(super) gone_ticks: Option<u8>,
 }
 
@@ -43,19 +43,20 @@ struct Holder {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Seat {
-    /// It stays when its node has gone, so that an earlier process cannot resume.
+    /// The holder is remembered after its node has left, so that an earlier process cannot take the seat back.
     holder: Option<Holder>,
     silent_ticks: u16,
-    /// The last reading of its wall clock, and when that came. It outlasts the report, so that an isolated leader is not left with its own clock alone.
+    /// The last reading of the holder's wall clock, and when it arrived.
+    /// It is kept after the report times out, so that an isolated leader does not depend on its own clock alone.
     wall_clock: Option<(u64, Time)>,
-    /// What its holder has last said of its disk. It outlasts the report too, which a slow disk delays.
+    /// The disk latency that the holder has last reported. It is kept after the report times out, because a slow disk delays reports.
     longest_turn: Duration,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     nodes: BTreeMap<NodeId, Peer>,
-    /// By their numbers.
+    /// The seats, indexed by their numbers.
     seats: [Seat; SEATS_MAX as usize + 1],
     /// The latest known configuration. Without one, a seat belongs to the keeper whose elector has it.
     members: Option<Members>,
@@ -77,7 +78,7 @@ impl Peer {
 
 /// Nodes.
 impl Peers {
-    /// Returns the nodes that are new.
+    /// Updates the set of nodes that have a keeper, and returns the nodes that were added.
     pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) -> Vec<NodeId> {
         // A node that has gone stays for `GONE_TICKS`.
         // One whose release has changed is dropped, and added as unknown below.
@@ -114,20 +115,21 @@ impl Peers {
             .map(|(_, seat, report)| (seat, report))
     }
 
-    /// The same, with their nodes.
+    /// The reachable keepers, each with its node, its seat and its last report.
     pub(super) fn reachable_with_nodes(&self) -> impl Iterator<Item = (NodeId, u8, Report)> {
         let peers = self.nodes.iter();
         peers.filter_map(|(node, peer)| Some((*node, peer.seat, peer.report?)))
     }
 
-    /// Whether every keeper in the mesh has answered, or has had the time for it.
+    /// Whether every keeper in the mesh has either reported or timed out.
     pub(super) fn has_finished_discovery(&self) -> bool {
         let mut peers = self.nodes.values();
         peers.all(|peer| peer.report.is_some() || peer.silent_ticks >= SILENT_TICKS)
     }
 
     pub(super) fn tick(&mut self, is_timeout_tick: bool) {
-        // Seats count every tick, because the length of a stretched one depends on their silence.
+        // A seat's silence is measured in heartbeat ticks, not in timeout ticks,
+        // because the length of a timeout tick is computed from which seats are silent.
         for seat in &mut self.seats {
             seat.silent_ticks = seat.silent_ticks.saturating_add(1);
         }
@@ -146,7 +148,7 @@ impl Peers {
         }
     }
 
-    /// Forgets all reports, and begins to count the silence of each seat.
+    /// Forgets all reports, and restarts the timeouts of all peers and seats.
     pub(super) fn forget_reports(&mut self) {
         for peer in self.nodes.values_mut() {
             peer.report = None;
@@ -157,7 +159,7 @@ impl Peers {
         }
     }
 
-    /// Records a report that was meant for this incarnation; returns the one before.
+    /// Records a report that was addressed to this incarnation, and returns the peer's previous report.
     pub(super) fn on_report(&mut self, node: NodeId, report: &Report, now: Time) -> Option<Report> {
         let peer = self.nodes.get_mut(&node)?;
         let before = peer.report.replace(*report);
@@ -199,7 +201,7 @@ impl Peers {
         }
     }
 
-    /// Whether a keeper may act for its seat.
+    /// Whether the keeper with this report may hold the seat that it claims.
     fn is_eligible(&self, seat: u8, report: &Report) -> bool {
         match (self.members, report.details) {
             (None, _) => report.is_seated(),
@@ -211,7 +213,7 @@ impl Peers {
         }
     }
 
-    /// Whether a process fits a seat that another process has had.
+    /// Whether a process is eligible for a seat whose recorded holder is another process.
     pub(super) fn is_contested(
         &self,
         node: NodeId,
@@ -224,7 +226,7 @@ impl Peers {
             && holder.is_some_and(|own| (own.node, own.incarnation) != (node, incarnation))
     }
 
-    /// Makes a process the holder of its seat, if it fits.
+    /// Makes a process the holder of its seat, if it is eligible.
     pub(super) fn assign_seat_if_eligible(
         &mut self,
         node: NodeId,
@@ -270,7 +272,7 @@ impl Peers {
         best.map(|(node, _, report)| (node, report))
     }
 
-    /// The holder of a seat, or else the keeper that has come in its place.
+    /// The report of a seat's holder, or else of the keeper whose elector has that seat.
     pub(super) fn report_for_seat(&self, seat: u8) -> Option<Report> {
         let holder = self.holder(seat).map(|(_, report)| report);
         holder.or_else(|| Some(self.seated_in(seat)?.1))
@@ -297,7 +299,7 @@ impl Peers {
         self.seats[usize::from(seat)].wall_clock.is_some()
     }
 
-    /// What the wall clocks of the other seats show by now.
+    /// The current time by the wall clocks of the other seats, extrapolated from their last reports.
     pub(super) fn wall_clocks(&self, now: Time) -> impl Iterator<Item = u64> {
         let readings = self.seats.iter().filter_map(|seat| seat.wall_clock);
         readings.map(move |(ms, at)| ms.saturating_add(now.since(at).as_millis() as u64))

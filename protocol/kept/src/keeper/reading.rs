@@ -1,6 +1,6 @@
 //! The leader's answers to queries that change nothing.
 //!
-//! Each waits until a majority has confirmed the leader, so that it sees everything that was confirmed before it was made.
+//! Each read waits until a majority has confirmed the leader, as with Raft's ReadIndex. So it sees every write that was acknowledged before it began.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
@@ -29,7 +29,7 @@ const PAGE_ROLES: usize = 64;
 pub(super) struct Reads {
     /// The queries for which no round has begun.
     fresh: Vec<Read>,
-    /// The others, by the round that confirms them.
+    /// The queries that wait for a majority, each with the round that confirms it.
     unconfirmed: VecDeque<(u64, Read)>,
     /// The queries that wait for an outcome.
     waiting: BTreeMap<RoleName, Vec<Waiter>>,
@@ -43,7 +43,7 @@ struct Read {
 
 enum ReadRequest {
     Query(May, Query),
-    /// The reply is known, and holds if this keeper still led when it was made.
+    /// The reply is already known, and is valid once a majority has confirmed the leader.
     Answered(Reply),
 }
 
@@ -55,7 +55,7 @@ struct Waiter {
 }
 
 impl Reads {
-    /// Returns the reply if there is no room for the query.
+    /// Queues a read. Returns a refusal if too many reads are waiting.
     pub(super) fn add(&mut self, id: QueryId, may: &May, query: Query) -> Option<Reply> {
         if self.fresh.len() + self.unconfirmed.len() >= WAITING_MAX {
             return Some(Reply::Unavailable(Trouble::Busy));
@@ -204,7 +204,7 @@ impl Leader<'_> {
         })
     }
 
-    /// `None` unless the message is pending at this consumer, or one of its workers is still at work on it.
+    /// The status of a message; `None` unless it is pending at this consumer, or a worker is still processing it.
     pub(super) fn status_of(&self, id: &ConsumerId, position: u64) -> Option<JobStatus> {
         let (_, consumer) = self.store.state.consumer(id)?;
         let scheduler = self.state.schedulers.get(id)?;
@@ -213,7 +213,7 @@ impl Leader<'_> {
         (consumer.pending.contains(position) || scheduler.is_being_processed(position)).then(status)
     }
 
-    /// Only the first jobs of a long list have their sender and their id, which take a read from disk.
+    /// Lists a consumer's jobs. Only the first jobs of a long list have their sender and their id, which have to be read from disk.
     fn jobs(&mut self, id: &ConsumerId) -> Vec<JobInfo> {
         let scheduler = self.state.schedulers.get(id);
         let listed = scheduler.into_iter().flat_map(Scheduler::listed);
@@ -279,7 +279,7 @@ impl Leader<'_> {
             };
             bytes += message.as_bytes().len();
             last = next;
-            // Up to 64 consumers may have given one message up, and a reply has to fit into a request's.
+            // One message may be a dead letter at up to 64 consumers, and the page has to fit into one reply.
             if bytes <= 8 * PAGE_BYTES {
                 let found = Found {
                     position,

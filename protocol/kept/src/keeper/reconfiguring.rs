@@ -1,6 +1,6 @@
 //! How the leader changes the format and the members of its store.
 //!
-//! It replaces a member that it does not hear with a newcomer that has caught up, and adds or removes seats when the members agree on their number.
+//! The leader replaces an unreachable member with a newcomer that has caught up, and adds or removes seats when the members agree on their number.
 //! A leader that remains a member leads the next configuration too, so the attempts that are under way notice nothing.
 
 use std::io;
@@ -24,7 +24,7 @@ impl Keeper {
         if self.store.state.members.is_none() {
             self.restart_comparison();
         }
-        // The keepers that go may have the only intact copy of a message that nobody has read since the start.
+        // The keepers that are removed may have the only intact copy of a message, so this keeper verifies its own copies.
         let members = self.store.state.members;
         if members.is_some_and(|members| (self.config.seat..members.seats()).contains(&seats)) {
             self.store.begin_verifying();
@@ -38,7 +38,7 @@ impl Keeper {
         self.report_to_all();
     }
 
-    /// Whether a member wants fewer seats than include this one, or the remaining members may have to fetch its removal from here.
+    /// Whether this keeper has to keep running for a resize that removes its seat: to vote for the change, or to serve that entry to the remaining members.
     #[must_use]
     pub fn is_needed_to_shrink(&self) -> bool {
         let seat = self.config.seat;
@@ -118,7 +118,7 @@ impl Leader<'_> {
         next.filter(|next| next != members.directories())
     }
 
-    /// The directories for so many seats, if each has one, and a majority of them has the whole store.
+    /// Chooses a directory for each of `seats` seats; `None` if a seat has no candidate, or no majority has the whole store.
     fn fill(&self, members: &Members, seats: u8) -> Option<Vec<DirectoryId>> {
         let mut directories = Vec::new();
         let mut copies = 0;

@@ -1,8 +1,8 @@
 //! How the leader runs and changes schedules.
 //!
-//! One entry for schedules is uncommitted at a time, so each is drafted from the state that it will be applied to.
-//! It holds all requests and all times that have come up since the one before.
-//! Every change first does what is due under the former definition, so no change skips a time.
+//! At most one entry for schedules is uncommitted at a time, so each entry is drafted from the state that it will be applied to.
+//! An entry holds the requests that have arrived, and the runs that have become due, since the previous entry.
+//! A change first submits the run that is due under the former definition, so no change skips a run.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -34,7 +34,7 @@ const REQUESTS_MAX: usize = 1_024;
 const STEPS_MAX: usize = 128;
 /// An entry takes no further schedule once so many skipped times were counted for it, which may take tens of milliseconds.
 const COUNTED_MAX: u64 = 10_000;
-/// A time that is late by less is not missed. It outlasts a change of leader, and is Quartz's default too.
+/// A run that is late by less than this is not missed. This covers a change of leader, and is Quartz's default too.
 const MISSED_AFTER_MS: u64 = 60_000;
 
 #[derive(Default)]
@@ -66,17 +66,17 @@ pub(super) struct Pending {
     skips: Vec<(String, ScheduleSkips)>,
 }
 
-/// The reply that a request gets then.
+/// The reply that a request gets when its entry is committed.
 enum PendingReply {
     Status(String),
-    /// The same, for a schedule that had this other queue.
+    /// The status of a schedule that has moved, with its former queue.
     Move(String, RoleName),
-    /// Where the job with this index in the batch has gone.
+    /// The position of the job that has this index in the entry's batch.
     Job(RoleName, usize),
     Removal,
 }
 
-/// An entry in the making.
+/// An entry for schedules that is being assembled.
 #[derive(Default)]
 struct Draft {
     now_ms: u64,
@@ -84,22 +84,22 @@ struct Draft {
     names: BTreeSet<String>,
     batch: BatchBuilder,
     jobs: usize,
-    /// The space that it needs.
+    /// The space that the entry needs.
     bytes: u64,
-    /// The size of the definitions in it.
+    /// The size of the definitions in the entry.
     set_bytes: u64,
     created: usize,
     pending: Pending,
 }
 
-/// What a schedule's times until now lead to.
+/// A schedule's progress up to the present, and the job to submit if a run is due.
 struct CaughtUp {
     progress: Progress,
     job: Option<(StepJob, Message)>,
 }
 
 impl Recurring {
-    /// Returns the reply if there is no room for the request.
+    /// Queues a request. Returns a refusal if too many requests are waiting.
     pub(super) fn add(
         &mut self,
         id: QueryId,
@@ -184,7 +184,7 @@ impl Leader<'_> {
         }
         if draft.steps.is_empty() {
             let next_ms = self.store.state.schedules.next_ms();
-            // A time that is due and has given no step is blocked.
+            // A run that is due but was not drafted is blocked.
             // It sets no timer, which would fire at once, and waits for the next tick.
             let wait_ms = next_ms.and_then(|next_ms| next_ms.checked_sub(draft.now_ms + 1));
             let wait = wait_ms.map(|ms| Duration::from_millis(ms + 1));
@@ -209,7 +209,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// `outcomes` are those of the entry's jobs.
+    /// Reports the skipped runs and answers the requests of a committed entry. `outcomes` has one item for each of the entry's jobs.
     pub(super) fn on_schedules_committed(&mut self, pending: Pending, outcomes: &[Stored]) {
         self.state.recurring.is_proposing = false;
         self.state.changed.extend(pending.queues);
@@ -238,7 +238,7 @@ impl Leader<'_> {
         }
     }
 
-    /// The median of the wall clocks; `None` while an old report may explain what is odd about it.
+    /// The median of the wall clocks. If the clocks disagree or have gone back, this is `None` for as long as a stale report could be the cause.
     ///
     /// After a stall, a keeper's clock seems behind until its old reports are read. Together with one wrong clock, that would decide the median.
     fn trusted_wall_ms(&mut self) -> Option<u64> {
@@ -253,7 +253,7 @@ impl Leader<'_> {
         (since.is_none_or(|since| now.since(since) >= report_age)).then_some(now_ms)
     }
 
-    /// A request for a schedule that the entry changes already waits for the next one.
+    /// Adds the waiting requests to the draft. A second request for the same schedule waits for the next entry.
     fn draft_requests(&mut self, draft: &mut Draft) -> io::Result<()> {
         let mut later = VecDeque::new();
         let mut taken = 0;
@@ -274,7 +274,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// The inner error is the reply to a request that changes nothing.
+    /// Adds one request to the draft. The inner error is the reply to a request that changes nothing.
     fn draft_request(
         &mut self,
         draft: &mut Draft,
@@ -344,7 +344,7 @@ impl Leader<'_> {
         if is_too_many || all.checkpoint_bytes + draft.set_bytes + bytes > ALL_BYTES_MAX + freed {
             return Ok(Err(Reply::Limit(Limit::Schedules)));
         }
-        // It takes room in the log, and in the two checkpoints for which a store keeps a reserve.
+        // The definition takes room in the log, and in the two checkpoints for which a store keeps a reserve.
         if !self.admit(draft.bytes + 3 * bytes)? {
             return Ok(Err(Reply::Full));
         }
@@ -355,7 +355,7 @@ impl Leader<'_> {
             None => {
                 draft.created += 1;
                 let mut progress = Progress::default();
-                // A new schedule has nothing to make up for.
+                // A new schedule has no missed runs.
                 progress.cursor_ms = draft.now_ms + 1;
                 CaughtUp {
                     progress,
@@ -430,7 +430,7 @@ impl Leader<'_> {
             let caught_up = self.catch_up(&name, &schedule, draft.now_ms);
             counted += (caught_up.progress.skips.since(schedule.progress.skips)).total();
             if !self.has_room_for(draft, &caught_up)? {
-                // The time stays due, and runs late or counts as missed once there is room.
+                // The run stays due. Once there is room, it runs late or counts as missed.
                 self.state.recurring.blocked_until = Some(self.now.time + TICK);
                 continue;
             }
@@ -439,7 +439,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// As [`catch_up`](Self::catch_up), for a change that must not wait for room in the store.
+    /// Calls [`catch_up`](Self::catch_up) for a change that must not wait. If the store has no room for the job, the run counts as missed.
     fn catch_up_at_once(
         &mut self,
         draft: &Draft,
@@ -461,7 +461,7 @@ impl Leader<'_> {
         }
     }
 
-    /// Decides for each of a schedule's times until now whether it gives a job.
+    /// Decides for each run that is due whether it submits a job or is skipped.
     fn catch_up(&self, name: &str, schedule: &Schedule, now_ms: u64) -> CaughtUp {
         let Schedule { spec, origin, .. } = schedule;
         let mut progress = schedule.progress.clone();
@@ -470,12 +470,12 @@ impl Leader<'_> {
             job: None,
         };
         let Ok(timetable) = spec.timing.timetable() else {
-            // A later release has set it, with a zone that this one lacks. Its times are missed until such a keeper leads.
+            // A later release has set a time zone that this one lacks. Runs are missed until a keeper of that release leads.
             progress.cursor_ms = progress.cursor_ms.min(now_ms);
             progress.next_ms = Some(now_ms + MISSED_AFTER_MS);
             return without_job(progress);
         };
-        // The clocks of two leaders may differ by less, and a time that one has counted as missed must not run under the next.
+        // A smaller difference may be skew between two leaders, and a run that one has counted as missed must not run under the next.
         if progress.cursor_ms > now_ms + TOLERANCE_MS {
             progress.go_back(&timetable, now_ms);
         }
@@ -483,7 +483,7 @@ impl Leader<'_> {
             return without_job(progress);
         };
         let time_ms = due.time_ms;
-        // A restored store may have lost the entry in which this time gave a job.
+        // A restored store may have lost the entry in which this run submitted a job.
         // That job must not run again if it has only one attempt.
         let may_have_run = schedule.recovered_ms.is_some_and(|ms| time_ms <= ms);
         if spec.skips_missed && now_ms - time_ms >= MISSED_AFTER_MS
@@ -492,7 +492,7 @@ impl Leader<'_> {
             progress.skips.missed += 1;
             return without_job(progress);
         }
-        // A missed time is not remembered,
+        // A missed run is not remembered,
         // so it can still run if the clocks were wrong and go back.
         progress.remember(due);
         if self.store.state.blocking_job(schedule).is_some() {
@@ -509,7 +509,7 @@ impl Leader<'_> {
         }
     }
 
-    /// Whether a schedule's last job may have ended while there was no leader to tell. Its worker does so within a lease.
+    /// Whether a schedule's last job may have ended while there was no leader. Its worker reports to a new leader within one lease.
     fn awaits_worker_report(&self, schedule: &Schedule) -> bool {
         let state = &self.store.state;
         self.time_as_leader() < DEFAULT_LEASE

@@ -1,4 +1,4 @@
-//! What the leader says about schedules.
+//! The status and the health of schedules.
 
 use std::ops::Bound;
 
@@ -15,11 +15,11 @@ use crate::state::schedules::Schedule;
 /// The most schedules of a page, and the size at which it takes no more.
 const PAGE_ITEMS: usize = 1_000;
 const PAGE_BYTES: u64 = 1 << 20;
-/// How many times the status of a single schedule has.
+/// How many upcoming runs the status of a single schedule lists.
 const NEXT_TIMES: usize = 3;
 /// A guess: a daemon that starts its workers on demand has one after this long.
 const WORKER_WITHIN_MS: u64 = 10_000;
-/// A guess: a younger job that costs times is one that is often slower than its interval, and not one that hangs.
+/// A guess: a job that blocks later runs counts as hanging at this age. A younger job may only be slower than its interval.
 const OVERRUN_AFTER_MS: u64 = 15 * 60_000;
 
 impl Leader<'_> {
@@ -85,7 +85,7 @@ impl Leader<'_> {
         }
     }
 
-    /// It reads no result, so a job that is done lacks its worker and its attempts.
+    /// The status of a schedule's job. The result is not read from disk, so a job that is done lacks its worker and its attempts.
     fn run_status(&self, run: &Run) -> Option<JobStatus> {
         let role = self.store.state.roles.get(&run.queue)?;
         let mut status = JobStatus::of(match role.outcome(run.position, true) {
@@ -167,7 +167,7 @@ impl Leader<'_> {
         ended.unwrap_or(schedule.progress.had_failed)
     }
 
-    /// Keeps what a schedule's jobs say about its health, before another one becomes its last.
+    /// Records the health of a schedule's previous jobs in `progress`, before another job is submitted.
     pub(super) fn note_next_job(&self, schedule: &Schedule, progress: &mut Progress) {
         let mut runs = schedule.progress.earlier.iter().chain(&schedule.last);
         let unfinished = runs.find(|run| self.store.state.is_unfinished(run));

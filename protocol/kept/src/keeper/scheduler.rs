@@ -2,10 +2,10 @@
 //!
 //! The scheduler selects from the messages that could start (`index.rs`), as many as its window takes.
 //! Each subqueue has a window of its own, which also counts the more urgent subqueues with the same restriction.
-//! So a message that waits for a particular worker keeps no other one out, and an urgent one always gets in.
+//! So a message that waits for a particular worker blocks no other message, and an urgent message always finds room.
 //!
-//! **A new leader doubts** every attempt that the log has begun and not ended, since a worker may be running it.
-//! It adopts those that workers report, and begins the others again when their leases have run out (`leases.rs`).
+//! For a new leader, every attempt that the log has begun and not ended is **in doubt**, since a worker may be running it.
+//! The leader adopts the attempts that workers report, and retries the others when their leases have run out (`leases.rs`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use crate::store::Store;
 
 /// The size at which a window takes no more messages.
 const WINDOW_BYTES: usize = 32 << 20;
-/// The same for all windows of a consumer together. The last part of that is for messages that any worker may take.
+/// The size limit for all windows of a consumer together. The last `WINDOW_BYTES` are reserved for messages that any worker may take.
 const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
 /// How many messages one turn selects for one consumer, and how many bytes it reads or writes.
 pub(super) const TURN_MESSAGES: usize = 4_096;
@@ -50,7 +50,7 @@ const RESTORED: &str = "its outcome is unknown: it has only one attempt, which m
 
 #[derive(Default)]
 pub(super) struct Scheduler {
-    /// The last index of the log when it was created. Earlier entries are those of a forgotten consumer with the same name.
+    /// The last index of the log when the scheduler was created. Earlier entries are those of a forgotten consumer with the same name.
     pub(super) created_at: u64,
     /// How many messages a window takes; 0 while there is no worker.
     pub(super) window: usize,
@@ -66,36 +66,36 @@ pub(super) struct Scheduler {
     pub(super) holders: BTreeMap<AttemptId, Holder>,
     /// The filters in reserve, as of the last selection.
     reserved: BTreeSet<Conditions>,
-    /// The position after the last message that waits for one of them. An in-order consumer looks no further back.
+    /// The position after the last message that waits for a filter in reserve. An in-order consumer starts its search here.
     reserved_until: u64,
     pub(super) unleased: UnleasedWorkers,
     /// The ends that are not proposed yet.
     pub(super) ends: Vec<End>,
     /// The size of their results and reasons.
     pub(super) end_bytes: usize,
-    /// Since when its consumer has had no use for it.
+    /// Since when the scheduler has been unused.
     pub(super) unused_since_ms: Option<u64>,
 }
 
 /// A message between its selection and the commit of its end.
 pub(super) struct Selected {
     pub(super) stage: Stage,
-    /// The subqueue in whose window it counts, if it does.
+    /// The subqueue in whose window the message counts, if it does.
     pub(super) subqueue: Option<Subqueue>,
     pub(super) bytes: usize,
-    /// `None` until its message was read.
+    /// The kind of the message; `None` until the message has been read.
     pub(super) kind: Option<Kind>,
-    /// `None` until a worker may have it, and while a worker without leases does.
+    /// The attempt's lease; `None` until a worker may have the attempt, and at a worker without leases.
     pub(super) lease: Option<Lease>,
     /// See [`LeaseTerms::needs_claim`](crate::LeaseTerms::needs_claim).
     pub(super) needs_claim: bool,
-    /// Whether it was cancelled, so that a worker that gets it has to stop.
+    /// Whether the message was cancelled, so that a worker that gets it has to stop.
     pub(super) is_cancelled: bool,
     /// See [`Delivery::is_recorded`](super::attempts::Delivery::is_recorded).
     pub(super) is_recorded: bool,
-    /// Whether its consumer was rewound to before it, so that it runs again in its turn however this attempt ends. Only for an attempt that the state does not know.
+    /// Whether a rewind has covered the message, so that it runs again however this attempt ends. This matters only if the attempt is not open in the state.
     pub(super) is_rewound: bool,
-    /// The group that it holds up, even if the message has gone meanwhile.
+    /// The group that the attempt blocks, even if its message has been removed meanwhile.
     group: Option<u64>,
 }
 
@@ -103,14 +103,14 @@ pub(super) struct Selected {
 pub(super) enum Stage {
     /// A former leader has begun this attempt, and no worker has reported it.
     InDoubt(AttemptId),
-    /// It gets no attempt, and its end waits for the commit.
+    /// The message gets no attempt, and its end waits for the commit.
     Skipped,
-    /// The beginning of its attempt waits for the commit.
+    /// The beginning of the message's attempt waits for the commit.
     Beginning,
     /// The driver looks for a worker.
     Offered(AttemptId),
     Running(AttemptId, WorkerId),
-    /// The end of its attempt waits for the commit.
+    /// The end of the message's attempt waits for the commit.
     Ending {
         worker: Option<NodeId>,
     },
@@ -120,7 +120,7 @@ pub(super) enum Stage {
 pub(super) struct End {
     pub(super) settled: Settled,
     pub(super) result: Option<Message>,
-    /// Set if the log has opened it.
+    /// The attempt, if the log has opened it.
     pub(super) attempt: Option<AttemptId>,
     /// Whether it is the result of an attempt that was closed before.
     pub(super) is_late: bool,
@@ -149,7 +149,7 @@ struct Load {
     bytes: usize,
 }
 
-/// A consumer that exists, at one moment.
+/// The consumer that is being scheduled, which is known to exist, and the store's time.
 #[derive(Clone, Copy)]
 pub(super) struct Turn<'a> {
     pub(super) id: &'a ConsumerId,
@@ -198,7 +198,7 @@ impl Scheduler {
         let count = self.selected.len();
         let grace_ms = GRACE_PERIOD.as_millis() as u64;
         for (&position, open) in &view.consumer.attempts.open {
-            // Without a holder it has only just begun, if at all, or its worker knows only the grace period.
+            // An attempt without a holder has only just begun, if at all, or runs at a worker without leases.
             let (stage, length_ms) = match open.holder {
                 Some(holder) => (Stage::Running(open.id, holder.node.into()), open.lease_ms),
                 None if open.group.is_some() || view.is_in_order() => {
@@ -224,7 +224,7 @@ impl Scheduler {
         }
     }
 
-    /// Files all messages again, after some have become pending or the consumer's settings have changed.
+    /// Rebuilds the index, after earlier messages have become pending or the consumer's settings have changed.
     pub(super) fn rebuild_index(&mut self, turn: Turn<'_>, state: &State) {
         let view = turn.view(state, &self.restrictions);
         self.index = Index::default();
@@ -424,7 +424,7 @@ impl Scheduler {
             self.withheld.remove(&position);
             let open = consumer.attempts.open.get(&position);
             match self.selected.get_mut(&position) {
-                // It has been requeued since.
+                // The message has been requeued since.
                 None if consumer.pending.contains(position) => {}
                 None => self
                     .index
@@ -529,7 +529,7 @@ impl Scheduler {
         self.index.assert_invariants();
     }
 
-    /// Files all messages again if a filter has left the reserve.
+    /// Rebuilds the index if the reservation of a filter has ended.
     fn follow_reserve(&mut self, turn: Turn<'_>, state: &State) {
         let reserved = turn
             .view(state, &self.restrictions)
@@ -592,7 +592,7 @@ impl Scheduler {
         }
     }
 
-    /// Reads a message that was taken from the index, and selects or skips it. Returns false if it holds up the later ones instead.
+    /// Reads a message that was taken from the index, and selects or skips it. Returns false if the message blocks the later ones instead.
     fn fetch(
         &mut self,
         turn: Turn<'_>,
@@ -642,7 +642,7 @@ impl Scheduler {
                 reason: RESTORED.to_owned(),
             }
         } else if consumer.reserves_in_order(&message.headers()) {
-            // It stays the head of its group until the filters change.
+            // The message stays the head of its group until the filters change.
             return false;
         } else if consumer.reserves(&message.headers()) {
             self.index.forget_taken(view, position);
@@ -664,7 +664,9 @@ impl Scheduler {
     }
 }
 
-/// A message that the filter leaves out counts as finished, unless an operator has requeued it, or it is a job and this consumer the one that runs jobs.
+/// The outcome of a message that the filter rejects.
+///
+/// It is discarded, except that a requeued dead letter, or a job at the default consumer, becomes a dead letter.
 fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Message) -> Next {
     let (_, consumer) = state
         .consumer(turn.id)
@@ -698,7 +700,7 @@ impl Selected {
 }
 
 impl Stage {
-    /// Its attempt, from when that is committed until it ends.
+    /// The message's attempt, from when that is committed until it ends.
     pub(super) fn attempt(self) -> Option<AttemptId> {
         match self {
             Stage::InDoubt(attempt) | Stage::Offered(attempt) | Stage::Running(attempt, _) => {
@@ -720,7 +722,7 @@ impl Stage {
 }
 
 impl End {
-    /// What it adds to the log, apart from a few bytes.
+    /// Roughly how many bytes this outcome adds to the log.
     pub(super) fn bytes(&self) -> usize {
         match (&self.settled.next, &self.result) {
             (_, Some(result)) => result.as_bytes().len(),

@@ -1,7 +1,7 @@
-//! Whose lack of room stops the sends.
+//! When a lack of disk space refuses sends.
 //!
-//! Each keeper says in every envelope up to which size of the log it has room.
-//! A keeper at its limit stops the sends, since all keepers hold the same messages.
+//! Each keeper advertises, in every envelope, the size up to which its log can grow.
+//! If any keeper is at its configured limit, sends are refused, since all keepers hold the same messages.
 //! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
 
 use std::io;
@@ -16,7 +16,7 @@ use crate::store::Store;
 
 /// Set in `log_bytes_max` if the disk is the bound. A leader of release 0.1.2 reads it as plenty of room.
 const BOUND_BY_DISK: u64 = 1 << 63;
-/// The `log_bytes_max` of a keeper that does not vote, and holds no sender up.
+/// The `log_bytes_max` of a keeper that does not vote, and so limits no sender.
 const NOT_VOTING: u64 = u64::MAX;
 /// With this much room, a leader can accept any batch.
 const LEADER_ROOM_BYTES: u64 = (PAYLOAD_BYTES_MAX + 2 * BatchBuilder::BYTES_MAX) as u64;
@@ -25,18 +25,18 @@ const LEADER_ROOM_BYTES: u64 = (PAYLOAD_BYTES_MAX + 2 * BatchBuilder::BYTES_MAX)
 #[derive(Clone, Copy)]
 pub(super) struct Refusal {
     pub(super) bytes: u64,
-    /// The room with which the leader would take it. Under a quota, that is more than it seemed to have.
+    /// The free space at which the leader would accept the batch. Under a disk quota, this is more than the leader appeared to have.
     room_bytes: u64,
 }
 
-/// What a voting peer has said.
+/// The space that a voting peer has advertised.
 struct Room {
     log_bytes_max: u64,
     is_bound_by_disk: bool,
 }
 
 impl Keeper {
-    /// What this keeper's envelopes say.
+    /// The size up to which this keeper's log can grow, as its envelopes advertise it.
     pub(super) fn log_bytes_max(&self) -> u64 {
         if !matches!(self.phase, Phase::Voting(_)) {
             return NOT_VOTING;
@@ -58,7 +58,7 @@ impl Keeper {
         peer.log_bytes_max != NOT_VOTING && peer.log_bytes_max & !BOUND_BY_DISK >= needed
     }
 
-    /// Whether its disk is nearly full, and a majority without it has clearly more room.
+    /// Whether the keeper's disk is nearly full, and a majority without it has clearly more room.
     pub(super) fn should_step_down(&self) -> bool {
         let own = self.store.room_bytes();
         if !self.store.is_bound_by_disk() || own >= LEADER_ROOM_BYTES {

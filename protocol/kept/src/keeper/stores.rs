@@ -1,7 +1,7 @@
 //! What happens when keepers of different stores meet.
 //!
-//! They never copy from each other. A directory that has never held a message gives its store up, and joins the other like an empty one.
-//! That needs no agreement: a message is confirmed only when a majority holds it, and none of those gives up.
+//! Two stores are never merged. A keeper whose directory has never held a message abandons its store, and joins the other store as an empty keeper.
+//! This needs no consensus: a message is acknowledged only when a majority holds it, and none of those keepers abandons the store.
 //! An empty keeper that has seen a store with messages bootstraps no other while it runs.
 
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ impl Keeper {
             let reports = self.peers.reachable().map(|(_, report)| report);
             BTreeSet::from_iter(reports.filter(is_so).filter_map(|own| Some(own.group?.id)))
         };
-        // A stray directory keeps nobody from joining a store that works.
+        // Working stores are preferred, so that a stray directory does not keep this keeper from joining one.
         let working = stores_where(|own| own.has_held_messages() && own.has_majority());
         let with_messages = stores_where(Report::has_held_messages);
         let found = if working.is_empty() {
@@ -53,7 +53,7 @@ impl Keeper {
         if self.is_rival(report) {
             self.rival = Some(theirs.id);
         }
-        // Of two stores without messages, either may go on.
+        // If neither store has messages, the higher id wins.
         let prevails = report.has_held_messages() || report.has_majority() && theirs.id > own.id;
         if own.id != theirs.id && prevails && self.may_abandon_store(own) {
             self.start_over(None)?;
@@ -78,7 +78,7 @@ impl Keeper {
             && self.store.state.has_held_messages()
     }
 
-    /// The last such store that this process has met.
+    /// The last rival store that this process has met.
     pub(super) fn rival(&self) -> Option<Rival> {
         Some(Rival {
             store: self.rival?,

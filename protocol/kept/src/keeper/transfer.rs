@@ -1,7 +1,7 @@
-//! How a keeper fetches what is committed from another one, a piece at a time.
+//! Catch-up: how a keeper fetches committed data from a peer.
 //!
-//! It asks for the entries after its commit index. If those are no longer in the other's log, it fetches the state without payloads, and keeps the copies that it has.
-//! The messages that are then missing come last, and so does any message that is found damaged.
+//! The keeper asks for the entries after its commit index. If the peer has compacted them, the keeper fetches a snapshot without payloads, and keeps the payloads that it has.
+//! Finally it *repairs* its store, by fetching every message that is missing or damaged.
 //! What is committed never changes, so any keeper of the group can serve it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ const COPIES_BYTES_MAX: usize = 4 << 20;
 const UNREACHABLE_TICKS: u16 = 16;
 /// How long a keeper without room waits before it fetches the state again.
 const FULL_TICKS: u8 = 8;
-/// A request is repeated after this many ticks, and given up after so many.
+/// A request is first retried after `REPEAT_TICKS`, and abandoned after `GIVE_UP_TICKS`.
 const REPEAT_TICKS: u8 = 4;
 const GIVE_UP_TICKS: u8 = 40;
 
@@ -61,7 +61,7 @@ struct Fetch {
     state: State,
 }
 
-/// A pass asks one seat for all missing messages, in order.
+/// The progress of fetching missing messages. Each *pass* asks one seat for all of them, in order.
 #[derive(Default)]
 struct Repair {
     request: Option<Request>,
@@ -114,7 +114,7 @@ impl Keeper {
         self.continue_fetch(source, group, want, State::default());
     }
 
-    /// Fetches the state in place of entries that do not fit, but not again and again.
+    /// Fetches the state instead of entries that do not fit, at most once in `FULL_TICKS`.
     fn fetch_state_for_room(&mut self, source: NodeId, group: Group) {
         if !self.transfers.lacks_room() {
             self.transfers.full_ticks = FULL_TICKS;
@@ -267,7 +267,7 @@ impl Keeper {
         Ok(true)
     }
 
-    /// `last` is the state's index, if these are its last pieces.
+    /// Adds fetched pieces to the state, and installs the state once it is complete. `last` is its commit index, if these are the last pieces.
     fn on_pieces(
         &mut self,
         fetch: Fetch,
@@ -387,7 +387,7 @@ impl Keeper {
             })
     }
 
-    /// Whether every other seat was asked in vain for what is missing, or has no store to ask.
+    /// Whether every other seat has been asked for the missing messages without success, or has no store to ask.
     pub(super) fn is_repair_exhausted(&self) -> bool {
         let repair = &self.transfers.repair;
         // No seat was asked for what has gone missing since the last tick.
@@ -443,7 +443,7 @@ impl Keeper {
         Reply::Backup(bytes.into())
     }
 
-    /// A message that is left out is known to be missing here.
+    /// Reads the messages that a peer asks for. The reply omits those that are missing here too.
     fn serve_copies(&mut self, ids: Vec<SlotId>) -> FetchReply {
         let mut copies = Vec::new();
         let mut bytes = 0;
@@ -451,7 +451,7 @@ impl Keeper {
             let message = match self.store.read(&id) {
                 Ok(message) => message,
                 Err(Trouble::Unreadable) => continue,
-                // After a passing error, this keeper must not seem to lack the message.
+                // After a transient error, this keeper must not seem to lack the message.
                 Err(_) => return FetchReply::Nothing,
             };
             bytes += message.as_bytes().len();

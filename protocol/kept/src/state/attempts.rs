@@ -1,4 +1,4 @@
-//! The attempts of one consumer in format 3.
+//! The open attempts of one consumer.
 //!
 //! An attempt is open from before a worker sees its message until an entry closes it, whatever becomes of that message.
 //! So every leader knows which groups have to wait.
@@ -31,26 +31,26 @@ pub(crate) struct Attempts {
     pub(crate) numbering: Numbering,
     /// By position.
     pub(crate) open: BTreeMap<u64, OpenAttempt>,
-    /// For each pending message, the last attempt that has ended without its program, which may yet bring a result.
+    /// For each pending message, the last attempt that ended without an outcome from its program. That program may still report a result.
     pub(crate) abandoned: BTreeMap<u64, AttemptId>,
     /// The messages that may have had more attempts than their progress shows, because of a rewind or a restore.
     pub(super) repeated: Ranges,
-    /// Those of a restore, whose outcome may be lost.
+    /// The messages whose outcome a restore may have lost.
     pub(crate) restored: Ranges,
 }
 
-/// What keeps the ids and the numbers of attempts apart.
+/// The state that keeps the ids and the numbers of attempts unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Numbering {
-    /// `None` before the first attempt.
+    /// The key for the secrets of attempts; `None` before the first attempt.
     pub(crate) key: Option<Key>,
     /// The times of the first and the last attempt.
     pub(super) first_ms: u64,
     last_ms: u64,
-    /// That of the last attempt before a rewind.
+    /// The time of the last attempt before the last rewind.
     rewound_ms: u64,
     highest: u32,
-    /// The number after which repeated messages go on.
+    /// The attempts of `repeated` messages are numbered above this.
     base: u32,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct OpenAttempt {
     pub(crate) lease_ms: u64,
     pub(crate) holder: Option<Holder>,
     pub(crate) state: AttemptState,
-    /// These are its message's, which may go first.
+    /// The group and the times are copied from the message, which may be removed before the attempt ends.
     pub(crate) group: Option<u64>,
     stored_ms: u64,
     expires_ms: u64,
@@ -76,10 +76,10 @@ pub(crate) struct Holder {
     pub(crate) deadline_ms: Option<u64>,
 }
 
-/// What the outcome of an attempt is worth.
+/// Whether the outcome of an open attempt still counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AttemptState {
-    /// It decides what becomes of the message.
+    /// The outcome decides what becomes of the message.
     Deciding,
     /// The message runs again in any case.
     Rewound,
@@ -98,7 +98,7 @@ impl Attempts {
         self.open.get(&id.position).filter(|open| open.id == id)
     }
 
-    /// It can be computed also after the attempt was closed.
+    /// The secret of an attempt, which can be computed even after the attempt was closed.
     pub(crate) fn secret_of(&self, id: AttemptId) -> Option<u64> {
         let mut hasher = SipHasher24::new_with_key(&self.numbering.key?);
         for part in [id.position, id.number.into(), id.begun_ms] {
@@ -108,7 +108,7 @@ impl Attempts {
         Some(hasher.finish() >> 13 | SECRET_MARK)
     }
 
-    /// False for an attempt of a later leader, or one that a backup lacks.
+    /// Whether this state has seen the attempt begin. It has not if a later leader began the attempt, or a restore has lost it.
     pub(crate) fn has_had(&self, id: AttemptId) -> bool {
         id.begun_ms <= self.numbering.last_ms
     }
@@ -129,14 +129,14 @@ impl Attempts {
         }
     }
 
-    /// Returns whether the message has an open attempt.
+    /// Cancels the open attempt of a message, and returns whether there is one.
     pub(super) fn cancel(&mut self, position: u64) -> bool {
         let open = self.open.get_mut(&position);
         open.map(|open| open.state = AttemptState::Cancelled)
             .is_some()
     }
 
-    /// The messages `all` are about to wait again, and only those that are `pending` have not been finished.
+    /// Prepares for the redelivery of the messages in `all`, of which only those in `pending` are unfinished.
     pub(super) fn rewind(&mut self, all: &Ranges, pending: &Ranges) {
         for (_, open) in self.open.iter_mut().filter(|(at, _)| all.contains(**at)) {
             if open.state == AttemptState::Deciding {
@@ -173,7 +173,7 @@ impl Role {
             .filter_map(move |own| own.attempts.open.get(&position))
     }
 
-    /// The end of an open attempt may yet show that it has run.
+    /// Whether a message was purged before any program began it. The outcome of an open attempt may still show otherwise.
     pub(super) fn seems_purged_before_start(&self, position: u64) -> bool {
         let removal = self.ends.removal_of(position);
         removal.is_some_and(|removal| removal.cause == Cause::Purged && !removal.was_begun)
@@ -281,7 +281,7 @@ impl Role {
         }
     }
 
-    /// Corrects what is remembered of a message that has gone during its attempt.
+    /// Updates the record of a message that was removed during its attempt.
     fn close_after_removal(
         &mut self,
         name: &str,
@@ -320,7 +320,7 @@ impl Role {
         }
     }
 
-    /// The same job may have run at another position, in entries that a restore has lost.
+    /// Marks a job that may already have run at another position, in entries that a restore has lost.
     pub(super) fn doubt_job(&mut self, position: u64) {
         for consumer in self.consumers.values_mut() {
             if consumer.pending.contains(position) {
@@ -330,8 +330,8 @@ impl Role {
         }
     }
 
-    /// After a recovery, any message below `end` that is due may have had attempts of which a consumer knows nothing.
-    /// One may still run, so each group waits for a lease.
+    /// Marks the due messages below `end` as possibly attempted, because a recovery may have lost their attempts.
+    /// Such an attempt may still be running, so each group is delayed by one lease.
     pub(super) fn doubt_attempts(&mut self, name: &str, end: u64, now: Stamp) {
         let Some(consumer) = self.consumers.get_mut(name) else {
             return;

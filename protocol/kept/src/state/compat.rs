@@ -88,13 +88,13 @@ impl Consumer {
         !format.has(Capability::Leases) || self.attempts.numbering.key.is_none()
     }
 
-    /// The attempts that may have no end in the log. They include those of messages that an attempt without an end has left waiting.
+    /// The attempts without a lease for which the log may have no outcome, including those that have left their messages waiting.
     pub(crate) fn unleased_attempts(
         &self,
         format: Format,
         now_ms: u64,
     ) -> impl Iterator<Item = AttemptId> {
-        // Format 1 records no time, and in format 3 that stands for a requeued dead letter.
+        // Format 1 records every time as 0. In format 3, a time of 0 marks a requeued dead letter.
         let times =
             u64::from(format.has(Capability::Leases))..self.leased_since_ms().min(now_ms + 1);
         let all = self.progress.iter();
@@ -103,7 +103,7 @@ impl Consumer {
         open.map(|(position, progress)| progress.attempt_at(*position))
     }
 
-    /// An attempt is known by its time. With another one, no later leader adopts it and counts its ack.
+    /// Changes the start times of the attempts from a position on, for a rewind. The time is part of an attempt's id, so no later leader adopts the attempt or counts its ack.
     pub(super) fn disown_unleased(&mut self, from: u64) {
         let times = 2..self.leased_since_ms();
         for (_, progress) in self.progress.range_mut(from..) {

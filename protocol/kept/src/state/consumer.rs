@@ -17,7 +17,7 @@ use crate::lease::DEFAULT_LEASE;
 
 /// The memory for the reasons of one consumer's dead letters. Beyond it, a dead letter has [`NO_REASON`].
 const REASON_BYTES_MAX: u64 = 16 << 20;
-/// The same for the reasons of messages that are retried.
+/// The memory for the failure reasons of one consumer's messages that are being retried.
 const LAST_FAILURE_BYTES_MAX: u64 = 4 << 20;
 pub(crate) const NO_REASON: &str = "(no space for the reason)";
 /// How long a filter stays in reserve, unless its worker renews that.
@@ -30,29 +30,29 @@ pub(crate) struct Consumer {
     pub(crate) filter: Filter,
     /// The filters of workers that wait for their turn. The messages that match only these stay pending, and are not delivered.
     pub(crate) reserved: Vec<Reserved>,
-    /// It gets no message below this position.
+    /// The consumer gets no message below this position.
     pub(crate) first_position: u64,
-    /// The messages that it has neither finished nor given up.
+    /// The messages that the consumer has neither finished nor given up.
     pub(crate) pending: Ranges,
-    /// Those of them that have had an attempt.
+    /// The progress of the pending messages that have had an attempt.
     pub(crate) progress: BTreeMap<u64, Progress>,
     /// The workers of the attempts that are [recorded](crate::Delivery::is_recorded), and have not ended. Empty in format 1.
     pub(crate) assignments: BTreeMap<u64, NodeId>,
-    /// The pending messages that have failed. Empty in format 1.
+    /// The last failure of each pending message that has failed.
     pub(crate) last_failures: BTreeMap<u64, LastFailure>,
     last_failure_bytes: u64,
     pub(crate) dead: BTreeMap<u64, Dead>,
     /// How many messages have expired while they were pending.
     pub(super) expired: u64,
     reason_bytes: u64,
-    /// This and the rest are empty before format 3.
+    /// The lease length, the retention of results, and whether the consumer is paused.
     pub(crate) tuning: Tuning,
     pub(crate) attempts: Attempts,
-    /// How many messages its filter has left out.
+    /// How many messages the consumer's filter has left out.
     pub(super) discarded: u64,
-    /// Those of them that are held after a recovery, which may have brought back a former filter.
+    /// The discarded messages that are held after a recovery, which may have brought back a former filter.
     pub(super) left_out: Ranges,
-    /// The messages that something else than their open attempt has ended since the leader last looked. It is no part of the replicated state.
+    /// The messages that a timeout or a late result has ended since the leader's last turn. This is not part of the replicated state.
     pub(crate) withdrawn: Ranges,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct Reserved {
 pub(crate) struct Progress {
     /// The number of the last attempt.
     pub(crate) attempts: u32,
-    /// How many attempts have failed. One that a change of leaders has cut off counts only if its worker is recorded.
+    /// How many attempts have failed. An attempt that a change of leader has interrupted counts only if its worker is recorded.
     pub(crate) failures: u32,
     /// When the next attempt is due; in format 2, while an attempt has not ended, when that began.
     pub(crate) due_ms: u64,
@@ -92,7 +92,7 @@ impl Consumer {
         self.settings = settings;
     }
 
-    /// Whether only a job has created it, given its name.
+    /// Whether this consumer, whose name is `name`, exists only because a job has created it.
     pub(crate) fn is_implicit(&self, name: &str) -> bool {
         name == DEFAULT_CONSUMER
             && self.settings == ConsumerSettings::default()
@@ -137,7 +137,7 @@ impl Consumer {
         }
     }
 
-    /// Lets another filter judge the held messages that the former one has left out.
+    /// Makes the held messages that the former filter has rejected pending again, for the current filter.
     pub(super) fn reconsider_left_out(&mut self) {
         let left_out = std::mem::take(&mut self.left_out);
         self.discarded = self.discarded.saturating_sub(left_out.count());
@@ -146,7 +146,7 @@ impl Consumer {
             .for_each(|range| self.pending.insert_all(range));
     }
 
-    /// When a result goes, given when its job would.
+    /// When a result expires, if its job expires at `job_ms`.
     pub(super) fn result_expiry(&self, job_ms: u64, now_ms: u64) -> u64 {
         job_ms.min(now_ms.saturating_add(self.tuning.results_ms.unwrap_or(u64::MAX)))
     }
@@ -188,7 +188,7 @@ impl Consumer {
         all.any(|reserved| reserved.filter.accepts(headers))
     }
 
-    /// Whether such a filter also wants messages that the present one takes, and so needs both kinds in one order.
+    /// Whether a filter in reserve matches these headers and overlaps the current filter. Later messages then have to wait, to keep their order.
     pub(crate) fn reserves_in_order(&self, headers: &Headers) -> bool {
         let mut all = self.reserved.iter();
         all.any(|own| {
@@ -220,7 +220,7 @@ impl Consumer {
             .retain(|reserved| !is_same_filter(&reserved.conditions, conditions));
     }
 
-    /// The reason as it is stored.
+    /// The reason to store for a dead letter: a placeholder if the memory for reasons is used up.
     pub(super) fn fitting_reason<'a>(&self, reason: &'a str) -> &'a str {
         if self.reason_bytes < REASON_BYTES_MAX {
             reason
@@ -257,7 +257,7 @@ impl Consumer {
         Some(dead)
     }
 
-    /// Makes the dead letters from `first` to before `end` wait again, with all their attempts; returns how many.
+    /// Requeues the dead letters in `first..end` and resets their failure counts; returns how many.
     pub(super) fn revive(&mut self, first: u64, end: u64) -> u64 {
         let dead = self.dead.range(first..).map(|(at, _)| *at);
         let dead: Vec<u64> = dead.take_while(|at| *at < end).collect();
@@ -274,7 +274,7 @@ impl Consumer {
         dead.len() as u64
     }
 
-    /// Starts over with these messages.
+    /// Forgets all attempts and dead letters, and makes exactly these messages pending.
     pub(super) fn forget_progress(&mut self, pending: Ranges) {
         self.pending = pending;
         self.progress.clear();

@@ -1,4 +1,4 @@
-//! What is remembered of the messages that went before they were finished. Any other message that has gone was taken.
+//! The outcomes of messages that were removed before they were finished. A removed message without such a record was finished.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,24 +7,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::query::Outcome;
 
-/// How many ranges are remembered however old they are, and before format 3 at all.
+/// How many ranges are kept regardless of their age. Without a `Retention`, this is also the limit.
 const ENDS_MIN: usize = 1_024;
 const ENDS_MAX: usize = 100_000;
 /// How long an outcome is remembered after its message's time to live.
 const REMEMBERED_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// Why messages went before they were finished.
+/// Why messages were removed before they were finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum End {
     Expired,
     Purged,
-    /// They were damaged, or a recovery has skipped their positions.
+    /// The messages were damaged, or a recovery has skipped their positions.
     Lost,
-    /// As `Expired`, for a job that was done but had not been finished by another consumer. Not in format 1.
+    /// The job was done, but its message expired before another consumer finished it. Only format 2 records this.
     DoneAndExpired,
-    /// The same for `Purged`.
+    /// The job was done, but its message was purged before another consumer finished it. Only format 2 records this.
     DoneAndPurged,
-    /// Format 3 has only this and `Lost`.
+    /// The details of the removal. The current format records only this variant and `Lost`.
     Known(Removal),
 }
 
@@ -34,18 +34,18 @@ pub(crate) struct Removal {
     /// How far the default consumer had come, and with how many attempts.
     pub(super) job: JobEnd,
     pub(crate) attempts: u32,
-    /// Whether a program of any consumer may have begun it.
+    /// Whether a program of any consumer may have begun the message.
     pub(super) was_begun: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Cause {
     Expired,
-    /// It was purged, cancelled or rescheduled.
+    /// The message was purged, cancelled or rescheduled.
     Purged,
     Replaced,
     Lost,
-    /// The default consumer was removed before it had finished it. This is recorded while it is still stored.
+    /// The default consumer was removed before it finished the message. This is recorded while the message is still stored.
     Forgotten,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Retention {
 }
 
 impl End {
-    /// Without the details of format 3.
+    /// The end that records only the cause, and whether the job was done.
     pub(super) fn plain(cause: Cause, is_done: bool) -> Self {
         match cause {
             Cause::Lost => End::Lost,
@@ -139,7 +139,7 @@ impl Ends {
         }
     }
 
-    /// Changes the fate of one message, if that is known.
+    /// Changes the details of one message's removal, if they are recorded.
     pub(super) fn amend(&mut self, position: u64, change: impl FnOnce(&mut Removal)) {
         let Some(mut removal) = self.removal_of(position) else {
             return;

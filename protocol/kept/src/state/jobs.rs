@@ -1,4 +1,4 @@
-//! The ids and the timeouts of a role's stored jobs, in format 3.
+//! The ids and the timeouts of a role's stored jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +44,7 @@ impl JobIndex {
         self.by_id.get(id).copied()
     }
 
-    /// Leaves an id to a later message.
+    /// Frees an id, so that a later message can use it.
     pub(super) fn forget_id(&mut self, id: &IdHash) {
         if let Some(position) = self.position_of(id)
             && let Some(entry) = self.remove(position)
@@ -58,7 +58,7 @@ impl JobIndex {
         (deadline_ms <= now_ms).then_some(position)
     }
 
-    /// A timeout ends a job once, so that its dead letter can be requeued.
+    /// Takes the next job that has timed out, and clears its deadline so that its dead letter can be requeued.
     pub(super) fn take_overdue(&mut self, now_ms: u64) -> Option<u64> {
         let position = self.first_overdue(now_ms)?;
         let entry = self.remove(position)?;

@@ -32,7 +32,7 @@ impl Keys {
         self.is_newest(position) || self.earlier.contains_key(&position)
     }
 
-    /// Returns the position that had the key before.
+    /// Makes a message the newest of its key, and returns the position of the previous one.
     pub(super) fn set_newest(&mut self, key: Arc<str>, position: u64) -> Option<u64> {
         let before = self.newest.insert(Arc::clone(&key), position);
         match before {

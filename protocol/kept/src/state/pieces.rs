@@ -97,7 +97,7 @@ struct ConsumerHead {
 }
 
 impl Piece {
-    /// The role of which it is a part.
+    /// The role of which the piece is a part.
     pub(crate) fn role(&self) -> Option<&RoleName> {
         match &self.0 {
             Part::Head(_)
@@ -125,7 +125,7 @@ impl Piece {
         }
     }
 
-    /// Whether release 0.1.3 can read it.
+    /// Whether release 0.1.3 can read the piece.
     pub(crate) fn is_in_format_2(&self) -> bool {
         !matches!(
             self.0,
@@ -156,7 +156,7 @@ const ORIGIN: Slot = Slot {
 };
 
 impl State {
-    /// Takes the state apart. Addresses mean nothing to other keepers, so they can be left out.
+    /// Splits the state into pieces. Addresses are local to one keeper's log, so a transfer omits them.
     pub(crate) fn into_pieces(self, with_addresses: bool) -> Pieces {
         let ids = self.repeats.ids.into_iter().flat_map(|(owner, ids)| {
             lists(ids).map(move |ids| match owner {
@@ -304,7 +304,7 @@ impl State {
 impl RolePart {
     fn take_from(role: &mut Role) -> impl Iterator<Item = Self> + use<> {
         let retention = role.ends.retention.take();
-        // With it, the ends may be too many for one piece.
+        // With a retention, the ends may be too many for one piece.
         let ends = retention.map(|_| std::mem::take(&mut role.ends.ranges));
         (retention.map(RolePart::Retention).into_iter())
             .chain(lists(ends.unwrap_or_default()).map(RolePart::Ends))

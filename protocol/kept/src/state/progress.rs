@@ -1,7 +1,7 @@
 //! How far a schedule has come by the wall clock, which may jump in either direction.
 //!
-//! A cursor marks the time up to which every time has given a job or a counted skip. When the clocks go back, so does the cursor.
-//! The spans of time in which the schedule was at work are remembered apart from it, and their times are never due again.
+//! A cursor marks the time up to which every scheduled run has either submitted a job or been counted as skipped. When the clocks go back, so does the cursor.
+//! The spans of time whose runs were handled are remembered separately, and those runs are never due again.
 
 use std::ops::Range;
 
@@ -11,35 +11,35 @@ use crate::canary::planted;
 use crate::schedule::{Run, ScheduleSkips};
 use crate::timetable::{Passed, Timetable};
 
-/// Each outage that costs a time, and each jump of the clocks, begins a span.
+/// The most spans that are remembered. Each outage that misses a run, and each jump of the clocks, begins a span.
 const SPANS_MAX: usize = 8;
 /// How many jumps back can be undone.
 const RETURNS_MAX: usize = 4;
 
-/// Times are milliseconds since 1970. The fields are a format on disk.
+/// The progress of one schedule. Times are milliseconds since 1970, and the fields are a format on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     /// The first millisecond that has not been looked at.
     pub(crate) cursor_ms: u64,
-    /// The first time from there on that is not remembered.
+    /// The first run from the cursor on that has not been handled.
     pub(crate) next_ms: Option<u64>,
     pub(crate) is_paused: bool,
-    /// In rising order, and not touching each other.
+    /// The spans whose runs were handled. They are in ascending order, and do not touch.
     spans: Vec<Range<u64>>,
-    /// The cursors from which it has gone back. A jump ahead past one of them finds nothing to make up for before it.
+    /// Where the cursor was before each jump back. When the clocks pass such a point again, the runs before it do not count as missed.
     returns_ms: Vec<u64>,
     pub(crate) runs: u64,
     pub(crate) skips: ScheduleSkips,
     /// A job before the last one that was unfinished when that was submitted.
     pub(crate) earlier: Option<Run>,
-    /// Whether the latest job before those two that is known to have ended has failed.
+    /// Whether the last job that is known to have ended had failed, as of the last submission.
     pub(crate) had_failed: bool,
-    /// Whether the last job has cost a time.
+    /// Whether a run was skipped because the last job was unfinished.
     pub(crate) is_held_up: bool,
 }
 
 impl Progress {
-    /// Moves the cursor behind the present. Returns the latest time that it has passed, for the caller to [account for](Self::remember), and counts the others as skipped.
+    /// Advances the cursor past `now_ms`. Returns the latest run that is due, for the caller to [record](Self::remember), and counts the earlier runs as skipped.
     pub(crate) fn pass(&mut self, timetable: &Timetable, now_ms: u64) -> Option<Due> {
         let until = now_ms.saturating_add(1);
         let reached = self.returns_ms.iter().filter(|ms| **ms <= until);
@@ -72,7 +72,7 @@ impl Progress {
         })
     }
 
-    /// Records that a time has given a job, or was skipped for the sake of the one before.
+    /// Records that a run has submitted a job, or was skipped because the previous job was unfinished.
     pub(crate) fn remember(&mut self, Due { mut span, .. }: Due) {
         if planted!(ForgetsScheduledRuns) {
             return;
@@ -111,7 +111,7 @@ impl Progress {
         self.next_ms = self.first_from(timetable, cursor_ms);
     }
 
-    /// Goes on with other times. What it has run at a wrong time ahead says nothing about those.
+    /// Switches to another timetable. Spans ahead of the cursor, which a wrong clock has left, do not apply to it.
     pub(crate) fn change_to(&mut self, timetable: &Timetable) {
         let cursor_ms = self.cursor_ms;
         self.spans.retain_mut(|span| {
@@ -121,7 +121,7 @@ impl Progress {
         self.move_to(timetable, cursor_ms);
     }
 
-    /// The first time from this one on that is not remembered.
+    /// The first run from `from_ms` on that has not been handled.
     pub(crate) fn first_from(&self, timetable: &Timetable, from_ms: u64) -> Option<u64> {
         let mut next_ms = timetable.after(from_ms.saturating_sub(1))?;
         for span in &self.spans {
@@ -133,9 +133,9 @@ impl Progress {
     }
 }
 
-/// The latest time that has passed.
+/// The latest run that is due.
 pub(crate) struct Due {
     pub(crate) time_ms: u64,
-    /// The time around it in which no other was missed.
+    /// The span around this run in which no other run was missed.
     span: Range<u64>,
 }

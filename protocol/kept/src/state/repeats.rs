@@ -1,4 +1,4 @@
-//! What keeps a message from being stored twice: the ids of recent messages, and the last batch of each sender.
+//! Deduplication: the ids of recent messages, and the last batch of each sender.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher as _;
@@ -73,7 +73,7 @@ impl Repeats {
         self.positions.get(hash).map(|(position, _)| *position)
     }
 
-    /// Returns whether an id of the same owner was evicted to make room.
+    /// Remembers an id, and returns whether an id of the same owner was evicted to make room.
     pub(super) fn add_id(&mut self, owner: u64, id: KnownId) -> bool {
         self.positions.insert(id.hash, (id.position, id.since_ms));
         let ids = self.ids.entry(owner).or_default();

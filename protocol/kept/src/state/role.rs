@@ -46,7 +46,7 @@ pub(crate) struct Role {
     pub(super) is_holding: bool,
     /// The tags of the messages that have any. Empty in format 1.
     pub(super) tags: BTreeMap<u64, Tags>,
-    /// It is no part of the replicated state.
+    /// The removals that the leader's schedulers have yet to see. This is not part of the replicated state.
     pub(crate) removed: Removed,
 }
 
@@ -58,18 +58,18 @@ pub(crate) struct Tags {
     pub(crate) group: Option<u64>,
 }
 
-/// The unfinished messages that have gone since the leader last looked.
+/// The unfinished messages that were removed since the leader's last turn.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Removed {
     pub(crate) all: Ranges,
-    /// Those that a worker should stop working on.
+    /// The removed messages whose workers should stop.
     pub(crate) cancelled: Ranges,
 }
 
 /// What a message does to the earlier ones with its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Earlier {
-    /// They stay until they are finished. Format 1 does not track them.
+    /// The earlier messages stay until they are finished, and are not indexed by key. Only format 1 does this.
     Untracked,
     Tracked,
     Removed,
@@ -103,7 +103,7 @@ impl Role {
         !self.has_content() && self.consumers.is_empty()
     }
 
-    /// Whether it is empty but for a consumer that only its jobs have created. Its next job would create that again.
+    /// Whether the role is empty except for a consumer that only jobs have created. The next job would create that consumer again.
     pub(super) fn is_idle_queue(&self) -> bool {
         let mut consumers = self.consumers.iter();
         let is_implicit = consumers.all(|(name, consumer)| {
@@ -116,7 +116,7 @@ impl Role {
         self.messages.count() + self.results.count() > 0 || self.bytes_max.is_some()
     }
 
-    /// The size of its messages and results.
+    /// The size of the role's messages and results.
     pub(crate) fn bytes(&self) -> u64 {
         self.messages.bytes() + self.results.bytes()
     }
@@ -129,7 +129,7 @@ impl Role {
         earlier: Earlier,
         format: Format,
     ) -> Result<u64, Limit> {
-        // Finished messages that are only held must not keep another one out.
+        // Held messages are finished, so they must not cause a new message to be refused.
         if self.is_holding && self.is_full_without(&[]) {
             self.end_hold();
         }
@@ -181,7 +181,7 @@ impl Role {
         Ok(position)
     }
 
-    /// Whether it would be at its limit after these messages have gone.
+    /// Whether the role would be at its limit after these messages have gone.
     ///
     /// The size of the next message does not count, or a small one could pass a large one of the same sender.
     fn is_full_without(&self, positions: &[u64]) -> bool {
@@ -192,7 +192,7 @@ impl Role {
         })
     }
 
-    /// Makes a new message wait for the consumers that want it; returns whether there is one.
+    /// Makes a new message pending at the consumers that want it; returns whether any does.
     fn offer(&mut self, position: u64, properties: &Properties<'_>, format: Format) -> bool {
         let is_job =
             format.has(Capability::FilteredDeadLetters) && properties.job_options().is_some();
@@ -218,7 +218,7 @@ impl Role {
         is_pending
     }
 
-    /// Whether a consumer has a message to finish, or has to hear of one that has gone.
+    /// Whether a consumer has a message to finish, or a removal to process.
     pub(crate) fn has_work(&self) -> bool {
         let mut consumers = self.consumers.values();
         self.removed.all.count() > 0 || consumers.any(|consumer| consumer.has_work())
@@ -236,7 +236,7 @@ impl Role {
         self.keys.newest.len() as u64
     }
 
-    /// A consumer that this creates begins with the stored messages from `first_position` on.
+    /// Finds or creates a consumer. A new consumer begins with the stored messages from `first_position` on.
     pub(super) fn consumer_or_new(
         &mut self,
         name: &str,
@@ -257,7 +257,7 @@ impl Role {
             .expect("a missing consumer was just inserted"))
     }
 
-    /// Makes the stored messages from a position on wait for a consumer again; returns how many did not before.
+    /// Makes the stored messages from a position on pending at a consumer again; returns how many were not pending before.
     pub(super) fn rewind(&mut self, name: &str, position: u64, format: Format) -> u64 {
         let positions = self.positions_from(position);
         let Some(consumer) = self.consumers.get_mut(name) else {
@@ -413,7 +413,7 @@ impl Role {
                 consumer.attempts.open.remove(&position);
                 progress.attempts = progress.attempts.saturating_sub(1);
                 if progress.failures == 0 {
-                    // A requeued dead letter is known by this until an attempt reaches a program.
+                    // `is_revived` recognises a requeued dead letter by this value, until an attempt reaches a program.
                     progress.due_ms = 0;
                 }
             }
@@ -423,7 +423,7 @@ impl Role {
         }
     }
 
-    /// Makes dead letters wait again, with all their attempts; returns how many.
+    /// Requeues dead letters and resets their failure counts; returns how many.
     pub(super) fn revive(&mut self, only: Option<&str>, positions: &Range<u64>) -> u64 {
         let consumers = self.consumers.iter_mut();
         consumers
@@ -474,7 +474,7 @@ impl Role {
     /// Removes a message, and tells a worker that has it to stop; returns whether there was one.
     pub(super) fn cancel(&mut self, position: u64, format: Format) -> bool {
         let was_stored = self.evict(position, Cause::Purged, format);
-        // It may have expired during its attempt.
+        // The message may have expired during its attempt.
         let is_running = self.is_undecided(position);
         if is_running {
             self.ends.amend(position, |removal| {
@@ -523,7 +523,7 @@ impl Role {
         let job = self.jobs.remove(position);
         self.remove(position);
         if let Some(job) = job.filter(|_| self.is_undecided(position)) {
-            // Its attempt goes on, and so does its timeout.
+            // The message's attempt goes on, and so does its timeout.
             self.jobs.insert(position, JobEntry { id: None, ..job });
         }
         for consumer in self.consumers.values_mut() {
@@ -532,7 +532,7 @@ impl Role {
         true
     }
 
-    /// What is remembered of an unfinished message that is about to go.
+    /// The record for an unfinished message that is about to be removed.
     fn end_of(&self, position: u64, cause: Cause, format: Format) -> End {
         if cause == Cause::Lost {
             return End::Lost;
@@ -584,7 +584,7 @@ impl Role {
 
     /// Removes messages whose time to live has ended; returns how many of them each consumer had not finished.
     ///
-    /// Of those that no consumer gets, the ones count that were sent for a consumer: all but history and messages with a key.
+    /// Messages that no consumer gets are counted under `None`, except for history and messages with a key.
     pub(super) fn expire(
         &mut self,
         positions: &[u64],
@@ -711,7 +711,7 @@ impl Role {
         consumers.map(|(name, own)| status(name, own)).collect()
     }
 
-    /// About how much of a checkpoint it takes, rather more than less.
+    /// A generous estimate of the role's size in a checkpoint.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let slots = self.messages.count() + self.results.count();
         let entries = slots

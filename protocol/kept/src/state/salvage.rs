@@ -41,7 +41,7 @@ impl State {
         });
     }
 
-    /// `address` is that of the batch.
+    /// Stores the messages of the batch at `address`, at the positions that `outcomes` names.
     fn place(&mut self, batch: &[u8], address: u64, outcomes: &[Stored], mode: &StoreMode) {
         let positions = outcomes.iter().flat_map(positions_of);
         for (raw, position) in message::raw_items(batch).zip(positions) {
@@ -130,7 +130,7 @@ impl State {
         }
     }
 
-    /// After pieces of these roles were lost: their consumers start over with the messages that are left.
+    /// Makes the consumers of these roles start over with the remaining messages, after a checkpoint has lost pieces of the roles.
     pub(crate) fn forget_progress(&mut self, roles: (Bound<&RoleName>, Bound<&RoleName>)) {
         let affected = self.roles.range_mut::<RoleName, _>(roles);
         affected.for_each(|(_, role)| start_over(role));

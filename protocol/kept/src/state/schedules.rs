@@ -1,6 +1,6 @@
 //! The schedules of a store.
 //!
-//! The leader decides whether a scheduled time gives a job, and one log entry records both the progress and the job. So a time has one outcome under any leader.
+//! The leader decides whether a scheduled run submits a job, and one log entry records both the progress and the job. So each run has one outcome under any leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,23 +21,23 @@ const PIECE_BYTES: u64 = 16 << 10;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Schedules {
     pub(crate) by_name: BTreeMap<Arc<str>, Arc<Schedule>>,
-    /// With these two, a leader need not look at any schedule until one is due.
+    /// The schedules by next run and by cursor, so that the leader looks only at those that are due.
     by_next: BTreeSet<(u64, Arc<str>)>,
     by_cursor: BTreeSet<(u64, Arc<str>)>,
     pub(crate) checkpoint_bytes: u64,
 }
 
-/// Its fields are a format on disk.
+/// One schedule and its progress. The fields are a format on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Schedule {
     pub(crate) spec: ScheduleSpec,
-    /// The node that has set it, which its jobs name as their sender.
+    /// The node that has set the schedule, which its jobs name as their sender.
     pub(crate) origin: NodeId,
     pub(crate) progress: Progress,
     pub(crate) last: Option<Run>,
-    /// Whether the job of its last time was refused.
+    /// Whether the job of the last run was refused.
     pub(crate) is_refused: bool,
-    /// When the store was recovered, unless the schedule has changed since. Its times until then may have run.
+    /// When the store was recovered, unless the schedule has changed since. The runs up to that time may already have submitted jobs.
     pub(crate) recovered_ms: Option<u64>,
 }
 
@@ -45,9 +45,9 @@ pub(crate) struct Schedule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub(crate) name: String,
-    /// What replaces its definition, and who has set that.
+    /// The schedule's new definition, and the node that has set it.
     pub(crate) spec: Option<(ScheduleSpec, NodeId)>,
-    /// `None` removes it.
+    /// The schedule's new progress; `None` removes the schedule.
     pub(crate) progress: Option<Progress>,
     /// Set if the next message of the entry is its job.
     pub(crate) job: Option<StepJob>,
@@ -56,7 +56,7 @@ pub(crate) struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StepJob {
     pub(crate) time_ms: u64,
-    /// Whether a client has asked for it, so that it stands for none of the schedule's times.
+    /// Whether a client has requested this job, in addition to the scheduled runs.
     pub(crate) is_extra: bool,
 }
 
@@ -69,13 +69,13 @@ impl Schedules {
         self.by_next.first().map(|(next_ms, _)| *next_ms)
     }
 
-    /// Those that are due, the earliest first.
+    /// The names of the schedules that are due, the earliest first.
     pub(crate) fn due(&self, now_ms: u64) -> impl Iterator<Item = &Arc<str>> {
         let due = (self.by_next.iter()).take_while(move |(next_ms, _)| *next_ms <= now_ms);
         due.map(|(_, name)| name)
     }
 
-    /// Those whose cursors are later than this.
+    /// The names of the schedules whose cursors are later than `ms`.
     pub(crate) fn ahead_of(&self, ms: u64) -> impl Iterator<Item = &Arc<str>> {
         let latest = self.by_cursor.iter().rev();
         let ahead = latest.take_while(move |(cursor_ms, _)| *cursor_ms > ms);
@@ -108,7 +108,7 @@ impl Schedules {
         }
     }
 
-    /// All of them, in lists of a similar size.
+    /// Splits the schedules into lists of a similar size.
     pub(super) fn into_lists(self) -> impl Iterator<Item = Vec<(Arc<str>, Schedule)>> {
         let mut all = self.by_name.into_iter();
         std::iter::from_fn(move || {
@@ -135,7 +135,7 @@ impl State {
         Effect::Stored(outcomes)
     }
 
-    /// `outcomes` has one item for each job of the batch.
+    /// Applies the steps of an entry. `outcomes` has one item for each job of the batch.
     pub(super) fn take_steps(&mut self, steps: Vec<Step>, batch: &[u8], outcomes: &[Stored]) {
         let mut jobs = message::raw_items(batch).zip(outcomes);
         for step in steps {
@@ -143,10 +143,10 @@ impl State {
             let former = self.schedules.remove(&step.name);
             let last = former.as_ref().and_then(|former| former.last.clone());
             let is_refused = former.as_ref().is_some_and(|former| former.is_refused);
-            // An extra job decides on none of the times that may have run before a recovery.
+            // An extra job does not advance the schedule, so the runs before a recovery stay in doubt.
             let is_extra = step.job.is_some_and(|job| job.is_extra);
             let recovered_ms = former.as_ref().and_then(|former| former.recovered_ms);
-            // Only a damaged log lacks the entry that has created it.
+            // Only a damaged log lacks the entry that has created the schedule.
             let spec = (step.spec).or(former.map(|former| (former.spec, former.origin)));
             let Some(((spec, origin), progress)) = spec.zip(step.progress) else {
                 continue;
@@ -183,7 +183,7 @@ impl State {
         }
     }
 
-    /// `None` if the store has forgotten the job's queue.
+    /// The outcome of a schedule's job; `None` if the store has forgotten the job's queue.
     pub(crate) fn outcome_of(&self, run: &Run) -> Option<Outcome> {
         Some(self.roles.get(&run.queue)?.outcome(run.position, true))
     }
@@ -193,7 +193,7 @@ impl State {
         self.is_attempted(run) || self.outcome_of(run) == Some(Outcome::Waiting)
     }
 
-    /// Only the queue's workers count: other consumers get a copy of the job, and hold up no schedule.
+    /// Whether a job has an open attempt at the default consumer. Other consumers get a copy of the job, and block no schedule.
     pub(crate) fn is_attempted(&self, run: &Run) -> bool {
         let role = self.roles.get(&run.queue);
         let workers = role.and_then(|role| role.consumers.get(DEFAULT_CONSUMER));
@@ -209,7 +209,7 @@ impl State {
 }
 
 impl Schedule {
-    /// `run` is `None` if the job was refused.
+    /// Records a submitted job. `run` is `None` if the job was refused.
     fn on_job(&mut self, run: Option<Run>, is_extra: bool) {
         if run.is_some() {
             self.progress.runs += u64::from(!is_extra);

@@ -17,7 +17,7 @@ use crate::query::{Outcome, Stored};
 /// What the messages of a batch do to earlier ones.
 pub(super) struct StoreMode {
     earlier: Earlier,
-    /// Set if they reschedule the jobs with their ids, except those at these positions.
+    /// Set if the messages reschedule the jobs with the same ids, except the running jobs at these positions.
     pub(super) running: Option<Vec<u64>>,
 }
 
@@ -47,7 +47,7 @@ impl State {
         }
     }
 
-    /// The mode of messages that do nothing to earlier ones, from format 2 on.
+    /// The mode of messages that neither replace nor reschedule earlier ones.
     pub(super) fn plain_mode() -> StoreMode {
         StoreMode {
             earlier: Earlier::Tracked,
@@ -127,13 +127,13 @@ impl State {
         self.position_with(role, &Repeats::hash(role, id))
     }
 
-    /// As [`position_of`](Self::position_of), unless that message has left its id free.
+    /// The position of the message of which this one is a duplicate; `None` if there is none, or its id may be reused.
     pub(crate) fn original_of(&self, item: &Item<'_>) -> Option<u64> {
         self.position_of(item)
             .filter(|first| !self.has_freed_its_id(&item.role, *first))
     }
 
-    /// Whether that message was purged on its way to a worker, which has yet to say if it has begun.
+    /// Whether the earlier message with this id was purged on its way to a worker, which has yet to report whether it has begun.
     pub(crate) fn is_id_in_doubt(&self, item: &Item<'_>) -> bool {
         self.position_of(item).is_some_and(|first| {
             self.roles.get(&item.role).is_some_and(|role| {
@@ -143,7 +143,7 @@ impl State {
         })
     }
 
-    /// A stored job keeps its id however many others come, and beyond the window for as long as it waits.
+    /// The position of the message with this id. A stored job's id is never evicted, and outlasts the window while the job is waiting.
     fn position_with(&self, role: &RoleName, hash: &IdHash) -> Option<u64> {
         self.repeats.position_of(hash).or_else(|| {
             let role = self.roles.get(role)?;

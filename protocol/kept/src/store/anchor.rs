@@ -15,16 +15,16 @@ use crate::disk::{Disk, is_damage};
 
 /// The file that every complete store has.
 pub const FILE: &str = "store";
-/// Its name until a new store is complete.
+/// The anchor's name until a new store is complete.
 pub(super) const DRAFT: &str = "store.new";
-/// Its name until a backup is complete.
+/// The anchor's name until a backup is complete.
 pub(super) const INCOMPLETE_BACKUP: &str = "backup.incomplete";
 pub(super) const FILE_BYTES: u64 = 2 * BLOCK_BYTES as u64;
 const BLOCK_BYTES: usize = 4_096;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Anchor {
-    /// It is written in the first line of a block.
+    /// The store's format, which is written in the first line of a block.
     #[serde(skip)]
     pub(super) format: Format,
     pub(super) salt: u64,

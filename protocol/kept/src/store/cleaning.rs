@@ -1,7 +1,8 @@
 //! How a store bounds and reuses its space.
 //!
-//! A cycle copies the live messages out of segments that are less than half live, or three quarters if space is short, writes a checkpoint, and recycles every segment that the checkpoint does not need.
-//! It runs in small steps beside the keeper's other work, once it would free enough to pay for the checkpoint.
+//! A compaction *cycle* copies the live messages out of segments that are less than half live, or three quarters if space is short.
+//! It then writes a checkpoint, and recycles every segment that the checkpoint does not need.
+//! A cycle runs in small steps beside the keeper's other work, once it would free more space than its checkpoint takes.
 //! New messages are accepted only while a reserve stays allocated: for a checkpoint, and for the acknowledgements that make one worthwhile.
 //! Acknowledgements and the copies of a cycle may use the reserve, except for the room of one checkpoint. So the limit and a full disk are the same case, and a cycle can run in both.
 
@@ -72,10 +73,10 @@ enum Cycle {
 
 struct Checkpoint {
     pieces: Pieces,
-    /// `None` once it is written.
+    /// The parity of the records so far; `None` once it is written.
     parity: Option<Parity>,
     anchor: Anchor,
-    /// The segments to which it refers.
+    /// The segments to which the checkpoint refers.
     live: BTreeSet<u64>,
 }
 
@@ -147,7 +148,7 @@ impl Store {
         self.available_bytes().saturating_sub(promised)
     }
 
-    /// Whether its file system has less room for it than its limit has.
+    /// Whether the store's file system has less room for it than its limit has.
     pub(crate) fn is_bound_by_disk(&self) -> bool {
         let below_limit = self.bytes_max.saturating_sub(self.file_bytes());
         self.cleaner.free_bytes / FREE_SPACE_SHARE < below_limit
@@ -423,7 +424,7 @@ impl Store {
     /// Copies a message to the end of the log; returns false if the disk is full.
     fn copy(&mut self, id: &SlotId) -> io::Result<bool> {
         let Ok(message) = self.read(id) else {
-            // It stays where it is, and so does its segment.
+            // The message stays where it is, and so does its segment.
             return Ok(true);
         };
         let has_room = self.make_room(message.as_bytes().len() as u64)?;
@@ -501,7 +502,7 @@ impl Store {
         Ok(true)
     }
 
-    /// The reserve does not count on a parity, so one is left out if it could keep a cycle from gaining space.
+    /// Writes a checkpoint's parity. The reserve has no space set aside for it, so it is omitted if it could keep a cycle from gaining space.
     fn write_parity(&mut self, parity: &[u8]) -> io::Result<()> {
         let bytes = parity.len() as u64;
         if bytes <= self.anchor.segment_bytes / 2 && self.make_room(bytes)? {

@@ -17,7 +17,7 @@ use crate::query::Trouble;
 use crate::state::slots::{MISSING, Slot};
 use crate::state::{SlotId, State};
 
-/// The pause after an unreadable message was tried in vain. A failing device may take long over each read.
+/// The pause after a failed retry of an unreadable message. A failing device may take a long time for each read.
 const RETRY_TICKS: u8 = 20;
 /// How many bytes one tick reads again.
 const RETRY_BYTES: usize = 4 << 20;
@@ -25,15 +25,15 @@ const RETRY_BYTES: usize = 4 << 20;
 /// The messages whose own copy is damaged.
 #[derive(Default)]
 pub(super) struct Unreadable {
-    /// Their slots before they went missing.
+    /// The slots that the messages had before they were marked as missing.
     slots: BTreeMap<SlotId, Slot>,
-    /// The one that was last tried in vain.
+    /// The message whose retry has failed last.
     tried: Option<SlotId>,
     pause_ticks: u8,
 }
 
 impl Unreadable {
-    /// Those that a state still lacks, with their former slots.
+    /// The unreadable messages that a state still lacks, with their former slots.
     pub(super) fn missing_in<'a>(
         &'a self,
         state: &'a State,
@@ -42,7 +42,7 @@ impl Unreadable {
         slots.filter(|(id, slot)| is_missing_in(state, id, *slot))
     }
 
-    /// Points a checkpoint at them, so that the next start verifies them again.
+    /// Restores the addresses of unreadable messages in a checkpoint's state, so that the next start verifies them again.
     pub(super) fn restore_in(&self, state: &mut State) {
         for (id, slot) in &self.slots {
             if is_missing_in(state, id, *slot) {

@@ -76,7 +76,7 @@ impl Store {
             store.find_anchor();
         }
         let last_frame = store.load(wall_ms);
-        // A read that has failed for a passing reason must not be taken for damage.
+        // A read that has failed for a transient reason must not be taken for damage.
         if let Some(error) = store.journal.segments.transient_error.take() {
             return Err(error.into());
         }
@@ -153,7 +153,7 @@ impl Store {
         self.create()
     }
 
-    /// Makes all that this store has the committed beginning of another era.
+    /// Commits the whole log, and makes the resulting state the start of another era, in at least this format.
     pub(crate) fn bootstrap_era(
         &mut self,
         membership: Membership,
@@ -327,7 +327,7 @@ impl Store {
         last_frame
     }
 
-    /// Returns whether all pieces of the checkpoint were there.
+    /// Loads the checkpoint, and returns whether all its pieces were there.
     fn load_checkpoint(&mut self) -> bool {
         let mut address = self.anchor.checkpoint.start;
         let end = self.anchor.checkpoint.end;
@@ -335,7 +335,7 @@ impl Store {
         let mut parity = Parity::default();
         let mut count = 0;
         let mut stored_parity = None;
-        // These wait for a record that may be rebuilt, and belong before them.
+        // The records after a damaged frame are deferred, because a record that the parity rebuilds has to be loaded first.
         let mut after_damage = None;
         while address < end {
             let records = if let Found::Frame(frame) = self.journal.frame_at(address) {
@@ -486,7 +486,7 @@ impl Store {
     }
 }
 
-/// Segments are small beside the limit, so that little space is held in reserve.
+/// The anchor of an empty store. Segments are small relative to the limit, so that little space is held in reserve.
 fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
     let large = (bytes_max / 4_096).clamp(1 << 20, 16 << 20);
     Anchor {

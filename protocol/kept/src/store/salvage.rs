@@ -1,4 +1,4 @@
-//! What a damaged log still says.
+//! Recovering as much as possible from a damaged log.
 //!
 //! Entries and pieces have checksums of their own, so a damaged frame loses only the records that are hit.
 //! A later frame has each batch's *placement*: the positions that its messages got.

@@ -33,7 +33,7 @@ impl Store {
         };
         let (mut ids, is_rest) = self.next_to_verify(last.as_ref());
         for id in &ids {
-            // After a passing error, too, another keeper's copy is safer than this one.
+            // After a transient error, too, another keeper's copy is safer than this one.
             if self.read(id).is_err() && self.has_copy(id) {
                 self.mark_unreadable(id);
             }

@@ -73,7 +73,7 @@ impl Cluster {
         times.map(|ms| ms - EPOCH_MS).collect()
     }
 
-    /// The same in minutes.
+    /// The times of the stored jobs, as minutes since the start.
     #[track_caller]
     fn minutes(&mut self) -> Vec<u64> {
         self.times().iter().map(|ms| ms / MINUTE_MS).collect()

@@ -291,7 +291,7 @@ impl Cluster {
         self.take_beside(id, count, 0)
     }
 
-    /// The same, while so many others are taken.
+    /// Takes `count` of a consumer's messages without settling them, while `others` messages are already taken.
     #[track_caller]
     pub(crate) fn take_beside(
         &mut self,

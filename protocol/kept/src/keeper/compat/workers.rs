@@ -1,6 +1,6 @@
 //! Attempts without a lease: those of formats 1 and 2, and those at the workers of earlier releases.
 //!
-//! Such a worker never speaks first. A new leader asks it for its attempts, and follows them with requests of its own.
+//! Such a worker sends no reports. A new leader asks the worker for its attempts, and then sends a request to wait for each outcome.
 
 use std::collections::BTreeMap;
 use std::io;
