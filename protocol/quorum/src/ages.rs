@@ -53,7 +53,7 @@ pub struct Ages {
 #[derive(Debug, Default)]
 pub(crate) struct Timestamps {
     generation: u64,
-    /// By when earlier generations had ordered their last message, if there were any.
+    /// An upper bound for when earlier generations ordered their last message; `None` if there were none.
     origin: Option<Moment>,
     /// When each fence was given. Fences that are out of use are pruned.
     granted: BTreeMap<u64, Moment>,
@@ -80,7 +80,7 @@ impl Timestamps {
         *self.granted.entry(fence).or_insert(Moment::of(now))
     }
 
-    /// The milliseconds since that moment.
+    /// The milliseconds since this elector first saw a fence.
     pub(crate) fn age_ms(&mut self, now: Time, fence: u64) -> u64 {
         self.record_grant(now, fence).age_ms(now)
     }

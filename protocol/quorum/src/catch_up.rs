@@ -1,7 +1,7 @@
 //! Catch-up: an elector that has just joined fetches the ordered messages that the others keep.
 //!
 //! The snapshot gives it the position of each channel, but not the earlier messages.
-//! It asks one member after the other for the batches before its own, a piece at a time, until none has more.
+//! The elector asks one member after the other for earlier batches, a piece at a time, until no member has more.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ use crate::voter::Seats;
 
 /// The approximate size of one piece.
 const PIECE_BYTES: usize = 4 << 20;
-/// How many ticks to wait for an answer at first, and at most: on a slow link, repeated queries would only delay it.
+/// The initial and the largest timeout of a query. The timeout backs off, because on a slow link retries would only delay the reply.
 const TIMEOUT_TICKS: u8 = 10;
 const TIMEOUT_TICKS_MAX: u8 = 160;
 
@@ -23,7 +23,7 @@ pub struct CatchUp {
     generation: u64,
     /// The number of the first batch that the asking elector has.
     before: u64,
-    /// The batches before it; `None` in a query.
+    /// The batches before that number; `None` in a query.
     pub(crate) batches: Option<Vec<Ordered>>,
 }
 

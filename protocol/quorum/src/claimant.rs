@@ -89,7 +89,7 @@ struct InFlight {
     pending: Option<PendingQuery>,
     /// If no reply has come by this time, an early renewal checks whether the elector still leads.
     probe_at: Option<Time>,
-    /// How often it was sent.
+    /// How often the task was sent.
     attempts: u32,
 }
 
@@ -101,9 +101,9 @@ pub struct Claimant {
     picker: ElectorPicker,
     /// The requested lease.
     lease: LeaseLength,
-    /// The largest fence that it has seen.
+    /// The largest fence that the client has seen.
     max_fence: u64,
-    /// The id under which the electors have registered it.
+    /// The id under which the electors have registered the client.
     client: Option<Client>,
     lease_until: Time,
     claims: BTreeMap<RoleName, ClaimState>,
@@ -121,13 +121,13 @@ pub struct Claimant {
     action_at: Time,
     listening: Option<PendingQuery>,
     listen_at: Time,
-    /// It has seen all its grants up to this fence.
+    /// The client has seen all its grants up to this fence.
     fence: u64,
     /// Until when the process stays registered while it is idle.
     wanted_until: Time,
-    /// Whether it had work at the last call.
+    /// Whether the client had work at the last call.
     is_in_use: bool,
-    /// When an elector last gave a useful answer.
+    /// When an elector last served a query, rather than refusing or redirecting it.
     last_reply_at: Time,
     has_reported_no_quorum: bool,
     events: VecDeque<ClientEvent>,
@@ -238,12 +238,12 @@ impl Claimant {
         self.has_reported_no_quorum
     }
 
-    /// Whether the electors have registered it, with the requested lease or a longer one.
+    /// Whether the electors have registered the client, with the requested lease or a longer one.
     pub fn is_registered(&self) -> bool {
         self.client.is_some()
     }
 
-    /// Whether all its actions have been executed.
+    /// Whether all the client's actions have been executed.
     pub fn is_done(&self) -> bool {
         self.claim_tasks.is_empty() && self.append_tasks.is_empty() && self.in_flight.is_none()
     }
@@ -620,7 +620,7 @@ impl Claimant {
         self.wanted_until = now + IDLE_MAX;
     }
 
-    /// Notes a useful answer.
+    /// Records that the electors have served a query.
     fn note_reply(&mut self, now: Time) {
         self.last_reply_at = now;
         if mem::take(&mut self.has_reported_no_quorum) {
@@ -631,7 +631,7 @@ impl Claimant {
         }
     }
 
-    /// When the electors count as silent.
+    /// When the client reports `NoQuorum`, unless a reply arrives first.
     fn silent_at(&self) -> Time {
         let is_refused = self.client.is_none() && self.lease.is_long();
         let pause = if is_refused {

@@ -7,7 +7,7 @@
 //! - the longest **lease** that may be running.
 //!
 //! A majority stores each fact before it matters.
-//! The founders of the next group are a majority of the roster, so one of them knows it.
+//! The *founders* of the next group, the voters that bootstrap it, are a majority of the roster. So at least one of them knows each fact.
 //! Founders that have lost everything start from the wall clock's milliseconds, so the ceiling stays at or below those wherever it can.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Voter};
 
 /// How far the stored ceiling is ahead: 65,536 fences, or 134 million positions in a channel.
 const RESERVE: u64 = 1 << 16;
-/// The same while the numbers are close to the clock. A new generation waits longer than this many milliseconds before its first grant.
+/// How far the stored ceiling is ahead while the numbers are close to the clock. A new generation waits longer than this many milliseconds before its first grant.
 const RESERVE_MIN: u64 = 1 << 10;
 /// A number this far beyond the clock shows that the clock was set back, or that more than 1,000 numbers a second were used.
 const CLOCK_LEAD_MAX: u64 = 8 * RESERVE_MIN;
@@ -75,7 +75,7 @@ impl Configuration {
         )
     }
 
-    /// Whether it has members, in distinct seats that exist.
+    /// Whether the configuration has members, in distinct seats that exist.
     pub(crate) fn is_valid(&self) -> bool {
         let mut seats = self.members.iter().map(|member| member.seat);
         !self.members.is_empty()
@@ -95,10 +95,10 @@ impl Configuration {
         self.members.iter().map(identity).eq(theirs)
     }
 
-    /// How many of its members are known to be gone if these voters are in no group.
+    /// How many members of this configuration are known to have stopped, given that `voters` are running and belong to no group.
     ///
-    /// A member is gone if one of them has its directory.
-    /// One without a directory is assumed to be gone if one of them has its seat, and `trusts_seats`.
+    /// A member has stopped if one of the voters runs with its directory.
+    /// With `trusts_seats`, a member without a directory is assumed to have stopped if one of the voters has its seat.
     pub(crate) fn succeeded_by(&self, voters: &[Voter], trusts_seats: bool) -> usize {
         let is_gone = |member: &&Voter| match member.directory() {
             Some(id) => has_directory(voters, id),
@@ -192,7 +192,7 @@ pub struct DurableState {
     pub lease: LeaseLength,
     /// `lease` accounts for the clients up to this ordinal.
     pub long_client: u64,
-    /// What a generation has used of which this elector was the only member. Other electors are not told.
+    /// The channels used by a generation in which this elector was the only member. This is not sent to other electors.
     #[serde(skip)]
     pub used: Option<UsedChannels>,
 }
@@ -207,7 +207,7 @@ pub struct UsedChannels {
 }
 
 impl UsedChannels {
-    /// Whether this is that generation, and it had no message for a role or a pattern.
+    /// Whether this record is of `generation`, and that generation ordered no message for a role or a pattern.
     pub(crate) fn had_no_message_for(&self, generation: u64, name: &RoleName) -> bool {
         let mut channels = self.channels.iter();
         self.generation == generation && !channels.any(|channel| receives(name, channel))
@@ -227,9 +227,9 @@ fn receives(name: &RoleName, channel: &RoleName) -> bool {
 }
 
 impl DurableState {
-    /// What the last generation has used, if that is known.
+    /// The channels that the last generation has used, if they are known.
     ///
-    /// The roster shows if the group had other members, or if an earlier release has founded another one since.
+    /// They are unknown if the roster shows that the group had other members, or that an earlier release has bootstrapped another group since.
     pub(crate) fn used_in_past(&self) -> Option<UsedChannels> {
         let last = self.roster.group.as_ref()?;
         let was_alone =
@@ -261,7 +261,7 @@ impl DurableState {
 
     /// Updates the ceiling and the leases from the group's state machine.
     ///
-    /// Only a ceiling that is stored stays ahead: the numbers of electors without a directory follow the wall clock, and must not overtake it.
+    /// Only a stored ceiling has a reserve. Electors without a directory take their numbers from the wall clock, and must not overtake it.
     pub(crate) fn update_from(&mut self, machine: &impl StateMachine, is_stored: bool, clock: u64) {
         let state = machine.watermarks();
         let reserve = if !is_stored {
@@ -305,7 +305,7 @@ impl DurableState {
         self.lease.is_long() || self.inherited.is_long()
     }
 
-    /// Moves the ceiling above what the lost majority is likely to have handed out unseen: to the clock, if the numbers follow that.
+    /// Raises the ceiling above the numbers that a lost majority has probably handed out: to the clock, unless the numbers have overtaken it.
     pub(crate) fn skip_ahead(&mut self, clock: u64) {
         let ceiling = if has_overtaken(self.ceiling, clock) {
             self.ceiling + 16 * RESERVE
@@ -347,9 +347,9 @@ pub(crate) struct PastGeneration {
 /// The numbers that may be handed out, because a ceiling above them is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reserved {
-    /// Fences, ordinals of clients, and the numbers of positions up to this.
+    /// The upper bound for fences, the ordinals of clients, and the numbers of positions.
     pub(crate) ceiling: u64,
-    /// Long leases of the clients up to this ordinal.
+    /// The clients up to this ordinal may have long leases.
     pub(crate) long_client: u64,
 }
 

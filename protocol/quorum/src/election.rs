@@ -204,7 +204,7 @@ impl Election {
         }
     }
 
-    /// Whether a follower with this commit index hears the leader of `term`, and keeps up with it.
+    /// Whether a follower with this commit index receives heartbeats from the leader of `term`, and keeps up with its commits.
     pub(crate) fn is_up_to_date(&self, term: Term, commit_index: LogIndex) -> bool {
         // The leader's last heartbeat may have overtaken its entries.
         self.hears_leader(term) && commit_index >= self.peers[term.voter].previous_commit
@@ -216,14 +216,14 @@ impl Election {
         term.number > 0 && leader.is_reachable() && leader.heartbeat.term == term
     }
 
-    /// Whether a majority hears the leader of this term, which is this voter.
+    /// Whether a majority receives the heartbeats of this voter, as the leader of `term`.
     fn is_followed_by_quorum(&self, term: Term) -> bool {
         let voters = 0..self.peers.len();
         let followers = voters.filter(|voter| self.is_follower(*voter, term));
         followers.count() >= self.quorum
     }
 
-    /// Whether a voter hears the leader of this term.
+    /// Whether a voter reports that it receives heartbeats from the leader of `term`.
     pub(crate) fn is_follower(&self, voter: usize, term: Term) -> bool {
         let peer = self.peers[voter];
         peer.is_reachable() && peer.heartbeat.hears_leader && peer.heartbeat.term == term

@@ -56,7 +56,7 @@ pub enum PeerMessage {
     Consensus(Box<Envelope<State>>),
     /// A transfer of kept messages, with the seat of the sender.
     CatchUp(u8, CatchUp),
-    /// The same, with the age of each batch in milliseconds.
+    /// A catch-up reply, with the seat of the sender and the age of each batch in milliseconds.
     CatchUpWithAges(u8, CatchUp, Vec<u64>),
     /// The timestamps that a newcomer needs.
     Ages(Ages),
@@ -109,19 +109,19 @@ pub enum Output {
 /// The configuration of an elector.
 #[derive(Clone, Debug)]
 pub struct ElectorConfig {
-    /// Which seat, from 1.
+    /// The elector's seat, from 1.
     pub seat: u8,
     /// The configured number of seats.
     pub seats: u8,
-    /// Larger than that of every process that had this seat before: the wall clock's milliseconds when this one started.
+    /// The wall clock's milliseconds when the process started. This has to exceed the number of every earlier process in this seat.
     pub number: u64,
-    /// Differs from that of every other process.
+    /// The seed of the random generator, which has to differ from that of every other process.
     pub seed: u64,
-    /// Its node.
+    /// The elector's node.
     pub node: Option<NodeId>,
-    /// Its timing.
+    /// The elector's timing.
     pub timing: Timing,
-    /// Its state directory.
+    /// The elector's state directory.
     pub directory: Option<Directory>,
     /// Another process had the seat and may only be cut off, so this one must join a group before it may bootstrap one.
     pub only_joins: bool,
@@ -155,11 +155,11 @@ enum ProposalId {
 /// Which queries an elector can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
-    /// None: it redirects all of them.
+    /// The elector redirects all queries.
     Redirect,
     /// Reads of ordered channels: see [`Replica::is_informed`].
     FollowerReads,
-    /// All of them.
+    /// The elector leads, and serves all queries.
     Leader,
 }
 
@@ -189,9 +189,9 @@ pub struct Elector {
     last_tick_at: Option<Time>,
     /// When this elector was last called.
     now: Time,
-    /// Its group when it was last called.
+    /// The elector's group when it was last called.
     group: Option<GroupId>,
-    /// What the generation before this process has used, if that is known.
+    /// The channels that the generation before this process has used, if they are known.
     used_in_past: Option<UsedChannels>,
     /// Since when this process has been in no group.
     free_since: Time,
@@ -251,7 +251,7 @@ impl Elector {
         &self.seat
     }
 
-    /// The name of this voter.
+    /// The identity of this voter.
     pub fn voter(&self) -> Voter {
         self.seat.voter()
     }
@@ -280,10 +280,10 @@ impl Elector {
         self.advance(now);
     }
 
-    /// As [`handle_query`](Self::handle_query), for the query of a guest, whose reports of earlier generations are not trusted.
+    /// Handles a guest's query. Unlike [`handle_query`](Self::handle_query), this does not trust the fences and positions that the client reports from earlier generations.
     ///
     /// All roles share the fences, and the next generation starts above every fence and position.
-    /// It starts above `wall_clock_ms` in any case, so a guest may raise a position that far, and otherwise has to wait.
+    /// A generation starts above `wall_clock_ms` in any case, so a guest may raise a position that far. A guest that names a higher position has to retry.
     pub fn handle_guest_query(
         &mut self,
         now: Time,
@@ -626,7 +626,7 @@ impl Elector {
         else {
             return Some(QueryReply::NoQuorum);
         };
-        // A young group may have been bootstrapped by mistake beside one that has clients.
+        // A group that grants no roles yet may have been bootstrapped by mistake, beside a group that has clients.
         if !replica.state().is_open() && self.seat.suspects_rival() {
             return Some(QueryReply::NoQuorum);
         }
@@ -683,7 +683,7 @@ impl Elector {
         is_acceptable && waiting < QUERIES_MAX
     }
 
-    /// Whether listeners lag too far behind for an append, or the directory or the state has no room yet for its channel or for another client.
+    /// Whether an append or a registration has to be retried later: listeners lag too far behind, or the directory or the state has no room yet for the channel or the client.
     fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
             Query::Execute {

@@ -306,7 +306,7 @@ impl Feed {
                 });
             }
             _ if self.catching_up.is_some() => return None,
-            // All that is kept.
+            // The cursor is too old, so the subscriber gets the whole history.
             Cursor::At { .. } => (u64::MAX, None),
             Cursor::Start { back, overdue_ms } => (
                 back.into(),

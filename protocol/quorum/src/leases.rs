@@ -38,12 +38,12 @@ impl LeaseLength {
         is_valid.then(|| LeaseLength((length.as_millis() / STEP.as_millis()) as u8))
     }
 
-    /// How long it lasts.
+    /// How long the lease lasts.
     pub fn length(self) -> Duration {
         STEP * u32::from(self.0)
     }
 
-    /// Whether electors have to remember it across a restart.
+    /// Whether electors have to remember the lease across a restart.
     pub fn is_long(self) -> bool {
         self > LeaseLength::DEFAULT
     }
@@ -53,7 +53,7 @@ impl LeaseLength {
         self.length() * 5 / 4 + STOPS_WITHIN
     }
 
-    /// Zero is the default, which is what the clients of legacy electors have.
+    /// Decodes a lease length. Zero stands for the default, which is what the clients of legacy electors have.
     pub(crate) fn from_byte(byte: u8) -> Self {
         match byte {
             0 => LeaseLength::DEFAULT,
@@ -92,7 +92,7 @@ impl From<LeaseLength> for u8 {
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 const GAP_MAX: Duration = Duration::from_millis(200);
 
-/// Identifies one leader's time in office. Terms start over in every group.
+/// Identifies one term of one leader. Terms start over in every group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) group: GroupId,

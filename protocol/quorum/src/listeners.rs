@@ -17,9 +17,9 @@ use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
-/// The most channels that all waiting clients listen to together, for a client to start another.
+/// A client can start a channel only while all waiting clients together listen to at most this many channels.
 const CHANNELS_MAX: usize = 262_144;
-/// The room beyond that for clients that only go on. Between two of their polls, a starting one may have taken their place.
+/// The extra room for clients that only resume channels. A starting client may have taken their room between two of their polls.
 const RESUMING_MAX: usize = CHANNELS_MAX / 4;
 /// The most channels that one command raises, so that it fits in a packet. The listener's next query raises the others.
 const RAISED_MAX: usize = 1_024;
@@ -38,15 +38,15 @@ pub struct ListenerId {
 pub struct Listen {
     /// The listener. A later query from it replaces an earlier one.
     pub listener: ListenerId,
-    /// The client whose grants it wants, if any.
+    /// The client whose grants the listener wants, if any.
     pub client: Option<Client>,
-    /// It has seen all its grants up to this fence.
+    /// The listener has seen all its grants up to this fence.
     pub fence: u64,
     /// How many bytes of messages the answer may have, besides its first batch.
     pub bytes_max: u32,
     /// The channels, each with the position to resume from.
     pub channels: Vec<(RoleName, Since)>,
-    /// The channels, by their indices, that have to begin this many milliseconds ago, because the program has held their roles since.
+    /// For how many milliseconds the program has already held each starting channel's role, by the channel's index. The channel has to begin that long ago.
     #[serde(deserialize_with = "or_default")]
     pub overdue_ms: BTreeMap<u32, u64>,
     /// Whether the listener reads batches with headers, as release 0.1.1 does not.
@@ -85,7 +85,7 @@ impl TryFrom<String> for Pattern {
 pub enum Cursor {
     /// The subscriber is starting.
     Start {
-        /// It wants a replay of up to this many kept messages of each channel.
+        /// The subscriber wants a replay of up to this many kept messages of each channel.
         back: u32,
         /// The pattern has to begin this many milliseconds ago, because the program has had its inbox since.
         overdue_ms: Option<u64>,
@@ -136,7 +136,7 @@ impl Listen {
         self.channels.iter().map(|(name, _)| name).chain(patterns)
     }
 
-    /// Whether it asks where a channel or a pattern begins.
+    /// Whether the listener asks where a channel or a pattern begins.
     fn is_starting(&self) -> bool {
         let mut since = self.channels.iter().map(|(_, since)| since);
         let mut cursors = self.patterns.iter().map(|(_, cursor)| cursor);
@@ -218,7 +218,7 @@ pub struct Updates {
     /// The overdue channels that may have had messages which are not kept, from this position up to where they begin.
     #[serde(deserialize_with = "or_default")]
     pub missed: BTreeMap<RoleName, u64>,
-    /// What there is for the patterns. Those for which the reply has no room are left out.
+    /// The updates for the patterns. Patterns for which the reply has no room are omitted.
     #[serde(deserialize_with = "or_default")]
     pub matches: Vec<Matches>,
     /// Which of the listener's channels the previous generation has used, if that is known.
@@ -247,7 +247,7 @@ impl Updates {
 pub(crate) struct Listeners {
     waiting: BTreeMap<QueryId, (Time, Listen)>,
     by_listener: BTreeMap<ListenerId, QueryId>,
-    /// By channel and by pattern.
+    /// The waiting queries, by channel and by pattern.
     by_channel: BTreeMap<RoleName, BTreeSet<QueryId>>,
     channels: usize,
     /// How many of these are patterns.

@@ -27,7 +27,7 @@ pub(crate) struct LongPoll {
     pub(crate) names: BTreeSet<RoleName>,
     pub(crate) pending: Option<PendingQuery>,
     pub(crate) ask_at: Time,
-    /// The open query asks for enough earlier messages if its answer comes by this time.
+    /// The pending query reaches back far enough if its reply arrives by this time.
     pub(crate) covers_until: Time,
     /// The number of queries so far. Each begins with another pattern, since a reply may be full before the last one.
     pub(crate) queries: usize,
@@ -45,7 +45,7 @@ impl LongPoll {
         self.pending.map_or(self.ask_at, |pending| pending.due)
     }
 
-    /// Whether the next query has to be sent, whose round trip takes about `transit`. If so, gives up on the open one.
+    /// Returns whether the next query is due, and if so abandons the pending one. `transit` is the estimated round-trip time.
     pub(crate) fn begin_if_due(
         &mut self,
         now: Time,

@@ -162,21 +162,21 @@ pub enum Limit {
 /// An elector's view of itself and its group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its own name.
+    /// The elector's identity.
     pub voter: Voter,
-    /// Its configured number of seats.
+    /// The elector's configured number of seats.
     pub seats: u8,
-    /// The members of its group; empty until it is a full member.
+    /// The members of the elector's group; empty until it is a full member.
     pub members: Vec<Voter>,
     /// The seat of the leader, as far as it knows.
     pub leader: Option<u8>,
-    /// Whether it reaches a majority of the group.
+    /// Whether the elector reaches a majority of the group.
     pub has_quorum: bool,
-    /// Its commit index.
+    /// The elector's commit index.
     pub commit_index: LogIndex,
     /// The numbers of clients, claims and ordered channels.
     pub counts: Counts,
-    /// Its health.
+    /// The elector's health.
     #[serde(deserialize_with = "or_default")]
     pub health: Option<Health>,
 }
@@ -184,11 +184,11 @@ pub struct Status {
 /// An elector's health. Legacy electors do not report it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// The precedence of its group, if it has one.
+    /// The precedence of the elector's group, if it has one.
     pub precedence: Option<Precedence>,
     /// The seats of its group.
     pub seats: Seats,
-    /// Why it is not a full member of a working group.
+    /// Why the elector is not a full member of a working group.
     pub wait_reason: Option<String>,
 }
 

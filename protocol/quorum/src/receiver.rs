@@ -1,6 +1,6 @@
 //! The client that receives the messages of ordered channels.
 //!
-//! It tracks its position in each channel, and asks an elector for the messages after it.
+//! The receiver tracks its position in each channel, and asks an elector for the messages after it.
 //! So it does not matter which elector answers, how often, or whether an answer is lost.
 //!
 //! A program may hold a role before any elector has said where its channel begins.
@@ -55,7 +55,7 @@ pub enum Delivery {
 #[derive(Debug)]
 struct Progress {
     since: Since,
-    /// It has received every batch of the channel whose number is below this one, if that is known.
+    /// The receiver has received every batch of the channel whose number is below this one, if that is known.
     complete_below: Option<u64>,
     /// From when on the program may hold the role, whether or not the channel has begun.
     held_from: Time,

@@ -29,9 +29,9 @@ struct Renewal {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It is overdue from this time on.
+    /// The renewal is overdue from this time on.
     Awaited(Time),
-    /// It was hedged.
+    /// The renewal was hedged.
     Overdue,
     /// Another elector has answered first.
     Superseded,

@@ -159,7 +159,7 @@ impl<M: StateMachine> LogSuffix<M> {
     }
 }
 
-/// What a voter has promised, and from whom it has its log.
+/// The terms that a voter has to remember: its current term, and the term of its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// The highest term that the voter has voted in or followed.
@@ -189,19 +189,19 @@ struct LeaderState {
 #[derive(Clone, Copy, Default)]
 #[cfg_attr(test, derive(Debug, PartialEq, Eq, Hash))]
 struct Progress {
-    /// The last index that it has acknowledged.
+    /// The last index that the follower has acknowledged.
     match_index: LogIndex,
-    /// The last index that was sent to it: Raft's `nextIndex` minus one.
+    /// The last index that was sent to the follower: Raft's `nextIndex` minus one.
     sent_index: LogIndex,
-    /// The last commit index that was sent to it.
+    /// The last commit index that was sent to the follower.
     sent_commit: LogIndex,
-    /// The last round that it has acknowledged.
+    /// The last round that the follower has acknowledged.
     round: u64,
     /// `sent_index` at the last tick.
     sent_at_last_tick: LogIndex,
-    /// The same at the tick before.
+    /// `sent_index` at the tick before the last one. The follower is late if it has not acknowledged this index.
     due_index: LogIndex,
-    /// Whether the last `Append` has told it that it is eager.
+    /// Whether the last `Append` has told the follower that it is eager.
     was_eager: bool,
     silent_ticks: u8,
 }
@@ -272,7 +272,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Makes a leader whose entries are all committed the first leader of another group, which continues its log.
     ///
-    /// It needs no votes, because `term` is the lowest in which that group has a leader. The caller sees to that, and uses the term only once.
+    /// The leader needs no votes, because `term` is the lowest term in which that group has a leader. The caller has to ensure this, and to use the term only once.
     pub fn lead_next_group(&mut self, voters: usize, term: Term) {
         let RaftRole::Leader(leader) = &mut self.role else {
             return;
@@ -290,7 +290,7 @@ impl<M: StateMachine> Replica<M> {
         self.election.on_campaign();
     }
 
-    /// The terms and all entries are on disk, so a leader counts itself among those that have them.
+    /// Reports that the terms and all entries are on disk, so that a leader counts its own copy towards the quorum.
     pub fn handle_synced(&mut self) {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.followers[self.me].match_index = self.log.last_index();
@@ -298,7 +298,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// What this voter has promised, and from whom it has its log.
+    /// This voter's current term, and the term of its log.
     pub fn terms(&self) -> Terms {
         let term = self.term;
         let log_term = self.log_term;
@@ -437,7 +437,7 @@ impl<M: StateMachine> Replica<M> {
         self.advance_timers(random, true);
     }
 
-    /// As [`tick`](Self::tick), for a voter that leaves the lead to the others.
+    /// Does the work of [`tick`](Self::tick), but never starts an election.
     pub fn tick_without_campaign(&mut self, random: u64) {
         self.advance_timers(random, false);
     }
@@ -593,7 +593,7 @@ impl<M: StateMachine> Replica<M> {
                 return;
             };
             let sent_index = leader.followers[voter].sent_index;
-            // A follower serves listeners while it believes itself eager, so it learns at once that this is over.
+            // An eager follower serves listeners, so it has to learn at once when it stops being eager.
             let is_next = voter == self.me
                 || leader.followers[voter].was_eager
                 || self.is_eager(leader, voter)

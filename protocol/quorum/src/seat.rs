@@ -4,7 +4,7 @@
 //! That is how a restarted process gets its vote back, and how a group changes its size.
 //! Unlike Raft's joint consensus, a reconfiguration closes one log and opens the next, as in Stoppable Paxos (Lamport, Malkhi and Zhou).
 //!
-//! A group in which nothing happens *rests*: its driver calls [`Seat::tick`] rarely.
+//! An idle group *quiesces*: its driver calls [`Seat::tick`] rarely.
 //! A voter that has work, or misses a peer, wakes up, and its hellos wake the others.
 //!
 //! | file | contents |
@@ -40,7 +40,7 @@ use crate::wait_reason::WaitReason;
 const AWAKE_TICKS: u8 = 20;
 /// A member that has lacked a quorum for this many ticks gives way to a group that has one.
 const YIELD_AFTER_TICKS: u16 = 20;
-/// A voter that hears no other waits this many ticks before it believes that no group exists, and longer if it remembers one.
+/// A voter that reaches no peer waits this many ticks before it assumes that no group exists, and longer if it remembers a group.
 const ALONE_TICKS: u16 = 60;
 const ALONE_WITH_ROSTER_TICKS: u16 = 200;
 /// The most messages that wait for the state directory. The protocol repeats those that are dropped.
@@ -79,7 +79,7 @@ impl<M: StateMachine> Envelope<M> {
 enum Body<M: StateMachine> {
     /// Sent with every tick to a seat that is silent, or has a legacy voter.
     Hello(Presence),
-    /// Between voters of one group.
+    /// A consensus message between the voters of one group.
     Replica(GroupId, Message<M>),
     /// The receiver is a member of this group, and starts from this snapshot.
     Join {
@@ -103,7 +103,9 @@ pub struct Rival {
     pub prevails: bool,
 }
 
-/// Of two groups the one with the higher precedence survives: the larger one, since a wrong flag bootstraps a smaller one, and then the later one, whose fences are higher.
+/// Decides which of two groups survives when they meet.
+///
+/// The larger group wins, since a wrong flag bootstraps a smaller one. At equal size the later group wins, because its fences are higher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Precedence {
     size: usize,
@@ -138,12 +140,12 @@ pub struct Seat<M: StateMachine> {
     clock: u64,
     may_bootstrap: bool,
     phase: Phase<M>,
-    /// For how many ticks it has been in this phase without a quorum.
+    /// For how many ticks the voter has been in this phase without a quorum.
     waited_ticks: u16,
     awake_ticks: u8,
     is_leaving: bool,
     recovery: Option<Recovery>,
-    /// Whether it knew of any group before it entered its current one.
+    /// Whether the voter knew of any group before it entered its current one.
     may_have_predecessor: bool,
     peers: Peers,
     durable: DurableState,
@@ -214,17 +216,17 @@ impl<M: StateMachine> Seat<M> {
         self.clock = clock;
     }
 
-    /// The current name of this voter.
+    /// The current identity of this voter.
     pub fn voter(&self) -> Voter {
         self.me
     }
 
-    /// The number of seats that it asks for.
+    /// The number of seats that the voter asks for.
     pub fn seats(&self) -> u8 {
         self.seats
     }
 
-    /// The group in which it votes, with the members.
+    /// The group in which the voter votes, with the members.
     pub fn group(&self) -> Option<(GroupId, &[Voter])> {
         match &self.phase {
             Phase::Member(group) => Some((group.id, &group.members)),
@@ -232,7 +234,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// The members of its group; none if it has no group.
+    /// The members of the voter's group; none if it has no group.
     pub fn members(&self) -> &[Voter] {
         self.group().map_or(&[], |(_, members)| members)
     }
@@ -241,7 +243,7 @@ impl<M: StateMachine> Seat<M> {
         self.members().contains(&voter)
     }
 
-    /// Its replica of the group's log.
+    /// The voter's replica of the group's log.
     pub fn replica(&self) -> Option<&Replica<M>> {
         match &self.phase {
             Phase::Member(group) => Some(&group.replica),
@@ -249,12 +251,12 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Whether it votes, and reaches a majority of its group.
+    /// Whether the voter votes, and reaches a majority of its group.
     pub fn has_quorum(&self) -> bool {
         self.replica().is_some_and(Replica::reaches_quorum)
     }
 
-    /// The precedence of its group.
+    /// The precedence of the voter's group.
     pub(crate) fn precedence(&self) -> Option<Precedence> {
         let (id, members) = self.group()?;
         let size = members.len();
@@ -262,7 +264,7 @@ impl<M: StateMachine> Seat<M> {
         Some(Precedence { size, generation })
     }
 
-    /// Whether another generation may have come before that of its group.
+    /// Whether another generation may have come before that of the voter's group.
     pub(crate) fn may_have_predecessor(&self) -> bool {
         self.may_have_predecessor
     }
@@ -286,7 +288,7 @@ impl<M: StateMachine> Seat<M> {
         reachable.filter(|voter| self.is_member(*voter))
     }
 
-    /// Whether a node outside its group holds a seat, and may belong to another group.
+    /// Whether a node outside the voter's group holds a seat, and may belong to another group.
     pub(crate) fn suspects_rival(&self) -> bool {
         let is_ours = |seat| self.members().iter().any(|member| member.seat == seat);
         let is_free = |seat| {
@@ -308,7 +310,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Whether it has waited long enough to have heard of any group that exists.
+    /// Whether this voter has waited long enough to have discovered any existing group.
     pub(crate) fn has_finished_discovery(&self) -> bool {
         let ticks = match self.durable.roster.group {
             Some(_) => ALONE_WITH_ROSTER_TICKS,
@@ -318,12 +320,12 @@ impl<M: StateMachine> Seat<M> {
         self.peers.silent().is_empty() && (has_reachable_peer || self.waited_ticks > ticks)
     }
 
-    /// Whether every reachable peer has been heard since this voter last rested.
+    /// Whether this voter is awake, and every reachable peer has sent a hello since it woke up.
     pub(crate) fn is_current(&self) -> bool {
         !self.is_quiesced() && self.peers.are_fresh()
     }
 
-    /// Whether the next tick can wait.
+    /// Whether the group is idle, so that the next tick can wait.
     pub(crate) fn is_quiesced(&self) -> bool {
         self.awake_ticks == 0
     }
@@ -495,7 +497,7 @@ impl<M: StateMachine> Seat<M> {
     fn is_replaced_by(&self, successor: GroupId) -> bool {
         match &self.phase {
             Phase::Free => false,
-            // Its group has begun, and continues without it.
+            // The voter's group has begun, and continues without it.
             Phase::Bootstrapping(members) => Generation::of(members) == successor.generation,
             Phase::Member(own) => is_before(own.id, successor),
         }
@@ -508,7 +510,7 @@ impl<M: StateMachine> Seat<M> {
         presence: &Presence,
         status: Option<&PeerStatus>,
     ) {
-        // A voter that sends no status does not rest, or does not hear this one.
+        // A voter that sends no status either never quiesces, or does not receive this voter's hellos.
         self.stay_awake(status.map_or(AWAKE_TICKS, |status| status.awake_ticks.saturating_sub(1)));
         if is_occupant {
             self.peers.on_hello(from, presence, status);
@@ -529,7 +531,7 @@ impl<M: StateMachine> Seat<M> {
             {
                 self.send_membership(from);
             }
-            // Every member has bound itself, or there would be no such group.
+            // Every founder has committed itself to the bootstrap, or the peer could not be in this group.
             (Phase::Bootstrapping(members), Some(theirs)) if theirs == first_group(members) => {
                 self.enter_first(members.clone());
             }
@@ -657,7 +659,7 @@ impl<M: StateMachine> Seat<M> {
         self.enter(id, members, 0, M::bootstrap(id.generation.number));
     }
 
-    /// Leaves a group or a bootstrap, and continues under another name.
+    /// Leaves a group or a bootstrap, and continues with another identity.
     fn become_free(&mut self) {
         self.remember_state();
         if self.group().is_some() {
@@ -669,7 +671,7 @@ impl<M: StateMachine> Seat<M> {
         self.renew_identity();
     }
 
-    /// Takes a name above its former ones and above the ceiling.
+    /// Takes an identity whose number is above this voter's former numbers and above the ceiling.
     fn renew_identity(&mut self) {
         let directory = self.directory.as_ref().map(|directory| directory.id);
         // Two processes that start from the same backup have the same ceiling.

@@ -42,7 +42,7 @@ pub struct Client {
 const LEASE_SHIFT: u32 = 56;
 
 impl Client {
-    /// Larger than that of every client before.
+    /// The client's serial number, which is larger than that of every earlier client.
     pub fn ordinal(self) -> u64 {
         self.number % (1 << LEASE_SHIFT)
     }
@@ -94,7 +94,7 @@ pub enum Command {
         /// The action.
         action: Action,
     },
-    /// As [`Register`](Self::Register), with a lease other than the default. No legacy voter may be in the group.
+    /// Registers a client with a lease other than the default. No legacy voter may be in the group.
     RegisterWithLease {
         /// Its node.
         node: NodeId,
@@ -183,7 +183,7 @@ pub struct Grant {
     pub client: Client,
     /// The sequence number of the client's claim.
     pub claim: u64,
-    /// Larger than the fence of every earlier grant, of any role.
+    /// The fencing token, which is larger than that of every earlier grant, of any role.
     pub fence: u64,
 }
 

@@ -1,6 +1,6 @@
 //! The client that receives the ordered messages of every channel that matches a pattern.
 //!
-//! It cannot name channels that nobody has used yet. So its long poll has a cursor in the sequence of all batches, and the leader sends those that match.
+//! The subscriber cannot name channels that have not been used yet. So its long poll has a cursor in the sequence of all batches, and the leader sends the batches that match.
 //! When the pattern begins, and whenever the cursor is too old, the leader also says where each matching channel resumes.
 //! The subscriber compares that with the positions that it has reached, and so reports exactly what it missed.
 
@@ -204,13 +204,13 @@ impl Subscription {
             matches!(self.cursor, Cursor::At { generation: own, .. } if own == generation);
         let mut reported = BTreeMap::new();
         if !is_same {
-            // An earlier generation has ended, and its last messages may have reached nobody.
+            // An earlier generation has ended, and its last messages may have reached no holder.
             for (channel, Reached { next, .. }) in std::mem::take(&mut self.positions) {
                 let end = first.max(next + 1);
                 deliver(Delivery::Missed(channel.clone(), next..end));
                 reported.insert(channel, end);
             }
-            // Their channels may be unknown.
+            // The lost messages may belong to channels that this subscriber does not know.
             if let Some(from) = lost_from.filter(|from| *from < first) {
                 deliver(Delivery::Missed(pattern.clone(), from..first));
             }

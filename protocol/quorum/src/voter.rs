@@ -1,4 +1,4 @@
-//! The names of voters and of their groups.
+//! The identities of voters and of their groups.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,11 +12,11 @@ pub const SEATS_MAX: u8 = 7;
 /// Votes live in memory, so a process that restarts is another voter, and so is one that takes part in another bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Voter {
-    /// Which seat, from 1.
+    /// The voter's seat, from 1.
     pub seat: u8,
-    /// Larger than the name of every earlier voter of this seat, and than every fence of which its process had heard.
+    /// A number above that of every earlier voter in this seat, and above every fence that the process knew of.
     pub number: u64,
-    /// A random number, so that no two voters have the same name even if a clock was set back.
+    /// A random number, so that no two voters have the same identity even if a clock was set back.
     ///
     /// Its upper bits tell the voter's release and its state directory.
     /// The log names the members of a group by `Voter` alone, in a format that release 0.1.1 reads too.

@@ -7,7 +7,7 @@ use crate::voter::Seats;
 /// What keeps an elector from being a full member of a working group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitReason {
-    /// These seats are taken, and it does not know yet what their electors do.
+    /// These seats are taken, and the elector does not know yet what their electors do.
     Unheard(Seats),
     /// No group exists, and these seats are empty.
     EmptySeats(Seats),
@@ -27,27 +27,27 @@ pub enum WaitReason {
         /// How many members that group has.
         of: usize,
     },
-    /// Another node had its seat, and may be cut off instead of dead.
+    /// Another node had the elector's seat, and may be cut off instead of dead.
     SeatWasTaken,
-    /// It is bootstrapping a group with the others.
+    /// The elector is bootstrapping a group with the others.
     Bootstrapping,
-    /// It waits for the other electors that were told to recover.
+    /// The elector waits for the other electors that were told to recover.
     Recovering,
-    /// A group exists, and has not admitted it yet.
+    /// A group exists, and has not admitted the elector yet.
     Joining,
-    /// A group of this size exists, which does not have its seat.
+    /// A group of this size exists, which does not have the elector's seat.
     Surplus(usize),
-    /// A group exists that lacks the majority to admit it.
+    /// A group exists that lacks the majority to admit the elector.
     GroupWithoutQuorum,
     /// Long leases may be running, which an elector without a state directory would forget.
     NeedsDirectory,
-    /// Its state directory does not have its group yet.
+    /// The elector's state directory does not have its group yet.
     Storing,
-    /// It is copying the ordered messages that the others keep.
+    /// The elector is copying the ordered messages that the others keep.
     CatchingUp,
-    /// Its group is electing a leader.
+    /// The elector's group is electing a leader.
     Electing,
-    /// It is a member, and reaches no majority.
+    /// The elector is a member, and reaches no majority.
     NoQuorum,
 }
 

@@ -16,7 +16,7 @@ use crate::state::{Command, Counts};
 use crate::voter::{SEATS_MAX, Seats};
 use crate::wait_reason::WaitReason;
 
-/// The tick interval of a resting group.
+/// The tick interval of a quiesced group.
 const QUIESCED_TICK: Duration = Duration::from_millis(1_500);
 /// A leader wakes its group if a confirmation takes this many ticks.
 const UNCONFIRMED_TICKS: u32 = 3;
@@ -84,7 +84,7 @@ impl Elector {
         self.last_tick_at.map_or(Time::ZERO, |at| at + pause)
     }
 
-    /// When a resting leader wakes its group because a read is still unconfirmed.
+    /// When a quiesced leader wakes its group because a read is still unconfirmed.
     fn unconfirmed_at(&self) -> Option<Time> {
         let oldest = self
             .pending_reads
@@ -124,7 +124,7 @@ impl Elector {
         if let Some((replica, max_fence)) = replica.zip(self.seat.foreign_ceiling())
             && replica.state().is_raised_by(max_fence)
         {
-            // It reports the fence as a client would, which every release understands. That client expires unused.
+            // The leader reports the fence as a client would, which every release understands. That client expires unused.
             let node = NodeId::from_bytes([0; 32]);
             let nonce = self.rng.random();
             self.seat.append([Command::Register {
@@ -169,9 +169,9 @@ impl Elector {
             self.free_since = now;
             return;
         };
-        // The members learn from its heartbeats that they reach each other.
+        // Tick at once, because the members learn from heartbeats that they reach each other.
         self.last_tick_at = None;
-        // A single elector knows when its former group ended. Of several, any one may have been the last to stop.
+        // A single elector knows when its former group ended. With several electors, any of them may have been the last to stop.
         let is_alone = self.seat.members().len() == 1 && self.seat.seats() == 1;
         let is_founder = is_alone && group.step == 0;
         self.seat

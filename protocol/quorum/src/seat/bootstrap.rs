@@ -1,11 +1,11 @@
-//! Who may bootstrap a group, and with whom.
+//! When a voter may bootstrap a group, and with which other voters, the *founders*.
 //!
 //! A process that belongs to no group binds itself to a set of founders, and the group exists as soon as all of them are bound to it.
-//! A voter binds itself only once: a process that leaves a bootstrap or a group continues under another name.
+//! A voter binds itself only once: a process that leaves a bootstrap or a group continues with another identity.
 //!
 //! The founders have to show that no earlier group can still commit anything. There are three ways:
 //!
-//! 1. **All seats** are taken, and the founders succeed a majority of every group in their roster.
+//! 1. **All seats** are taken, and the founders have replaced a majority of every group in their roster.
 //! 2. **A majority of the roster** is back with its state directories. The other seats stay vacant until they are taken.
 //! 3. **An operator** says that the majority is gone for good.
 
@@ -158,7 +158,7 @@ impl<M: StateMachine> Seat<M> {
         majority.ok_or(wait_reason)
     }
 
-    /// If this voter hears of a running group, why it is not a member.
+    /// If a reachable peer is in a group, why this voter is not a member of it.
     fn reason_not_admitted(&self) -> Option<WaitReason> {
         let votes = |peer: &&Peer| matches!(peer.presence.affiliation, Affiliation::Member(_));
         let peer = self.peers.reachable().find(votes)?;
@@ -179,7 +179,7 @@ impl<M: StateMachine> Seat<M> {
         })
     }
 
-    /// The voters in all seats.
+    /// The founders for a bootstrap with all seats, or why that is not possible.
     fn all_seats(&self) -> Result<Vec<Voter>, WaitReason> {
         let in_seat = |seat| self.voter_in(seat);
         let present: Vec<Voter> = (1..=self.seats).filter_map(in_seat).collect();
@@ -213,7 +213,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// The members of the last group, with vacancies for those that are not back.
+    /// The founders for a bootstrap with a majority of the last group. Members that have not returned leave their seats vacant.
     fn stored_majority(&self) -> Option<Vec<Voter>> {
         let last = self.durable.roster.group.as_ref()?;
         let is_eligible = |voter: &Voter| {
@@ -249,7 +249,7 @@ impl<M: StateMachine> Seat<M> {
         (is_majority && are_willing && present.contains(&self.me)).then_some(all)
     }
 
-    /// The voters in the seats that the operator has named, once all have the same order.
+    /// The voters in the seats that the operator has named, once all of them were told to recover with the same seats.
     fn recovering_founders(&self, seats: Seats) -> Result<Vec<Voter>, WaitReason> {
         let all: Option<Vec<Voter>> = seats.iter().map(|seat| self.voter_in(seat)).collect();
         let all = all.ok_or(WaitReason::Recovering)?;
@@ -265,7 +265,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Whether these voters succeed a majority of every group that may exist.
+    /// Checks that these voters have replaced a majority of every group that may exist.
     fn check_roster(&self, voters: &[Voter], trusts_seats: bool) -> Result<(), WaitReason> {
         for config in self.durable.roster.configs() {
             let back = config.succeeded_by(voters, trusts_seats);

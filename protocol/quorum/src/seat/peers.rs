@@ -12,10 +12,10 @@ const SETTLED_TICKS: u8 = 40;
 /// The contents of every hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Presence {
-    /// Its configured number of seats.
+    /// The voter's configured number of seats.
     pub(super) seats: u8,
     pub(super) affiliation: Affiliation,
-    /// Whether it may bootstrap a group.
+    /// Whether the voter may bootstrap a group.
     pub(super) may_bootstrap: bool,
 }
 
@@ -23,9 +23,9 @@ pub(super) struct Presence {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Affiliation {
     Free,
-    /// It bootstraps a group with exactly these voters.
+    /// The voter bootstraps a group with exactly these voters.
     Bootstrapping(Vec<Voter>),
-    /// It is a member of this group.
+    /// The voter is a member of this group.
     Member(GroupId),
 }
 
@@ -45,14 +45,14 @@ impl Affiliation {
 pub(super) struct PeerStatus {
     pub(super) durable: DurableState,
     pub(super) reserved: Reserved,
-    /// The last generation that it has left or found in its directory, and its ceiling then.
+    /// The last generation that the voter has left or found in its directory, and its ceiling then.
     pub(super) past: Option<PastGeneration>,
     pub(super) has_quorum: bool,
-    /// Its node is about to shut down.
+    /// The voter's node is about to shut down.
     pub(super) is_leaving: bool,
-    /// The seats with which an operator has told it to bootstrap a group.
+    /// The seats with which an operator has told the voter to bootstrap a group.
     pub(super) recovers_with: Option<Seats>,
-    /// For how many more ticks it stays awake.
+    /// For how many more ticks the voter stays awake.
     pub(super) awake_ticks: u8,
 }
 
@@ -61,15 +61,15 @@ pub(super) struct PeerStatus {
 pub(super) struct Peer {
     pub(super) voter: Voter,
     pub(super) presence: Presence,
-    /// `None` for a legacy voter, and until the peer has heard this seat.
+    /// The peer's last status; `None` for a legacy voter, and until the peer has received a hello from this seat.
     pub(super) status: Option<PeerStatus>,
-    /// Whether it is of release 0.1.2 or earlier.
+    /// Whether the peer is of release 0.1.2 or earlier.
     pub(super) is_outdated: bool,
     /// Ticks since the last hello.
     silent_ticks: u8,
     /// Ticks since the first message.
     known_ticks: u8,
-    /// Whether it has said hello since this seat woke up.
+    /// Whether the peer has sent a hello since this seat woke up.
     is_fresh: bool,
 }
 
@@ -78,7 +78,7 @@ impl Peer {
         self.silent_ticks < SILENT_TICKS
     }
 
-    /// Whether it has sent its status, or is a legacy voter that has none.
+    /// Whether the peer has sent its status, or is a legacy voter that has none.
     pub(super) fn is_introduced(&self) -> bool {
         !self.voter.exchanges_status() || self.status.is_some()
     }
@@ -109,12 +109,12 @@ impl Peers {
         }
     }
 
-    /// The process that was last heard in a seat.
+    /// The last known process in a seat.
     pub(super) fn last_in(&self, seat: u8) -> Option<&Peer> {
         self.seats.get(usize::from(seat))?.as_ref()
     }
 
-    /// What was last heard of this voter, unless another process has its seat.
+    /// The last known state of a voter, unless another process has its seat.
     pub(super) fn get(&self, voter: Voter) -> Option<&Peer> {
         self.last_in(voter.seat).filter(|peer| peer.voter == voter)
     }
@@ -132,7 +132,7 @@ impl Peers {
             .filter(|peer| peer.is_reachable())
     }
 
-    /// The seats that are taken by a node that this one does not hear.
+    /// The seats that are taken by an unreachable node.
     pub(super) fn silent(&self) -> Seats {
         let taken = self.taken.iter();
         taken
@@ -148,7 +148,7 @@ impl Peers {
 
     /// Whether this member will never vote again.
     ///
-    /// Only its directory proves that: another process in its seat may run on this side of a partition.
+    /// Only another process with the member's directory proves that. A process that merely has its seat may be separated from it by a partition.
     pub(super) fn is_gone(&self, member: Voter) -> bool {
         let Some(directory) = member.directory() else {
             return member.is_vacant() || self.is_displaced(member);
@@ -164,7 +164,7 @@ impl Peers {
             .any(|peer| peer.silent_ticks == SILENT_TICKS - 1)
     }
 
-    /// Whether every reachable peer has been heard since this seat woke up.
+    /// Whether every reachable peer has sent a hello since this seat woke up.
     pub(super) fn are_fresh(&self) -> bool {
         self.reachable().all(|peer| peer.is_fresh)
     }
@@ -235,7 +235,7 @@ impl Peers {
     }
 }
 
-/// Whether `new` displaces `old` while both are heard in one seat: a member keeps its seat against a non-member, and otherwise the later process wins.
+/// Whether `new` displaces `old` while both are reachable in one seat: a member keeps its seat against a non-member, and otherwise the later process wins.
 fn takes_over(new: Voter, old: Voter, members: &[Voter]) -> bool {
     let is_restart = new.directory().is_some() && new.directory() == old.directory();
     match (members.contains(&new), members.contains(&old)) {

@@ -17,7 +17,7 @@ use crate::voter::{DirectoryId, GroupId, Voter};
 pub struct Directory {
     /// Its id.
     pub id: DirectoryId,
-    /// What it holds.
+    /// The state that is stored in the directory.
     pub stored: DurableState,
 }
 
@@ -46,7 +46,7 @@ impl<M: StateMachine> Seat<M> {
         self.directory.as_ref().is_some_and(lacks)
     }
 
-    /// Begins to track the channels of a generation that this voter has founded alone, or stops tracking.
+    /// Begins to track the channels of a generation that this voter has bootstrapped alone, or stops tracking.
     pub(crate) fn track_channels(&mut self, generation: Option<u64>) {
         let generation = generation.filter(|_| self.directory.is_some());
         self.durable.used = generation.map(|generation| UsedChannels {
@@ -63,13 +63,13 @@ impl<M: StateMachine> Seat<M> {
         states.all(|state| state.allows(channel))
     }
 
-    /// What this voter has stored.
+    /// The numbers that this voter's stored ceiling has reserved.
     pub(super) fn own_reserve(&self) -> Reserved {
         let directory = self.directory.as_ref();
         directory.map_or(Reserved::UNLIMITED, |directory| directory.stored.reserved())
     }
 
-    /// What a majority of the members has stored.
+    /// The numbers that a majority of the members has reserved on disk.
     pub(crate) fn reserved(&self) -> Reserved {
         let of = |member: &Voter| {
             if *member == self.me {

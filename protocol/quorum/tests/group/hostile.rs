@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 const SEATS: u8 = 3;
 
-/// The same value with some bytes changed, if that is one too.
+/// Changes a few bytes of a value's encoding, and decodes the result if it is valid.
 fn spoil<T: Serialize + DeserializeOwned>(rng: &mut ChaCha8Rng, value: &T) -> Option<T> {
     let mut bytes = postcard::to_stdvec(value).expect("it can be written");
     for _ in 0..rng.random_range(1..4) {
