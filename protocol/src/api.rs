@@ -441,7 +441,7 @@ pub enum Target {
     Near {
         /// The role.
         role: RoleName,
-        /// The same role, scoped to the preferred place.
+        /// `role`, scoped to the preferred place.
         first: RoleName,
         /// How a holder is chosen.
         pick: Pick,

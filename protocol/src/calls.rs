@@ -501,7 +501,7 @@ impl PendingRequests {
         calls.insert(to.call, keeper);
     }
 
-    /// The same, but only if the caller has other pending requests, and so is known or being watched. Returns whether it had.
+    /// Records a delivered request only if its caller has other pending requests, and so is known or being watched. Returns whether the request was recorded.
     #[inline]
     fn insert_further(&mut self, to: ReplyTo, keeper: RequestLocation) -> bool {
         let calls = self.open.get_mut(&to.origin);

@@ -50,7 +50,7 @@ use crate::wire::Control;
 /// What one node does with messages.
 ///
 /// After every call of a method that takes `now`, drain [`Engine::poll_output`] to `None`, carry out what it says, and ask [`Engine::poll_timeout`] when to call [`Engine::handle`] with [`Input::Timeout`] at the latest.
-/// The same calls with the same arguments give the same outputs on every machine.
+/// The engine is deterministic: the same calls with the same arguments give the same outputs on every machine.
 ///
 /// A method panics only on a bug: neither a peer's bytes nor the order of calls can cause a panic.
 pub struct Engine {

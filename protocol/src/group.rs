@@ -25,9 +25,9 @@ pub(crate) struct Group {
     pub(crate) last_inbox: u64,
     /// The holders of each role among the live members and this node.
     holders: Registrations,
-    /// The same for the subscribers of each pattern.
+    /// The subscribers of each pattern among the live members and this node.
     subscribers: Registrations,
-    /// The same for the observers of each role or pattern.
+    /// The observers of each role or pattern among the live members and this node.
     observers: Registrations,
     /// Whether this node has ever had an inbox with a pattern, a filter or a buffer, or two subscriptions of one role.
     pub(crate) fans_out: bool,

@@ -424,7 +424,7 @@ impl Heads {
         }
     }
 
-    /// The same for a call or an answer, with what follows its known fields.
+    /// Encodes the head of a call or an answer, followed by its headers and its terms.
     #[inline]
     pub(crate) fn encode_with(
         &mut self,

@@ -149,10 +149,10 @@ impl Trust {
         self.issue_sending_token(names, None, valid_for)
     }
 
-    /// The same for a visitor that may also send.
+    /// Issues a token like [`issue_visitor_token`](Self::issue_visitor_token), for a visitor that may also send.
     ///
     /// # Errors
-    /// Also if the interval is out of range.
+    /// The duration or the interval is out of range, or other nodes would not accept the signature.
     pub fn issue_sending_token(
         &self,
         names: Vec<RoleName>,

@@ -25,7 +25,7 @@ pub(crate) struct Registry {
     own: Stored,
     /// Boxed, so that a lookup touches little memory.
     members: BTreeMap<NodeId, Box<Stored>>,
-    /// The same ids in no order, so that members can be drawn without a scan.
+    /// The ids of `members` in no order, so that members can be drawn without a scan.
     drawn_from: Vec<NodeId>,
     /// The suspect members, so that a check need not look up the record.
     suspects: BTreeSet<NodeId>,

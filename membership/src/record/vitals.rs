@@ -12,7 +12,7 @@ pub struct Vitals {
     pub version: [u16; 3],
     /// When the first of its certificate files expires, in seconds since 1970.
     pub certificate_expires_unix_s: Option<u64>,
-    /// The same for the certificate with which it serves HTTPS.
+    /// When the certificate with which the node serves HTTPS expires, in seconds since 1970.
     pub https_expires_unix_s: Option<u64>,
     /// The role and the holder for which its multicasts have waited longest, if they have stopped moving.
     pub stuck: Option<(RoleName, NodeId)>,

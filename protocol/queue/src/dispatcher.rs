@@ -174,7 +174,7 @@ impl Dispatcher {
         }
     }
 
-    /// The same for a worker, which may limit the rate.
+    /// Waits for the report of a worker that appears just after the start, because that worker may limit the rate.
     pub fn expect_worker(&mut self, now: Time, worker: NodeId) {
         if now < self.knows_all_at + JOINED_WITHIN && self.workers_of(worker).next().is_none() {
             self.unreported_workers.insert(worker);

@@ -239,7 +239,7 @@ impl Context {
         self.cut_copied(has_ended, LargeEnd::CutShort);
     }
 
-    /// The same for all peers, when this node's incarnation ends.
+    /// Forgets the copies that were under way between this node and all peers, when this node's incarnation ends.
     pub(crate) fn end_all_copies(&mut self) {
         self.copies.dropping.clear();
         self.cut_copied(|_| true, LargeEnd::CutShort);

@@ -31,7 +31,7 @@ pub(super) struct Absent {
     members: BTreeMap<NodeId, Absence>,
     /// A time at or after the last send to each role.
     sent: BTreeMap<RoleName, Time>,
-    /// The same for the roles for which `sent` had no room.
+    /// A time at or after the last send to any role for which `sent` had no room.
     sent_to_others: Option<Time>,
     /// Until when this node catches up on the registrations that it has missed while it was out of touch.
     catches_up_until: Time,

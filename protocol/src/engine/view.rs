@@ -128,7 +128,7 @@ impl Engine {
             .any(|node| !self.cx.group.membership.is_suspect(node))
     }
 
-    /// The same, even if that node is suspect.
+    /// Whether another node holds a role and is ready for its calls, even if that node is suspect.
     #[must_use]
     pub fn has_other_ready_holder(&self, role: &RoleName) -> bool {
         self.other_ready_holders(role).next().is_some()

@@ -220,7 +220,7 @@ const ROUNDS_TO_PERIOD_MAX: u32 = 9;
 
 /// How long after a batch members leave it to the origin to reach those that they have no open route to.
 const ORIGIN_AWAITED_FOR: Duration = Duration::from_secs(3);
-/// The same while the origin is heard from. By then a member that has stalled is declared down.
+/// Replaces [`ORIGIN_AWAITED_FOR`] while frames from the origin keep arriving. After this long, a member that has stalled is declared down.
 const LIVE_ORIGIN_AWAITED_FOR: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

@@ -453,7 +453,7 @@ fn received(control: &[u8]) -> Option<[u64; 2]> {
     }
 }
 
-/// The same, if this is relayed to node 4.
+/// How many frames a hello acknowledges, if this output relays one to node 4.
 fn received_of_far(output: &Output) -> Option<[u64; 2]> {
     let Output::Frame {
         stream_kind,

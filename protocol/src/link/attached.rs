@@ -130,7 +130,7 @@ impl Links {
         }
     }
 
-    /// The same for all daemons, since a link may have failed to come up.
+    /// Tries again to open the routes that wait for any daemon, since a link may have failed to come up.
     pub(super) fn resume_all_deferred(&mut self) {
         for daemon in Vec::from_iter(self.indirect.deferred.keys().copied()) {
             self.resume_deferred(daemon);

@@ -108,7 +108,7 @@ impl Context {
         self.send_changes_as(to, false);
     }
 
-    /// The same, and asks the peer to acknowledge them at once.
+    /// Queues the changes of this node's record like [`send_changes`](Self::send_changes), and asks the peer to acknowledge them at once.
     pub(crate) fn send_awaited_changes(&mut self, to: Recipient) {
         self.send_changes_as(to, true);
     }

@@ -304,7 +304,7 @@ impl Unaware {
         members.for_each(|member| member.notified = false);
     }
 
-    /// The same for a member that has come back. Until then, frames for it may have been dropped.
+    /// Marks a member that has come back as not notified, since frames for it may have been dropped while it was away.
     pub(crate) fn reset_notified_of(&mut self, node: NodeId, epoch: Epoch) {
         let flows = self.by_flow.values_mut();
         let members = flows.filter_map(|of| of.members.get_mut(&(node, epoch)));

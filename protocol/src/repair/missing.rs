@@ -384,7 +384,7 @@ fn note_unaware(cx: &Context, receiver: &mut Receiver, now: Time) {
     }
 }
 
-/// The same for one flow. `is_reached` says whether this node's frames can be expected to reach a member.
+/// Records the addressees that may not know of one flow's messages. `is_reached` says whether this node's frames can be expected to reach a member.
 fn note_unaware_of(
     cx: &Context,
     unaware: &mut Unaware,

@@ -244,7 +244,7 @@ fn packed() -> impl Strategy<Value = PackedHead> {
     )
 }
 
-/// The same, of a kind that every release knows.
+/// The head of a data frame, of a kind that every release knows.
 pub(super) fn released_data_head() -> impl Strategy<Value = DataHead> {
     let answer = prop_oneof![
         Just(WireAnswer::Taken),
