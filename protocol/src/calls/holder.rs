@@ -7,7 +7,6 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::ReplyError;
-use crate::api::headers::Headers;
 use crate::api::{
     CallId, Delivery, Event, InboxId, Origin, Payload, Refusal, ReplyTo, Ticket, TicketKind,
 };

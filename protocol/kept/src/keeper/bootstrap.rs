@@ -58,7 +58,7 @@ impl Keeper {
         for seat in (1..=seats).filter(|seat| *seat != self.config.seat) {
             match self.peers.seated_in(seat) {
                 Some((_, report)) if report.seats == seats => {
-                    seat_reports.reports.push((seat, report))
+                    seat_reports.reports.push((seat, report));
                 }
                 _ => seat_reports.absent.push(seat),
             }
