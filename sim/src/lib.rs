@@ -21,6 +21,7 @@
 //! | `world` | runs a scenario on engines, over a simulated network of links |
 //! | `quic` | runs a scenario on whole nodes, over UDP in memory |
 //! | `check` | the reference model, which checks the promises at both levels |
+//! | `models` | programs that use the public APIs, and the models that check what they observe |
 //! | `search` | many runs: exhaustive searches, planted bugs |
 //! | `report` | what a run records: trace, statistics, reach probes, frames |
 //! | `harness` | [`check()`] and [`Sim`], with which users test their own programs |
@@ -29,6 +30,7 @@
 pub mod check;
 mod clock;
 mod harness;
+pub mod models;
 mod quic;
 pub mod random;
 mod report;
@@ -45,7 +47,7 @@ pub use report::statistics::{Quantiles, Statistics};
 pub use report::trace::TraceHash;
 #[cfg(feature = "qlog")]
 pub use run::run_qlog;
-pub use run::{Outcome, run, run_filmed, run_recorded, run_traced};
+pub use run::{Case, Outcome, run, run_filmed, run_recorded, run_traced};
 pub use scenario::{FAMILIES, Family, Impossible, Level, NODES_MAX, NetworkShape, Scenario};
 pub use scenario::{plan, replay, words, workload};
 #[cfg(feature = "canaries")]
@@ -57,19 +59,16 @@ pub use search::{exhaust, pool};
 #[doc = include_str!("../../docs/guides/testing.md")]
 mod testing_your_app {}
 
-/// Seeds, each with its family if it needs one, and replay lines at which a promise was once broken, one on a line; what follows a `#` says which.
+/// Seeds, each with its family or model if it needs one, and replay lines at which a promise was once broken, one on a line; what follows a `#` says which.
 pub const REGRESSIONS: &str = include_str!("../regressions.txt");
 
-/// The scenarios in [`REGRESSIONS`].
+/// The scenarios in [`REGRESSIONS`], without the runs of models.
 ///
 /// # Panics
 /// A line of the file is neither a seed nor a replay line.
 #[must_use]
 pub fn regressions() -> Vec<Scenario> {
-    let lines = REGRESSIONS
-        .lines()
-        .filter_map(|line| line.split('#').next());
-    let lines = lines.map(str::trim).filter(|line| !line.is_empty());
+    let lines = regression_lines().filter(|line| models::ModelRun::parse(line).is_none());
     let scenario = |line: &str| {
         if let Some((seed, family)) = line.split_once(' ') {
             return Some(Scenario::draw_from(
@@ -84,4 +83,12 @@ pub fn regressions() -> Vec<Scenario> {
     lines
         .map(|line| scenario(line).expect("regressions are seeds and replay lines"))
         .collect()
+}
+
+/// The entries of [`REGRESSIONS`], without comments and empty lines.
+fn regression_lines() -> impl Iterator<Item = &'static str> {
+    let lines = REGRESSIONS
+        .lines()
+        .filter_map(|line| line.split('#').next());
+    lines.map(str::trim).filter(|line| !line.is_empty())
 }

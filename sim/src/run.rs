@@ -6,14 +6,24 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use crate::check::{Broken, Recorded, Violation};
+use crate::models::ModelRun;
 use crate::quic;
 use crate::report::film::{Film, Passage};
 use crate::report::probe::Reached;
 use crate::report::statistics::Statistics;
 use crate::report::trace::{Trace, TraceHash};
 use crate::scenario::plan::{FaultKind, Slot};
-use crate::scenario::{Level, Scenario};
+use crate::scenario::{Level, Scenario, replay};
 use crate::world::World;
+
+/// Anything that the simulator can run, and that a replay line can encode.
+#[derive(Clone, Debug)]
+pub enum Case {
+    /// A run whose faults and operations are fixed before it starts.
+    Planned(Box<Scenario>),
+    /// A run of a model, which draws its faults and operations while it runs.
+    Model(ModelRun),
+}
 
 /// What came of a run.
 #[derive(Clone, Debug)]
@@ -36,6 +46,58 @@ pub struct Outcome {
     pub observations: Vec<Recorded>,
     /// Everything that travelled between them, if that was asked for.
     pub passages: Vec<Passage>,
+}
+
+impl Case {
+    /// Runs the scenario or the model.
+    #[must_use]
+    pub fn run(&self) -> Outcome {
+        match self {
+            Case::Planned(scenario) => run(scenario),
+            Case::Model(model_run) => model_run.run(),
+        }
+    }
+
+    /// The name of the scenario's family, or of the model.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Case::Planned(scenario) => &scenario.family,
+            Case::Model(run) => run.model.name(),
+        }
+    }
+
+    /// The command that runs this case again.
+    #[must_use]
+    pub fn replay_command(&self) -> String {
+        match self {
+            Case::Planned(scenario) => replay::command(scenario),
+            Case::Model(run) => replay::model_command(*run),
+        }
+    }
+}
+
+impl From<Scenario> for Case {
+    fn from(scenario: Scenario) -> Self {
+        Case::Planned(Box::new(scenario))
+    }
+}
+
+impl Outcome {
+    /// An outcome without a violation, events or figures.
+    pub(crate) fn empty(seed: u64, nodes: Slot) -> Self {
+        Outcome {
+            seed,
+            nodes,
+            violation: None,
+            hash: Trace::new(None).hash(),
+            effects: Vec::new(),
+            statistics: Statistics::default(),
+            reached: Reached::default(),
+            observations: Vec::new(),
+            passages: Vec::new(),
+        }
+    }
 }
 
 /// Runs a scenario at its level to its end, or to the first broken promise.
@@ -117,18 +179,11 @@ pub(crate) fn said(panic: &(dyn Any + Send)) -> String {
 fn panicked(scenario: &Scenario, what: String) -> Outcome {
     let broken = Broken::Panic { what };
     Outcome {
-        seed: scenario.seed,
-        nodes: scenario.nodes,
         violation: Some(Violation {
             at: Default::default(),
             node: Default::default(),
             broken,
         }),
-        hash: Trace::new(None).hash(),
-        effects: Vec::new(),
-        statistics: Statistics::default(),
-        reached: Reached::default(),
-        observations: Vec::new(),
-        passages: Vec::new(),
+        ..Outcome::empty(scenario.seed, scenario.nodes)
     }
 }

@@ -206,6 +206,27 @@ impl Scenario {
 const READING: u32 = 10;
 
 impl Level {
+    /// Every level.
+    pub const ALL: [Level; 5] = [
+        Level::Engine,
+        Level::Quic,
+        Level::Electors,
+        Level::Queues,
+        Level::Kept,
+    ];
+
+    /// Describes in one sentence what runs at this level.
+    #[must_use]
+    pub fn about(self) -> &'static str {
+        match self {
+            Level::Engine => "Engines over simulated links; the default.",
+            Level::Quic => "Whole nodes over simulated UDP sockets.",
+            Level::Electors => "Whole nodes with electors, unique roles and total order.",
+            Level::Queues => "Whole nodes with the workers and clients of a queue.",
+            Level::Kept => "Whole nodes with keepers on simulated disks.",
+        }
+    }
+
     /// Its name on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {

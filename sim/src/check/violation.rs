@@ -561,6 +561,12 @@ pub enum Broken {
         /// What it said.
         what: String,
     },
+    /// A run of one of the [models](crate::models) has failed.
+    #[error("{}", what.trim())]
+    Model {
+        /// The model's report, or the message of a panic. It includes the virtual time.
+        what: String,
+    },
     /// An engine that never comes to rest.
     #[error("liveness: the engine never comes to rest: {what}")]
     Livelock {

@@ -183,7 +183,7 @@ impl Check {
         let asked = asked_for();
         let is_replay = matches!(asked, Some(Asked::Only(_)));
         for seed in self.wanted(asked) {
-            let (ended, failure) = self.run_seed(seed, &test);
+            let (ended, failure) = self.run_seed(seed, &test, how_to_replay(seed));
             let Some(failure) = failure else {
                 if is_replay {
                     print_uncaptured(&format!("\nseed {seed} {PASSED}\n{}", likely_causes()));
@@ -192,7 +192,7 @@ impl Check {
             };
             // A repetition may take another course, and never end.
             eprintln!("seed {seed} failed, and runs once more: {failure}");
-            let (ended_again, failure_again) = self.run_seed(seed, &test);
+            let (ended_again, failure_again) = self.run_seed(seed, &test, how_to_replay(seed));
             let hint = if ended_again != ended || failure_again.is_none() {
                 format!("\n{NOT_REPEATED}\n{}", likely_causes())
             } else if cfg!(tokio_unstable) {
@@ -227,13 +227,20 @@ impl Check {
     }
 
     /// Runs the test with one seed; says how far it came, and what failed, if anything did.
-    fn run_seed<Test, Ending>(&self, seed: u64, test: &Test) -> (Extent, Option<String>)
+    ///
+    /// If the run blocks its thread, the watchdog prints `replay` and ends the process.
+    pub(crate) fn run_seed<Test, Ending>(
+        &self,
+        seed: u64,
+        test: &Test,
+        replay: String,
+    ) -> (Extent, Option<String>)
     where
         Test: Fn(Sim) -> Ending,
         Ending: Future<Output: Verdict>,
     {
         let listening = Listening::start();
-        let watchdog = Watchdog::start(seed, self.stands_still);
+        let watchdog = Watchdog::start(replay, self.stands_still);
         let mut ended = Extent::default();
         let run = || {
             let pats = Arc::clone(&watchdog.pats);
@@ -281,7 +288,7 @@ enum Asked {
 
 /// How far a run came.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Extent {
+pub(crate) struct Extent {
     /// How much virtual time has passed.
     at: Duration,
     /// How many datagrams were sent, and how many bytes.
@@ -333,11 +340,10 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    fn start(seed: u64, patience: Duration) -> Self {
+    fn start(replay: String, patience: Duration) -> Self {
         let pats = Arc::new(AtomicU64::new(0));
         let (run, ended) = mpsc::channel();
         let seen = Arc::clone(&pats);
-        let replay = how_to_replay(seed);
         std::thread::spawn(move || {
             let mut before = None;
             while ended.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Timeout) {

@@ -156,6 +156,17 @@ impl Sim {
         (trace.datagrams, trace.bytes)
     }
 
+    /// The hash over the times, addresses and lengths of all datagrams so far.
+    #[cfg(feature = "models")]
+    pub(crate) fn trace_hash(&self) -> crate::TraceHash {
+        self.0.network.trace().hash()
+    }
+
+    #[cfg(feature = "models")]
+    pub(crate) fn place_count(&self) -> Slot {
+        slot(self.state().places.len())
+    }
+
     /// The bytes that a place has sent so far, by the place to which they went.
     ///
     /// For this crate's reports and tests; not part of the interface for programs.

@@ -6,26 +6,19 @@
 //! | `history.rs` | what they have seen |
 //! | `model.rs` | the promises, which share no code with the keepers |
 //! | `schedules.rs` | a year of recurring jobs, and their promises |
-//! | `situations.rs`, `http.rs` | what random programs seldom meet |
 
 mod history;
-mod http;
 mod model;
 mod programs;
-mod schedules;
-mod situations;
+pub mod schedules;
 
-use std::panic::catch_unwind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rolecast::Node;
-use rolecast_kept::canary::{Canary, plant};
-use rolecast_sim::{Check, Sim, millis, secs};
-use rolecast_test_support::effort;
 
-use crate::kept_jobs::{await_leader, keeper, start};
-use crate::planted::assert_found;
+use crate::models::keepers::{await_leader, keeper, start};
+use crate::{Sim, millis, secs};
 use history::{Fault, History, Span, Victim};
 
 /// How long jobs are submitted, and faults begin.
@@ -40,27 +33,8 @@ struct World {
     calm_at: Duration,
 }
 
-#[test]
-fn kept_jobs_keep_their_promises_through_long_failures() {
-    let check = Check::new().seeds(0..effort(6, 200)).within(secs(3_000));
-    check.run(run);
-}
-
-#[test]
-fn the_model_finds_a_planted_bug() {
-    let fails = |bug, seed| {
-        plant(bug);
-        // A bug may keep a program waiting for ever.
-        let bounded = async |sim| tokio::time::timeout(secs(3_000), run(sim)).await.unwrap();
-        catch_unwind(|| Sim::run_unchecked(seed, bounded)).is_err()
-    };
-    let bug = Canary::ForgetsRunningAttempts;
-    assert_found("attempts", [(bug, format!("{bug:?}"), 20)], |bug, seed| {
-        fails(Some(bug), seed) && !fails(None, seed)
-    });
-}
-
-async fn run(sim: Sim) {
+/// Runs jobs through a series of faults, and checks what the client and the workers have observed.
+pub(super) async fn run(sim: Sim) {
     let seats = [1, 3][sim.below(2)];
     let mut nodes = start(&sim, seats).await;
     let client = sim.builder().start().await.unwrap();

@@ -2,27 +2,22 @@
 //!
 //! A node without a gateway sends to them. All write what they see into a [`History`], which `model.rs` checks without any code of the product.
 //! The network is sound in three runs of five, so that delays and losses can be checked too.
-//!
-//! `ROLECAST_SIM_SEEDS=0..2000 cargo test-long gateway::` runs a sweep.
 
-pub(crate) mod client;
-mod connection;
-mod frames;
+pub mod client;
+pub mod connection;
 mod history;
 mod model;
 mod readers;
 mod senders;
-mod situations;
 mod workers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_gateway::InMemory;
-use rolecast_sim::{Check, Sim, millis, secs};
-use rolecast_test_support::effort;
 use tokio::task::JoinSet;
 
+use crate::{Sim, millis, secs};
 use client::Client;
 use connection::Transport;
 use history::History;
@@ -48,21 +43,8 @@ struct World {
     has_frames: bool,
 }
 
-#[test]
-fn programs_behind_a_gateway_get_what_they_are_promised() {
-    let check = Check::new().seeds(0..effort(6, 200)).within(secs(900));
-    // The sender wrongly suspected the healthy node, and sent a request to the one whose reader hung.
-    let check = check.also(970_782);
-    check.run(|sim| play(sim, false));
-}
-
-#[test]
-fn connected_programs_get_the_same() {
-    let check = Check::new().seeds(0..effort(6, 200)).within(secs(900));
-    check.run(|sim| play(sim, true));
-}
-
-async fn play(sim: Sim, has_frames: bool) {
+/// Runs the processes, with or without network faults, and checks what they have observed.
+pub(super) async fn run(sim: Sim, has_frames: bool) {
     let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
     nodes.extend(sim.start(GATEWAYS.len()).await);
     sim.meet(&nodes).await;

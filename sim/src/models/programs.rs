@@ -3,8 +3,6 @@
 //! The tasks use only the public API: they keep many calls in flight, stall, drop their handles and mix the options.
 //! They write what they see into a [`History`], which `model.rs` checks without any code of the product.
 //! Nothing is broken in two runs of five, so that delays and losses can be checked too.
-//!
-//! `ROLECAST_SIM_SEEDS=0..5000 cargo test-long programs::` runs a sweep.
 
 mod history;
 mod model;
@@ -14,9 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::{Limits, Node, NodeBuilder};
-use rolecast_sim::{Check, Sim, millis, secs};
-use rolecast_test_support::effort;
 
+use crate::{Sim, millis, secs};
 use history::History;
 use tasks::{Phase, Program, Progress};
 
@@ -37,50 +34,32 @@ struct Run {
     running: Vec<(Node, usize)>,
 }
 
-#[test]
-fn programs_with_many_tasks_get_what_they_are_promised() {
-    let check = Check::new().seeds(0..effort(6, 300)).within(secs(900));
-    // A job for a worker that had just gone ran at a broken one, twice.
-    let check = check.also(930_490);
-    // A slow subscription made too little progress to open the window, and its whole node was evicted.
-    let check = check.also(953_734);
-    // The messages that filled a window took more than a quarter of the time until the eviction to arrive.
-    let check = check.also(983_192);
-    // A subscriber joined while its sender was cut off, and was never told what it had missed.
-    let check = check.also(984_109);
-    // A subscription waited for a large payload on a congested link, and lost the messages behind that.
-    let check = check.also(994_580);
-    // A node was cut off as it started, so its announcement did not wait for a sender.
-    let check = check.also(994_918);
-    check.run(|sim| async move {
-        let is_calm = sim.below(5) < 2;
-        let mut run = Run::start(sim, is_calm).await;
-        if is_calm {
-            run.stall_the_observer().await;
-        } else {
-            for _ in 0..=run.sim.below(3) {
-                run.break_something().await;
-            }
+/// Runs the programs, with or without faults, and checks what they have observed.
+pub(super) async fn run(sim: Sim) {
+    let is_calm = sim.below(5) < 2;
+    let mut run = Run::start(sim, is_calm).await;
+    if is_calm {
+        run.stall_the_observer().await;
+    } else {
+        for _ in 0..=run.sim.below(3) {
+            run.break_something().await;
         }
-        run.come_to_rest().await;
-        model::check(&run.history.lock());
-        run.assert_nothing_is_left().await;
-    });
+    }
+    run.come_to_rest().await;
+    model::check(&run.history.lock());
+    run.assert_nothing_is_left().await;
 }
 
-#[test]
-fn senders_that_leave_their_payloads_unfinished_hold_up_no_other() {
-    let check = Check::new().seeds(0..effort(2, 100)).within(secs(900));
-    check.run(|sim| async move {
-        let run = Run::start(sim, true).await;
-        for (place, (node, process)) in run.running.iter().enumerate() {
-            run.program(place, node, *process).abandon_uploads();
-        }
-        run.sim.sleep(secs(4)).await;
-        run.come_to_rest().await;
-        model::check(&run.history.lock());
-        run.assert_nothing_is_left().await;
-    });
+/// Runs the programs without faults, beside senders that never finish their large payloads.
+pub(super) async fn run_with_abandoned_uploads(sim: Sim) {
+    let run = Run::start(sim, true).await;
+    for (place, (node, process)) in run.running.iter().enumerate() {
+        run.program(place, node, *process).abandon_uploads();
+    }
+    run.sim.sleep(secs(4)).await;
+    run.come_to_rest().await;
+    model::check(&run.history.lock());
+    run.assert_nothing_is_left().await;
 }
 
 fn limited(builder: NodeBuilder) -> NodeBuilder {

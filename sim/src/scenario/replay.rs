@@ -2,6 +2,8 @@
 //!
 //! It holds the whole scenario: JSON, compressed (zlib, RFC 1950, whose checksum shows damage) and written in the letters of base64url (RFC 4648).
 //! A line that would be too long to copy is kept in a file, which the line then names: `v1:@path`.
+//!
+//! The line of a [model](crate::models) holds only the model's name and the seed, so it repeats a run only at the same commit.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -10,8 +12,11 @@ use std::path::{Path, PathBuf};
 use data_encoding::BASE64URL_NOPAD;
 use miniz_oxide::deflate::compress_to_vec_zlib;
 use miniz_oxide::inflate::decompress_to_vec_zlib_with_limit;
+use serde::Serialize;
 use serde_json::Value;
 
+use crate::models::ModelRun;
+use crate::run::Case;
 use crate::scenario::{Impossible, Scenario};
 
 /// What a replay line starts with.
@@ -59,6 +64,11 @@ pub enum ReplayError {
     /// What it holds is no scenario of this version.
     #[error("the replay line holds no scenario that this rolecast-sim understands: {0}")]
     Foreign(serde_json::Error),
+    /// The caller needs a scenario, and the line is that of a model.
+    #[error(
+        "this line runs a model, which has no plan to shrink or show: use `rolecast-sim replay`"
+    )]
+    NoPlan,
     /// What it holds makes no sense.
     #[error(transparent)]
     Impossible(#[from] Impossible),
@@ -67,7 +77,11 @@ pub enum ReplayError {
 /// The line that repeats this scenario, however long it is.
 #[must_use]
 pub fn encode(scenario: &Scenario) -> String {
-    let json = serde_json::to_vec(scenario).expect("scenarios are plain data");
+    pack(scenario)
+}
+
+fn pack(run: &impl Serialize) -> String {
+    let json = serde_json::to_vec(run).expect("runs are plain data");
     let packed = compress_to_vec_zlib(&json, EFFORT);
     format!("{PREFIX}{}", BASE64URL_NOPAD.encode(&packed))
 }
@@ -109,6 +123,12 @@ pub fn whole_command(scenario: &Scenario) -> String {
     command_of(&encode(scenario))
 }
 
+/// The command that repeats this run of a model.
+#[must_use]
+pub fn model_command(run: ModelRun) -> String {
+    command_of(&pack(&run))
+}
+
 fn command_of(line: &str) -> String {
     format!("rolecast-sim replay '{line}'")
 }
@@ -118,16 +138,22 @@ fn command_of(line: &str) -> String {
 /// # Errors
 /// [`ReplayError`]: in a sentence what is wrong with the line.
 pub fn decode(line: &str) -> Result<Scenario, ReplayError> {
+    match decode_case(line)? {
+        Case::Planned(scenario) => Ok(*scenario),
+        Case::Model(_) => Err(ReplayError::NoPlan),
+    }
+}
+
+/// Decodes a line like [`decode`], but also accepts the line of a model.
+///
+/// # Errors
+/// The line is damaged, comes from a later version, or describes an impossible scenario.
+pub fn decode_case(line: &str) -> Result<Case, ReplayError> {
     let body = body_of(line.trim())?;
-    let scenario = match body.strip_prefix('@') {
-        None => unpack(body)?,
-        Some(path) => {
-            let text = read(Path::new(path))?;
-            unpack(body_of(text.trim())?)?
-        }
-    };
-    scenario.check()?;
-    Ok(scenario)
+    match body.strip_prefix('@') {
+        None => unpack(body),
+        Some(path) => unpack(body_of(read(Path::new(path))?.trim())?),
+    }
 }
 
 fn body_of(line: &str) -> Result<&str, ReplayError> {
@@ -164,7 +190,7 @@ fn read(path: &Path) -> Result<String, ReplayError> {
     }
 }
 
-fn unpack(body: &str) -> Result<Scenario, ReplayError> {
+fn unpack(body: &str) -> Result<Case, ReplayError> {
     // Mail programs break long lines.
     let body: Vec<u8> = body.bytes().filter(|b| !b.is_ascii_whitespace()).collect();
     let packed = BASE64URL_NOPAD
@@ -173,13 +199,18 @@ fn unpack(body: &str) -> Result<Scenario, ReplayError> {
     let json = decompress_to_vec_zlib_with_limit(&packed, JSON_BYTES_MAX)
         .map_err(|_| ReplayError::Damaged("it cannot be unpacked"))?;
     let said: Value = serde_json::from_slice(&json).map_err(ReplayError::Foreign)?;
+    if said.get("model").is_some() {
+        let run = serde_json::from_value(said).map_err(ReplayError::Foreign)?;
+        return Ok(Case::Model(run));
+    }
     let scenario: Scenario = serde_json::from_value(said.clone()).map_err(ReplayError::Foreign)?;
     // Ignoring a field that a later version added would run a different scenario.
     let understood = serde_json::to_value(&scenario).expect("scenarios are plain data");
-    match unknown(&said, &understood) {
-        Some(name) => Err(ReplayError::Newer(name)),
-        None => Ok(scenario),
+    if let Some(name) = unknown(&said, &understood) {
+        return Err(ReplayError::Newer(name));
     }
+    scenario.check()?;
+    Ok(scenario.into())
 }
 
 /// The first field of the line that this version does not know, unless its value is empty.

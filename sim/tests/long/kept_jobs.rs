@@ -4,48 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rolecast::{JobPhase, KeptError, KeptSubmit, Node, NodeBuilder, ReplyError};
-use rolecast_sim::{Check, Sim, secs};
+use rolecast::{JobPhase, KeptError, KeptSubmit, Node, ReplyError};
+use rolecast_sim::models::keepers::{await_leader, keeper, start};
+use rolecast_sim::{Check, secs};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{check, effort};
 
 const MS: Duration = Duration::from_millis(1);
-
-pub(crate) async fn keeper(builder: NodeBuilder, place: usize, seats: usize) -> Node {
-    let builder = builder.elector(place as u8 + 1, seats as u8).store("store");
-    let builder = builder.state_dir(format!("state-{place}"));
-    builder.start().await.unwrap()
-}
-
-/// The keepers, and two more nodes.
-pub(crate) async fn start(sim: &Sim, seats: usize) -> Vec<Node> {
-    let mut nodes = Vec::new();
-    for place in 0..seats {
-        nodes.push(keeper(sim.builder(), place, seats).await);
-    }
-    nodes.extend(sim.start(2).await);
-    sim.meet(&nodes).await;
-    await_leader(sim, &nodes[..seats]).await;
-    nodes
-}
-
-/// Waits until all keepers work, and returns the leader's place.
-pub(crate) async fn await_leader(sim: &Sim, keepers: &[Node]) -> usize {
-    let leader = || {
-        keepers
-            .iter()
-            .position(|node| node.own_keeper().unwrap().is_leader)
-    };
-    let works = |node: &Node| node.own_keeper().unwrap().trouble.is_none();
-    sim.until(secs(60), async || {
-        keepers.iter().all(works) && leader().is_some()
-    })
-    .await;
-    sim.sleep(secs(1)).await;
-    leader().unwrap()
-}
 
 pub(crate) fn job(client: &Node, payload: impl ToString) -> KeptSubmit {
     client

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rolecast_sim::{FAMILIES, Family, Level};
+use rolecast_sim::Level;
 
 pub(crate) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     let whole = || "seeds are given as FIRST..END, such as 0..5000".to_string();
@@ -38,23 +38,9 @@ pub(crate) fn parse_budget(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(count.saturating_mul(millis)))
 }
 
-/// A family of scenarios by its name.
-pub(crate) fn parse_family(text: &str) -> Result<&'static Family, String> {
-    let names: Vec<&str> = FAMILIES.iter().map(|family| family.name).collect();
-    Family::named(text)
-        .ok_or_else(|| format!("there is no such scenario; there are {}", names.join(", ")))
-}
-
 /// A level by its name.
 pub(crate) fn parse_level(text: &str) -> Result<Level, String> {
-    let all = [
-        Level::Engine,
-        Level::Quic,
-        Level::Electors,
-        Level::Queues,
-        Level::Kept,
-    ];
-    let named = all.into_iter().find(|level| level.name() == text);
+    let named = Level::ALL.into_iter().find(|level| level.name() == text);
     named.ok_or_else(|| "the levels are engine, quic, electors, queues and kept".to_string())
 }
 
@@ -94,12 +80,5 @@ mod tests {
         for bad in ["", "60", "s", "-5s", "1.5s", "5 s", "5d"] {
             assert!(parse_budget(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn an_unknown_name_is_answered_with_the_known_names() {
-        assert_eq!(parse_family("churn").map(|f| f.name), Ok("churn"));
-        let said = parse_family("storm").expect_err("there is none");
-        assert!(said.contains("swarm") && said.contains("churn"), "{said}");
     }
 }

@@ -10,6 +10,7 @@ mod output;
 mod reports;
 mod run;
 mod shrink;
+mod subject;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -18,12 +19,13 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use rolecast_sim::FAMILIES;
+use rolecast_sim::models::{self, Model};
+use rolecast_sim::{FAMILIES, Level};
 
 /// Runs the production engine of many nodes in virtual time, breaks the network and the nodes, and checks every promise.
 ///
 /// A run follows from its seed alone: the same seed gives the same events and the same trace hash, on every machine.
-/// Every failure prints one line that repeats it, at any later commit too.
+/// Every failure prints one line that repeats it; except for a model, at any later commit too.
 ///
 /// Exit code 0 says that every promise held, 1 that one was broken, that nothing was run or that the output was not read to its end, 2 that the command was not understood.
 #[derive(Parser)]
@@ -37,6 +39,7 @@ const EXAMPLES: &str = "Examples:
   rolecast-sim run --seed 42                 one run, with its figures
   rolecast-sim run --seed 42 --trace | less  everything that happens in it
   rolecast-sim sweep --seeds 0..5000         many runs, on all cores
+  rolecast-sim sweep --all --seeds 0..20     every level and every model
   rolecast-sim replay 'v1:...'               the line that a failure printed
   rolecast-sim shrink 'v1:...'               the smallest scenario that still fails
   rolecast-sim show 'v1:...' --html run.html  a diagram in space and time
@@ -66,7 +69,7 @@ enum Command {
     Bench(reports::BenchArgs),
     /// Print tables of figures about the protocol, drawn from many runs.
     Report(reports::ReportArgs),
-    /// List the scenarios, with a sentence each.
+    /// List the scenarios, models and levels, with a sentence each.
     Scenarios(ScenariosArgs),
     /// Print the trace hash of each of these seeds; how a sweep asks a fresh process.
     #[command(hide = true)]
@@ -128,12 +131,24 @@ fn carry_out(command: Command) -> io::Result<ExitCode> {
 
 fn scenarios(args: &ScenariosArgs) -> io::Result<ExitCode> {
     let mut out = anstream::stdout().lock();
-    for family in &FAMILIES {
+    let mut rows = Vec::from_iter(FAMILIES.iter().map(|family| (family.name, family.about)));
+    match models::ensure_built() {
+        Ok(()) => rows.extend(Model::ALL.map(|model| (model.name(), model.about()))),
+        Err(_) if args.json => {}
+        Err(error) => anstream::eprintln!("{error}"),
+    }
+    for (name, about) in rows {
         if args.json {
-            let object = serde_json::json!({ "name": family.name, "about": family.about });
+            let object = serde_json::json!({ "name": name, "about": about });
             writeln!(out, "{object}")?;
         } else {
-            writeln!(out, "{:<20} {}", family.name, family.about)?;
+            writeln!(out, "{name:<20} {about}")?;
+        }
+    }
+    if !args.json {
+        writeln!(out)?;
+        for level in Level::ALL {
+            writeln!(out, "--level {:<12} {}", level.name(), level.about())?;
         }
     }
     Ok(ExitCode::SUCCESS)

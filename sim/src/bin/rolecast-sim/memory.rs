@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use rolecast_sim::Level;
 
 use crate::refuse;
+use crate::subject::Subject;
 
 /// What glibc reads about its allocator before `main` begins.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -51,6 +52,18 @@ pub(crate) fn check(level: Level, nodes: u16, at_once: usize) -> Result<(), Exit
             gigabytes(needed),
             gigabytes(free)
         ))),
+        _ => Ok(()),
+    }
+}
+
+/// Applies [`check`] to a subject whose number of nodes the user has chosen.
+pub(crate) fn check_subject(subject: Subject, at_once: usize) -> Result<(), ExitCode> {
+    match subject {
+        Subject::Planned {
+            nodes: Some(nodes),
+            level,
+            ..
+        } => check(level, nodes, at_once),
         _ => Ok(()),
     }
 }

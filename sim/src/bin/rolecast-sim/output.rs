@@ -5,8 +5,10 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use anstyle::{AnsiColor, Style};
+use rolecast_sim::models::ModelRun;
 use rolecast_sim::{Outcome, Scenario, replay, words};
 
+use crate::subject::Subject;
 use crate::sweep::runner::Summary;
 
 const GOOD: Style = AnsiColor::Green.on_default().bold();
@@ -105,12 +107,59 @@ pub(crate) fn human_run(
         millis(statistics.wall_us),
         statistics.events
     )?;
+    run_verdict(out, outcome, || replay::command(scenario))
+}
+
+/// Writes a run of a model as one JSON object, with those members of [`json_run`] that apply to a model.
+pub(crate) fn json_model_run(
+    out: &mut impl Write,
+    run: ModelRun,
+    outcome: &Outcome,
+) -> io::Result<()> {
+    let violation = outcome.violation.as_ref().map(|violation| {
+        serde_json::json!({ "sentence": violation.to_string(), "at_us": violation.at.as_micros() })
+    });
+    let object = serde_json::json!({
+        "seed": run.seed,
+        "scenario": run.model.name(),
+        "nodes": outcome.nodes,
+        "held": violation.is_none(),
+        "violation": violation,
+        "hash": outcome.hash,
+        "replay": replay::model_command(run),
+    });
+    writeln!(out, "{object}")
+}
+
+/// Writes a run of a model in a few lines.
+pub(crate) fn human_model_run(
+    out: &mut impl Write,
+    run: ModelRun,
+    outcome: &Outcome,
+) -> io::Result<()> {
+    writeln!(out, "seed        {} ({})", run.seed, run.model.name())?;
+    writeln!(out, "mesh        {} nodes", outcome.nodes)?;
+    writeln!(
+        out,
+        "time        {} virtual, {} real",
+        millis(outcome.statistics.virtual_us),
+        millis(outcome.statistics.wall_us)
+    )?;
+    run_verdict(out, outcome, || replay::model_command(run))
+}
+
+/// Writes a run's hash and verdict. `replay_command` may write a file, so it is called only after a failure.
+fn run_verdict(
+    out: &mut impl Write,
+    outcome: &Outcome,
+    replay_command: impl FnOnce() -> String,
+) -> io::Result<()> {
     writeln!(out, "trace hash  {}", outcome.hash)?;
     match &outcome.violation {
         None => writeln!(out, "{GOOD}every promise held{GOOD:#}"),
         Some(violation) => {
             writeln!(out, "{BAD}broken{BAD:#}      {violation}")?;
-            writeln!(out, "replay      {}", replay::command(scenario))
+            writeln!(out, "replay      {}", replay_command())
         }
     }
 }
@@ -177,7 +226,11 @@ pub(crate) fn planted(
 }
 
 /// A sweep in a few lines, and two for each failure.
-pub(crate) fn human_sweep(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
+pub(crate) fn human_sweep(
+    out: &mut impl Write,
+    subject: Subject,
+    summary: &Summary,
+) -> io::Result<()> {
     for failed in &summary.failures {
         let violation = format!(
             "{} (seed {}, {})",
@@ -185,6 +238,29 @@ pub(crate) fn human_sweep(out: &mut impl Write, summary: &Summary) -> io::Result
         );
         failure(out, &violation, &failed.replay)?;
     }
+    for seed in &summary.not_repeated {
+        writeln!(
+            out,
+            "{BAD}seed {seed} gave another run in a fresh process{BAD:#}"
+        )?;
+    }
+    match subject {
+        Subject::Planned { .. } => sweep_figures(out, summary)?,
+        Subject::Model(_) => writeln!(
+            out,
+            "{} of {} seeds in {:.1} s ({} s of virtual time), and {} gave the same run again in a fresh process",
+            summary.runs,
+            summary.asked,
+            summary.wall_s,
+            summary.virtual_s,
+            summary.repeated(),
+        )?,
+    }
+    verdict(out, summary.runs, summary.failures.len(), "seeds")
+}
+
+/// Writes the messages, faults and probes that a sweep of scenarios has counted.
+fn sweep_figures(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
     writeln!(
         out,
         "{} of {} seeds in {:.1} s ({:.0} seeds a minute, {:.0} events a second)",
@@ -220,20 +296,13 @@ pub(crate) fn human_sweep(out: &mut impl Write, summary: &Summary) -> io::Result
     for sentence in &summary.probes_never_hit {
         writeln!(out, "{DIM}never seen:{DIM:#} {sentence}")?;
     }
-    for seed in &summary.not_repeated {
-        writeln!(
-            out,
-            "{BAD}seed {seed} gave another run in a fresh process{BAD:#}"
-        )?;
-    }
     writeln!(
         out,
         "{} of {} probes were hit, and {} seeds gave the same run again in a fresh process",
         summary.probes.len(),
         summary.probes.len() + summary.probes_never_hit.len(),
-        summary.ran_again - summary.not_repeated.len() as u64,
-    )?;
-    verdict(out, summary.runs, summary.failures.len(), "seeds")
+        summary.repeated(),
+    )
 }
 
 /// A line on the terminal that says how far many runs are.

@@ -28,6 +28,7 @@ use rolecast_membership::Profile;
 use rolecast_sim::{Family, Level, Scenario, Statistics, run};
 use serde::Serialize;
 
+use crate::subject::Subject;
 use crate::sweep::runner::Sweep;
 use crate::{code, memory, refuse};
 use membership::Extent;
@@ -225,9 +226,11 @@ pub(crate) fn bench(args: &BenchArgs) -> io::Result<ExitCode> {
         let sweep = Sweep {
             seeds: 0..400,
             first: Vec::new(),
-            family: None,
-            nodes: Some(nodes),
-            level: Level::Engine,
+            subject: Subject::Planned {
+                family: None,
+                nodes: Some(nodes),
+                level: Level::Engine,
+            },
             jobs: 2,
             budget: None,
         };

@@ -6,31 +6,24 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use rolecast_sim::{
-    Family, Level, NODES_MAX, Outcome, Scenario, replay as line, run, run_filmed, run_traced,
-};
+use rolecast_sim::models::{self, ModelRun};
+use rolecast_sim::{Case, Outcome, Scenario, replay as line, run, run_filmed, run_traced};
 
-use crate::{args, code, diagram, memory, output, refuse};
+use crate::subject::SubjectArgs;
+use crate::{code, diagram, memory, output, refuse};
 
 #[derive(Args)]
 pub(crate) struct RunArgs {
     /// The seed.
     #[arg(long)]
     seed: u64,
-    /// The scenario that the seed draws one of (see `rolecast-sim scenarios`); drawn from the seed if not given.
-    #[arg(long, value_parser = args::parse_family)]
-    scenario: Option<&'static Family>,
-    /// How many nodes the mesh has; drawn from the seed if not given.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
-    nodes: Option<u16>,
-    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors`, `queues` and `kept`, whole nodes that use these.
-    #[arg(long, value_parser = args::parse_level, default_value = "engine")]
-    level: Level,
+    #[command(flatten)]
+    subject: SubjectArgs,
     #[command(flatten)]
     show: Show,
     /// Plant this bug in every engine.
     #[cfg(feature = "canaries")]
-    #[arg(long, value_parser = args::parse_canary)]
+    #[arg(long, value_parser = crate::args::parse_canary)]
     canary: Option<rolecast_protocol::Canary>,
 }
 
@@ -60,38 +53,51 @@ struct Show {
 }
 
 pub(crate) fn run_seed(args: &RunArgs) -> io::Result<ExitCode> {
-    // To draw many nodes takes seconds too.
-    if let Some(nodes) = args.nodes
-        && let Err(code) = memory::check(args.level, nodes, 1)
-    {
+    let subject = match args.subject.resolve() {
+        Ok(subject) => subject,
+        Err(why) => return Ok(refuse(why)),
+    };
+    // Drawing a scenario with many nodes takes seconds, so the memory is checked first.
+    if let Err(code) = memory::check_subject(subject, 1) {
         return Ok(code);
     }
-    let scenario = match args.scenario {
-        Some(family) => Scenario::draw_from(family, args.seed, args.nodes),
-        None => Scenario::draw(args.seed, args.nodes),
-    };
-    let scenario = Scenario {
-        level: args.level,
-        ..scenario
-    };
     #[cfg(feature = "canaries")]
-    let scenario = Scenario {
-        canary: args.canary.map(rolecast_sim::canary::name),
-        ..scenario
-    };
-    run_one(&scenario, &args.show)
+    let canary = args.canary.map(rolecast_sim::canary::name);
+    #[cfg(not(feature = "canaries"))]
+    let canary = None;
+    match subject.case(args.seed) {
+        Case::Planned(scenario) => run_scenario(
+            &Scenario {
+                canary,
+                ..*scenario
+            },
+            &args.show,
+        ),
+        Case::Model(_) if canary.is_some() => Ok(refuse("a model does not support --canary")),
+        Case::Model(run) => run_model(run, &args.show),
+    }
 }
 
 pub(crate) fn replay(args: &ReplayArgs) -> io::Result<ExitCode> {
-    match read(&args.line) {
-        Ok(scenario) => run_one(&scenario, &args.show),
-        Err(code) => Ok(code),
+    match line::decode_case(&args.line) {
+        Ok(Case::Planned(scenario)) => match check_canary(&scenario) {
+            Ok(()) => run_scenario(&scenario, &args.show),
+            Err(code) => Ok(code),
+        },
+        Ok(Case::Model(run)) => run_model(run, &args.show),
+        Err(error) => Ok(refuse(error)),
     }
 }
 
-/// The scenario of a line; if it cannot be run here, says why.
+/// Decodes the scenario of a replay line, or prints why this build cannot run it.
 pub(crate) fn read(text: &str) -> Result<Scenario, ExitCode> {
     let scenario = line::decode(text).map_err(refuse)?;
+    check_canary(&scenario)?;
+    Ok(scenario)
+}
+
+/// Refuses a scenario whose planted bug this build does not have.
+fn check_canary(scenario: &Scenario) -> Result<(), ExitCode> {
     if let Some(canary) = &scenario.canary
         && !is_known(canary)
     {
@@ -99,7 +105,7 @@ pub(crate) fn read(text: &str) -> Result<Scenario, ExitCode> {
             "this line plants the bug {canary:?}, which this rolecast-sim does not know: build it with --features canaries"
         )));
     }
-    Ok(scenario)
+    Ok(())
 }
 
 #[cfg(feature = "canaries")]
@@ -112,7 +118,26 @@ fn is_known(_: &str) -> bool {
     false
 }
 
-fn run_one(scenario: &Scenario, how: &Show) -> io::Result<ExitCode> {
+fn run_model(run: ModelRun, how: &Show) -> io::Result<ExitCode> {
+    if let Err(error) = models::ensure_built() {
+        return Ok(refuse(error));
+    }
+    if how.trace || how.words || how.qlog.is_some() {
+        return Ok(refuse(
+            "a model does not support --trace, --words or --qlog",
+        ));
+    }
+    let outcome = run.run();
+    let mut out = anstream::stdout().lock();
+    if how.json {
+        output::json_model_run(&mut out, run, &outcome)?;
+    } else {
+        output::human_model_run(&mut out, run, &outcome)?;
+    }
+    Ok(code(outcome.violation.is_none()))
+}
+
+fn run_scenario(scenario: &Scenario, how: &Show) -> io::Result<ExitCode> {
     if let Err(code) = memory::check(scenario.level, scenario.nodes, 1) {
         return Ok(code);
     }

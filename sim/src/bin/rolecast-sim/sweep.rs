@@ -8,10 +8,11 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::{Family, Level, NODES_MAX, Scenario, TraceHash, regressions, run};
+use rolecast_sim::{TraceHash, models};
 
 use crate::output::Progress;
-use crate::{args, code, memory, output};
+use crate::subject::{Subject, SubjectArgs};
+use crate::{args, code, memory, output, refuse};
 use runner::{Source, Summary, Sweep};
 
 #[derive(Args)]
@@ -29,24 +30,13 @@ pub(crate) struct SweepArgs {
     #[arg(long, value_parser = args::parse_budget)]
     budget: Option<Duration>,
     #[command(flatten)]
-    of: Of,
-    /// Print one JSON object with the summary.
+    subject: SubjectArgs,
+    /// Sweep every level, the special scenarios and every model in turn; they share the budget equally.
+    #[arg(long, conflicts_with_all = ["scenario", "nodes", "level"])]
+    all: bool,
+    /// Print one JSON object with the summary; with --all, one for each sweep.
     #[arg(long)]
     json: bool,
-}
-
-/// What seeds stand for.
-#[derive(Args)]
-pub(crate) struct Of {
-    /// The scenario that each seed draws one of (see `rolecast-sim scenarios`); drawn from the seeds if not given.
-    #[arg(long, value_parser = args::parse_family)]
-    scenario: Option<&'static Family>,
-    /// How many nodes each mesh has; drawn from the seeds if not given.
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
-    nodes: Option<u16>,
-    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors`, `queues` and `kept`, whole nodes that use these.
-    #[arg(long, value_parser = args::parse_level, default_value = "engine")]
-    level: Level,
 }
 
 #[derive(Args)]
@@ -54,37 +44,94 @@ pub(crate) struct HashesArgs {
     /// The seeds.
     seeds: Vec<u64>,
     #[command(flatten)]
-    of: Of,
+    subject: SubjectArgs,
 }
 
-/// One of so many seeds runs a second time, in a fresh process.
-const AGAIN: u64 = 20;
-/// So many seeds are given to a fresh process at once.
+/// One in this many seeds runs a second time, in a fresh process.
+const REPEAT_EVERY: u64 = 20;
+/// The most seeds that one fresh process repeats.
 const SEEDS_PER_PROCESS: usize = 500;
 
+impl SweepArgs {
+    fn jobs(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.jobs.map_or(cores, usize::from)
+    }
+}
+
 pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = args.jobs.map_or(cores, usize::from);
-    if let Some(nodes) = args.of.nodes
-        && let Err(code) = memory::check(args.of.level, nodes, jobs.min(args.seeds.clone().count()))
-    {
+    if args.all {
+        return sweep_all(args);
+    }
+    let subject = match args.subject.resolve() {
+        Ok(subject) => subject,
+        Err(why) => return Ok(refuse(why)),
+    };
+    let at_once = args.jobs().min(args.seeds.clone().count());
+    if let Err(code) = memory::check_subject(subject, at_once) {
         return Ok(code);
     }
-    let drawn = args.of.nodes.is_none() && args.of.scenario.is_none();
+    let summary = sweep_subject(args, subject, args.budget)?;
+    let mut out = anstream::stdout().lock();
+    if args.json {
+        serde_json::to_writer(&mut out, &summary)?;
+        writeln!(out)?;
+    } else {
+        output::human_sweep(&mut out, subject, &summary)?;
+    }
+    Ok(code(summary.has_passed()))
+}
+
+/// Sweeps every subject in turn, even after a failure.
+fn sweep_all(args: &SweepArgs) -> io::Result<ExitCode> {
+    if let Err(error) = models::ensure_built() {
+        return Ok(refuse(error));
+    }
+    let subjects = Subject::all();
+    let budget = args.budget.map(|total| total / subjects.len() as u32);
+    let mut out = anstream::stdout();
+    let mut failures = 0;
+    for &subject in &subjects {
+        let options = subject.options().join(" ");
+        if !args.json {
+            writeln!(out, "sweep {options}")?;
+        }
+        let summary = sweep_subject(args, subject, budget)?;
+        failures += usize::from(!summary.has_passed());
+        if args.json {
+            let mut object = serde_json::to_value(&summary)?;
+            object["options"] = options.into();
+            writeln!(out, "{object}")?;
+        } else {
+            output::human_sweep(&mut out, subject, &summary)?;
+            writeln!(out)?;
+        }
+    }
+    if !args.json {
+        writeln!(out, "{failures} of {} sweeps failed", subjects.len())?;
+    }
+    Ok(code(failures == 0))
+}
+
+/// Runs the regressions and the seeds of one subject, and then repeats some seeds in a fresh process.
+fn sweep_subject(
+    args: &SweepArgs,
+    subject: Subject,
+    budget: Option<Duration>,
+) -> io::Result<Summary> {
+    let jobs = args.jobs();
+    // The rest of the budget is for the repeated seeds, which run on one thread.
+    let share = REPEAT_EVERY as f64 / (REPEAT_EVERY as f64 + jobs as f64);
     let sweep = Sweep {
         seeds: args.seeds.clone(),
-        // A regression failed with the family and the size that its seed drew.
-        first: if drawn && !args.no_stored {
-            stored_for(args.of.level)
-        } else {
+        first: if args.no_stored {
             Vec::new()
+        } else {
+            subject.regressions()
         },
-        family: args.of.scenario,
-        nodes: args.of.nodes,
-        level: args.of.level,
+        subject,
         jobs,
-        // The rest is for the seeds that run again, which one thread does.
-        budget: (args.budget).map(|all| all.mul_f64(AGAIN as f64 / (AGAIN as f64 + jobs as f64))),
+        budget: budget.map(|total| total.mul_f64(share)),
     };
     let mut again: Vec<(u64, TraceHash)> = Vec::new();
     let first = sweep.first.len() as u64;
@@ -99,43 +146,26 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
         }
         progress.note(outcome.violation.is_some());
         if source == Source::Drawn {
-            if drawn_runs.is_multiple_of(AGAIN) {
+            if drawn_runs.is_multiple_of(REPEAT_EVERY) {
                 again.push((outcome.seed, outcome.hash));
             }
             drawn_runs += 1;
         }
     });
     progress.clear();
-    compare(&mut summary, &again, &args.of)?;
-    let mut out = anstream::stdout().lock();
-    if args.json {
-        serde_json::to_writer(&mut out, &summary)?;
-        writeln!(out)?;
-    } else {
-        output::human_sweep(&mut out, &summary)?;
-    }
-    Ok(code(summary.runs > 0 && summary.held()))
-}
-
-/// The stored scenarios. A run with keepers takes seconds, so that level has only its own.
-fn stored_for(level: Level) -> Vec<Scenario> {
-    let mut stored = regressions();
-    stored.retain(|scenario| level != Level::Kept || scenario.level == level);
-    stored
+    check_determinism(&mut summary, &again, subject)?;
+    Ok(summary)
 }
 
 /// Runs seeds again in fresh processes, and notes those that gave another run there.
-fn compare(summary: &mut Summary, again: &[(u64, TraceHash)], of: &Of) -> io::Result<()> {
+fn check_determinism(
+    summary: &mut Summary,
+    again: &[(u64, TraceHash)],
+    subject: Subject,
+) -> io::Result<()> {
     for some in again.chunks(SEEDS_PER_PROCESS) {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("hashes");
-        if let Some(family) = of.scenario {
-            command.args(["--scenario", family.name]);
-        }
-        if let Some(nodes) = of.nodes {
-            command.args(["--nodes", &nodes.to_string()]);
-        }
-        command.args(["--level", of.level.name()]);
+        command.arg("hashes").args(subject.options());
         command.args(some.iter().map(|(seed, _)| seed.to_string()));
         let output = command.output()?;
         let text = String::from_utf8_lossy(&output.stdout);
@@ -152,18 +182,13 @@ fn compare(summary: &mut Summary, again: &[(u64, TraceHash)], of: &Of) -> io::Re
 }
 
 pub(crate) fn hashes(args: &HashesArgs) -> io::Result<ExitCode> {
-    let sweep = Sweep {
-        seeds: 0..0,
-        first: Vec::new(),
-        family: args.of.scenario,
-        nodes: args.of.nodes,
-        level: args.of.level,
-        jobs: 1,
-        budget: None,
+    let subject = match args.subject.resolve() {
+        Ok(subject) => subject,
+        Err(why) => return Ok(refuse(why)),
     };
     let mut out = io::stdout().lock();
     for &seed in &args.seeds {
-        writeln!(out, "{seed} {}", run(&sweep.scenario(seed)).hash)?;
+        writeln!(out, "{seed} {}", subject.case(seed).run().hash)?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -10,8 +10,15 @@ use rolecast_sim::plan::{Breakage, Fault};
 use rolecast_sim::{Level, Scenario, canary, replay, run, run_filmed};
 
 use crate::shrink::shrinker::{Size, shrink};
+use crate::subject::Subject;
 use crate::sweep::runner::Sweep;
 use crate::{Cli, diagram};
+
+const TWO_ENGINES: Subject = Subject::Planned {
+    family: None,
+    nodes: Some(2),
+    level: Level::Engine,
+};
 
 #[test]
 fn the_command_line_is_well_formed() {
@@ -124,10 +131,8 @@ fn what_breaks_nothing_does_not_shrink() {
 fn outcomes_come_in_order_whatever_the_threads_do() {
     let sweep = Sweep {
         seeds: 10..22,
-        first: vec![Scenario::draw(3, Some(2))],
-        family: None,
-        nodes: Some(2),
-        level: Level::Engine,
+        first: vec![Scenario::draw(3, Some(2)).into()],
+        subject: TWO_ENGINES,
         jobs: 3,
         budget: None,
     };
@@ -147,10 +152,8 @@ fn a_spent_budget_skips_the_stored_seeds_and_draws_one() {
     let budget = Some(Duration::ZERO);
     let sweep = Sweep {
         seeds: 0..1_000,
-        first: vec![Scenario::draw(5, Some(2))],
-        family: None,
-        nodes: Some(2),
-        level: Level::Engine,
+        first: vec![Scenario::draw(5, Some(2)).into()],
+        subject: TWO_ENGINES,
         jobs: 2,
         budget,
     };

@@ -71,6 +71,10 @@ impl std::error::Error for Violation {}
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if matches!(self.broken, Broken::Model { .. }) {
+            // A model judges a whole history, and blames no single node.
+            return write!(f, "{}", self.broken);
+        }
         write!(f, "{} (at node {}, {})", self.broken, self.node, self.at)
     }
 }

@@ -5,9 +5,9 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use rolecast::JobPhase;
-use rolecast_sim::secs;
 
 use super::history::{Action, ActionKind, Consumer, End, History, Run, Send, Span, Victim};
+use crate::secs;
 
 /// How long news may take while nothing is broken.
 const MOMENT: Duration = Duration::from_secs(2);

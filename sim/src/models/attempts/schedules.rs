@@ -7,13 +7,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rolecast::{JobPhase, KeptError, Node, ScheduleInfo, ScheduleTrouble, SetSchedule};
-use rolecast_sim::{Check, Sim, millis, secs};
-use rolecast_test_support::effort;
+use futures_util::future::LocalBoxFuture;
+use rolecast::{Node, ScheduleInfo, SetSchedule};
 use tokio::time::sleep;
 
 use super::World;
-use crate::kept_jobs::{await_leader, start};
+use crate::models::keepers::{await_leader, start};
+use crate::{Sim, millis, secs};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -49,10 +49,10 @@ struct Year {
     jobs: Arc<Mutex<BTreeMap<(Plan, u64), Seen>>>,
 }
 
-#[test]
-fn each_time_of_a_year_gives_one_job_or_one_counted_skip() {
-    let check = Check::new().seeds(0..effort(1, 30)).within(secs(20_000));
-    check.run(|sim| async move {
+/// Runs a year of schedules. The nodes live through both changes of daylight saving time, the last night, and `random_nights` others.
+pub fn run_year(sim: Sim, random_nights: usize) -> LocalBoxFuture<'static, ()> {
+    // The box keeps a test that calls this function from compiling the future again.
+    Box::pin(async move {
         let mut nodes = start(&sim, 3).await;
         let client = nodes[CLIENT].clone();
         let year = Year::new(sim.clone());
@@ -66,7 +66,7 @@ fn each_time_of_a_year_gives_one_job_or_one_counted_skip() {
             first_ms.insert(plan, ms_of(info.next[0]));
         }
 
-        let some_days = (0..effort(1, 20)).map(|_| FIRST_DAY + 1 + sim.below(364) as u64);
+        let some_days = (0..random_nights).map(|_| FIRST_DAY + 1 + sim.below(364) as u64);
         let days = some_days.chain([SPRING, AUTUMN, FIRST_DAY + 366]);
         for day in BTreeSet::from_iter(days) {
             year.visit(day, &mut nodes).await;
@@ -78,52 +78,7 @@ fn each_time_of_a_year_gives_one_job_or_one_counted_skip() {
             sleep(secs(20)).await;
             year.check(plan, &info, first_ms[&plan], paused_ms);
         }
-    });
-}
-
-#[test]
-fn a_schedule_says_when_its_jobs_find_no_worker_or_fail() {
-    Check::new().seeds(0..1).run(|sim| async move {
-        let nodes = start(&sim, 1).await;
-        let client = &nodes[2];
-        let job = client.queue("feeds").submit("all").header("tenant", "a");
-        let schedule = job.attempts(1).schedule("poll").every(secs(30));
-        schedule.group("feeds").await.unwrap();
-        let poll = client.schedule("poll");
-        let trouble = async || {
-            let troubled = client.troubled_schedules().await.unwrap();
-            troubled.first().and_then(|info| info.trouble)
-        };
-        let no_worker = Some(ScheduleTrouble::NoWorker);
-        sim.until(secs(45), async || trouble().await == no_worker)
-            .await;
-        assert!(matches!(
-            poll.run_now().await,
-            Err(KeptError::Overlap { .. })
-        ));
-
-        let mut worker = nodes[1].worker("feeds").await.unwrap();
-        let job = worker.next().await.unwrap();
-        assert_eq!(job.header("tenant"), Some("a"));
-        assert_eq!(job.kept().unwrap().group.as_deref(), Some("feeds"));
-        assert_eq!(trouble().await, None);
-        job.failed("no feed").await.unwrap();
-        let failing = Some(ScheduleTrouble::Failing);
-        sim.until(secs(5), async || trouble().await == failing)
-            .await;
-
-        poll.pause().await.unwrap();
-        let ticket = poll.run_now().await.unwrap();
-        worker.next().await.unwrap().done("read").await.unwrap();
-        assert_eq!(ticket.result().await.unwrap().payload, "read");
-        let info = poll.resume().await.unwrap().schedule;
-        assert_eq!(info.last.unwrap().status.unwrap().phase, JobPhase::Done);
-        assert_eq!((info.trouble, info.headers.len()), (None, 1));
-        assert_eq!(
-            (poll.remove().await, poll.remove().await),
-            (Ok(true), Ok(false))
-        );
-    });
+    })
 }
 
 impl Plan {

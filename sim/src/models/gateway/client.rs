@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex, Weak};
 
 use rolecast::{Node, NodeId};
 use rolecast_gateway::InMemory;
-use rolecast_sim::Sim;
 use serde_json::{Value, json};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines,
@@ -12,30 +11,31 @@ use tokio::io::{
 };
 
 use super::connection::{Call, Connection, Transport};
+use crate::Sim;
 
 /// As much as a socket buffers.
 const BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
-pub(crate) struct Client {
+pub struct Client {
     sim: Sim,
-    pub(crate) place: usize,
-    pub(crate) node: NodeId,
+    pub place: usize,
+    pub node: NodeId,
     gateway: InMemory,
-    pub(crate) transport: Option<Transport>,
+    pub transport: Option<Transport>,
     /// Its stream keeps it open.
     connection: Arc<Mutex<Weak<Connection>>>,
 }
 
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) head: String,
+pub struct Response {
+    pub status: u16,
+    pub head: String,
     /// Null unless the body is JSON.
-    pub(crate) body: Value,
+    pub body: Value,
 }
 
 /// A stream of events. Dropping it breaks its connection.
-pub(crate) enum Events {
+pub enum Events {
     Lines {
         lines: Lines<BufReader<DuplexStream>>,
         id: String,
@@ -47,7 +47,7 @@ pub(crate) enum Events {
 }
 
 impl Client {
-    pub(crate) fn new(sim: &Sim, place: usize, node: NodeId, gateway: InMemory) -> Self {
+    pub fn new(sim: &Sim, place: usize, node: NodeId, gateway: InMemory) -> Self {
         Client {
             sim: sim.clone(),
             place,
@@ -59,12 +59,12 @@ impl Client {
     }
 
     /// Lets the gateway take no more jobs, as before its node stops.
-    pub(crate) fn begin_drain(&self) {
+    pub fn begin_drain(&self) {
         let _jobs = self.gateway.drain().begin();
     }
 
     /// The client of another process.
-    pub(crate) fn with(&self, transport: Option<Transport>) -> Self {
+    pub fn with(&self, transport: Option<Transport>) -> Self {
         Client {
             transport,
             connection: Arc::default(),
@@ -73,7 +73,7 @@ impl Client {
     }
 
     /// Its present connection or a new one, if it speaks the client protocol.
-    pub(crate) fn connection(&self) -> Option<Arc<Connection>> {
+    pub fn connection(&self) -> Option<Arc<Connection>> {
         let transport = self.transport?;
         let mut present = self.connection.lock().unwrap();
         let open = || Arc::new(Connection::open(self.clone(), transport, json!({})));
@@ -83,7 +83,7 @@ impl Client {
     }
 
     /// Makes a request such as `POST /v1/jobs/17/done`.
-    pub(crate) async fn call(&self, request: &str) -> Response {
+    pub async fn call(&self, request: &str) -> Response {
         let Some(connection) = self.connection() else {
             return self.call_with(request, "", "").await;
         };
@@ -92,12 +92,7 @@ impl Client {
         response
     }
 
-    pub(crate) async fn call_with(
-        &self,
-        request: &str,
-        fields: &str,
-        body: impl AsRef<[u8]>,
-    ) -> Response {
+    pub async fn call_with(&self, request: &str, fields: &str, body: impl AsRef<[u8]>) -> Response {
         let body = body.as_ref();
         let mut text = String::new();
         let length = if body.is_empty() {
@@ -120,7 +115,7 @@ impl Client {
     }
 
     /// Opens a stream, which resumes after an event unless `last_id` is empty.
-    pub(crate) async fn listen(&self, target: &str, last_id: &str) -> Events {
+    pub async fn listen(&self, target: &str, last_id: &str) -> Events {
         let field = if last_id.is_empty() {
             String::new()
         } else {
@@ -146,14 +141,14 @@ impl Client {
     }
 
     /// HTTP/1.0 has no chunks, and ends each response by closing its connection.
-    pub(crate) async fn send(&self, request: &str, fields: &str) -> DuplexStream {
+    pub async fn send(&self, request: &str, fields: &str) -> DuplexStream {
         self.connect(&format!(
             "{request} HTTP/1.0\r\nHost: localhost\r\n{fields}\r\n"
         ))
         .await
     }
 
-    pub(crate) async fn connect(&self, head: &str) -> DuplexStream {
+    pub async fn connect(&self, head: &str) -> DuplexStream {
         let (mut own, other) = duplex(BUFFER_BYTES);
         let serving = self.gateway.clone().accept(other);
         self.sim.spawn(self.place, serving);
@@ -164,7 +159,7 @@ impl Client {
 
 impl Events {
     /// The next event with its id; `None` at the end. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<(String, Value)> {
+    pub async fn next(&mut self) -> Option<(String, Value)> {
         let (lines, last_id) = match self {
             Events::Lines { lines, id } => (lines, id),
             Events::Frames { call, .. } => {
@@ -189,7 +184,7 @@ impl Events {
 }
 
 /// Starts a gateway at a place, and returns its client.
-pub(crate) fn serve(sim: &Sim, nodes: &[Node], place: usize) -> Client {
+pub fn serve(sim: &Sim, nodes: &[Node], place: usize) -> Client {
     let (serving, gateway) = InMemory::serve(nodes[place].clone());
     sim.spawn(place, serving);
     Client::new(sim, place, nodes[place].id(), gateway)

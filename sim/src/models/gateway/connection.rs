@@ -15,26 +15,26 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use super::client::{Client, Response};
 
-pub(crate) const HELLO: u8 = 1;
-pub(crate) const CALL: u8 = 2;
-pub(crate) const RESPONSE: u8 = 3;
-pub(crate) const BATCH: u8 = 4;
-pub(crate) const CONTINUATION: u8 = 5;
-pub(crate) const CANCEL: u8 = 6;
-pub(crate) const CREDIT: u8 = 7;
-pub(crate) const PING: u8 = 8;
-pub(crate) const PONG: u8 = 9;
-pub(crate) const CLOSE: u8 = 10;
-pub(crate) const MORE: u8 = 128;
+pub const HELLO: u8 = 1;
+pub const CALL: u8 = 2;
+pub const RESPONSE: u8 = 3;
+pub const BATCH: u8 = 4;
+pub const CONTINUATION: u8 = 5;
+pub const CANCEL: u8 = 6;
+pub const CREDIT: u8 = 7;
+pub const PING: u8 = 8;
+pub const PONG: u8 = 9;
+pub const CLOSE: u8 = 10;
+pub const MORE: u8 = 128;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Transport {
+pub enum Transport {
     WebSocket,
     Http,
 }
 
 /// Dropping it breaks the connection.
-pub(crate) struct Connection {
+pub struct Connection {
     shared: Arc<Shared>,
     _tasks: JoinSet<()>,
 }
@@ -56,17 +56,17 @@ struct State {
 }
 
 /// An open call.
-pub(crate) struct Call {
-    pub(crate) id: u32,
+pub struct Call {
+    pub id: u32,
     shared: Arc<Shared>,
     frames: UnboundedReceiver<(u8, Bytes)>,
     partial: (u8, BytesMut),
     items: VecDeque<Value>,
     /// How many items have left out members.
-    pub(crate) short_items: usize,
+    pub short_items: usize,
 }
 
-pub(crate) fn frame(kind: u8, id: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
+pub fn frame(kind: u8, id: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();
     let length = content.len() as u32;
     [
@@ -80,7 +80,7 @@ pub(crate) fn frame(kind: u8, id: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
 
 impl Connection {
     /// `hello` lacks only the version.
-    pub(crate) fn open(client: Client, transport: Transport, mut hello: Value) -> Self {
+    pub fn open(client: Client, transport: Transport, mut hello: Value) -> Self {
         let (outgoing, unsent) = unbounded_channel();
         let shared = Arc::new(Shared {
             outgoing,
@@ -101,16 +101,16 @@ impl Connection {
         }
     }
 
-    pub(crate) fn send(&self, frames: Vec<u8>) {
+    pub fn send(&self, frames: Vec<u8>) {
         self.shared.send(frames);
     }
 
     /// Begins a call with this head, which lacks its empty line.
-    pub(crate) fn call(&self, head: &str, body: &str) -> Call {
+    pub fn call(&self, head: &str, body: &str) -> Call {
         self.begin(CALL, head, body)
     }
 
-    pub(crate) fn begin(&self, kind: u8, head: &str, body: impl AsRef<[u8]>) -> Call {
+    pub fn begin(&self, kind: u8, head: &str, body: impl AsRef<[u8]>) -> Call {
         let (sender, frames) = unbounded_channel();
         let mut state = self.shared.state.lock().unwrap();
         state.last_id += 1;
@@ -128,31 +128,31 @@ impl Connection {
         }
     }
 
-    pub(crate) fn hellos(&self) -> Vec<Value> {
+    pub fn hellos(&self) -> Vec<Value> {
         self.shared.state.lock().unwrap().hellos.clone()
     }
 
-    pub(crate) fn closed(&self) -> Option<Value> {
+    pub fn closed(&self) -> Option<Value> {
         self.shared.state.lock().unwrap().closed.clone()
     }
 
     /// Looks to the node like a link that carries nothing more.
-    pub(crate) fn withhold_pongs(&self) {
+    pub fn withhold_pongs(&self) {
         self.shared.state.lock().unwrap().withholds_pongs = true;
     }
 
-    pub(crate) fn received_bytes(&self) -> usize {
+    pub fn received_bytes(&self) -> usize {
         self.shared.state.lock().unwrap().received_bytes
     }
 }
 
 impl Call {
-    pub(crate) fn grant(&self, bytes: u32, slots: u32) {
+    pub fn grant(&self, bytes: u32, slots: u32) {
         let content = [bytes, slots].map(u32::to_be_bytes).concat();
         self.shared.send(frame(CREDIT, self.id, content));
     }
 
-    pub(crate) async fn response(mut self) -> Response {
+    pub async fn response(mut self) -> Response {
         let (kind, content) = self.next_whole().await;
         assert_eq!(kind, RESPONSE);
         let (head, body) = str::from_utf8(&content)
@@ -167,7 +167,7 @@ impl Call {
     }
 
     /// The next item of a stream, with its payload as text; `None` at the end. It grants the bytes again. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<Value> {
+    pub async fn next(&mut self) -> Option<Value> {
         if self.items.is_empty() {
             let (kind, mut batch) = self.next_whole().await;
             if kind != BATCH {

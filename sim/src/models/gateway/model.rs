@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast::{NodeId, Refusal, SendError};
-use rolecast_sim::secs;
 
 use super::history::{Call, CallKind, Log, Ownership, Process};
 use super::readers::{NEWS, Service};
 use super::workers::ONCE;
+use crate::secs;
 
 /// One example of each kind of fault.
 #[derive(Default)]

@@ -3,13 +3,13 @@
 use std::future::pending;
 use std::time::Duration;
 
-use rolecast_sim::{millis, secs};
 use serde_json::Value;
 use tokio::time::timeout;
 
 use super::World;
 use super::client::{Client, Events};
 use super::history::{Ownership, Process, Run, append};
+use crate::{millis, secs};
 
 pub(crate) const NEWS: &str = "news";
 pub(crate) const MAIL: &str = "mail";

@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use rolecast::{Bytes, Channel, Node, SlowReceivers};
-use rolecast_sim::{Sim, millis, secs};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::history::{Call, Execution, History, Job, Kind, Multicast, Room, Subscription, append};
 use super::{ELECTOR, OBSERVER, WHOLE_BYTES_MAX, WINDOW_BYTES};
+use crate::{Sim, millis, secs};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {

@@ -1,12 +1,13 @@
 //! Kept jobs at workers that speak HTTP, and so can outlive their node.
 
 use rolecast::JobPhase;
+use rolecast_sim::models::gateway::client::{Client, serve};
+use rolecast_sim::models::keepers::keeper;
 use rolecast_sim::{millis, secs};
 use serde_json::{Value, json};
 
 use super::situations::{check, consumer};
-use crate::gateway::client::{Client, serve};
-use crate::kept_jobs::{job, keeper};
+use crate::kept_jobs::job;
 
 const TAKE: &str = "POST /v1/queues/jobs/take?wait=60&alive=30";
 

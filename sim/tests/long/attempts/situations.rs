@@ -2,11 +2,12 @@
 
 use futures_util::future::join_all;
 use rolecast::{ConsumerInfo, Filter, JobPhase, KeptError, Node, ReplyError, Worker};
+use rolecast_sim::models::keepers::{keeper, start};
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 use tokio::time::timeout;
 
-use crate::kept_jobs::{job, keeper, start};
+use crate::kept_jobs::job;
 
 /// Runs a test with one keeper and two more nodes.
 pub(super) fn check(test: impl AsyncFn(&Sim, Vec<Node>)) {

@@ -2,16 +2,17 @@
 
 use futures_util::future::join_all;
 use rolecast::Node;
+use rolecast_sim::models::gateway::client::serve;
+use rolecast_sim::models::gateway::connection::{
+    CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, MORE, Transport, frame,
+};
+use rolecast_sim::models::keepers::start;
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::client::serve;
-use super::connection::{
-    CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, MORE, Transport, frame,
-};
-use crate::kept_jobs::{job, start};
+use crate::kept_jobs::job;
 
 /// Runs a test over both transports. It can connect to the node at place 1, with a hello.
 fn check(test: impl AsyncFn(&Sim, &[Node], &dyn Fn(Value) -> Connection)) {

@@ -6,11 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rolecast::{Credential, JobError, MeshSecret, Node, Rights};
+use rolecast_sim::models::gateway::client::{Client, Events, serve};
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 use serde_json::Value;
-
-use super::client::{Client, Events, serve};
 
 const ROLE: &str = "mail";
 const MESSAGES: &str = "/v1/roles/mail/messages";

@@ -9,23 +9,19 @@ use serde::Serialize;
 use rolecast_sim::plan::{FaultKind, Slot};
 use rolecast_sim::pool;
 use rolecast_sim::probe::Probe;
-use rolecast_sim::replay;
-use rolecast_sim::{Family, Level, Scenario};
-use rolecast_sim::{Outcome, run};
+use rolecast_sim::{Case, Outcome};
+
+use crate::subject::Subject;
 
 /// Which seeds to run, and how.
 #[derive(Clone, Debug)]
 pub(crate) struct Sweep {
     /// The seeds; the end is not among them.
     pub(crate) seeds: Range<u64>,
-    /// Scenarios to run before all seeds, for a part of the budget.
-    pub(crate) first: Vec<Scenario>,
-    /// The family of every run; drawn from the seed if not given.
-    pub(crate) family: Option<&'static Family>,
-    /// How many nodes each run has; drawn from the seed if not given.
-    pub(crate) nodes: Option<Slot>,
-    /// What is run of each: engines, or whole nodes.
-    pub(crate) level: Level,
+    /// The stored cases, which run before the seeds and get a part of the budget.
+    pub(crate) first: Vec<Case>,
+    /// What each seed runs.
+    pub(crate) subject: Subject,
     /// How many threads run seeds.
     pub(crate) jobs: usize,
     /// No seed but the first is begun after so much real time.
@@ -89,7 +85,7 @@ pub(crate) struct Failure {
     pub(crate) seed: u64,
     /// How many nodes there were.
     pub(crate) nodes: Slot,
-    /// The family that its scenario is of.
+    /// The name of the scenario's family, or of the model.
     pub(crate) family: String,
     /// The broken promise.
     pub(crate) violation: String,
@@ -120,9 +116,9 @@ impl Sweep {
                 Source::Stored => (self.first.len(), self.budget.map(|all| all / STORED_SHARE)),
                 Source::Drawn => (usize::try_from(drawn).unwrap_or(usize::MAX), self.budget),
             };
-            let scenario = |index: usize| match source {
-                Source::Stored => self.at_level(self.first[index].clone()),
-                Source::Drawn => self.scenario(self.seeds.start + index as u64),
+            let case = |index: usize| match source {
+                Source::Stored => self.first[index].clone(),
+                Source::Drawn => self.subject.case(self.seeds.start + index as u64),
             };
             pool::in_order(
                 self.jobs,
@@ -131,44 +127,34 @@ impl Sweep {
                     let is_first_seed = source == Source::Drawn && index == 0;
                     !is_first_seed && budget.is_some_and(|budget| start.elapsed() >= budget)
                 },
-                |index| run(&scenario(index)),
+                |index| case(index).run(),
                 |index, outcome| {
-                    summary.add(&outcome, || scenario(index));
+                    summary.add(&outcome, || case(index));
                     on_outcome(source, &outcome);
                 },
             );
         }
-        summary.finish(self.level, start.elapsed());
+        summary.finish(self.subject, start.elapsed());
         summary
-    }
-
-    /// The scenario that a seed stands for in this sweep.
-    #[must_use]
-    pub(crate) fn scenario(&self, seed: u64) -> Scenario {
-        self.at_level(match self.family {
-            Some(family) => Scenario::draw_from(family, seed, self.nodes),
-            None => Scenario::draw(seed, self.nodes),
-        })
-    }
-
-    fn at_level(&self, scenario: Scenario) -> Scenario {
-        Scenario {
-            level: self.level,
-            ..scenario
-        }
     }
 }
 
 impl Summary {
-    /// Whether every promise held, every run can be repeated, and no kind of fault was for nothing.
+    /// Whether some seed ran, every promise held, every repeated seed gave the same run, and every kind of fault had an effect.
     #[must_use]
-    pub(crate) fn held(&self) -> bool {
-        self.failures.is_empty()
+    pub(crate) fn has_passed(&self) -> bool {
+        self.runs > 0
+            && self.failures.is_empty()
             && self.not_repeated.is_empty()
             && self.faults_without_effect.is_empty()
     }
 
-    fn add(&mut self, outcome: &Outcome, scenario: impl FnOnce() -> Scenario) {
+    /// How many seeds gave the same run again in a fresh process.
+    pub(crate) fn repeated(&self) -> u64 {
+        self.ran_again - self.not_repeated.len() as u64
+    }
+
+    fn add(&mut self, outcome: &Outcome, case: impl FnOnce() -> Case) {
         self.runs += 1;
         for probe in outcome.reached.iter() {
             *self.probes.entry(probe.sentence()).or_default() += 1;
@@ -189,21 +175,25 @@ impl Summary {
         self.renewals += statistics.renewals;
         self.virtual_s += statistics.virtual_us / 1_000_000;
         if let Some(violation) = &outcome.violation {
-            let scenario = scenario();
+            let case = case();
             self.failures.push(Failure {
                 seed: outcome.seed,
                 nodes: outcome.nodes,
                 violation: violation.to_string(),
-                replay: replay::command(&scenario),
-                family: scenario.family,
+                replay: case.replay_command(),
+                family: case.name().to_owned(),
             });
         }
     }
 
-    fn finish(&mut self, level: Level, wall: Duration) {
+    fn finish(&mut self, subject: Subject, wall: Duration) {
         self.wall_s = wall.as_secs_f64();
         self.seeds_per_minute = self.runs as f64 * 60.0 / self.wall_s.max(1e-9);
         self.events_per_second = self.events as f64 / self.wall_s.max(1e-9);
+        // A model has neither probes nor a plan of faults.
+        let Subject::Planned { level, .. } = subject else {
+            return;
+        };
         self.probes_never_hit = Probe::ALL
             .iter()
             .filter(|probe| probe.is_seen_at(level))

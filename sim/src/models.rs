@@ -1,0 +1,182 @@
+//! Simulations of programs that use Rolecast's public APIs on whole nodes.
+//!
+//! In each simulation, random programs record what they observe in a history.
+//! A *model*, which shares no code with the product, then checks the history against the documented promises.
+//! Unlike a [`Scenario`](crate::Scenario), such a run has no plan: it draws its faults and operations while it runs.
+//!
+//! The simulations need the gateway, so only the feature `models` compiles them. Every build knows their names.
+
+// The hidden modules are public because this package's directed tests use their clients and their setup.
+#[cfg(feature = "models")]
+#[doc(hidden)]
+pub mod attempts;
+#[cfg(feature = "models")]
+#[doc(hidden)]
+pub mod gateway;
+#[cfg(feature = "models")]
+#[doc(hidden)]
+pub mod keepers;
+#[cfg(feature = "models")]
+mod programs;
+#[cfg(feature = "models")]
+mod runner;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Outcome, regression_lines};
+
+/// A simulation of programs, with the model that checks it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[allow(missing_docs, reason = "`Model::about` describes each variant")]
+pub enum Model {
+    Programs,
+    Uploads,
+    Gateway,
+    ClientProtocol,
+    Attempts,
+    Schedules,
+}
+
+/// One run of a model. Its replay line encodes these two fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ModelRun {
+    /// The model to run.
+    pub model: Model,
+    /// The seed of all random choices.
+    pub seed: u64,
+}
+
+/// The error for a model in a build without the feature `models`.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("this rolecast-sim has no models: build it with --features models, as `cargo sim` does")]
+pub struct NotBuilt;
+
+/// Checks that this build can run models.
+///
+/// # Errors
+/// The feature `models` is off.
+pub fn ensure_built() -> Result<(), NotBuilt> {
+    cfg!(feature = "models").then_some(()).ok_or(NotBuilt)
+}
+
+impl Model {
+    /// Every model, in the order in which the command lists and sweeps them.
+    pub const ALL: [Model; 6] = [
+        Model::Programs,
+        Model::Uploads,
+        Model::Gateway,
+        Model::ClientProtocol,
+        Model::Attempts,
+        Model::Schedules,
+    ];
+
+    /// Finds a model by its [name](Model::name).
+    #[must_use]
+    pub fn named(name: &str) -> Option<Model> {
+        Model::ALL.into_iter().find(|model| model.name() == name)
+    }
+
+    /// The value of `--scenario` that selects this model.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Model::Programs => "programs",
+            Model::Uploads => "uploads",
+            Model::Gateway => "gateway",
+            Model::ClientProtocol => "client-protocol",
+            Model::Attempts => "attempts",
+            Model::Schedules => "schedules",
+        }
+    }
+
+    /// Describes the simulation in one sentence.
+    #[must_use]
+    pub fn about(self) -> &'static str {
+        match self {
+            Model::Programs => {
+                "Rust programs with many tasks subscribe, send, run jobs and take locks."
+            }
+            Model::Uploads => {
+                "Rust programs run beside senders that never finish their large payloads."
+            }
+            Model::Gateway => "Programs that use plain HTTP crash, hang and reconnect.",
+            Model::ClientProtocol => {
+                "Programs that use the client protocol crash, hang and reconnect."
+            }
+            Model::Attempts => {
+                "Long kept jobs with all options run while keepers and workers fail."
+            }
+            Model::Schedules => {
+                "Schedules run for a year while keepers fail and one has the wrong date."
+            }
+        }
+    }
+
+    /// The runs of this model that [`REGRESSIONS`](crate::REGRESSIONS) lists.
+    #[must_use]
+    pub fn regressions(self) -> Vec<ModelRun> {
+        let runs = regression_lines().filter_map(ModelRun::parse);
+        runs.filter(|run| run.model == self).collect()
+    }
+}
+
+impl ModelRun {
+    /// Runs the simulation, and checks its history.
+    ///
+    /// # Panics
+    /// If [`ensure_built`] fails.
+    #[must_use]
+    pub fn run(self) -> Outcome {
+        #[cfg(feature = "models")]
+        return runner::run(self);
+        #[cfg(not(feature = "models"))]
+        panic!("{NotBuilt}")
+    }
+
+    /// Parses a line of the regressions such as `17 programs`; `None` if the line names no model.
+    pub(crate) fn parse(line: &str) -> Option<ModelRun> {
+        let (seed, name) = line.split_once(' ')?;
+        Some(ModelRun {
+            model: Model::named(name)?,
+            seed: seed.parse().ok()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Case, Family, replay};
+
+    #[test]
+    fn no_family_has_the_name_of_a_model() {
+        for model in Model::ALL {
+            assert!(Family::named(model.name()).is_none(), "{model:?}");
+        }
+    }
+
+    #[test]
+    fn a_replay_line_gives_back_the_model_and_the_seed() {
+        for model in Model::ALL {
+            let run = ModelRun {
+                model,
+                seed: u64::MAX,
+            };
+            let command = replay::model_command(run);
+            let line = command.split('\'').nth(1).expect("the line is quoted");
+            assert!(matches!(replay::decode_case(line), Ok(Case::Model(back)) if back == run));
+            assert!(matches!(
+                replay::decode(line),
+                Err(replay::ReplayError::NoPlan)
+            ));
+        }
+    }
+
+    #[test]
+    fn a_model_gets_only_its_own_regressions() {
+        let has_seed = |model: Model| model.regressions().iter().any(|run| run.seed == 970_782);
+        assert!(has_seed(Model::Gateway) && !has_seed(Model::Programs));
+    }
+}

@@ -1,0 +1,72 @@
+//! Runs a model in the harness of [`check()`](crate::check()), and turns the result into an [`Outcome`].
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use futures_util::future::LocalBoxFuture;
+
+use super::{Model, ModelRun, attempts, gateway, programs};
+use crate::check::{Broken, Violation};
+use crate::{Check, Outcome, Sim, replay, secs};
+
+/// How many random nights the model `schedules` simulates in its year.
+const RANDOM_NIGHTS: usize = 20;
+
+pub(super) fn run(run: ModelRun) -> Outcome {
+    let started = Instant::now();
+    let outcome = RefCell::new(Outcome::empty(run.seed, 0));
+    let test = async |sim: Sim| {
+        let _record = RecordOnDrop {
+            sim: &sim,
+            outcome: &outcome,
+        };
+        simulate(run.model, sim.clone()).await;
+    };
+    let check = Check::new().within(time_limit(run.model));
+    let (_, failure) = check.run_seed(run.seed, &test, replay::model_command(run));
+    let mut outcome = outcome.into_inner();
+    outcome.violation = failure.map(|what| Violation {
+        at: rolecast_membership::Time::from_micros(outcome.statistics.virtual_us),
+        node: Default::default(),
+        broken: Broken::Model { what },
+    });
+    outcome.statistics.wall_us = started.elapsed().as_micros() as u64;
+    outcome
+}
+
+/// The returned future panics if a promise is broken.
+fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
+    match model {
+        Model::Programs => Box::pin(programs::run(sim)),
+        Model::Uploads => Box::pin(programs::run_with_abandoned_uploads(sim)),
+        Model::Gateway | Model::ClientProtocol => {
+            Box::pin(gateway::run(sim, model == Model::ClientProtocol))
+        }
+        Model::Attempts => Box::pin(attempts::run(sim)),
+        Model::Schedules => attempts::schedules::run_year(sim, RANDOM_NIGHTS),
+    }
+}
+
+/// The virtual time after which a run counts as hung.
+fn time_limit(model: Model) -> Duration {
+    match model {
+        Model::Programs | Model::Uploads | Model::Gateway | Model::ClientProtocol => secs(900),
+        Model::Attempts => secs(3_000),
+        Model::Schedules => secs(20_000),
+    }
+}
+
+/// Copies the run's hash and figures into its outcome when the run ends, even by a panic or a timeout.
+struct RecordOnDrop<'a> {
+    sim: &'a Sim,
+    outcome: &'a RefCell<Outcome>,
+}
+
+impl Drop for RecordOnDrop<'_> {
+    fn drop(&mut self) {
+        let mut outcome = self.outcome.borrow_mut();
+        outcome.nodes = self.sim.place_count();
+        outcome.hash = self.sim.trace_hash();
+        outcome.statistics.virtual_us = self.sim.now().as_micros() as u64;
+    }
+}
