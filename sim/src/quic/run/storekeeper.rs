@@ -328,7 +328,6 @@ impl World<'_> {
             Ok(())
         })
         .await?;
-        store.state().ledger.is_calm = true;
         let first = store.state().ledger.count();
         store.order(ORDERS, 100, 12);
         store.order(JOBS, 100, 12);

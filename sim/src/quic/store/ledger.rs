@@ -1,5 +1,8 @@
 //! What senders, workers and readers of kept messages have seen, and the promises that it has to fit.
 //!
+//! The ledger checks that the store loses, moves, skips and revives no message through disk faults and an operator's actions.
+//! The promises about running attempts, such as that those of a group never overlap, belong to `models/attempts/model.rs`.
+//!
 //! Each message has a number, which is the beginning of its payload.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,11 +67,7 @@ pub(in crate::quic) struct Ledger {
     forgotten: BTreeSet<(&'static str, &'static str)>,
     /// How far the clocks have jumped, in all.
     jumps: Duration,
-    /// Whether no fault can explain why two messages of a chain run at once, or why one waits.
-    pub(in crate::quic) is_calm: bool,
     unrepeated: Option<Unrepeated>,
-    /// The position that each chain has begun since it was calm, and has not ended.
-    running: BTreeMap<Chain, u64>,
     /// When each chain last ended an attempt.
     ended_at: BTreeMap<Chain, Time>,
     pub(super) idle_since: BTreeMap<Worker, Time>,
@@ -266,14 +265,6 @@ impl Ledger {
         let Some(chain) = Chain::of(run.role, run.consumer, number) else {
             return Ok(());
         };
-        if self.is_calm
-            && let Some(other) = self.running.insert(chain, run.position)
-        {
-            return Err(format!(
-                "{chain:?} runs {other} and {} at once",
-                run.position
-            ));
-        }
         match self.first_open_before(chain, run.position) {
             Some(skipped) => Err(format!("{chain:?} has skipped message {skipped}: {run:?}")),
             None => Ok(()),
@@ -332,8 +323,6 @@ impl Ledger {
 
     pub(super) fn on_ended(&mut self, run: &Run, number: usize, is_finished: bool, now: Time) {
         if let Some(chain) = Chain::of(run.role, run.consumer, number) {
-            self.running
-                .retain(|own, position| *own != chain || *position != run.position);
             self.ended_at.insert(chain, now);
         }
         if let Some(sent) = self.messages.get_mut(number).filter(|_| is_finished) {
