@@ -77,7 +77,7 @@ use crate::node::driver::shutdown::Phase;
 use crate::node::driver::work::WorkCount;
 use crate::node::members::WatchQueue;
 use crate::node::shared::{Shared, Work};
-use crate::node::simulation::Sight;
+use crate::node::simulation::Interaction;
 use crate::node::state_dir::StateDir;
 use crate::runtime::clock::Clock;
 
@@ -165,7 +165,7 @@ impl Driver {
         let calls = Calls::new(Arc::clone(&shared.cancelled_requests));
         network
             .witnessed
-            .saw(&engine, || Sight::Started { everyone });
+            .observe(&engine, || Interaction::Started { everyone });
         let join = JoinPhase::at_start(now, shared.join_state.is_advancing());
         Driver {
             shared,
@@ -347,7 +347,7 @@ impl Driver {
         // Tickets go before commands, so that messages taken before a role was dropped count as taken.
         for ticket in ready.work.tickets.drain(..) {
             self.witnessed
-                .saw(&self.engine, || Sight::Consumed { ticket });
+                .observe(&self.engine, || Interaction::Consumed { ticket });
             self.engine.handle(self.now, Input::Consumed { ticket });
         }
         let commands = ready.work.commands.len().min(COMMANDS_MAX);
@@ -395,7 +395,7 @@ impl Driver {
         self.refresh_stale_roles();
         self.review_join();
         self.notify_ended_incarnations();
-        self.witnessed.saw(&self.engine, || Sight::AtRest);
+        self.witnessed.observe(&self.engine, || Interaction::AtRest);
         self.note_slowest();
         self.plan_stuck_review();
         self.note_acknowledged();
@@ -416,7 +416,8 @@ impl Driver {
     }
 
     fn on_output(&mut self, output: Output) {
-        self.witnessed.saw(&self.engine, || Sight::Polled(&output));
+        self.witnessed
+            .observe(&self.engine, || Interaction::Output(&output));
         match output {
             Output::Frame {
                 link,
@@ -438,7 +439,8 @@ impl Driver {
     }
 
     fn on_event(&mut self, event: Event) {
-        self.witnessed.saw(&self.engine, || Sight::Told(&event));
+        self.witnessed
+            .observe(&self.engine, || Interaction::Event(&event));
         match event {
             Event::Membership(event) => {
                 self.departed = mesh::departed(&event);

@@ -2,7 +2,7 @@
 //!
 //! With the feature `simulation` a [`NodeBuilder`](crate::NodeBuilder) takes an [`Environment`]: a socket, a runtime for tasks, a key, an epoch and a seed.
 //! A node that was given one reads no clock but tokio's, draws no random number that could show in the lengths or the times of its packets, and touches no disk; on a current-thread runtime with a paused clock it does the same in every run.
-//! A [`Witness`] sees what the node's driver and engine tell each other, to be compared with what the program sees.
+//! A [`Witness`] observes the calls between the node's driver and its engine, so that a simulator can compare them with what the program receives.
 //!
 //! This is for simulators such as `rolecast-sim`; programs are tested with `rolecast_sim::check` and need nothing of this.
 
@@ -128,31 +128,31 @@ pub fn sever(node: &Node, peer: NodeId) {
     let _ = node.shared().submit(Command::Sever { peer });
 }
 
-/// Sees what a node's driver and engine tell each other.
+/// Observes the calls between a node's driver and its engine.
 ///
 /// A driver hands several inputs and commands to its engine before it polls the outputs.
 /// So the witness sees the driver's calls when they happen, and the engine's outputs only when they are polled.
 /// [`Engine::outputs_waiting`] tells how many outputs were pending before.
 pub trait Witness: Send {
-    /// Something passed between the driver and this engine.
-    fn saw(&mut self, engine: &Engine, sight: Sight<'_>);
+    /// Called for each interaction between the driver and `engine`.
+    fn observe(&mut self, engine: &Engine, interaction: Interaction<'_>);
 }
 
-/// What passed between a driver and its engine.
+/// A command, input or output that passes between a driver and its engine.
 #[derive(Clone, Debug)]
-pub enum Sight<'a> {
-    /// The node is up and holds the role of everyone, in this inbox.
+pub enum Interaction<'a> {
+    /// The node has started.
     Started {
-        /// The inbox of what is broadcast.
+        /// The inbox for broadcasts.
         everyone: InboxId,
     },
     /// The driver is about to call a command of the engine. The result follows, unless the engine refuses.
-    Asks,
-    /// A role was taken up.
-    TookUp {
+    BeforeCommand,
+    /// The node has registered a role.
+    Registered {
         /// Its inbox.
         inbox: InboxId,
-        /// Which role.
+        /// The role.
         role: &'a RoleName,
         /// How many earlier messages it asks to have replayed.
         replay: u32,
@@ -161,16 +161,16 @@ pub enum Sight<'a> {
     },
     /// A flow was opened.
     Opened {
-        /// Which.
+        /// The flow.
         flow: FlowId,
-        /// To which role.
+        /// The destination role.
         role: &'a RoleName,
         /// What it does with slow members.
         slow: SlowMembers,
     },
     /// A flow has no room for what is to be sent.
     Refused {
-        /// Which.
+        /// The flow.
         flow: FlowId,
     },
     /// The node's description has changed.
@@ -180,95 +180,95 @@ pub enum Sight<'a> {
         /// Its inbox.
         inbox: InboxId,
     },
-    /// The engine took a batch of multicasts.
+    /// The engine accepted a batch of multicasts.
     Accepted {
-        /// In which flow.
+        /// The flow that carries the message.
         flow: FlowId,
-        /// To which role.
+        /// The destination role.
         role: &'a RoleName,
-        /// What is promised to it.
+        /// The delivery guarantees.
         mode: Mode,
-        /// What the engine says of it.
+        /// The assigned sequence numbers, and the number of receivers.
         accepted: &'a Accepted,
-        /// What it holds.
+        /// The messages.
         batch: &'a Batch,
     },
     /// The engine announced a large payload.
     Announced {
-        /// In which flow.
+        /// The flow that carries the message.
         flow: FlowId,
-        /// To which role.
+        /// The destination role.
         role: &'a RoleName,
-        /// What is promised to it.
+        /// The delivery guarantees.
         mode: Mode,
-        /// What the engine says of it.
+        /// The assigned sequence numbers, and the number of receivers.
         accepted: &'a Accepted,
-        /// The flow of its own.
+        /// The separate flow that carries the payload's chunks.
         large: FlowId,
         /// Its headers.
         headers: &'a Headers,
         /// Its length in bytes, if that is announced.
         length: Option<u64>,
     },
-    /// The engine took a chunk of a large payload.
+    /// The engine accepted a chunk of a large payload.
     SentChunk {
         /// The payload's own flow.
         flow: FlowId,
         /// The chunk.
         chunk: &'a Bytes,
     },
-    /// The engine took the end of a large payload.
+    /// The engine accepted the end of a large payload.
     SentEnd {
         /// The payload's own flow.
         flow: FlowId,
-        /// Whether it is all of it.
+        /// Whether the sender has finished the payload, rather than abandoned it.
         complete: bool,
     },
-    /// The engine took a request to all; what it sends follows as [`Sight::Accepted`].
+    /// The engine accepted a request to all; what it sends follows as [`Interaction::Accepted`].
     Gathers {
-        /// Its number.
+        /// The call's id.
         call: CallId,
-        /// To which role.
+        /// The destination role.
         role: &'a RoleName,
         /// When it ends at the latest, on the engine's clock.
         deadline: Time,
     },
-    /// The engine took a call to one holder.
+    /// The engine accepted a call to one holder.
     Calls {
-        /// Its number.
+        /// The call's id.
         call: CallId,
-        /// To whom.
+        /// The destination.
         target: &'a Target,
         /// What the holder is to do.
         kind: CallKind,
-        /// What it is given.
+        /// The payload.
         payload: &'a Payload,
         /// When it ends at the latest, on the engine's clock.
         deadline: Time,
     },
-    /// The program gave a call up.
+    /// The program has cancelled a call.
     Cancels {
-        /// Which.
+        /// The call.
         call: CallId,
     },
     /// The program answers a request.
     Replies {
-        /// Whose.
+        /// The request that is answered.
         to: ReplyTo,
-        /// What it says.
+        /// The reply, or the refusal.
         answer: &'a Result<Payload, Refusal>,
     },
-    /// The transport has something for the engine.
-    Hears(&'a Input),
-    /// The engine was asked for its next output, and gave this: it follows as [`Sight::Delivered`] or [`Sight::Told`] too if it is of that kind.
-    Polled(&'a Output),
-    /// The engine delivers.
+    /// The driver passes an input from the transport to the engine.
+    Input(&'a Input),
+    /// The driver has polled this output. A delivery or an event is then reported again, as [`Interaction::Delivered`] or [`Interaction::Event`].
+    Output(&'a Output),
+    /// The engine delivers an item to an inbox.
     Delivered {
-        /// Into which inbox.
+        /// The inbox.
         inbox: InboxId,
         /// For which role, if the inbox is that of a pattern.
         role: Option<&'a RoleName>,
-        /// What.
+        /// The item.
         delivery: &'a Delivery,
     },
     /// The program has taken what this ticket stands for.
@@ -277,7 +277,7 @@ pub enum Sight<'a> {
         ticket: Ticket,
     },
     /// The engine reports an event.
-    Told(&'a Event),
+    Event(&'a Event),
     /// The engine has no more outputs.
     AtRest,
     /// The node has left the mesh, or stops without announcing it.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rolecast::simulation::{Sight, Witness};
+use rolecast::simulation::{Interaction, Witness};
 use rolecast_membership::{Event as MembershipEvent, NodeId, Registration, RoleName, Time};
 use rolecast_protocol::{
     Accepted, Batch, CloseReason, Delivery, Engine, Event, FlowId, InboxId, Input, LinkId, Mode,
@@ -32,34 +32,34 @@ pub(crate) struct ProcessWitness {
     name: Name,
     /// How the process's clock runs at its start.
     clock: Clock,
-    /// What it showed when the engine's clock started.
+    /// The reading of that clock when the engine's clock started.
     started: Time,
-    /// Who is at the other end of each link.
+    /// The peer at the other end of each link.
     links: BTreeMap<LinkId, NodeId>,
     inboxes: BTreeMap<InboxId, RoleName>,
     /// Multicasts that were delivered and not taken: up to which position of which flow.
     tickets: Vec<(Ticket, InboxId, Origin, FlowId, u64)>,
     drained: bool,
-    /// The large payloads that are being sent: to whom, and how many chunks were.
+    /// The large payloads that are being sent: their receivers, and the number of chunks so far.
     larges: BTreeMap<FlowId, Sending>,
     /// How many chunks came of each large payload.
     chunks: BTreeMap<(InboxId, Origin, FlowId), u64>,
     journal: Journal,
-    /// How many outputs the driver has asked for.
+    /// How many outputs the driver has polled.
     polled: usize,
-    /// How many outputs the engine had given or waiting when it was asked last.
-    asked: usize,
-    /// What the driver said, each with the number of outputs that the engine had produced by then, so that it is reported in the right order.
-    said: VecDeque<(usize, Said)>,
-    /// What the process does with slow members, of the flows that it opened.
+    /// How many outputs the engine had produced, polled or not, when the latest command began.
+    outputs_before_command: usize,
+    /// Reports about commands, each with the number of outputs that the driver must have polled before the report is due.
+    pending: VecDeque<(usize, Pending)>,
+    /// The policy for slow members of each flow that the process has opened.
     slow: BTreeMap<FlowId, SlowMembers>,
     scoped: scoped::Inboxes,
 }
 
-/// What the driver said, or what follows from it.
-enum Said {
+/// A report that waits until the driver has polled the engine's earlier outputs.
+enum Pending {
     /// An observation for the reference model.
-    To(Box<Observation>),
+    Observation(Box<Observation>),
     /// These are the inboxes of scoped roles from here on.
     Scoped(scoped::Scoped),
 }
@@ -81,49 +81,50 @@ impl ProcessWitness {
             chunks: BTreeMap::new(),
             journal: journal.clone(),
             polled: 0,
-            asked: 0,
-            said: VecDeque::new(),
+            outputs_before_command: 0,
+            pending: VecDeque::new(),
             slow: BTreeMap::new(),
             scoped: scoped::Inboxes::default(),
         }
     }
 
-    /// Which process it is.
+    /// The id of the observed process.
     pub(crate) fn process(&self) -> ProcessId {
         self.process
     }
 
-    fn observe(&self, observation: Observation) {
+    fn report(&self, observation: Observation) {
         self.watch.observe(self.process, observation);
     }
 
     /// Reports the result of the last command, after the outputs that the engine produced before that command.
-    fn done(&mut self, observation: Observation) {
-        let said = Said::To(Box::new(observation));
-        self.said.push_back((self.asked, said));
-        self.catch_up();
+    fn report_in_order(&mut self, observation: Observation) {
+        let pending = Pending::Observation(Box::new(observation));
+        self.pending
+            .push_back((self.outputs_before_command, pending));
+        self.flush_pending();
     }
 
-    /// Reports something that the driver is about to say to the engine.
-    fn said(&mut self, engine: &Engine, observation: Observation) {
-        self.asked = self.polled + engine.outputs_waiting();
-        self.done(observation);
+    /// Reports a command that the driver is about to call, after all outputs that the engine has produced so far.
+    fn report_command(&mut self, engine: &Engine, observation: Observation) {
+        self.outputs_before_command = self.polled + engine.outputs_waiting();
+        self.report_in_order(observation);
     }
 
-    /// Reports what the driver said before the next output.
-    fn catch_up(&mut self) {
-        while let Some(first) = self.said.front()
+    /// Passes on the pending reports whose earlier outputs have all been polled.
+    fn flush_pending(&mut self) {
+        while let Some(first) = self.pending.front()
             && first.0 <= self.polled
-            && let Some((_, said)) = self.said.pop_front()
+            && let Some((_, pending)) = self.pending.pop_front()
         {
-            match said {
-                Said::To(observation) => self.watch.observe(self.process, *observation),
-                Said::Scoped(present) => self.now_scoped(present),
+            match pending {
+                Pending::Observation(observation) => self.watch.observe(self.process, *observation),
+                Pending::Scoped(present) => self.apply_scoped(present),
             }
         }
     }
 
-    fn took_up(&mut self, engine: &Engine, inbox: InboxId, role: &RoleName, replay: u32) {
+    fn on_registered(&mut self, engine: &Engine, inbox: InboxId, role: &RoleName, replay: u32) {
         self.inboxes.insert(inbox, role.clone());
         self.journal.open(role);
         match own_registration(engine, role) {
@@ -134,10 +135,10 @@ impl ProcessWitness {
                     role,
                     registration,
                 };
-                self.done(observation);
+                self.report_in_order(observation);
                 if replay > 0 {
                     let messages = replay;
-                    self.done(Observation::AsksForPast { inbox, messages });
+                    self.report_in_order(Observation::AsksForPast { inbox, messages });
                 }
             }
             None => {
@@ -148,17 +149,19 @@ impl ProcessWitness {
         self.open_scoped(engine, inbox, role, replay);
     }
 
-    fn opened(&mut self, flow: FlowId, role: &RoleName, slow: SlowMembers) {
+    fn on_flow_opened(&mut self, flow: FlowId, role: &RoleName, slow: SlowMembers) {
         self.slow.insert(flow, slow);
         self.watch.opened(self.process, flow, role);
         match slow {
             SlowMembers::Wait => {}
-            SlowMembers::Evict { after } => self.done(Observation::Evicts { flow, after }),
-            SlowMembers::KeepLast => self.done(Observation::KeepsLast { flow }),
+            SlowMembers::Evict { after } => {
+                self.report_in_order(Observation::Evicts { flow, after });
+            }
+            SlowMembers::KeepLast => self.report_in_order(Observation::KeepsLast { flow }),
         }
     }
 
-    fn accepted(
+    fn on_accepted(
         &mut self,
         engine: &Engine,
         flow: FlowId,
@@ -179,10 +182,10 @@ impl ProcessWitness {
             holders: holders(engine, flow, role),
             batch: batch.clone(),
         };
-        self.done(Observation::Sent(sending));
+        self.report_in_order(Observation::Sent(sending));
     }
 
-    fn delivered(&mut self, inbox: InboxId, delivery: &Delivery) {
+    fn on_delivered(&mut self, inbox: InboxId, delivery: &Delivery) {
         if let Some(role) = self.inboxes.get(&inbox) {
             self.journal.deliver(role, delivery);
         }
@@ -196,9 +199,9 @@ impl ProcessWitness {
                 ..
             } => {
                 let upto = first.0 + u64::from(batch.count()) - 1;
-                let inbox = self.seen_in(inbox, *origin, *flow);
+                let inbox = self.model_inbox(inbox, *origin, *flow);
                 self.tickets.push((*ticket, inbox, *origin, *flow, upto));
-                self.observe(Observation::Delivered(Receiving {
+                self.report(Observation::Delivered(Receiving {
                     inbox,
                     origin: *origin,
                     flow: *flow,
@@ -211,36 +214,36 @@ impl ProcessWitness {
                 wants_reply,
                 payload,
                 ..
-            } => self.observe(Observation::Called(Called {
+            } => self.report(Observation::Called(Called {
                 inbox,
                 from: *from,
                 wants_reply: *wants_reply,
                 payload: payload.clone(),
             })),
             Delivery::Large { .. } | Delivery::Chunk { .. } | Delivery::LargeEnd { .. } => {
-                self.delivered_large(inbox, delivery);
+                self.on_large_delivered(inbox, delivery);
             }
             Delivery::Unannounced { .. } => {}
             Delivery::Gap(gap) => {
                 self.watch.count(|statistics| statistics.gaps += 1);
-                let inbox = self.gap_seen_in(inbox, *gap);
-                self.observe(Observation::Gapped { inbox, gap: *gap });
+                let inbox = self.route_gap(inbox, *gap);
+                self.report(Observation::Gapped { inbox, gap: *gap });
             }
             Delivery::Lagged(lagged) => {
                 let lagged = *lagged;
-                let inbox = self.seen_in(inbox, lagged.origin, lagged.flow);
-                self.observe(Observation::Lagged { inbox, lagged });
+                let inbox = self.model_inbox(inbox, lagged.origin, lagged.flow);
+                self.report(Observation::Lagged { inbox, lagged });
             }
             Delivery::Started(started) => {
                 let started = *started;
-                let inbox = self.seen_in(inbox, started.origin, started.flow);
-                self.observe(Observation::Begun { inbox, started });
+                let inbox = self.model_inbox(inbox, started.origin, started.flow);
+                self.report(Observation::Begun { inbox, started });
             }
         }
     }
 
     /// Reports the announcement, a chunk or the end of a large payload that was delivered.
-    fn delivered_large(&mut self, inbox: InboxId, delivery: &Delivery) {
+    fn on_large_delivered(&mut self, inbox: InboxId, delivery: &Delivery) {
         match delivery {
             Delivery::Large {
                 origin,
@@ -250,9 +253,9 @@ impl ProcessWitness {
                 ticket,
                 ..
             } => {
-                let inbox = self.seen_in(inbox, *origin, *flow);
+                let inbox = self.model_inbox(inbox, *origin, *flow);
                 self.tickets.push((*ticket, inbox, *origin, *flow, seq.0));
-                self.observe(Observation::Delivered(Receiving {
+                self.report(Observation::Delivered(Receiving {
                     inbox,
                     origin: *origin,
                     flow: *flow,
@@ -266,12 +269,12 @@ impl ProcessWitness {
                 chunk,
                 ticket,
             } => {
-                let inbox = self.seen_in(inbox, *origin, *flow);
+                let inbox = self.model_inbox(inbox, *origin, *flow);
                 let count = self.chunks.entry((inbox, *origin, *flow)).or_default();
                 *count += 1;
                 let first = Seq(*count);
                 self.tickets.push((*ticket, inbox, *origin, *flow, first.0));
-                self.observe(Observation::Delivered(Receiving {
+                self.report(Observation::Delivered(Receiving {
                     inbox,
                     origin: *origin,
                     flow: *flow,
@@ -280,13 +283,13 @@ impl ProcessWitness {
                 }));
             }
             Delivery::LargeEnd { origin, flow, end } => {
-                let seen = self.seen_in(inbox, *origin, *flow);
+                let seen = self.model_inbox(inbox, *origin, *flow);
                 let role = self.watch.role_of(*origin, *flow);
                 if role.is_some_and(|role| role.is_narrowed()) && seen == inbox {
                     // The node left the site to which the payload was addressed, and its reader gets no more.
                     return;
                 }
-                self.observe(Observation::LargeEnded {
+                self.report(Observation::LargeEnded {
                     inbox: seen,
                     origin: *origin,
                     flow: *flow,
@@ -298,20 +301,20 @@ impl ProcessWitness {
     }
 
     /// Reports the start of the process, with its clock and its broadcast inbox.
-    fn saw_start(&mut self, engine: &Engine, everyone: InboxId) {
+    fn on_started(&mut self, engine: &Engine, everyone: InboxId) {
         let name = self.name;
         let identity = engine.identity();
-        self.observe(Observation::Started { name, identity });
+        self.report(Observation::Started { name, identity });
         let clock = self.clock;
-        self.observe(Observation::ClockSet { clock });
-        self.starts_at(engine);
-        self.took_up(engine, everyone, &RoleName::everyone(), 0);
+        self.report(Observation::ClockSet { clock });
+        self.record_site(engine);
+        self.on_registered(engine, everyone, &RoleName::everyone(), 0);
     }
 
     /// Reports the announcement, a chunk or the end of a large payload that was sent.
-    fn saw_large(&mut self, engine: &Engine, sight: Sight<'_>) {
-        match sight {
-            Sight::Announced {
+    fn on_large_sent(&mut self, engine: &Engine, interaction: Interaction<'_>) {
+        match interaction {
+            Interaction::Announced {
                 flow,
                 role,
                 mode,
@@ -321,7 +324,7 @@ impl ProcessWitness {
                 ..
             } => {
                 let batch = announcement(large);
-                self.accepted(engine, flow, role, mode, accepted, &batch);
+                self.on_accepted(engine, flow, role, mode, accepted, &batch);
                 let sending = Sending {
                     flow: large,
                     role: role.clone(),
@@ -336,17 +339,17 @@ impl ProcessWitness {
                 self.watch.opened(self.process, large, role);
                 let slow = self.slow.get(&flow).copied();
                 let flow = large;
-                self.done(Observation::Announced { flow, length });
+                self.report_in_order(Observation::Announced { flow, length });
                 if let Some(SlowMembers::Evict { after }) = slow {
-                    self.done(Observation::Evicts { flow, after });
+                    self.report_in_order(Observation::Evicts { flow, after });
                 }
             }
-            Sight::SentChunk { flow, chunk } => {
-                self.sent_of_large(flow, Batch::single(chunk.clone(), None));
+            Interaction::SentChunk { flow, chunk } => {
+                self.report_large_part(flow, Batch::single(chunk.clone(), None));
             }
-            Sight::SentEnd { flow, complete } => {
-                self.done(Observation::Ended { flow, complete });
-                self.sent_of_large(flow, end(complete));
+            Interaction::SentEnd { flow, complete } => {
+                self.report_in_order(Observation::Ended { flow, complete });
+                self.report_large_part(flow, end(complete));
                 self.larges.remove(&flow);
             }
             _ => unreachable!("not a part of a large payload"),
@@ -354,17 +357,17 @@ impl ProcessWitness {
     }
 
     /// Reports a call that the driver made, cancelled or answered.
-    fn saw_call(&mut self, engine: &Engine, sight: Sight<'_>) {
-        match sight {
-            Sight::Gathers {
+    fn on_call(&mut self, engine: &Engine, interaction: Interaction<'_>) {
+        match interaction {
+            Interaction::Gathers {
                 call,
                 role,
                 deadline,
             } => {
                 let to = Callee::All(engine.callable(role));
-                self.calls(Calling { call, to, deadline });
+                self.report_call(Calling { call, to, deadline });
             }
-            Sight::Calls {
+            Interaction::Calls {
                 call,
                 target,
                 kind,
@@ -378,20 +381,22 @@ impl ProcessWitness {
                     kind,
                     payload: payload.bytes,
                 };
-                self.calls(Calling { call, to, deadline });
+                self.report_call(Calling { call, to, deadline });
             }
-            Sight::Cancels { call } => self.said(engine, Observation::Cancels { call }),
-            Sight::Replies { to, answer } => {
+            Interaction::Cancels { call } => {
+                self.report_command(engine, Observation::Cancels { call });
+            }
+            Interaction::Replies { to, answer } => {
                 let answer = answer.clone();
                 let answer = answer.map(|reply| reply.bytes);
-                self.said(engine, Observation::Replies { to, answer });
+                self.report_command(engine, Observation::Replies { to, answer });
             }
             _ => unreachable!("not a part of a call"),
         }
     }
 
-    /// The engine took the next chunk of a large payload, or its end.
-    fn sent_of_large(&mut self, flow: FlowId, batch: Batch) {
+    /// Reports a chunk or the end of a large payload as the next message in the payload's flow.
+    fn report_large_part(&mut self, flow: FlowId, batch: Batch) {
         let Some(sending) = self.larges.get_mut(&flow) else {
             return;
         };
@@ -401,10 +406,10 @@ impl ProcessWitness {
             batch,
             ..sending.clone()
         };
-        self.done(Observation::Sent(sending));
+        self.report_in_order(Observation::Sent(sending));
     }
 
-    fn consumed(&mut self, engine: &Engine, ticket: Ticket) {
+    fn on_consumed(&mut self, engine: &Engine, ticket: Ticket) {
         let taken = self.tickets.iter().position(|(other, ..)| *other == ticket);
         if let Some(taken) = taken {
             let (_, inbox, origin, flow, upto) = self.tickets.remove(taken);
@@ -414,12 +419,12 @@ impl ProcessWitness {
                 flow,
                 upto,
             };
-            self.said(engine, observation);
+            self.report_command(engine, observation);
         }
     }
 
-    /// The transport has something for the engine.
-    fn hears(&mut self, engine: &Engine, input: &Input) {
+    /// Tracks the process's links, and records the frames and datagrams that arrive.
+    fn on_input(&mut self, engine: &Engine, input: &Input) {
         let me = engine.identity().id;
         match input {
             Input::LinkUp { link, peer, .. } => {
@@ -443,21 +448,27 @@ impl ProcessWitness {
             } => {
                 self.watch
                     .note_arrival(self.process, me, *stream_kind, bytes);
-                self.arrives(me, *link, Some(*stream_kind), bytes);
+                self.record_arrival(me, *link, Some(*stream_kind), bytes);
             }
-            Input::Datagram { link, bytes } => self.arrives(me, *link, None, bytes),
+            Input::Datagram { link, bytes } => self.record_arrival(me, *link, None, bytes),
             _ => {}
         }
     }
 
-    fn arrives(&self, me: NodeId, link: LinkId, stream_kind: Option<StreamKind>, bytes: &Bytes) {
+    fn record_arrival(
+        &self,
+        me: NodeId,
+        link: LinkId,
+        stream_kind: Option<StreamKind>,
+        bytes: &Bytes,
+    ) {
         if let Some(&peer) = self.links.get(&link) {
             self.watch.arrives(peer, me, stream_kind, bytes);
         }
     }
 
-    /// The engine has the transport do something.
-    fn says(&self, me: NodeId, output: &Output) {
+    /// Records the frames and datagrams that the engine sends, and the closing of idle links.
+    fn on_output(&self, me: NodeId, output: &Output) {
         let (link, stream_kind, head, body) = match output {
             Output::Frame {
                 link,
@@ -477,7 +488,7 @@ impl ProcessWitness {
         }
     }
 
-    fn told(&mut self, engine: &Engine, event: &Event) {
+    fn on_event(&mut self, engine: &Engine, event: &Event) {
         if let Event::Membership(event) = event
             && let MembershipEvent::Renewed(identity) = **event
         {
@@ -486,7 +497,7 @@ impl ProcessWitness {
             let whole =
                 inboxes.filter_map(|(&inbox, role)| Some((inbox, own_registration(engine, role)?)));
             let registrations = whole.chain(self.scoped_registrations()).collect();
-            self.observe(Observation::Renewed {
+            self.report(Observation::Renewed {
                 identity,
                 registrations,
             });
@@ -504,13 +515,13 @@ impl ProcessWitness {
             self.journal.pass_over(role);
         }
         self.drained |= matches!(event, Event::Drained);
-        self.observe(Observation::Told(event.clone()));
+        self.report(Observation::Told(event.clone()));
     }
 
-    fn calls(&mut self, calling: Calling) {
+    fn report_call(&mut self, calling: Calling) {
         self.watch.count(|statistics| statistics.calls += 1);
         let deadline = self.started + calling.deadline.since(Time::ZERO);
-        self.done(Observation::Calls(Calling {
+        self.report_in_order(Observation::Calls(Calling {
             deadline,
             ..calling
         }));
@@ -518,78 +529,80 @@ impl ProcessWitness {
 }
 
 impl Witness for ProcessWitness {
-    fn saw(&mut self, engine: &Engine, sight: Sight<'_>) {
+    fn observe(&mut self, engine: &Engine, interaction: Interaction<'_>) {
         self.watch.count(|statistics| statistics.events += 1);
-        match sight {
-            Sight::Started { everyone } => self.saw_start(engine, everyone),
-            Sight::Asks => {
-                self.asked = self.polled + engine.outputs_waiting();
+        match interaction {
+            Interaction::Started { everyone } => self.on_started(engine, everyone),
+            Interaction::BeforeCommand => {
+                self.outputs_before_command = self.polled + engine.outputs_waiting();
                 for (&flow, sending) in &mut self.larges {
-                    sending.go_on_without(&engine.left_out(flow));
+                    sending.remove_members(&engine.left_out(flow));
                 }
             }
-            Sight::Opened { flow, role, slow } => self.opened(flow, role, slow),
-            Sight::Refused { flow } => self.done(Observation::Refused { flow }),
-            Sight::Described => self.described(engine),
-            Sight::TookUp {
+            Interaction::Opened { flow, role, slow } => self.on_flow_opened(flow, role, slow),
+            Interaction::Refused { flow } => self.report_in_order(Observation::Refused { flow }),
+            Interaction::Described => self.on_described(engine),
+            Interaction::Registered {
                 inbox,
                 role,
                 replay,
                 ..
-            } => self.took_up(engine, inbox, role, replay),
-            Sight::Drops { inbox } => {
+            } => self.on_registered(engine, inbox, role, replay),
+            Interaction::Drops { inbox } => {
                 self.inboxes.remove(&inbox);
                 if self.tickets.iter().any(|(_, at, ..)| *at == inbox) {
                     self.watch.reach(Probe::DroppedUntaken);
                 }
-                self.said(engine, Observation::Dropped { inbox });
+                self.report_command(engine, Observation::Dropped { inbox });
                 self.close_scoped(inbox);
             }
-            Sight::Accepted {
+            Interaction::Accepted {
                 flow,
                 role,
                 mode,
                 accepted,
                 batch,
-            } => self.accepted(engine, flow, role, mode, accepted, batch),
-            Sight::Announced { .. } | Sight::SentChunk { .. } | Sight::SentEnd { .. } => {
-                self.saw_large(engine, sight);
+            } => self.on_accepted(engine, flow, role, mode, accepted, batch),
+            Interaction::Announced { .. }
+            | Interaction::SentChunk { .. }
+            | Interaction::SentEnd { .. } => {
+                self.on_large_sent(engine, interaction);
             }
-            Sight::Gathers { .. }
-            | Sight::Calls { .. }
-            | Sight::Cancels { .. }
-            | Sight::Replies { .. } => self.saw_call(engine, sight),
-            Sight::Hears(input) => self.hears(engine, input),
-            Sight::Polled(output) => {
-                self.says(engine.identity().id, output);
-                self.catch_up();
+            Interaction::Gathers { .. }
+            | Interaction::Calls { .. }
+            | Interaction::Cancels { .. }
+            | Interaction::Replies { .. } => self.on_call(engine, interaction),
+            Interaction::Input(input) => self.on_input(engine, input),
+            Interaction::Output(output) => {
+                self.on_output(engine.identity().id, output);
+                self.flush_pending();
                 self.polled += 1;
             }
-            Sight::Delivered {
+            Interaction::Delivered {
                 inbox, delivery, ..
-            } => self.delivered(inbox, delivery),
-            Sight::Consumed { ticket } => self.consumed(engine, ticket),
-            Sight::Told(event) => self.told(engine, event),
-            Sight::AtRest => {
-                self.catch_up();
+            } => self.on_delivered(inbox, delivery),
+            Interaction::Consumed { ticket } => self.on_consumed(engine, ticket),
+            Interaction::Event(event) => self.on_event(engine, event),
+            Interaction::AtRest => {
+                self.flush_pending();
                 if engine.is_stopping() {
                     self.journal.stop();
                 }
-                self.observe(Observation::AtRest);
+                self.report(Observation::AtRest);
                 self.watch.check_usage(self.process, engine);
             }
-            Sight::Ended { left: true } => {
+            Interaction::Ended { left: true } => {
                 let drained = self.drained;
-                self.observe(Observation::Left { drained });
+                self.report(Observation::Left { drained });
             }
-            Sight::Ended { left: false } => self.observe(Observation::Crashed),
+            Interaction::Ended { left: false } => self.report(Observation::Crashed),
         }
     }
 }
 
 impl Sending {
     /// Removes the members that were left out from the destination set.
-    fn go_on_without(&mut self, left_out: &[NodeId]) {
+    fn remove_members(&mut self, left_out: &[NodeId]) {
         if left_out.is_empty() {
             return;
         }
@@ -604,7 +617,7 @@ fn own_registration(engine: &Engine, role: &RoleName) -> Option<Registration> {
     engine.record().registration(role)
 }
 
-/// The holders of a role in the engine's view, as it stamps what it sends in this flow.
+/// The holders to which the engine addresses this flow's next message.
 fn holders(engine: &Engine, flow: FlowId, role: &RoleName) -> Arc<[Holder]> {
     let left_out = engine.left_out(flow);
     let members: BTreeMap<_, _> = engine

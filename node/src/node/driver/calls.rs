@@ -21,7 +21,7 @@ use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
 use crate::messaging::calls::cancelled::CancelledRequests;
 use crate::messaging::calls::request_all::Answer;
 use crate::messaging::calls::{CallResult, CallSlot, ResultSender};
-use crate::node::simulation::Sight;
+use crate::node::simulation::Interaction;
 
 #[derive(Default)]
 pub(super) struct Calls {
@@ -139,21 +139,22 @@ impl Driver {
         let deadline = self.clock.time(deadline);
         let watched = self.witnessed.is_watched();
         let shown = watched.then(|| (target.clone(), payload.clone()));
-        self.witnessed.saw(&self.engine, || Sight::Asks);
+        self.witnessed
+            .observe(&self.engine, || Interaction::BeforeCommand);
         let called = self
             .engine
             .call_with(self.now, options, target, kind, payload, deadline);
         match called {
             Ok(id) => {
                 if let Some((target, payload)) = &shown {
-                    let sight = || Sight::Calls {
+                    let interaction = || Interaction::Calls {
                         call: id,
                         target,
                         kind,
                         payload,
                         deadline,
                     };
-                    self.witnessed.saw(&self.engine, sight);
+                    self.witnessed.observe(&self.engine, interaction);
                 }
                 self.counters.calls.increment(1);
                 self.calls.outstanding.insert(id, slot);
@@ -190,7 +191,8 @@ impl Driver {
     }
 
     fn cancel(&mut self, call: CallId) {
-        self.witnessed.saw(&self.engine, || Sight::Cancels { call });
+        self.witnessed
+            .observe(&self.engine, || Interaction::Cancels { call });
         self.engine.cancel(self.now, call);
     }
 
@@ -259,11 +261,11 @@ impl Driver {
 
     /// Answers a request, behind the replies already queued for the same node.
     pub(super) fn reply(&mut self, reply: Reply) {
-        let sight = || Sight::Replies {
+        let interaction = || Interaction::Replies {
             to: reply.to,
             answer: &reply.answer,
         };
-        self.witnessed.saw(&self.engine, sight);
+        self.witnessed.observe(&self.engine, interaction);
         let node = reply.to.origin.node;
         let waiting = self.calls.waiting.get_mut(&node);
         // A reply that is not awaited needs no room, and no event would take it out of the queue.

@@ -12,7 +12,7 @@ use crate::error::ClosedReason;
 use crate::messaging::large::upload::{Upload, UploadItem};
 use crate::messaging::large::{Download, PayloadError};
 use crate::messaging::multicast::receipt::HolderOutcome;
-use crate::node::simulation::Sight;
+use crate::node::simulation::Interaction;
 
 /// The uploads in progress.
 #[derive(Default)]
@@ -76,7 +76,8 @@ impl Driver {
         let Some(large) = upload.flow() else { return };
         upload.unschedule();
         while let Some(next) = upload.next() {
-            self.witnessed.saw(&self.engine, || Sight::Asks);
+            self.witnessed
+                .observe(&self.engine, || Interaction::BeforeCommand);
             let sent = match &next {
                 UploadItem::Chunk(chunk) => self.engine.send_chunk(self.now, large, chunk.clone()),
                 UploadItem::End { complete } => self.engine.end_large(self.now, large, *complete),
@@ -84,25 +85,25 @@ impl Driver {
             match (sent, next) {
                 (Ok(()), UploadItem::Chunk(chunk)) => {
                     upload.chunk_taken();
-                    let sight = || Sight::SentChunk {
+                    let interaction = || Interaction::SentChunk {
                         flow: large,
                         chunk: &chunk,
                     };
-                    self.witnessed.saw(&self.engine, sight);
+                    self.witnessed.observe(&self.engine, interaction);
                     self.counters.bytes_sent.increment(chunk.len() as u64);
                 }
                 (Ok(()), UploadItem::End { complete }) => {
                     upload.all_taken();
-                    let sight = || Sight::SentEnd {
+                    let interaction = || Interaction::SentEnd {
                         flow: large,
                         complete,
                     };
-                    self.witnessed.saw(&self.engine, sight);
+                    self.witnessed.observe(&self.engine, interaction);
                 }
                 // The engine says when there is room.
                 (Err(ChunkError::Full), _) => {
-                    let sight = || Sight::Refused { flow: large };
-                    self.witnessed.saw(&self.engine, sight);
+                    let interaction = || Interaction::Refused { flow: large };
+                    self.witnessed.observe(&self.engine, interaction);
                     self.counters.full.increment(1);
                     return;
                 }

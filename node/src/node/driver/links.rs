@@ -18,7 +18,7 @@ use super::Driver;
 use crate::error::{JoinError, lasts};
 use crate::node::joining::DialStatus;
 use crate::node::members::MeshEvent;
-use crate::node::simulation::Sight;
+use crate::node::simulation::Interaction;
 
 /// When the links are checked for an implausible round trip.
 #[derive(Default)]
@@ -88,7 +88,8 @@ impl Driver {
             }
             _ => return,
         };
-        self.witnessed.saw(&self.engine, || Sight::Hears(&input));
+        self.witnessed
+            .observe(&self.engine, || Interaction::Input(&input));
         self.engine.handle(self.now, input);
     }
 

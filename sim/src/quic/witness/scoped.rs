@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use rolecast_membership::{Registration, RoleName};
 use rolecast_protocol::{Engine, FlowId, Gap, InboxId, Origin};
 
-use super::{ProcessWitness, Said, own_registration};
+use super::{Pending, ProcessWitness, own_registration};
 use crate::check::Observation;
 use crate::scenario::workload::{SCOPED_FIRST, SITES, scoped};
 
@@ -30,17 +30,17 @@ pub(super) struct Inboxes {
 }
 
 impl ProcessWitness {
-    /// The node starts where it says.
-    pub(super) fn starts_at(&mut self, engine: &Engine) {
+    /// Remembers the site that the node's record names.
+    pub(super) fn record_site(&mut self, engine: &Engine) {
         self.scoped.site.clone_from(&engine.record().site);
     }
 
     /// The node may have moved, and then holds other scoped roles.
-    pub(super) fn described(&mut self, engine: &Engine) {
+    pub(super) fn on_described(&mut self, engine: &Engine) {
         if self.scoped.site == engine.record().site {
             return;
         }
-        self.starts_at(engine);
+        self.record_site(engine);
         let held: Vec<(InboxId, RoleName)> = self
             .inboxes
             .iter()
@@ -71,7 +71,7 @@ impl ProcessWitness {
         let own = InboxId(SCOPED_FIRST + self.scoped.last);
         self.scoped.present.insert((inbox, role.clone()), own);
         self.scoped.registrations.insert(own, registration);
-        self.done(Observation::TookUp {
+        self.report_in_order(Observation::TookUp {
             inbox: own,
             role,
             registration,
@@ -79,28 +79,29 @@ impl ProcessWitness {
         if replay > 0 {
             let inbox = own;
             let messages = replay;
-            self.done(Observation::AsksForPast { inbox, messages });
+            self.report_in_order(Observation::AsksForPast { inbox, messages });
         }
-        self.see_scoped();
+        self.queue_scoped();
     }
 
     /// Closes the scoped inboxes of an inbox.
     pub(super) fn close_scoped(&mut self, inbox: InboxId) {
-        for own in of(&self.scoped.present, inbox) {
-            self.done(Observation::Dropped { inbox: own });
+        for own in scoped_inboxes(&self.scoped.present, inbox) {
+            self.report_in_order(Observation::Dropped { inbox: own });
         }
         self.scoped.present.retain(|(whole, _), _| *whole != inbox);
-        self.see_scoped();
+        self.queue_scoped();
     }
 
     /// Makes the present inboxes current, after the outputs that the engine has already produced.
-    fn see_scoped(&mut self) {
+    fn queue_scoped(&mut self) {
         let present = self.scoped.present.clone();
-        self.said.push_back((self.asked, Said::Scoped(present)));
-        self.catch_up();
+        self.pending
+            .push_back((self.outputs_before_command, Pending::Scoped(present)));
+        self.flush_pending();
     }
 
-    pub(super) fn now_scoped(&mut self, present: Scoped) {
+    pub(super) fn apply_scoped(&mut self, present: Scoped) {
         self.scoped.seen = present;
     }
 
@@ -113,19 +114,19 @@ impl ProcessWitness {
     }
 
     /// The inbox of the reference model in which a flow's messages arrive.
-    pub(super) fn seen_in(&self, inbox: InboxId, origin: Origin, flow: FlowId) -> InboxId {
+    pub(super) fn model_inbox(&self, inbox: InboxId, origin: Origin, flow: FlowId) -> InboxId {
         let role = self.watch.role_of(origin, flow);
         let own = role.and_then(|role| self.scoped.seen.get(&(inbox, role)));
         own.copied().unwrap_or(inbox)
     }
 
     /// The inbox in which a gap arrives. A gap about the node's own incarnation is also reported to the scoped inboxes.
-    pub(super) fn gap_seen_in(&self, inbox: InboxId, gap: Gap) -> InboxId {
+    pub(super) fn route_gap(&self, inbox: InboxId, gap: Gap) -> InboxId {
         match gap {
-            Gap::Range { origin, flow, .. } => self.seen_in(inbox, origin, flow),
+            Gap::Range { origin, flow, .. } => self.model_inbox(inbox, origin, flow),
             Gap::DeclaredDown { .. } => {
-                for inbox in of(&self.scoped.seen, inbox) {
-                    self.observe(Observation::Gapped { inbox, gap });
+                for inbox in scoped_inboxes(&self.scoped.seen, inbox) {
+                    self.report(Observation::Gapped { inbox, gap });
                 }
                 inbox
             }
@@ -134,7 +135,7 @@ impl ProcessWitness {
 }
 
 /// The scoped inboxes of an inbox.
-fn of(scoped: &Scoped, inbox: InboxId) -> Vec<InboxId> {
+fn scoped_inboxes(scoped: &Scoped, inbox: InboxId) -> Vec<InboxId> {
     let scoped = scoped.iter();
     let of_inbox = scoped.filter(|((whole, _), _)| *whole == inbox);
     of_inbox.map(|(_, &own)| own).collect()
