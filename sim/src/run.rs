@@ -1,4 +1,4 @@
-//! One run, and what came of it.
+//! Runs a scenario or a model once, and describes the outcome.
 
 use std::any::Any;
 use std::io::Write;
@@ -25,7 +25,7 @@ pub enum Case {
     Model(ModelRun),
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Its seed.
@@ -34,13 +34,13 @@ pub struct Outcome {
     pub nodes: Slot,
     /// The promise that was broken, if one was.
     pub violation: Option<Violation>,
-    /// Over everything that happened; at the level of whole nodes, over when, from where, to where and how much they sent.
+    /// The hash of all events. For whole nodes, it covers the time, addresses and length of each datagram.
     pub hash: TraceHash,
     /// The faults of the plan, each with whether anything came of it.
     pub effects: Vec<((FaultKind, Option<FaultKind>), bool)>,
     /// Figures.
     pub statistics: Statistics,
-    /// Which situations came up that should come up now and then.
+    /// The probes that fired: rare situations that a sweep should reach.
     pub reached: Reached,
     /// Everything that happened at the edges of the engines, if that was asked for.
     pub observations: Vec<Recorded>,
@@ -166,7 +166,7 @@ fn timed(scenario: &Scenario, world: impl FnOnce() -> Outcome) -> Outcome {
     outcome
 }
 
-/// What a panic said.
+/// Extracts the message from a panic's payload.
 pub(crate) fn said(panic: &(dyn Any + Send)) -> String {
     let said = panic
         .downcast_ref::<String>()
@@ -175,7 +175,7 @@ pub(crate) fn said(panic: &(dyn Any + Send)) -> String {
     said.unwrap_or("without a word").to_string()
 }
 
-/// What came of a run that ended in a panic.
+/// The outcome of a run that ended in a panic.
 fn panicked(scenario: &Scenario, what: String) -> Outcome {
     let broken = Broken::Panic { what };
     Outcome {

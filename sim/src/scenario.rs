@@ -79,11 +79,11 @@ pub enum Level {
     Engine,
     /// Whole nodes over simulated UDP sockets.
     Quic,
-    /// The same, with electors, unique roles and messages in one order in the place of what is asked for otherwise.
+    /// Whole nodes with electors. Unique roles and totally ordered messages replace the scenario's workload.
     Electors,
-    /// The same, with workers and clients of a queue.
+    /// Whole nodes with the workers and clients of a queue.
     Queues,
-    /// The same, with keepers on simulated disks, and senders and consumers of kept messages.
+    /// Whole nodes with keepers on simulated disks, and with senders and consumers of kept messages.
     Kept,
 }
 
@@ -196,7 +196,7 @@ impl Scenario {
         Duration::from_micros(self.bound_us)
     }
 
-    /// The same while an application takes what it was sent, which may be much for a slow one.
+    /// The longer [`bound`](Self::bound) that applies while a slow application is still reading its messages.
     pub(crate) fn reading_bound(&self) -> Duration {
         READING * self.bound()
     }

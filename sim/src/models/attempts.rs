@@ -22,7 +22,7 @@ use crate::{Sim, millis, secs};
 use history::{Fault, History, Span, Victim};
 
 /// How long jobs are submitted, and faults begin.
-const TROUBLE: Duration = Duration::from_secs(50);
+const FAULT_PERIOD: Duration = Duration::from_secs(50);
 
 #[derive(Clone)]
 struct World {
@@ -30,7 +30,7 @@ struct World {
     history: Arc<Mutex<History>>,
     /// The keepers have the first places. Two workers and the client follow.
     seats: usize,
-    calm_at: Duration,
+    faults_end_at: Duration,
 }
 
 /// Runs jobs through a series of faults, and checks what the client and the workers have observed.
@@ -46,25 +46,28 @@ pub(super) async fn run(sim: Sim) {
     let world = World {
         history: Arc::new(Mutex::new(history)),
         seats,
-        calm_at: sim.now() + TROUBLE,
+        faults_end_at: sim.now() + FAULT_PERIOD,
         sim,
     };
     world.create_consumers(&client).await;
     for place in [seats, seats + 1] {
         world.start_workers(&nodes[place], place);
     }
-    tokio::join!(world.use_the_queue(&client), world.break_things(&mut nodes));
+    tokio::join!(
+        world.use_the_queue(&client),
+        world.inject_faults(&mut nodes)
+    );
     world.collect_outcomes(&client).await;
     model::check(&world.history());
 }
 
 impl World {
-    /// Causes one fault after the other. Half of all runs spare the workers, so that nothing excuses a repeat.
-    async fn break_things(&self, nodes: &mut [Node]) {
+    /// Injects one fault after another. Half of the runs never break a worker, so the model allows no repeated job in those runs.
+    async fn inject_faults(&self, nodes: &mut [Node]) {
         let spares_workers = self.one_in(2);
         loop {
             self.sim.sleep(self.time_up_to(secs(20))).await;
-            if self.sim.now() >= self.calm_at {
+            if self.sim.now() >= self.faults_end_at {
                 return;
             }
             let leader = await_leader(&self.sim, &nodes[..self.seats]).await;

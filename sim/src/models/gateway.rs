@@ -1,7 +1,7 @@
 //! Programs that speak HTTP to the gateways of whole nodes, and that crash, hang, reconnect and are replaced.
 //!
 //! A node without a gateway sends to them. All write what they see into a [`History`], which `model.rs` checks without any code of the product.
-//! The network is sound in three runs of five, so that delays and losses can be checked too.
+//! Three runs in five are *calm*: they have no network faults, so the model can forbid delays and losses too.
 
 pub mod client;
 pub mod connection;
@@ -21,39 +21,39 @@ use crate::{Sim, millis, secs};
 use client::Client;
 use connection::Transport;
 use history::History;
-use readers::{Habit, Service};
+use readers::{Behaviour, Service};
 use senders::Sender;
 
 /// The place of the elector, which also sends.
 const SENDER: usize = 0;
 const GATEWAYS: [usize; 2] = [1, 2];
 /// How long programs fail, while messages are sent to them.
-const TROUBLE: Duration = Duration::from_secs(10);
+const FAULT_PERIOD: Duration = Duration::from_secs(10);
 
-/// What every simulated process has.
+/// The state that all simulated processes share.
 #[derive(Clone)]
 struct World {
     sim: Sim,
     history: Arc<History>,
-    /// When the trouble begins.
-    begins_at: Duration,
+    /// When processes begin to fail.
+    faults_begin_at: Duration,
     /// Whether the readers of messages to one holder state their programs' names, which released clients do not.
     is_mail_named: bool,
     /// Whether most processes speak the client protocol.
-    has_frames: bool,
+    uses_client_protocol: bool,
 }
 
 /// Runs the processes, with or without network faults, and checks what they have observed.
-pub(super) async fn run(sim: Sim, has_frames: bool) {
+pub(super) async fn run(sim: Sim, uses_client_protocol: bool) {
     let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
     nodes.extend(sim.start(GATEWAYS.len()).await);
     sim.meet(&nodes).await;
     sim.sleep(secs(3)).await;
     let world = World {
         history: Arc::new(History::new(sim.below(5) < 3)),
-        begins_at: sim.now() + secs(4),
+        faults_begin_at: sim.now() + secs(4),
         is_mail_named: sim.below(2) == 0,
-        has_frames,
+        uses_client_protocol,
         sim,
     };
     let mut processes = JoinSet::new();
@@ -65,7 +65,7 @@ pub(super) async fn run(sim: Sim, has_frames: bool) {
     }
     world.sim.sleep(secs(4)).await;
     let sender = Sender::new(&world, &nodes[SENDER]);
-    tokio::join!(sender.send_during_trouble(), world.break_the_network());
+    tokio::join!(sender.send_during_faults(), world.break_the_network());
     world.sim.meet(&nodes).await;
     sender.probe().await;
     while let Some(ended) = processes.try_join_next() {
@@ -78,17 +78,17 @@ pub(super) async fn run(sim: Sim, has_frames: bool) {
 
 impl World {
     fn start_programs(&self, client: &Client, processes: &mut JoinSet<()>) {
-        // One node always has a process for each kind of work that nothing happens to.
+        // For each kind of work, the first gateway has one process that never fails.
         let is_steady = client.place == GATEWAYS[0];
         for service in Service::ALL {
-            let steady = (is_steady && service.takes_calls()).then_some(Habit::Steady);
-            let fickle = (0..self.sim.below(3)).map(|_| Habit::Fickle);
-            for habit in steady.into_iter().chain(fickle) {
+            let steady = (is_steady && service.takes_calls()).then_some(Behaviour::Steady);
+            let unreliable = (0..self.sim.below(3)).map(|_| Behaviour::Unreliable);
+            for behaviour in steady.into_iter().chain(unreliable) {
                 processes.spawn(readers::run(
                     self.clone(),
                     self.process_at(client),
                     service,
-                    habit,
+                    behaviour,
                 ));
             }
         }
@@ -122,7 +122,7 @@ impl World {
             Some(Transport::WebSocket),
         ];
         client.with(
-            self.has_frames
+            self.uses_client_protocol
                 .then(|| transports[self.sim.below(transports.len())])
                 .flatten(),
         )
@@ -132,20 +132,20 @@ impl World {
         if self.history.lock().is_calm {
             return;
         }
-        self.pause_up_to(TROUBLE / 2).await;
+        self.pause_up_to(FAULT_PERIOD / 2).await;
         let place = GATEWAYS[self.sim.below(GATEWAYS.len())];
         if self.sim.below(2) == 0 {
             self.sim.lose(20);
         } else {
             self.sim.isolate(place);
         }
-        // The longer ones get nodes declared down.
+        // A long fault gets nodes declared down.
         let longest = if self.sim.below(2) == 0 { 3 } else { 20 };
         self.pause_up_to(secs(longest)).await;
         self.sim.heal();
     }
 
-    /// Invariant 8.
+    /// Invariant 8: once the processes have ended, the engines keep no state for them.
     async fn assert_nothing_is_left(&self) {
         for place in GATEWAYS {
             // Every node has an inbox for broadcasts and two long polls.
@@ -154,8 +154,8 @@ impl World {
         }
     }
 
-    fn is_in_trouble(&self) -> bool {
-        self.sim.now() < self.begins_at + TROUBLE
+    fn is_fault_period(&self) -> bool {
+        self.sim.now() < self.faults_begin_at + FAULT_PERIOD
     }
 
     fn time_up_to(&self, longest: Duration) -> Duration {

@@ -2,7 +2,7 @@
 //!
 //! The tasks use only the public API: they keep many calls in flight, stall, drop their handles and mix the options.
 //! They write what they see into a [`History`], which `model.rs` checks without any code of the product.
-//! Nothing is broken in two runs of five, so that delays and losses can be checked too.
+//! Two runs in five are *calm*: they have no faults, so the model can forbid delays and losses too.
 
 mod history;
 mod model;
@@ -22,7 +22,7 @@ const ELECTOR: usize = 0;
 /// The place whose program only observes.
 const OBSERVER: usize = 3;
 
-/// Small, so that little traffic fills them.
+/// The flow window is small, so that little traffic fills it.
 const WINDOW_BYTES: usize = 32 << 10;
 const WHOLE_BYTES_MAX: usize = 2 << 10;
 
@@ -42,10 +42,10 @@ pub(super) async fn run(sim: Sim) {
         run.stall_the_observer().await;
     } else {
         for _ in 0..=run.sim.below(3) {
-            run.break_something().await;
+            run.inject_fault().await;
         }
     }
-    run.come_to_rest().await;
+    run.drain().await;
     model::check(&run.history.lock());
     run.assert_nothing_is_left().await;
 }
@@ -57,7 +57,7 @@ pub(super) async fn run_with_abandoned_uploads(sim: Sim) {
         run.program(place, node, *process).abandon_uploads();
     }
     run.sim.sleep(secs(4)).await;
-    run.come_to_rest().await;
+    run.drain().await;
     model::check(&run.history.lock());
     run.assert_nothing_is_left().await;
 }
@@ -123,7 +123,7 @@ impl Run {
         self.sim.resume(OBSERVER);
     }
 
-    async fn break_something(&mut self) {
+    async fn inject_fault(&mut self) {
         self.pause_up_to(secs(3)).await;
         let place = 1 + self.sim.below(OBSERVER);
         match self.sim.below(6) {
@@ -140,7 +140,7 @@ impl Run {
             }
             kind => return self.restart(place, kind == 4).await,
         }
-        // The longer ones get nodes declared down.
+        // A long fault gets nodes declared down.
         let longest = if self.sim.below(2) == 0 { 3 } else { 40 };
         self.pause_up_to(secs(longest)).await;
         self.sim.heal();
@@ -160,7 +160,7 @@ impl Run {
         self.running[place] = (node, process);
     }
 
-    async fn come_to_rest(&self) {
+    async fn drain(&self) {
         self.pause_up_to(secs(2)).await;
         self.phase.advance(Phase::Draining);
         let is_settled = async || self.history.lock().unfinished == 0;
@@ -172,7 +172,7 @@ impl Run {
         self.sim.sleep(secs(if is_calm { 12 } else { 45 })).await;
     }
 
-    /// Invariant 8.
+    /// Invariant 8: once the programs have dropped their handles, the engines keep no state for them.
     async fn assert_nothing_is_left(&self) {
         self.phase.advance(Phase::Over);
         for place in 0..=OBSERVER {

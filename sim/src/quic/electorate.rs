@@ -74,7 +74,7 @@ struct State {
     copies: BTreeMap<ProcessId, Option<u64>>,
     /// The positions of which senders were told, and when.
     promised: Vec<(Time, u64)>,
-    /// The same positions, and when their messages were sent.
+    /// The positions in `promised`, each with the time at which its message was sent.
     sent: Vec<(Time, u64)>,
     /// When each copy had registered, and the first position of which it was told.
     begun: Vec<(Time, u64)>,

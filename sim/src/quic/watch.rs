@@ -296,7 +296,7 @@ impl Watch {
         self.blame(node, broken);
     }
 
-    /// The same, for a process with this name.
+    /// Records a broken promise at the named process, unless the run already has a violation.
     pub(crate) fn blame(&self, node: Name, broken: Broken) {
         let at = self.0.network.now();
         let mut seen = self.seen();

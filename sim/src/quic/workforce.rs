@@ -43,7 +43,7 @@ enum Kind {
     Plain,
     /// It fails once.
     Flaky,
-    /// The same, and its client does not wait.
+    /// The job fails once, and its client does not wait for the result.
     Detached,
     Rejected,
     /// It exceeds the time limit once.

@@ -21,7 +21,7 @@ const KNOWN_US: (u64, u64) = (11_000_000, 21_000_000);
 const CALLS_US: u64 = 30_000_000;
 
 impl Scenario {
-    /// The same mesh with other faults and other things to do.
+    /// Keeps the mesh, and replaces the faults and the workload with those of the family `dead-links`.
     pub(super) fn with_dead_links(self) -> Self {
         let mut stream = Stream::new(self.seed, Purpose::Faults, 9_000_000);
         let nodes = self.nodes;

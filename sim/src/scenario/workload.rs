@@ -210,7 +210,7 @@ pub enum Choice {
     RoundRobin,
     /// The one with the fewest pending requests.
     LeastOutstanding,
-    /// The same for the same key.
+    /// Calls with equal keys go to the same holder.
     Sticky(u8),
 }
 
@@ -324,7 +324,7 @@ impl Workload {
         May::parse(names).expect("the names are valid")
     }
 
-    /// The same, with a place that has no right to a role, and so does not use it.
+    /// Denies `node` the right to the role `barred`, and removes that node's uses of the role.
     pub(crate) fn barring(mut self, node: Slot, barred: RoleIndex) -> Self {
         let is_allowed = |role| self.base(role) != barred && self.base(role) < self.roles;
         let is_kept = |operation: &&Operation| match operation.ask {
@@ -345,14 +345,14 @@ impl Workload {
         self
     }
 
-    /// The same, with senders that wait for slow holders and leave nothing out for them.
+    /// Makes all senders wait for slow holders, without eviction or keep-last.
     pub(crate) fn without_haste(mut self) -> Self {
         self.evict_after_us.fill(None);
         self.keep_last_keys.fill(0);
         self
     }
 
-    /// The same, and all of it once more from then on.
+    /// Appends a copy of the operations, which starts at `from`.
     pub(crate) fn and_again(mut self, from: Time) -> Self {
         let first_us = self.operations.iter().map(|op| op.at_us).min();
         let after = self.operations.iter().map(|op| op.id + 1).max();

@@ -12,7 +12,7 @@ pub(super) struct History {
     pub(super) is_audit_in_order: bool,
     pub(super) time_limit: Option<Duration>,
     pub(super) sends: Vec<Send>,
-    /// In the order in which they began.
+    /// The attempts, in the order in which they began.
     pub(super) runs: Vec<Run>,
     pub(super) actions: Vec<Action>,
     pub(super) faults: Vec<Fault>,
@@ -56,10 +56,10 @@ pub(super) struct Run {
     pub(super) position: u64,
     pub(super) attempt: u32,
     pub(super) place: usize,
-    /// It ends with the last work that the program has done.
+    /// From the start of the attempt until the last moment at which the program worked on it.
     pub(super) span: Span,
     /// When the program was told to stop.
-    pub(super) told_at: Option<Duration>,
+    pub(super) interrupted_at: Option<Duration>,
     pub(super) end: End,
 }
 
@@ -78,7 +78,7 @@ pub(super) enum End {
 pub(super) struct Action {
     pub(super) kind: ActionKind,
     pub(super) span: Span,
-    /// Otherwise it may or may not have taken effect.
+    /// Whether the store confirmed the action. An unconfirmed action may or may not have taken effect.
     pub(super) is_confirmed: bool,
 }
 
@@ -92,14 +92,14 @@ pub(super) enum ActionKind {
 #[derive(Debug)]
 pub(super) struct Fault {
     pub(super) victim: Victim,
-    /// Until the mesh and the store are whole again.
+    /// From the start of the fault until the mesh and the store have recovered.
     pub(super) span: Span,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Victim {
     Worker(usize),
-    /// A majority of the keepers goes on.
+    /// Only the leader fails, and a majority of the keepers keeps running.
     Leader,
     Store,
 }

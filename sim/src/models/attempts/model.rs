@@ -9,10 +9,10 @@ use rolecast::JobPhase;
 use super::history::{Action, ActionKind, Consumer, End, History, Run, Send, Span, Victim};
 use crate::secs;
 
-/// How long news may take while nothing is broken.
-const MOMENT: Duration = Duration::from_secs(2);
-/// An attempt with an order outlasts an outage of the store that is shorter than this.
-const TOLERATED: Duration = Duration::from_secs(10);
+/// How long a change may take to reach every node while there is no fault.
+const PROPAGATION: Duration = Duration::from_secs(2);
+/// An attempt in a group or of an in-order consumer survives an outage of the store that is shorter than this.
+const TOLERATED_OUTAGE: Duration = Duration::from_secs(10);
 const LEASE: Duration = Duration::from_secs(15);
 
 struct Model<'a> {
@@ -69,8 +69,8 @@ impl Model<'_> {
         let evidence = (job, &runs);
         for (index, later) in runs.iter().enumerate() {
             for earlier in &runs[..index] {
-                // A worker that was stalled may begin a job without an order after its retry.
-                let is_late = history.is_troubled(later) && !history.is_ordered(later);
+                // A stalled worker may begin an old attempt of an unordered job after the retry has begun elsewhere.
+                let is_late = history.has_lost_worker(later) && !history.is_ordered(later);
                 let rises =
                     later.attempt > earlier.attempt || is_late && later.attempt != earlier.attempt;
                 self.require(rises, "attempt numbers rise", evidence);
@@ -79,13 +79,14 @@ impl Model<'_> {
                 }
                 let may_repeat = job.options.attempts > 1 || earlier.end == End::GaveBack;
                 self.require(may_repeat, "a job with one attempt is begun once", evidence);
-                let has_cause = earlier.end != End::Done || history.is_troubled(earlier) || is_late;
+                let has_cause =
+                    earlier.end != End::Done || history.has_lost_worker(earlier) || is_late;
                 self.require(has_cause, "a finished job does not run again", evidence);
             }
         }
         let failures = runs
             .iter()
-            .filter(|run| run.end == End::Failed && !history.is_troubled(run));
+            .filter(|run| run.end == End::Failed && !history.has_lost_worker(run));
         let is_within = failures.count() <= job.options.attempts as usize;
         self.require(
             is_within || history.is_ever_rewound(consumer),
@@ -99,29 +100,33 @@ impl Model<'_> {
         let job = history.job_of(run);
         let began = run.span.start;
         self.require(
-            began + MOMENT >= job.span.start + job.options.delay,
+            began + PROPAGATION >= job.span.start + job.options.delay,
             "a delay holds",
             (job, run),
         );
-        if history.is_troubled(run) {
+        if history.has_lost_worker(run) {
             return;
         }
-        let is_gone = history
-            .removed_at(job)
-            .is_some_and(|at| at + MOMENT < began && !history.has_fault(&(at..began), |_| true));
+        let is_gone = history.removed_at(job).is_some_and(|at| {
+            at + PROPAGATION < began && !history.has_fault(&(at..began), |_| true)
+        });
         self.require(
             !is_gone,
             "a job that was removed does not begin",
             (job, run),
         );
-        let Some(told_at) = run.told_at else { return };
+        let Some(interrupted_at) = run.interrupted_at else {
+            return;
+        };
         let has_cause = run.end == End::Overdue
-            || history.cancellations(job).any(|span| span.start <= told_at)
-            || history.is_ordered(run) && history.has_long_outage(&(began..told_at))
+            || history
+                .cancellations(job)
+                .any(|span| span.start <= interrupted_at)
+            || history.is_ordered(run) && history.has_long_outage(&(began..interrupted_at))
             || history
                 .runs_of(job, run.consumer)
                 .iter()
-                .any(|other| other.end == End::Done && history.is_troubled(other));
+                .any(|other| other.end == End::Done && history.has_lost_worker(other));
         self.require(
             has_cause,
             "a job is interrupted only for a cause",
@@ -138,12 +143,13 @@ impl Model<'_> {
         {
             return;
         }
-        // A program that works on after it has lost its lease is promised nothing.
-        let has_disobeyed = earlier.told_at.is_some_and(|told_at| {
-            let is_cut_off = history.is_troubled(earlier) || history.has_long_outage(&earlier.span);
-            told_at <= earlier.span.end && is_cut_off
+        // An overlap is allowed if the program kept working after it had lost its lease.
+        let outlived_lease = earlier.interrupted_at.is_some_and(|interrupted_at| {
+            let is_cut_off =
+                history.has_lost_worker(earlier) || history.has_long_outage(&earlier.span);
+            interrupted_at <= earlier.span.end && is_cut_off
         });
-        let is_apart = earlier.span.end <= later.span.start || has_disobeyed;
+        let is_apart = earlier.span.end <= later.span.start || outlived_lease;
         self.require(is_apart, "a group does not overlap", (earlier, later));
         let is_rewound =
             history.is_rewound(later.consumer, &(earlier.span.start..later.span.start));
@@ -187,7 +193,7 @@ impl Model<'_> {
         );
         let is_excused = may_be_cancelled || history.is_ever_rewound(Consumer::Default);
         self.require(
-            is_excused || done().all(|run| history.is_troubled(run)),
+            is_excused || done().all(|run| history.has_lost_worker(run)),
             "a result is stored",
             evidence,
         );
@@ -300,17 +306,19 @@ impl History {
         self.is_in_order(run.consumer) || self.job_of(run).options.group.is_some()
     }
 
-    fn has_fault(&self, span: &Span, is_meant: impl Fn(Victim) -> bool) -> bool {
+    fn has_fault(&self, span: &Span, matches_victim: impl Fn(Victim) -> bool) -> bool {
         self.faults
             .iter()
-            .any(|fault| is_meant(fault.victim) && touch(&fault.span, span))
+            .any(|fault| matches_victim(fault.victim) && are_close(&fault.span, span))
     }
 
-    /// Whether its worker died or was cut off before its outcome could be stored.
-    fn is_troubled(&self, run: &Run) -> bool {
-        let mut span = run.span.start..run.told_at.unwrap_or_default().max(run.span.end);
+    /// Whether the attempt's worker crashed, stalled or was cut off before the outcome could be stored.
+    fn has_lost_worker(&self, run: &Run) -> bool {
+        let mut span = run.span.start..run.interrupted_at.unwrap_or_default().max(run.span.end);
         for fault in &self.faults {
-            if matches!(fault.victim, Victim::Leader | Victim::Store) && touch(&fault.span, &span) {
+            if matches!(fault.victim, Victim::Leader | Victim::Store)
+                && are_close(&fault.span, &span)
+            {
                 span.end = span.end.max(fault.span.end);
             }
         }
@@ -322,8 +330,9 @@ impl History {
             .faults
             .iter()
             .filter(|fault| fault.victim == Victim::Store);
-        outages
-            .any(|fault| fault.span.start + TOLERATED <= fault.span.end && touch(&fault.span, span))
+        outages.any(|fault| {
+            fault.span.start + TOLERATED_OUTAGE <= fault.span.end && are_close(&fault.span, span)
+        })
     }
 
     fn is_rewound(&self, consumer: Consumer, span: &Span) -> bool {
@@ -373,7 +382,7 @@ impl History {
             .filter(|send| !send.is_duplicate && send.position > job.position)
     }
 
-    /// From when on a job is certain to be gone.
+    /// The earliest time at which the job has certainly been cancelled, purged or replaced, or has expired.
     fn removed_at(&self, job: &Send) -> Option<Duration> {
         let purge = ActionKind::Purge {
             tag: job.options.tag,
@@ -408,7 +417,8 @@ impl Action {
     }
 }
 
-/// Whether two spans are at most a moment apart.
-fn touch(one: &Span, other: &Span) -> bool {
-    one.start.saturating_sub(MOMENT) <= other.end && other.start.saturating_sub(MOMENT) <= one.end
+/// Whether two spans overlap, or are at most `PROPAGATION` apart.
+fn are_close(one: &Span, other: &Span) -> bool {
+    one.start.saturating_sub(PROPAGATION) <= other.end
+        && other.start.saturating_sub(PROPAGATION) <= one.end
 }

@@ -12,7 +12,7 @@ use crate::{millis, secs};
 const QUEUE: &str = "jobs";
 const TAGS: [&str; 3] = ["a1", "a2", "b"];
 /// Longer than any outage.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 impl World {
     pub(super) async fn create_consumers(&self, client: &Node) {
@@ -20,12 +20,12 @@ impl World {
         if self.history().is_audit_in_order {
             audit = audit.in_order();
         }
-        audit.timeout(PATIENCE).await.unwrap();
+        audit.timeout(TIMEOUT).await.unwrap();
     }
 
     pub(super) async fn use_the_queue(&self, client: &Node) {
         let rewinds = self.one_in(5);
-        while self.sim.now() < self.calm_at {
+        while self.sim.now() < self.faults_end_at {
             for _ in 0..=self.sim.below(3) {
                 self.submit(client).await;
             }
@@ -72,7 +72,7 @@ impl World {
             job = job.replace();
         }
         let from = self.sim.now();
-        let ticket = job.timeout(PATIENCE).later().await.unwrap();
+        let ticket = job.timeout(TIMEOUT).later().await.unwrap();
         self.history().sends.push(Send {
             position: ticket.id().rsplit_once('@').unwrap().1.parse().unwrap(),
             is_duplicate: ticket.is_duplicate(),
@@ -137,7 +137,7 @@ impl World {
         };
         while waiting().await != Ok(0) {
             assert!(
-                self.sim.now() < self.calm_at + secs(900),
+                self.sim.now() < self.faults_end_at + secs(900),
                 "jobs hang: {:?}",
                 client.kept(QUEUE).info().await
             );
@@ -170,14 +170,14 @@ impl World {
             .await;
     }
 
-    /// A rolling deploy widens its filter.
+    /// Runs a worker of the consumer `audit`, and replaces it with one that has a wider filter, as a rolling deploy would.
     async fn audit(self, node: Node, place: usize) {
         let version = async |tags| {
             let worker = node.worker(QUEUE).kept_as("audit").matching("tag", tags);
-            let worker = worker.at_once(3).timeout(PATIENCE).await.unwrap();
+            let worker = worker.at_once(3).timeout(TIMEOUT).await.unwrap();
             self.take_jobs(worker, Consumer::Audit, place).await;
         };
-        let deployed_at = self.calm_at - secs(if place == self.seats { 35 } else { 15 });
+        let deployed_at = self.faults_end_at - secs(if place == self.seats { 35 } else { 15 });
         if let Some(left) = deployed_at.checked_sub(self.sim.now()) {
             let _ = timeout(left, version("a1")).await;
         }
@@ -200,10 +200,10 @@ impl World {
             attempt: job.attempt(),
             place,
             span: began..began,
-            told_at: None,
+            interrupted_at: None,
             end: End::Crashed,
         });
-        let is_long = began < self.calm_at && self.one_in(3);
+        let is_long = began < self.faults_end_at && self.one_in(3);
         let length = self.time_up_to(if is_long {
             secs(self.choose(&[6, 20, 60]))
         } else {
@@ -212,17 +212,17 @@ impl World {
         let mut end = tokio::select! {
             biased;
             () = job.cancelled() => End::Stopped,
-            () = self.toil(index, length) => match self.sim.below(10) {
+            () = self.simulate_work(index, length) => match self.sim.below(10) {
                 0 => End::Failed,
                 1 => End::GaveBack,
                 _ => End::Done,
             },
         };
         if end == End::Stopped {
-            self.history().runs[index].told_at = Some(self.sim.now());
+            self.history().runs[index].interrupted_at = Some(self.sim.now());
             if self.one_in(2) {
                 // It is in a call that cannot be interrupted.
-                self.toil(index, self.time_up_to(secs(8))).await;
+                self.simulate_work(index, self.time_up_to(secs(8))).await;
             }
         }
         if job.time_left() == Some(Duration::ZERO) {
@@ -237,8 +237,8 @@ impl World {
         }
     }
 
-    /// Works in steps, each of which extends its run.
-    async fn toil(&self, index: usize, length: Duration) {
+    /// Simulates work, and records the progress every 500 ms, so that the history shows how far a crashed attempt got.
+    async fn simulate_work(&self, index: usize, length: Duration) {
         let until = self.sim.now() + length;
         while self.sim.now() < until {
             sleep((until - self.sim.now()).min(millis(500))).await;

@@ -1,6 +1,6 @@
 //! Schedules on whole nodes for a year, against a calendar that shares no code with the keepers.
 //!
-//! The nodes run around some of the days' times, with a fault each, and all clocks leap over the rest. One keeper's date is wrong throughout.
+//! The nodes run only around the scheduled time of selected nights, with one fault each night, and all clocks jump over the time between. One keeper's date is wrong throughout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,7 +29,7 @@ const CLIENT: usize = 4;
 enum Plan {
     /// At 2:30 in Amsterdam, a time that spring skips and autumn repeats.
     Nightly,
-    /// At the same times, but never late.
+    /// Scheduled like `Nightly`, but a missed run is skipped.
     Punctual,
     /// Every five seconds, with jobs that may take longer.
     Poll,
@@ -84,7 +84,7 @@ pub fn run_year(sim: Sim, random_nights: usize) -> LocalBoxFuture<'static, ()> {
 impl Plan {
     const ALL: [Plan; 3] = [Plan::Nightly, Plan::Punctual, Plan::Poll];
 
-    /// That of its queue too.
+    /// The name of the schedule, and of its queue.
     fn name(self) -> String {
         format!("{self:?}")
     }
@@ -100,7 +100,7 @@ impl Plan {
         }
     }
 
-    /// Its first time after this one.
+    /// The first scheduled time after `unix_ms`.
     fn after(self, unix_ms: u64) -> u64 {
         if self == Plan::Poll {
             return (unix_ms / 5_000 + 1) * 5_000;
@@ -109,7 +109,7 @@ impl Plan {
         nights.find(|ms| *ms > unix_ms).unwrap()
     }
 
-    /// How many times it has from one of them up to a moment.
+    /// Counts the scheduled times from `first_ms`, which must be one of them, through `until_ms`.
     fn count(self, first_ms: u64, until_ms: u64) -> u64 {
         if self == Plan::Poll {
             return (until_ms - first_ms) / 5_000 + 1;
@@ -139,7 +139,7 @@ impl Year {
             sim,
             history: Arc::default(),
             seats: 3,
-            calm_at: Duration::ZERO,
+            faults_end_at: Duration::ZERO,
         };
         Year {
             world,
@@ -186,7 +186,7 @@ impl Year {
         (jobs.iter()).any(|((own, _), seen)| *own == plan && seen.time_ms == time_ms)
     }
 
-    /// Lives through the time of one night, while keepers fail and a deploy sets all schedules again.
+    /// Simulates the scheduled time of one night, while keepers fail and a deploy sets all schedules again.
     async fn visit(&self, day: u64, nodes: &mut [Node]) {
         let World { sim, .. } = &self.world;
         let time_ms = night_of(day);
@@ -235,7 +235,7 @@ impl Year {
         }
     }
 
-    /// `info` is from when the schedule was paused, at some moment of `paused_ms`.
+    /// Checks a schedule's jobs and counters against the calendar. `info` was returned when the schedule was paused, at some moment within `paused_ms`.
     fn check(&self, plan: Plan, info: &ScheduleInfo, first_ms: u64, paused_ms: Range<u64>) {
         let jobs = self.jobs.lock().unwrap();
         let own = jobs.iter().filter(|((own, _), _)| *own == plan);

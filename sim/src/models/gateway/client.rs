@@ -1,4 +1,4 @@
-//! An HTTP client over connections in memory, one for each request. A process may make its calls in frames instead.
+//! An HTTP client that opens a connection in memory for each request, or sends its requests through the client protocol.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -13,7 +13,7 @@ use tokio::io::{
 use super::connection::{Call, Connection, Transport};
 use crate::Sim;
 
-/// As much as a socket buffers.
+/// The size of a typical socket buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub struct Client {
     pub node: NodeId,
     gateway: InMemory,
     pub transport: Option<Transport>,
-    /// Its stream keeps it open.
+    /// The client-protocol connection, which stays open only while a call or an event stream holds it.
     connection: Arc<Mutex<Weak<Connection>>>,
 }
 
@@ -63,7 +63,7 @@ impl Client {
         let _jobs = self.gateway.drain().begin();
     }
 
-    /// The client of another process.
+    /// Returns a client for another process at the same gateway. Without a transport, it uses plain HTTP.
     pub fn with(&self, transport: Option<Transport>) -> Self {
         Client {
             transport,
@@ -140,7 +140,7 @@ impl Client {
         Events::Lines { lines, id }
     }
 
-    /// HTTP/1.0 has no chunks, and ends each response by closing its connection.
+    /// Sends a request's head. It uses HTTP/1.0, so the response has no chunks and ends when the connection closes.
     pub async fn send(&self, request: &str, fields: &str) -> DuplexStream {
         self.connect(&format!(
             "{request} HTTP/1.0\r\nHost: localhost\r\n{fields}\r\n"

@@ -33,7 +33,7 @@ pub enum Transport {
     Http,
 }
 
-/// Dropping it breaks the connection.
+/// A connection to a gateway, which breaks when it is dropped.
 pub struct Connection {
     shared: Arc<Shared>,
     _tasks: JoinSet<()>,
@@ -62,7 +62,7 @@ pub struct Call {
     frames: UnboundedReceiver<(u8, Bytes)>,
     partial: (u8, BytesMut),
     items: VecDeque<Value>,
-    /// How many items have left out members.
+    /// How many items omitted the JSON members that they share with an earlier item of their batch.
     pub short_items: usize,
 }
 
@@ -79,7 +79,7 @@ pub fn frame(kind: u8, id: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 impl Connection {
-    /// `hello` lacks only the version.
+    /// Connects, and sends `hello` with the protocol version added.
     pub fn open(client: Client, transport: Transport, mut hello: Value) -> Self {
         let (outgoing, unsent) = unbounded_channel();
         let shared = Arc::new(Shared {
@@ -136,7 +136,7 @@ impl Connection {
         self.shared.state.lock().unwrap().closed.clone()
     }
 
-    /// Looks to the node like a link that carries nothing more.
+    /// Stops answering pings, so that the connection looks dead to the node.
     pub fn withhold_pongs(&self) {
         self.shared.state.lock().unwrap().withholds_pongs = true;
     }

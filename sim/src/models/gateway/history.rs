@@ -11,7 +11,7 @@ pub(crate) struct History(Mutex<Log>);
 
 #[derive(Default)]
 pub(crate) struct Log {
-    /// Whether the network is sound.
+    /// Whether this run has no network faults.
     pub(crate) is_calm: bool,
     pub(crate) processes: Vec<Process>,
     pub(crate) multicasts: Vec<Multicast>,
@@ -28,7 +28,7 @@ pub(crate) struct Log {
 pub(crate) struct Process {
     pub(crate) node: NodeId,
     pub(crate) service: Service,
-    /// When it got `holding`.
+    /// When the process received the event `holding`.
     pub(crate) since: Duration,
     /// When it crashed, stopped, or began to hang for good.
     pub(crate) until: Option<Duration>,
@@ -42,7 +42,7 @@ pub(crate) struct Process {
 pub(crate) struct Multicast {
     pub(crate) sent_at: Duration,
     pub(crate) is_sent: bool,
-    /// With the time at which the sender knew it.
+    /// The receipt's outcome, and when the sender learned it.
     pub(crate) outcome: Option<(Outcome, Duration)>,
 }
 
@@ -58,7 +58,7 @@ pub(crate) enum CallKind {
 pub(crate) struct Call {
     pub(crate) kind: CallKind,
     pub(crate) key: Option<usize>,
-    /// Whether it was made when all trouble had been over for a while.
+    /// Whether the call was made well after the last fault.
     pub(crate) is_probe: bool,
     pub(crate) sent_at: Duration,
     pub(crate) result: Option<(Result<(), SendError>, Duration)>,
@@ -68,7 +68,7 @@ pub(crate) struct Call {
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) process: usize,
-    pub(crate) is_marked: bool,
+    pub(crate) is_redelivered: bool,
 }
 
 #[derive(Debug)]
@@ -78,7 +78,7 @@ pub(crate) struct Job {
     pub(crate) result: Option<Result<(), String>>,
 }
 
-/// The time for which a process has taken itself for the owner.
+/// A period in which a process believed that it owned the unique role.
 #[derive(Debug)]
 pub(crate) struct Ownership {
     pub(crate) claim: String,

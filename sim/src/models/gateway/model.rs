@@ -10,12 +10,12 @@ use super::readers::{NEWS, Service};
 use super::workers::ONCE;
 use crate::secs;
 
-/// One example of each kind of fault.
+/// The first example of each kind of violation.
 #[derive(Default)]
-struct Faults(BTreeMap<&'static str, String>);
+struct Violations(BTreeMap<&'static str, String>);
 
-impl Faults {
-    fn unless(&mut self, holds: bool, kind: &'static str, example: &dyn std::fmt::Debug) {
+impl Violations {
+    fn require(&mut self, holds: bool, kind: &'static str, example: &dyn std::fmt::Debug) {
         if !holds {
             self.0.entry(kind).or_insert_with(|| format!("{example:?}"));
         }
@@ -23,39 +23,39 @@ impl Faults {
 }
 
 pub(crate) fn check(log: &Log) {
-    let faults = &mut Faults::default();
+    let violations = &mut Violations::default();
     for (&(node, _), program) in &programs_that_read_the_news(log) {
-        receipts_are_true(log, node, program, faults);
+        receipts_are_true(log, node, program, violations);
         if log.is_calm {
-            a_program_that_confirms_misses_nothing(log, program, faults);
+            a_program_that_confirms_misses_nothing(log, program, violations);
         }
     }
     for process in &log.processes {
-        multicasts_come_once_and_in_order(log, process, faults);
+        multicasts_come_once_and_in_order(log, process, violations);
     }
     for call in &log.calls {
-        a_call_begins_once(log, call, faults);
+        a_call_begins_once(log, call, violations);
     }
-    owners_do_not_overlap(log, faults);
-    faults.unless(
+    owners_do_not_overlap(log, violations);
+    violations.require(
         log.sent_to_nobody == 0,
         "an observer counts as a holder",
         &(),
     );
     for job in &log.jobs {
-        faults.unless(job.queue != ONCE || job.runs <= 1, "a job ran twice", job);
+        violations.require(job.queue != ONCE || job.runs <= 1, "a job ran twice", job);
         let has_succeeded = job.result == Some(Ok(()));
-        faults.unless(has_succeeded || !log.is_calm, "a job has failed", job);
+        violations.require(has_succeeded || !log.is_calm, "a job has failed", job);
     }
     if log.is_calm {
-        nothing_waits_for_a_process_that_has_failed(log, faults);
-        running_programs_are_not_reported_as_gone(log, faults);
+        nothing_waits_for_a_process_that_has_failed(log, violations);
+        running_programs_are_not_reported_as_gone(log, violations);
     }
     assert!(
-        faults.0.is_empty(),
+        violations.0.is_empty(),
         "{:?}: {:#?}",
-        faults.0.keys(),
-        faults.0
+        violations.0.keys(),
+        violations.0
     );
 }
 
@@ -80,8 +80,8 @@ fn handled_at(program: &[&Process], index: usize) -> Option<Duration> {
         .min()
 }
 
-/// Invariant 1. A program that does not confirm must at least have been running.
-fn receipts_are_true(log: &Log, node: NodeId, program: &[&Process], faults: &mut Faults) {
+/// Invariant 1: a program had handled each message that its node acknowledged. A program that sends no confirmations must at least have been running.
+fn receipts_are_true(log: &Log, node: NodeId, program: &[&Process], violations: &mut Violations) {
     let first = program[0];
     for (index, multicast) in log.multicasts.iter().enumerate() {
         let Some((outcome, known_at)) = &multicast.outcome else {
@@ -105,12 +105,12 @@ fn receipts_are_true(log: &Log, node: NodeId, program: &[&Process], faults: &mut
             };
             program.iter().any(was_running)
         };
-        faults.unless(is_true, "a receipt is false", &(index, multicast, program));
+        violations.require(is_true, "a receipt is false", &(index, multicast, program));
     }
 }
 
-/// Invariant 1. A reader with a filter is not waited for, so it is reported even while it reconnects.
-fn running_programs_are_not_reported_as_gone(log: &Log, faults: &mut Faults) {
+/// Invariant 1: a receipt reports a node as skipped or lost only if a program there was not running. A reader with a filter is exempt, because the node does not wait while that reader reconnects.
+fn running_programs_are_not_reported_as_gone(log: &Log, violations: &mut Violations) {
     let programs = programs_that_read_the_news(log);
     for multicast in &log.multicasts {
         let Some((outcome, _)) = &multicast.outcome else {
@@ -122,13 +122,17 @@ fn running_programs_are_not_reported_as_gone(log: &Log, faults: &mut Faults) {
         for node in outcome.skipped.iter().chain(&outcome.lost) {
             let mut local = programs.iter().filter(|((own, _), _)| own == node);
             let has_cause = local.any(|(_, program)| !program.iter().any(is_running));
-            faults.unless(has_cause, "a running program counts as gone", multicast);
+            violations.require(has_cause, "a running program counts as gone", multicast);
         }
     }
 }
 
-/// Invariant 2: a successor goes on where its program was.
-fn a_program_that_confirms_misses_nothing(log: &Log, program: &[&Process], faults: &mut Faults) {
+/// Invariant 2: a process that replaces another resumes after the program's last confirmed message.
+fn a_program_that_confirms_misses_nothing(
+    log: &Log,
+    program: &[&Process],
+    violations: &mut Violations,
+) {
     let first = program[0];
     if !first.service.confirms() || program.iter().all(|own| own.until.is_some()) {
         return;
@@ -136,18 +140,18 @@ fn a_program_that_confirms_misses_nothing(log: &Log, program: &[&Process], fault
     for (index, multicast) in log.multicasts.iter().enumerate() {
         let is_owed = multicast.is_sent && first.since < multicast.sent_at;
         let holds = !is_owed || handled_at(program, index).is_some();
-        faults.unless(holds, "a program has missed a multicast", &(index, program));
+        violations.require(holds, "a program has missed a multicast", &(index, program));
     }
 }
 
-/// Invariant 2. A sender that was declared down begins a new order.
-fn multicasts_come_once_and_in_order(log: &Log, process: &Process, faults: &mut Faults) {
+/// Invariant 2: no multicast repeats. Without network faults, multicasts also arrive in order, and every loss is reported.
+fn multicasts_come_once_and_in_order(log: &Log, process: &Process, violations: &mut Violations) {
     let got = Vec::from_iter(process.multicasts.iter().map(|(index, _)| *index));
     let distinct = BTreeSet::from_iter(got.iter().copied());
     let is_right = distinct.len() == got.len()
         && got.iter().all(|index| wants(process, *index))
         && (got.is_sorted() || !log.is_calm);
-    faults.unless(is_right, "multicasts are repeated or out of order", process);
+    violations.require(is_right, "multicasts are repeated or out of order", process);
     if process.service.role() != NEWS || process.until.is_some() || !log.is_calm {
         return;
     }
@@ -155,24 +159,24 @@ fn multicasts_come_once_and_in_order(log: &Log, process: &Process, faults: &mut 
         let is_owed =
             multicast.is_sent && process.since < multicast.sent_at && wants(process, index);
         let holds = !is_owed || distinct.contains(&index) || process.has_heard_of_loss;
-        faults.unless(holds, "a hole is not reported", &(index, process));
+        violations.require(holds, "a hole is not reported", &(index, process));
     }
 }
 
-/// Invariant 3.
-fn a_call_begins_once(log: &Log, call: &Call, faults: &mut Faults) {
+/// Invariant 3: only a message that is marked as redelivered may run twice, and a call that was not sent never runs.
+fn a_call_begins_once(log: &Log, call: &Call, violations: &mut Violations) {
     if call.kind == CallKind::RequestToAll {
         return;
     }
     let mut repeats = call.runs.iter().skip(1);
     let is_repeatable = call.kind == CallKind::Message;
-    let is_once = repeats.all(|run| is_repeatable && run.is_marked);
-    faults.unless(is_once, "a call is repeated without a mark", call);
+    let is_once = repeats.all(|run| is_repeatable && run.is_redelivered);
+    violations.require(is_once, "a call is repeated without a mark", call);
     match call.result.as_ref().map(|(result, _)| result) {
         // A message that a node has to pass on is lost if no holder can be reached, and so is one in flight to an owner that loses its role.
         Some(Ok(())) => {
             let holds = !call.runs.is_empty() || !log.is_calm;
-            faults.unless(holds, "an accepted message has vanished", call);
+            violations.require(holds, "an accepted message has vanished", call);
         }
         Some(Err(
             SendError::NotSent(_)
@@ -180,13 +184,13 @@ fn a_call_begins_once(log: &Log, call: &Call, faults: &mut Faults) {
                 reason: Refusal::NotHolder | Refusal::Busy,
                 ..
             },
-        )) => faults.unless(call.runs.is_empty(), "a call that was not sent ran", call),
+        )) => violations.require(call.runs.is_empty(), "a call that was not sent ran", call),
         _ => {}
     }
 }
 
-/// Invariant 4. One node has a steady process for each kind of call.
-fn nothing_waits_for_a_process_that_has_failed(log: &Log, faults: &mut Faults) {
+/// Invariant 4: calls succeed promptly, because one node has a process that never fails for each kind of call.
+fn nothing_waits_for_a_process_that_has_failed(log: &Log, violations: &mut Violations) {
     let serves = |own: &&Process| own.service == Service::Pricing;
     let pricing = || log.processes.iter().filter(serves);
     let has_hanging = pricing().any(|process| process.is_hanging);
@@ -198,23 +202,23 @@ fn nothing_waits_for_a_process_that_has_failed(log: &Log, faults: &mut Faults) {
             CallKind::Request if call.is_probe => {
                 // The keys of a process stay with it for as long as it is connected.
                 let holds = result.is_ok() || (call.key.is_some() && has_hanging);
-                faults.unless(holds, "a request waits beside an idle process", call);
+                violations.require(holds, "a request waits beside an idle process", call);
                 if let (Some(key), [run]) = (call.key, &call.runs[..]) {
                     let owner = *by_key.entry(key).or_insert(run.process);
-                    faults.unless(owner == run.process, "a sticky key is split", call);
+                    violations.require(owner == run.process, "a sticky key is split", call);
                 }
             }
             CallKind::Request => {
                 let holds = took < secs(15) || has_hanging;
-                faults.unless(holds, "a request waits for a process that has gone", call);
+                violations.require(holds, "a request waits for a process that has gone", call);
             }
             CallKind::RequestToAll => {
                 let running = pricing().filter(|process| process.until.is_none());
                 let holds = call.runs.len() == running.count();
-                faults.unless(holds, "a request to all leaves a process out", call);
+                violations.require(holds, "a request to all leaves a process out", call);
             }
             CallKind::Message => {
-                faults.unless(
+                violations.require(
                     result.is_ok(),
                     "a message has failed beside an idle process",
                     call,
@@ -224,21 +228,21 @@ fn nothing_waits_for_a_process_that_has_failed(log: &Log, faults: &mut Faults) {
                 let is_owner =
                     |own: &Ownership| own.from + secs(1) < call.sent_at && *ended_at < own.until;
                 let holds = result.is_ok() || !log.ownerships.iter().any(is_owner);
-                faults.unless(holds, "a message has failed beside its owner", call);
+                violations.require(holds, "a message has failed beside its owner", call);
             }
         }
     }
 }
 
-/// Invariant 5.
-fn owners_do_not_overlap(log: &Log, faults: &mut Faults) {
+/// Invariant 5: the unique role has one owner at a time, and each owner has a higher fence.
+fn owners_do_not_overlap(log: &Log, violations: &mut Violations) {
     for (index, later) in log.ownerships.iter().enumerate() {
         for earlier in log.ownerships[..index]
             .iter()
             .filter(|own| own.claim != later.claim)
         {
             let is_apart = earlier.until <= later.from && earlier.fence < later.fence;
-            faults.unless(is_apart, "two owners overlap", &(earlier, later));
+            violations.require(is_apart, "two owners overlap", &(earlier, later));
         }
     }
 }

@@ -24,12 +24,12 @@ pub(crate) enum Service {
     Search,
     /// It reads the news without confirming them.
     Cache,
-    /// The same for those with an even index.
+    /// It reads only the news with an even index, without confirming them.
     Audit,
     Observer,
     /// It confirms messages to one holder.
     Mailer,
-    /// It gets the same without confirming them, and so never crashes.
+    /// It receives messages to one holder without confirming them, so the simulation never crashes it.
     Printer,
     /// It answers requests.
     Pricing,
@@ -38,14 +38,14 @@ pub(crate) enum Service {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Habit {
+pub(crate) enum Behaviour {
     Steady,
-    /// It may be slow, and meets one [`Fate`] after the other.
-    Fickle,
+    /// The process may be slow, and suffers one [`Failure`] after another.
+    Unreliable,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Failure {
     Crash,
     /// It closes its connection, and then hands back what it has not handled.
     Stop,
@@ -113,23 +113,23 @@ impl Service {
         }
     }
 
-    fn fates(self) -> &'static [Fate] {
+    fn fates(self) -> &'static [Failure] {
         match self {
-            Service::Printer => &[Fate::Stop, Fate::Cut],
-            Service::Pricing => &[Fate::Crash, Fate::Stop, Fate::Cut, Fate::Hang],
-            _ => &[Fate::Crash, Fate::Stop, Fate::Cut],
+            Service::Printer => &[Failure::Stop, Failure::Cut],
+            Service::Pricing => &[Failure::Crash, Failure::Stop, Failure::Cut, Failure::Hang],
+            _ => &[Failure::Crash, Failure::Stop, Failure::Cut],
         }
     }
 }
 
 /// Runs a process, and in most cases another one when that has ended.
-pub(crate) async fn run(world: World, client: Client, service: Service, habit: Habit) {
-    if habit == Habit::Fickle && world.sim.below(3) == 0 {
+pub(crate) async fn run(world: World, client: Client, service: Service, behaviour: Behaviour) {
+    if behaviour == Behaviour::Unreliable && world.sim.below(3) == 0 {
         world.pause_up_to(secs(10)).await;
     }
     loop {
-        Reader::new(&world, &client, service, habit)
-            .live(habit)
+        Reader::new(&world, &client, service, behaviour)
+            .live(behaviour)
             .await;
         if world.sim.below(4) == 0 {
             return;
@@ -141,15 +141,15 @@ pub(crate) async fn run(world: World, client: Client, service: Service, habit: H
 /// Runs one claimant of the unique role after the other.
 pub(crate) async fn own(world: World, client: Client) {
     loop {
-        let reader = Reader::new(&world, &client, Service::Bookkeeper, Habit::Fickle);
+        let reader = Reader::new(&world, &client, Service::Bookkeeper, Behaviour::Unreliable);
         reader.claim().await;
         world.pause_up_to(secs(1)).await;
     }
 }
 
 impl<'a> Reader<'a> {
-    fn new(world: &'a World, client: &'a Client, service: Service, habit: Habit) -> Self {
-        let is_slow = habit == Habit::Fickle && world.sim.below(2) == 0;
+    fn new(world: &'a World, client: &'a Client, service: Service, behaviour: Behaviour) -> Self {
+        let is_slow = behaviour == Behaviour::Unreliable && world.sim.below(2) == 0;
         Reader {
             world,
             client,
@@ -160,30 +160,32 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn live(mut self, habit: Habit) {
+    async fn live(mut self, behaviour: Behaviour) {
         let world = self.world;
         loop {
             let mut events = self.connect().await.0;
-            let fate_at = self.next_fate_at().filter(|_| habit == Habit::Fickle);
+            let fails_at = self
+                .next_failure_at()
+                .filter(|_| behaviour == Behaviour::Unreliable);
             let fates = self.service.fates();
-            let fate = fates[world.sim.below(fates.len())];
-            if matches!(fate, Fate::Crash | Fate::Hang) {
+            let failure = fates[world.sim.below(fates.len())];
+            if matches!(failure, Failure::Crash | Failure::Hang) {
                 // It may be in the middle of a message.
-                let _ = timeout(self.time_until(fate_at), self.read(&mut events, None)).await;
+                let _ = timeout(self.time_until(fails_at), self.read(&mut events, None)).await;
             } else {
-                self.read(&mut events, fate_at).await;
+                self.read(&mut events, fails_at).await;
             }
-            if fate == Fate::Hang {
+            if failure == Failure::Hang {
                 self.end(true);
                 return pending().await;
             }
             drop(events);
-            if fate == Fate::Cut {
+            if failure == Failure::Cut {
                 world.pause_up_to(secs(2)).await;
                 continue;
             }
             self.end(false);
-            if fate == Fate::Stop {
+            if failure == Failure::Stop {
                 world.pause_up_to(millis(200)).await;
                 let role = self.service.role();
                 let observes = self.service == Service::Observer;
@@ -199,7 +201,7 @@ impl<'a> Reader<'a> {
     async fn claim(mut self) {
         let (mut events, greeting) = self.connect().await;
         let claim = format!("/v1/claims/{}", greeting["claim"]);
-        let stops_at = self.next_fate_at();
+        let stops_at = self.next_failure_at();
         let renewing = renew(self.world, self.client, &claim);
         let is_cancelled = tokio::select! {
             biased;
@@ -275,7 +277,7 @@ impl<'a> Reader<'a> {
         }
         self.world.history.lock().calls[index].runs.push(Run {
             process: self.index.expect("it is holding"),
-            is_marked: message["redelivered"] == true,
+            is_redelivered: message["redelivered"] == true,
         });
         sim.sleep(self.pace).await;
         if let Some(request) = message["request"].as_u64() {
@@ -284,11 +286,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// `None` if the trouble is over before anything happens to it.
-    fn next_fate_at(&self) -> Option<Duration> {
+    /// When this process fails next; `None` if the period of faults ends before that.
+    fn next_failure_at(&self) -> Option<Duration> {
         let world = self.world;
-        let at = world.sim.now().max(world.begins_at) + world.time_up_to(secs(8));
-        (at < world.begins_at + super::TROUBLE).then_some(at)
+        let at = world.sim.now().max(world.faults_begin_at) + world.time_up_to(secs(8));
+        (at < world.faults_begin_at + super::FAULT_PERIOD).then_some(at)
     }
 
     fn time_until(&self, time: Option<Duration>) -> Duration {

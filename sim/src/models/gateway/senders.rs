@@ -13,7 +13,7 @@ use super::{World, workers};
 use crate::{millis, secs};
 
 /// Longer than a node waits for a reader that has gone.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
 const KEYS: usize = 6;
 
 pub(crate) struct Sender<'a> {
@@ -27,9 +27,9 @@ impl<'a> Sender<'a> {
     }
 
     /// Sends all kinds of things, and waits until each has an outcome.
-    pub(crate) async fn send_during_trouble(&self) {
+    pub(crate) async fn send_during_faults(&self) {
         let mut in_flight = FuturesUnordered::new();
-        while self.world.is_in_trouble() {
+        while self.world.is_fault_period() {
             let kind = self.world.sim.below(8);
             for _ in 0..1 + self.world.sim.below(5) {
                 in_flight.push(self.send(kind));
@@ -62,8 +62,8 @@ impl<'a> Sender<'a> {
         let key = (self.world.sim.below(2) == 0).then(|| self.world.sim.below(KEYS));
         match kind {
             0 | 1 => self.multicast().await,
-            2 | 3 => self.call(CallKind::Message, key, PATIENCE, false).await,
-            4 => (self.call(CallKind::MessageToOwner, None, PATIENCE, false)).await,
+            2 | 3 => self.call(CallKind::Message, key, TIMEOUT, false).await,
+            4 => (self.call(CallKind::MessageToOwner, None, TIMEOUT, false)).await,
             5 => self.call(CallKind::Request, key, secs(20), false).await,
             6 if key.is_some() => self.submit(workers::ONCE, 1).await,
             6 => self.submit(workers::RETRIED, 2).await,
@@ -155,7 +155,7 @@ impl<'a> Sender<'a> {
         };
         let index = append(&mut history.lock().jobs, job);
         let submit = self.node.queue(queue).submit(index.to_string());
-        let result = submit.attempts(attempts).timeout(PATIENCE).await;
+        let result = submit.attempts(attempts).timeout(TIMEOUT).await;
         let result = result.map(drop).map_err(|error| error.to_string());
         history.lock().jobs[index].result = Some(result);
     }

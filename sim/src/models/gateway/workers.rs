@@ -23,7 +23,7 @@ pub(crate) async fn work(world: World, client: Client, queue: &'static str, is_b
         let taken = client
             .call(&format!("POST /v1/queues/{queue}/take?{query}"))
             .await;
-        if world.is_in_trouble() && world.sim.below(6) == 0 {
+        if world.is_fault_period() && world.sim.below(6) == 0 {
             world.pause_up_to(millis(500)).await;
             continue;
         }
@@ -47,7 +47,7 @@ async fn work_on_one_connection(world: &World, client: &Client, queue: &str, wor
     let mut received = 0;
     loop {
         let job = jobs.next().await.unwrap();
-        if world.is_in_trouble() && world.sim.below(6) == 0 {
+        if world.is_fault_period() && world.sim.below(6) == 0 {
             break;
         }
         received += 1;

@@ -1,4 +1,4 @@
-//! What the programs have done and seen. Each thing is known by its index in its list.
+//! What the programs have done and observed. Entries refer to each other by their indexes in the lists.
 
 use std::sync::{Mutex, MutexGuard, Weak};
 use std::time::Duration;
@@ -36,12 +36,13 @@ pub(crate) struct Process {
     pub(crate) ended: Option<Step>,
 }
 
+/// A role that gets multicasts, named after how its senders treat a slow holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Room {
     Waits,
     Evicts,
     KeepsLast,
-    /// It has only observers.
+    /// A role that has observers, but no holder.
     Unheld,
 }
 
@@ -79,7 +80,7 @@ pub(crate) struct Multicast {
     pub(crate) sent: Option<Result<(), SendError>>,
     /// Its sender's incarnation, once it has been received.
     pub(crate) epoch: Option<rolecast::Epoch>,
-    /// With the number of holders that the receipt has named.
+    /// The receipt's outcome, its number of holders, and the step at which the sender learned the outcome.
     pub(crate) outcome: Option<(Outcome, usize, Step)>,
 }
 
@@ -107,7 +108,7 @@ pub(crate) struct Execution {
     pub(crate) begun_at: Duration,
     pub(crate) begun: Step,
     pub(crate) ended: Option<Step>,
-    /// Only for a request.
+    /// The time until the deadline when the task began; only requests have one.
     pub(crate) time_left: Option<Duration>,
 }
 

@@ -14,7 +14,7 @@ pub(crate) fn check(log: &Log) {
         messages_come_once_and_in_order(log, subscription);
         holes_are_reported(log, subscription, &got);
         if log.is_calm {
-            neighbours_cost_nothing(log, subscription, &got);
+            slow_subscriptions_cause_no_loss(log, subscription, &got);
         }
     }
     receipts_count_each_holder_once(log);
@@ -51,7 +51,7 @@ fn end_of(log: &Log, subscription: &Subscription) -> Option<Step> {
         .or(log.processes[subscription.process].ended)
 }
 
-/// Those that were sent to a subscription that lasted, by a process that lasted.
+/// The multicasts that a subscription must get or be told it has missed: they were sent after its announcement, and neither it nor their sender has ended.
 fn owed<'a>(
     log: &'a Log,
     subscription: &'a Subscription,
@@ -66,7 +66,7 @@ fn owed<'a>(
     })
 }
 
-/// Invariant 1.
+/// Invariant 1: if a receipt lists a node as acknowledged, the awaited subscriptions there had already taken the message.
 fn complete_receipts_are_true(log: &Log, subscription: &Subscription, got: &BTreeMap<usize, Step>) {
     let node = log.processes[subscription.process].node;
     for (index, multicast) in matching(log, subscription) {
@@ -84,7 +84,7 @@ fn complete_receipts_are_true(log: &Log, subscription: &Subscription, got: &BTre
     }
 }
 
-/// Invariant 1.
+/// Invariant 1: each holder appears in exactly one of a receipt's lists.
 fn receipts_count_each_holder_once(log: &Log) {
     for multicast in &log.multicasts {
         let Some((outcome, holders, _)) = &multicast.outcome else {
@@ -107,7 +107,7 @@ fn receipts_count_each_holder_once(log: &Log) {
 
 /// Invariant 1. A multicast that has succeeded had a holder, so its receipt cannot be complete without one.
 fn complete_receipts_have_a_holder(log: &Log) {
-    // Receipts cannot tell this once their sender has published to observers alone.
+    // A sender is exempt for a role once it has published there while the role may have had only observers.
     let is_unheard = |multicast: &&Multicast| {
         multicast.is_published
             && (multicast.outcome.as_ref()).is_none_or(|(_, holders, _)| *holders == 0)
@@ -125,7 +125,7 @@ fn complete_receipts_have_a_holder(log: &Log) {
     }
 }
 
-/// Invariant 2. A sender that was declared down begins a new order.
+/// Invariant 2: each sender's messages arrive at most once and in order. The order starts over when the sender was declared down.
 fn messages_come_once_and_in_order(log: &Log, subscription: &Subscription) {
     let accepted = BTreeSet::from_iter(matching(log, subscription).map(|(index, _)| index));
     let mut last = BTreeMap::new();
@@ -140,7 +140,7 @@ fn messages_come_once_and_in_order(log: &Log, subscription: &Subscription) {
     }
 }
 
-/// Invariant 2.
+/// Invariant 2: a missing message is reported, to the subscription or in the sender's receipt.
 fn holes_are_reported(log: &Log, subscription: &Subscription, got: &BTreeMap<usize, Step>) {
     let last_loss = subscription.losses.last().map(|(_, step)| *step);
     for (index, multicast) in owed(log, subscription) {
@@ -156,8 +156,12 @@ fn holes_are_reported(log: &Log, subscription: &Subscription, got: &BTreeMap<usi
     }
 }
 
-/// A slow subscription delays its neighbours at most, and gets the last message of each key itself.
-fn neighbours_cost_nothing(log: &Log, subscription: &Subscription, got: &BTreeMap<usize, Step>) {
+/// A slow subscription may delay the others on its node, but they lose no message. With keep-last, every subscription gets the last message of each key.
+fn slow_subscriptions_cause_no_loss(
+    log: &Log,
+    subscription: &Subscription,
+    got: &BTreeMap<usize, Step>,
+) {
     if subscription.kind == Kind::Observer {
         return;
     }
@@ -180,7 +184,7 @@ fn neighbours_cost_nothing(log: &Log, subscription: &Subscription, got: &BTreeMa
     }
 }
 
-/// Invariant 3.
+/// Invariant 3: a call runs at most once, as its result says, and with the sender's deadline.
 fn calls_begin_at_most_once(log: &Log) {
     for call in &log.calls {
         let allowed = match &call.result {
@@ -227,7 +231,7 @@ fn assert_one_after_the_other(mut runs: Vec<&Execution>) {
     }
 }
 
-/// Invariant 4. Every holder has a quick subscription, and a quick worker is healthy.
+/// Invariant 4: calls and jobs start promptly, because every holder has a subscription that never pauses, and a healthy worker is available.
 fn nothing_waits_beside_an_idle_task(log: &Log) {
     let is_patient = |timeout| timeout > secs(1);
     for call in log
@@ -254,7 +258,7 @@ fn nothing_waits_beside_an_idle_task(log: &Log) {
     }
 }
 
-/// Invariant 7.
+/// Invariant 7: an observer appears in no receipt, and does not count as a holder.
 fn observers_change_nothing(log: &Log) {
     let observer = log.processes.iter().find(|process| process.only_observes);
     let observer = observer.expect("every run has one").node;

@@ -58,12 +58,12 @@ pub(crate) struct Program {
 
 /// How a task that receives behaves.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Habit {
+enum Behaviour {
     Quick,
     /// It pauses now and then, sometimes for seconds.
     Slow,
-    /// As `Slow`, and it drops its handle and begins again.
-    Fickle,
+    /// The task pauses like a slow one, and sometimes drops its handle and starts over.
+    Restarting,
 }
 
 /// Counts something as unfinished until it ends, or its process does.
@@ -79,8 +79,8 @@ impl Program {
     pub(crate) fn start(self) {
         if self.place == OBSERVER {
             for room in [None, Some(Room::Unheld), Some(Room::Waits)] {
-                let habit = self.habit();
-                self.spawn(move |program| program.subscribe(room, Kind::Observer, habit));
+                let behaviour = self.behaviour();
+                self.spawn(move |program| program.subscribe(room, Kind::Observer, behaviour));
             }
             return;
         }
@@ -88,8 +88,8 @@ impl Program {
             let room = HELD_ROOMS.get(self.sim.below(4)).copied();
             let kind =
                 [Kind::Awaited, Kind::Awaited, Kind::Skipping, Kind::Observer][self.sim.below(4)];
-            let habit = self.habit();
-            self.spawn(move |program| program.subscribe(room, kind, habit));
+            let behaviour = self.behaviour();
+            self.spawn(move |program| program.subscribe(room, kind, behaviour));
         }
         for room in HELD_ROOMS.into_iter().chain([Room::Unheld]) {
             if self.sim.below(2) == 0 {
@@ -97,17 +97,17 @@ impl Program {
             }
         }
         if self.place == ELECTOR || self.sim.below(2) == 0 {
-            for habit in [Habit::Quick, self.habit(), self.habit()] {
-                self.spawn(move |program| program.serve(habit));
+            for behaviour in [Behaviour::Quick, self.behaviour(), self.behaviour()] {
+                self.spawn(move |program| program.serve(behaviour));
             }
         }
         if self.place == ELECTOR || self.sim.below(2) == 0 {
-            for habit in [Habit::Quick, self.habit()] {
-                self.spawn(move |program| program.work(habit, false));
+            for behaviour in [Behaviour::Quick, self.behaviour()] {
+                self.spawn(move |program| program.work(behaviour, false));
             }
         }
         if self.place == ELECTOR {
-            self.spawn(|program| program.work(Habit::Quick, true));
+            self.spawn(|program| program.work(Behaviour::Quick, true));
         }
         if self.history.lock().is_calm {
             self.spawn(Program::echo);
@@ -163,8 +163,8 @@ impl Program {
         });
     }
 
-    fn habit(&self) -> Habit {
-        [Habit::Quick, Habit::Slow, Habit::Fickle][self.sim.below(3)]
+    fn behaviour(&self) -> Behaviour {
+        [Behaviour::Quick, Behaviour::Slow, Behaviour::Restarting][self.sim.below(3)]
     }
 
     async fn reach(&self, phase: Phase) {
@@ -183,12 +183,12 @@ impl Program {
         let _ = timeout(pause, self.reach(Phase::Draining)).await;
     }
 
-    /// Pauses after an item, as a task with this habit does. Returns whether it keeps its handle.
-    async fn dawdle(&self, habit: Habit) -> bool {
+    /// Pauses after an item, as a task with this behaviour does. Returns whether it keeps its handle.
+    async fn pause_after_item(&self, behaviour: Behaviour) -> bool {
         match self.sim.below(40) {
-            _ if habit == Habit::Quick || self.is_draining() => {}
+            _ if behaviour == Behaviour::Quick || self.is_draining() => {}
             0 => self.pause_up_to(secs(8)).await,
-            1 if habit == Habit::Fickle => return false,
+            1 if behaviour == Behaviour::Restarting => return false,
             2..8 => self.pause_up_to(millis(30)).await,
             _ => {}
         }
@@ -207,7 +207,7 @@ impl Program {
         })
     }
 
-    async fn subscribe(self, room: Option<Room>, kind: Kind, habit: Habit) -> Option<()> {
+    async fn subscribe(self, room: Option<Room>, kind: Kind, behaviour: Behaviour) -> Option<()> {
         loop {
             let is_filtered = self.sim.below(4) == 0;
             let mut start = self.node.subscribe(room.map_or("room:*", name_of));
@@ -228,7 +228,7 @@ impl Program {
                     room,
                     kind,
                     is_filtered,
-                    is_quick: habit == Habit::Quick,
+                    is_quick: behaviour == Behaviour::Quick,
                     opened: log.step(),
                     announced: None,
                     ended: None,
@@ -247,7 +247,7 @@ impl Program {
             loop {
                 let item = subscription.next().await?;
                 self.record(index, item);
-                if !self.dawdle(habit).await {
+                if !self.pause_after_item(behaviour).await {
                     break;
                 }
             }
@@ -340,7 +340,7 @@ impl Program {
         Some((index, sent.ok()?))
     }
 
-    async fn serve(self, habit: Habit) -> Option<()> {
+    async fn serve(self, behaviour: Behaviour) -> Option<()> {
         loop {
             let mut calls = self.node.subscribe("api").await.ok()?;
             loop {
@@ -350,7 +350,7 @@ impl Program {
                 let index = index_in(call.payload());
                 let execution = self.execution(call.time_left());
                 let run = append(&mut self.history.lock().calls[index].runs, execution);
-                let goes_on = self.dawdle(habit).await;
+                let goes_on = self.pause_after_item(behaviour).await;
                 {
                     let mut log = self.history.lock();
                     log.calls[index].runs[run].ended = Some(log.step());
@@ -448,15 +448,15 @@ impl Program {
         self.history.lock().calls[index].result = Some(result);
     }
 
-    async fn work(self, habit: Habit, is_broken: bool) -> Option<()> {
+    async fn work(self, behaviour: Behaviour, is_broken: bool) -> Option<()> {
         loop {
             let at_once = 1 + self.sim.below(3) as u32;
             let mut jobs = self.node.worker("jobs").at_once(at_once).await.ok()?;
             let is_stream = self.sim.below(2) == 0;
             loop {
-                let job = match habit {
-                    Habit::Quick if is_stream => jobs.by_ref().next().await?,
-                    Habit::Quick => jobs.next().await?,
+                let job = match behaviour {
+                    Behaviour::Quick if is_stream => jobs.by_ref().next().await?,
+                    Behaviour::Quick => jobs.next().await?,
                     // Like a `select!` with other work.
                     _ if !self.is_draining() => {
                         let Ok(job) = timeout(millis(200), jobs.next()).await else {
@@ -470,7 +470,7 @@ impl Program {
                 let index = index_in(job.payload());
                 let execution = self.execution(None);
                 let run = append(&mut self.history.lock().jobs[index].attempts, execution);
-                let goes_on = self.dawdle(habit).await;
+                let goes_on = self.pause_after_item(behaviour).await;
                 {
                     let mut log = self.history.lock();
                     log.jobs[index].attempts[run].ended = Some(log.step());
@@ -512,7 +512,7 @@ impl Program {
         None
     }
 
-    /// Invariant 5.
+    /// Takes and releases locks, and checks invariant 5: no two tasks own a lock at the same time.
     async fn take_locks(self) -> Option<()> {
         for round in 0..ROUNDS / 2 {
             let _unfinished = self.next_round(round).await?;
@@ -562,7 +562,7 @@ fn payload_of(index: usize, bytes: usize) -> Vec<u8> {
     (index as u64).to_le_bytes().repeat(bytes / 8)
 }
 
-/// Also checks that the payload is whole.
+/// Returns the history index that a payload carries, and checks that the payload is complete.
 fn index_in(payload: &[u8]) -> usize {
     let index = u64::from_le_bytes(payload[..8].try_into().unwrap()) as usize;
     assert!([8, WHOLE_BYTES_MAX, 3 * WHOLE_BYTES_MAX, FORGOTTEN_BYTES].contains(&payload.len()));

@@ -33,7 +33,7 @@ pub struct Recipe {
 }
 
 impl FaultPlan {
-    /// The same with cuts, pauses and jumps that last for up to some minutes.
+    /// Stretches the plan's cuts, pauses and clock jumps to as much as a few minutes.
     pub(crate) fn lasting(mut self, seed: u64) -> Self {
         let mut stream = Stream::new(seed, Purpose::Faults, 7_000_000);
         for fault in &mut self.faults {

@@ -54,7 +54,7 @@ impl Workload {
         !self.subscriptions.is_empty()
     }
 
-    /// The same, while nodes register and drop subscriptions, mostly just before or after something is sent.
+    /// Adds operations that register and drop subscriptions, mostly just before or after a send.
     pub(crate) fn with_patterns(mut self, seed: u64) -> Self {
         // A separate random stream, so that these draws do not shift the others.
         let mut stream = Stream::new(seed, Purpose::Workload, 10_000_000);

@@ -13,7 +13,7 @@ use crate::world::Happening;
 pub(crate) enum Settled {
     /// There is, or comes up, a link.
     Linked,
-    /// The same, in the place of another link.
+    /// A link comes up and replaces another link.
     Instead,
     /// Another connection stays; the dial ends silently.
     Quiet,

@@ -133,7 +133,7 @@ async fn break_workers(sim: Sim) {
     break_workers_of(sim, nodes, Sending::ByHand, 1).await;
 }
 
-/// The same with three times the jobs and faults, so that a client is more likely to lose two runs in a row.
+/// Breaks workers with three times the usual jobs and faults, so that a client is more likely to lose two runs in a row.
 pub(crate) async fn break_workers_often(sim: Sim) {
     let nodes = sim.start(6).await;
     break_workers_of(sim, nodes, Sending::ByHand, 3).await;

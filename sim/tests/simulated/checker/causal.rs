@@ -33,7 +33,7 @@ fn says(seq: u64, word: &'static str) -> Observation {
     })
 }
 
-/// The same as it comes from this node.
+/// The delivery of a one-word message that the node `from` has sent.
 fn hears(from: u32, seq: u64, word: &'static str) -> Observation {
     let mut heard = delivered(seq, &[word]);
     receiving(&mut heard).origin = origin(from);

@@ -21,7 +21,7 @@ fn announcing(mut observation: Observation) -> Observation {
     observation
 }
 
-/// The same in the flow of the large payload.
+/// Moves a send or a delivery into the flow of the large payload.
 fn chunk(mut observation: Observation) -> Observation {
     match &mut observation {
         Observation::Sent(sending) => sending.flow = LARGE,

@@ -29,7 +29,7 @@ fn elsewhere(payloads: &[&'static str]) -> Observation {
     })
 }
 
-/// The same to n1 only.
+/// A multicast in the flow `OTHER`, addressed only to n1.
 fn to_another(payloads: &[&'static str]) -> Observation {
     let sending = sending(1, payloads);
     let holders = Arc::new([sending.holders[0]]);

@@ -112,7 +112,7 @@ pub(crate) struct LongPath {
 pub(crate) struct LongPathBench {
     /// Bytes a second of a payload, from its sending until all of it was read.
     pub(crate) bytes_per_s: f64,
-    /// The same of another one that follows it at once.
+    /// Bytes per second of a second payload, which is sent right after the first.
     pub(crate) bytes_per_s_then: f64,
     /// How long the slowest of a hundred small messages took on the idle path.
     pub(crate) alone: Duration,

@@ -24,7 +24,7 @@ pub(crate) struct Sweep {
     pub(crate) subject: Subject,
     /// How many threads run seeds.
     pub(crate) jobs: usize,
-    /// No seed but the first is begun after so much real time.
+    /// After this much real time, no further run starts. The first seed always runs.
     pub(crate) budget: Option<Duration>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) enum Source {
     Drawn,
 }
 
-/// What came of a sweep.
+/// The totals of a sweep.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Summary {
     /// How many seeds ran.
@@ -44,19 +44,19 @@ pub(crate) struct Summary {
     pub(crate) asked: u64,
     /// The seeds at which a promise was broken.
     pub(crate) failures: Vec<Failure>,
-    /// For each kind of fault how often it was drawn, and how often something came of it.
+    /// For each kind of fault, how often it was drawn and how often it had an effect.
     pub(crate) faults: BTreeMap<&'static str, Effect>,
     /// Kinds of faults that were drawn and never had an effect: they test nothing.
     pub(crate) faults_without_effect: Vec<&'static str>,
-    /// How many runs came to each probe.
+    /// How many runs reached each probe.
     pub(crate) probes: BTreeMap<&'static str, u64>,
-    /// The probes that no run came to.
+    /// The probes that no run reached.
     pub(crate) probes_never_hit: Vec<&'static str>,
     /// How many seeds ran a second time, in a fresh process.
     pub(crate) ran_again: u64,
-    /// The seeds that gave another run there.
+    /// The seeds whose second run had a different hash.
     pub(crate) not_repeated: Vec<u64>,
-    /// What engines were told and what they said, in all runs together.
+    /// The engines' inputs and outputs, in all runs together.
     pub(crate) events: u64,
     /// Multicast messages accepted.
     pub(crate) messages: u64,
@@ -98,7 +98,7 @@ pub(crate) struct Failure {
 pub(crate) struct Effect {
     /// How often it was drawn.
     pub(crate) drawn: u64,
-    /// How often something came of it.
+    /// How often it had an effect.
     pub(crate) effective: u64,
 }
 
@@ -214,7 +214,7 @@ impl Summary {
     }
 }
 
-/// The stored scenarios get one of so many parts of a budget.
+/// The stored cases may use the budget divided by this number.
 const STORED_SHARE: u32 = 4;
 /// How often a kind of fault must be drawn before its lack of effect fails the sweep.
 const DRAWS_ENOUGH: u64 = 20;

@@ -17,7 +17,7 @@ const BACK_US_MAX: u64 = 3_000_000;
 const SENT_US_MAX: u64 = 1_000_000;
 
 impl FaultPlan {
-    /// The same plan with one to three such sequels, each about a node that is sending.
+    /// Adds one to three sequels to the plan, each aimed at a node that is sending.
     #[must_use]
     pub fn with_sequels(mut self, seed: u64, nodes: Slot, busy: &[Busy]) -> Self {
         if nodes < 3 || busy.is_empty() {

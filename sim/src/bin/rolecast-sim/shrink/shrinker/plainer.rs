@@ -87,7 +87,7 @@ pub(super) fn edges_of(fault: &mut Fault) -> Vec<&mut Vec<Edge>> {
     }
 }
 
-/// The same scenario without the places that are not used: those that are get smaller numbers.
+/// Returns the scenario without its unused places, and renumbers the others.
 pub(super) fn closed_up(scenario: &Scenario) -> Scenario {
     let used: Vec<Slot> = (0..scenario.nodes)
         .filter(|&place| scenario.is_used(place))
