@@ -33,7 +33,7 @@ pub enum Model {
     Programs,
     Uploads,
     Gateway,
-    ClientProtocol,
+    Clients,
     Attempts,
     Schedules,
 }
@@ -67,7 +67,7 @@ impl Model {
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
-        Model::ClientProtocol,
+        Model::Clients,
         Model::Attempts,
         Model::Schedules,
     ];
@@ -85,7 +85,7 @@ impl Model {
             Model::Programs => "programs",
             Model::Uploads => "uploads",
             Model::Gateway => "gateway",
-            Model::ClientProtocol => "client-protocol",
+            Model::Clients => "clients",
             Model::Attempts => "attempts",
             Model::Schedules => "schedules",
         }
@@ -102,9 +102,7 @@ impl Model {
                 "Rust programs run beside senders that never finish their large payloads."
             }
             Model::Gateway => "Programs that use plain HTTP crash, hang and reconnect.",
-            Model::ClientProtocol => {
-                "Programs that use the client protocol crash, hang and reconnect."
-            }
+            Model::Clients => "Programs that use the client protocol crash, hang and reconnect.",
             Model::Attempts => {
                 "Long kept jobs with all options run while keepers and workers fail."
             }

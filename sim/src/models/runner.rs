@@ -39,9 +39,7 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
     match model {
         Model::Programs => Box::pin(programs::run(sim)),
         Model::Uploads => Box::pin(programs::run_with_abandoned_uploads(sim)),
-        Model::Gateway | Model::ClientProtocol => {
-            Box::pin(gateway::run(sim, model == Model::ClientProtocol))
-        }
+        Model::Gateway | Model::Clients => Box::pin(gateway::run(sim, model == Model::Clients)),
         Model::Attempts => Box::pin(attempts::run(sim)),
         Model::Schedules => attempts::schedules::run_year(sim, RANDOM_NIGHTS),
     }
@@ -50,7 +48,7 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
 /// The virtual time after which a run counts as hung.
 fn time_limit(model: Model) -> Duration {
     match model {
-        Model::Programs | Model::Uploads | Model::Gateway | Model::ClientProtocol => secs(900),
+        Model::Programs | Model::Uploads | Model::Gateway | Model::Clients => secs(900),
         Model::Attempts => secs(3_000),
         Model::Schedules => secs(20_000),
     }

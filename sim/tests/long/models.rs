@@ -38,7 +38,7 @@ fn programs_behind_a_gateway_get_what_they_are_promised() {
 
 #[test]
 fn programs_that_use_the_client_protocol_get_what_they_are_promised() {
-    sweep(Model::ClientProtocol, effort(6, 200));
+    sweep(Model::Clients, effort(6, 200));
 }
 
 #[test]
