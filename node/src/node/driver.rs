@@ -77,7 +77,7 @@ use crate::node::driver::shutdown::Phase;
 use crate::node::driver::work::WorkCount;
 use crate::node::members::WatchQueue;
 use crate::node::shared::{Shared, Work};
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 use crate::node::state_dir::StateDir;
 use crate::runtime::clock::Clock;
 
@@ -165,7 +165,7 @@ impl Driver {
         let calls = Calls::new(Arc::clone(&shared.cancelled_requests));
         network
             .witnessed
-            .observe(&engine, || Interaction::Started { everyone });
+            .saw(&engine, || Sight::Started { everyone });
         let join = JoinPhase::at_start(now, shared.join_state.is_advancing());
         Driver {
             shared,
@@ -347,7 +347,7 @@ impl Driver {
         // Tickets go before commands, so that messages taken before a role was dropped count as taken.
         for ticket in ready.work.tickets.drain(..) {
             self.witnessed
-                .observe(&self.engine, || Interaction::Consumed { ticket });
+                .saw(&self.engine, || Sight::Consumed { ticket });
             self.engine.handle(self.now, Input::Consumed { ticket });
         }
         let commands = ready.work.commands.len().min(COMMANDS_MAX);
@@ -395,7 +395,7 @@ impl Driver {
         self.refresh_stale_roles();
         self.review_join();
         self.notify_ended_incarnations();
-        self.witnessed.observe(&self.engine, || Interaction::AtRest);
+        self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();
         self.plan_stuck_review();
         self.note_acknowledged();
@@ -416,8 +416,7 @@ impl Driver {
     }
 
     fn on_output(&mut self, output: Output) {
-        self.witnessed
-            .observe(&self.engine, || Interaction::Output(&output));
+        self.witnessed.saw(&self.engine, || Sight::Polled(&output));
         match output {
             Output::Frame {
                 link,
@@ -439,8 +438,7 @@ impl Driver {
     }
 
     fn on_event(&mut self, event: Event) {
-        self.witnessed
-            .observe(&self.engine, || Interaction::Event(&event));
+        self.witnessed.saw(&self.engine, || Sight::Told(&event));
         match event {
             Event::Membership(event) => {
                 self.departed = mesh::departed(&event);

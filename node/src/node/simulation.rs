@@ -135,21 +135,21 @@ pub fn sever(node: &Node, peer: NodeId) {
 /// [`Engine::outputs_waiting`] tells how many outputs were pending before.
 pub trait Witness: Send {
     /// Called for each interaction between the driver and `engine`.
-    fn observe(&mut self, engine: &Engine, interaction: Interaction<'_>);
+    fn saw(&mut self, engine: &Engine, sight: Sight<'_>);
 }
 
 /// A command, input or output that passes between a driver and its engine.
 #[derive(Clone, Debug)]
-pub enum Interaction<'a> {
+pub enum Sight<'a> {
     /// The node has started.
     Started {
         /// The inbox for broadcasts.
         everyone: InboxId,
     },
     /// The driver is about to call a command of the engine. The result follows, unless the engine refuses.
-    BeforeCommand,
+    Asks,
     /// The node has registered a role.
-    Registered {
+    TookUp {
         /// Its inbox.
         inbox: InboxId,
         /// The role.
@@ -224,7 +224,7 @@ pub enum Interaction<'a> {
         /// Whether the sender has finished the payload, rather than abandoned it.
         complete: bool,
     },
-    /// The engine accepted a request to all; what it sends follows as [`Interaction::Accepted`].
+    /// The engine accepted a request to all; what it sends follows as [`Sight::Accepted`].
     Gathers {
         /// The call's id.
         call: CallId,
@@ -259,9 +259,9 @@ pub enum Interaction<'a> {
         answer: &'a Result<Payload, Refusal>,
     },
     /// The driver passes an input from the transport to the engine.
-    Input(&'a Input),
-    /// The driver has polled this output. A delivery or an event is then reported again, as [`Interaction::Delivered`] or [`Interaction::Event`].
-    Output(&'a Output),
+    Hears(&'a Input),
+    /// The driver has polled this output. A delivery or an event is then reported again, as [`Sight::Delivered`] or [`Sight::Told`].
+    Polled(&'a Output),
     /// The engine delivers an item to an inbox.
     Delivered {
         /// The inbox.
@@ -277,7 +277,7 @@ pub enum Interaction<'a> {
         ticket: Ticket,
     },
     /// The engine reports an event.
-    Event(&'a Event),
+    Told(&'a Event),
     /// The engine has no more outputs.
     AtRest,
     /// The node has left the mesh, or stops without announcing it.

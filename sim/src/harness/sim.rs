@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rolecast::simulation::{Interaction, Witness};
+use rolecast::simulation::{Sight, Witness};
 use rolecast::{MeshSecret, Node, NodeBuilder};
 use rolecast_protocol::Engine;
 
@@ -62,12 +62,12 @@ struct Spot {
 struct Running(Arc<AtomicBool>, Arc<AtomicUsize>);
 
 impl Witness for Running {
-    fn observe(&mut self, engine: &Engine, interaction: Interaction<'_>) {
-        if matches!(interaction, Interaction::AtRest) {
+    fn saw(&mut self, engine: &Engine, sight: Sight<'_>) {
+        if matches!(sight, Sight::AtRest) {
             self.1
                 .store(engine.entries_for_programs(), Ordering::Relaxed);
         }
-        let runs = !matches!(interaction, Interaction::Ended { .. });
+        let runs = !matches!(sight, Sight::Ended { .. });
         self.0.store(runs, Ordering::Relaxed);
     }
 }

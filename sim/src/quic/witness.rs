@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rolecast::simulation::{Interaction, Witness};
+use rolecast::simulation::{Sight, Witness};
 use rolecast_membership::{Event as MembershipEvent, NodeId, Registration, RoleName, Time};
 use rolecast_protocol::{
     Accepted, Batch, CloseReason, Delivery, Engine, Event, FlowId, InboxId, Input, LinkId, Mode,
@@ -312,9 +312,9 @@ impl ProcessWitness {
     }
 
     /// Reports the announcement, a chunk or the end of a large payload that was sent.
-    fn on_large_sent(&mut self, engine: &Engine, interaction: Interaction<'_>) {
-        match interaction {
-            Interaction::Announced {
+    fn on_large_sent(&mut self, engine: &Engine, sight: Sight<'_>) {
+        match sight {
+            Sight::Announced {
                 flow,
                 role,
                 mode,
@@ -344,10 +344,10 @@ impl ProcessWitness {
                     self.report_in_order(Observation::Evicts { flow, after });
                 }
             }
-            Interaction::SentChunk { flow, chunk } => {
+            Sight::SentChunk { flow, chunk } => {
                 self.report_large_part(flow, Batch::single(chunk.clone(), None));
             }
-            Interaction::SentEnd { flow, complete } => {
+            Sight::SentEnd { flow, complete } => {
                 self.report_in_order(Observation::Ended { flow, complete });
                 self.report_large_part(flow, end(complete));
                 self.larges.remove(&flow);
@@ -357,9 +357,9 @@ impl ProcessWitness {
     }
 
     /// Reports a call that the driver made, cancelled or answered.
-    fn on_call(&mut self, engine: &Engine, interaction: Interaction<'_>) {
-        match interaction {
-            Interaction::Gathers {
+    fn on_call(&mut self, engine: &Engine, sight: Sight<'_>) {
+        match sight {
+            Sight::Gathers {
                 call,
                 role,
                 deadline,
@@ -367,7 +367,7 @@ impl ProcessWitness {
                 let to = Callee::All(engine.callable(role));
                 self.report_call(Calling { call, to, deadline });
             }
-            Interaction::Calls {
+            Sight::Calls {
                 call,
                 target,
                 kind,
@@ -383,10 +383,10 @@ impl ProcessWitness {
                 };
                 self.report_call(Calling { call, to, deadline });
             }
-            Interaction::Cancels { call } => {
+            Sight::Cancels { call } => {
                 self.report_command(engine, Observation::Cancels { call });
             }
-            Interaction::Replies { to, answer } => {
+            Sight::Replies { to, answer } => {
                 let answer = answer.clone();
                 let answer = answer.map(|reply| reply.bytes);
                 self.report_command(engine, Observation::Replies { to, answer });
@@ -529,26 +529,26 @@ impl ProcessWitness {
 }
 
 impl Witness for ProcessWitness {
-    fn observe(&mut self, engine: &Engine, interaction: Interaction<'_>) {
+    fn saw(&mut self, engine: &Engine, sight: Sight<'_>) {
         self.watch.count(|statistics| statistics.events += 1);
-        match interaction {
-            Interaction::Started { everyone } => self.on_started(engine, everyone),
-            Interaction::BeforeCommand => {
+        match sight {
+            Sight::Started { everyone } => self.on_started(engine, everyone),
+            Sight::Asks => {
                 self.outputs_before_command = self.polled + engine.outputs_waiting();
                 for (&flow, sending) in &mut self.larges {
                     sending.remove_members(&engine.left_out(flow));
                 }
             }
-            Interaction::Opened { flow, role, slow } => self.on_flow_opened(flow, role, slow),
-            Interaction::Refused { flow } => self.report_in_order(Observation::Refused { flow }),
-            Interaction::Described => self.on_described(engine),
-            Interaction::Registered {
+            Sight::Opened { flow, role, slow } => self.on_flow_opened(flow, role, slow),
+            Sight::Refused { flow } => self.report_in_order(Observation::Refused { flow }),
+            Sight::Described => self.on_described(engine),
+            Sight::TookUp {
                 inbox,
                 role,
                 replay,
                 ..
             } => self.on_registered(engine, inbox, role, replay),
-            Interaction::Drops { inbox } => {
+            Sight::Drops { inbox } => {
                 self.inboxes.remove(&inbox);
                 if self.tickets.iter().any(|(_, at, ..)| *at == inbox) {
                     self.watch.reach(Probe::DroppedUntaken);
@@ -556,34 +556,32 @@ impl Witness for ProcessWitness {
                 self.report_command(engine, Observation::Dropped { inbox });
                 self.close_scoped(inbox);
             }
-            Interaction::Accepted {
+            Sight::Accepted {
                 flow,
                 role,
                 mode,
                 accepted,
                 batch,
             } => self.on_accepted(engine, flow, role, mode, accepted, batch),
-            Interaction::Announced { .. }
-            | Interaction::SentChunk { .. }
-            | Interaction::SentEnd { .. } => {
-                self.on_large_sent(engine, interaction);
+            Sight::Announced { .. } | Sight::SentChunk { .. } | Sight::SentEnd { .. } => {
+                self.on_large_sent(engine, sight);
             }
-            Interaction::Gathers { .. }
-            | Interaction::Calls { .. }
-            | Interaction::Cancels { .. }
-            | Interaction::Replies { .. } => self.on_call(engine, interaction),
-            Interaction::Input(input) => self.on_input(engine, input),
-            Interaction::Output(output) => {
+            Sight::Gathers { .. }
+            | Sight::Calls { .. }
+            | Sight::Cancels { .. }
+            | Sight::Replies { .. } => self.on_call(engine, sight),
+            Sight::Hears(input) => self.on_input(engine, input),
+            Sight::Polled(output) => {
                 self.on_output(engine.identity().id, output);
                 self.flush_pending();
                 self.polled += 1;
             }
-            Interaction::Delivered {
+            Sight::Delivered {
                 inbox, delivery, ..
             } => self.on_delivered(inbox, delivery),
-            Interaction::Consumed { ticket } => self.on_consumed(engine, ticket),
-            Interaction::Event(event) => self.on_event(engine, event),
-            Interaction::AtRest => {
+            Sight::Consumed { ticket } => self.on_consumed(engine, ticket),
+            Sight::Told(event) => self.on_event(engine, event),
+            Sight::AtRest => {
                 self.flush_pending();
                 if engine.is_stopping() {
                     self.journal.stop();
@@ -591,11 +589,11 @@ impl Witness for ProcessWitness {
                 self.report(Observation::AtRest);
                 self.watch.check_usage(self.process, engine);
             }
-            Interaction::Ended { left: true } => {
+            Sight::Ended { left: true } => {
                 let drained = self.drained;
                 self.report(Observation::Left { drained });
             }
-            Interaction::Ended { left: false } => self.report(Observation::Crashed),
+            Sight::Ended { left: false } => self.report(Observation::Crashed),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
 use crate::messaging::calls::cancelled::CancelledRequests;
 use crate::messaging::calls::request_all::Answer;
 use crate::messaging::calls::{CallResult, CallSlot, ResultSender};
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 #[derive(Default)]
 pub(super) struct Calls {
@@ -139,22 +139,21 @@ impl Driver {
         let deadline = self.clock.time(deadline);
         let watched = self.witnessed.is_watched();
         let shown = watched.then(|| (target.clone(), payload.clone()));
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         let called = self
             .engine
             .call_with(self.now, options, target, kind, payload, deadline);
         match called {
             Ok(id) => {
                 if let Some((target, payload)) = &shown {
-                    let interaction = || Interaction::Calls {
+                    let sight = || Sight::Calls {
                         call: id,
                         target,
                         kind,
                         payload,
                         deadline,
                     };
-                    self.witnessed.observe(&self.engine, interaction);
+                    self.witnessed.saw(&self.engine, sight);
                 }
                 self.counters.calls.increment(1);
                 self.calls.outstanding.insert(id, slot);
@@ -191,8 +190,7 @@ impl Driver {
     }
 
     fn cancel(&mut self, call: CallId) {
-        self.witnessed
-            .observe(&self.engine, || Interaction::Cancels { call });
+        self.witnessed.saw(&self.engine, || Sight::Cancels { call });
         self.engine.cancel(self.now, call);
     }
 
@@ -261,11 +259,11 @@ impl Driver {
 
     /// Answers a request, behind the replies already queued for the same node.
     pub(super) fn reply(&mut self, reply: Reply) {
-        let interaction = || Interaction::Replies {
+        let sight = || Sight::Replies {
             to: reply.to,
             answer: &reply.answer,
         };
-        self.witnessed.observe(&self.engine, interaction);
+        self.witnessed.saw(&self.engine, sight);
         let node = reply.to.origin.node;
         let waiting = self.calls.waiting.get_mut(&node);
         // A reply that is not awaited needs no room, and no event would take it out of the queue.

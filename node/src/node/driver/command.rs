@@ -26,7 +26,7 @@ use crate::node::describe::DescriptionChange;
 use crate::node::layer::Access;
 use crate::node::members::{MemberInfo, RoleFilter, WatchQueue, send_closed};
 use crate::node::shared::UnansweredGuard;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 pub(crate) enum Command {
     /// Take up a role.
@@ -322,11 +322,9 @@ impl Driver {
     fn describe(&mut self, change: DescriptionChange) -> Result<(), RecordError> {
         let mut description = Description::of(self.engine.record());
         change.apply(&mut description);
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         let described = self.engine.describe(self.now, description);
-        self.witnessed
-            .observe(&self.engine, || Interaction::Described);
+        self.witnessed.saw(&self.engine, || Sight::Described);
         // The caller's next send must see the changed description.
         self.carry_out();
         described

@@ -9,7 +9,7 @@ use rolecast_protocol::InboxId;
 
 use super::Driver;
 use crate::messaging::inbox::arrival::Arrival;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 #[derive(Default)]
 pub(super) struct Sealed(BTreeMap<InboxId, Seal>);
@@ -74,8 +74,7 @@ impl Driver {
             if *seal == Seal::HasWithheld {
                 *seal = Seal::RoleGivenUp;
                 if !self.inboxes.is_subscription(inbox) {
-                    self.witnessed
-                        .observe(&self.engine, || Interaction::Drops { inbox });
+                    self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
                 }
                 self.engine.unsubscribe(self.now, inbox, None);
                 has_given_up = true;

@@ -13,7 +13,7 @@ use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::multicast::settlement::{Addressees, MemberCount};
 use crate::messaging::multicast::{Content, Outbox, OutboxEntry, QueuedRequestAll};
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 /// The flows that are open.
 #[derive(Default)]
@@ -248,13 +248,8 @@ impl Flow {
     }
 
     /// What a witness sees of a batch that the engine has taken.
-    fn accepted<'a>(
-        &'a self,
-        id: FlowId,
-        accepted: &'a Accepted,
-        batch: &'a Batch,
-    ) -> Interaction<'a> {
-        Interaction::Accepted {
+    fn accepted<'a>(&'a self, id: FlowId, accepted: &'a Accepted, batch: &'a Batch) -> Sight<'a> {
+        Sight::Accepted {
             flow: id,
             role: &self.outbox.role.name,
             mode: self.outbox.mode,
@@ -331,8 +326,8 @@ impl Driver {
                 Content::Large(announcement) => self.send_large(id, announcement, cost),
             };
             if let Some(content) = refused {
-                let interaction = || Interaction::Refused { flow: id };
-                self.witnessed.observe(&self.engine, interaction);
+                let sight = || Sight::Refused { flow: id };
+                self.witnessed.saw(&self.engine, sight);
                 self.flows.requeue(id, OutboxEntry { content, cost });
                 self.counters.full.increment(1);
                 return;
@@ -371,13 +366,12 @@ impl Driver {
     /// Hands a batch to the engine; gives it back if there is no room.
     fn send_batch(&mut self, id: FlowId, batch: Batch, cost: usize) -> Option<Content> {
         let flow = self.flows.flows.get_mut(&id)?;
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         match self.engine.multicast(self.now, id, batch.clone()) {
             Ok(accepted) => {
                 flow.taken(id, cost, &accepted, &self.engine);
-                let interaction = || flow.accepted(id, &accepted, &batch);
-                self.witnessed.observe(&self.engine, interaction);
+                let sight = || flow.accepted(id, &accepted, &batch);
+                self.witnessed.saw(&self.engine, sight);
                 self.counters
                     .messages_sent
                     .increment(u64::from(batch.count()));
@@ -409,15 +403,14 @@ impl Driver {
             flow.skip(cost, 1);
             return None;
         }
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         match self
             .engine
             .open_large(self.now, id, upload.length, upload.headers.clone())
         {
             Ok((large, accepted)) => {
                 flow.taken(id, cost, &accepted, &self.engine);
-                let interaction = || Interaction::Announced {
+                let sight = || Sight::Announced {
                     flow: id,
                     role: &flow.outbox.role.name,
                     mode: flow.outbox.mode,
@@ -426,7 +419,7 @@ impl Driver {
                     headers: &upload.headers,
                     length: upload.length,
                 };
-                self.witnessed.observe(&self.engine, interaction);
+                self.witnessed.saw(&self.engine, sight);
                 self.counters.messages_sent.increment(1);
                 let awaited = flow.outbox.has_large_waiters();
                 let seq = flow.skipped.to_outbox_seq(accepted.last);
@@ -473,8 +466,7 @@ impl Driver {
         }
         let until = self.clock.time(question.deadline);
         let payload = question.payload.clone();
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         match self
             .engine
             .request_all_with(self.now, id, payload, until, question.wants_each)
@@ -482,17 +474,17 @@ impl Driver {
             Ok((call, accepted)) => {
                 flow.taken(id, cost, &accepted, &self.engine);
                 if self.witnessed.is_watched() {
-                    let gathers = || Interaction::Gathers {
+                    let gathers = || Sight::Gathers {
                         call,
                         role: &flow.outbox.role.name,
                         deadline: until,
                     };
-                    self.witnessed.observe(&self.engine, gathers);
+                    self.witnessed.saw(&self.engine, gathers);
                     let payload = question.payload;
                     let batch =
                         Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
-                    let interaction = || flow.accepted(id, &accepted, &batch);
-                    self.witnessed.observe(&self.engine, interaction);
+                    let sight = || flow.accepted(id, &accepted, &batch);
+                    self.witnessed.saw(&self.engine, sight);
                 }
                 self.counters.messages_sent.increment(1);
                 self.counters.calls.increment(1);

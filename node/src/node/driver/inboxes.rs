@@ -17,7 +17,7 @@ use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
 use crate::messaging::inbox::reader::Reader;
 use crate::messaging::inbox::relayed_call::Availability;
 use crate::node::layer::Access;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 use crate::runtime::queue::Queue;
 
 /// Where deliveries go.
@@ -73,12 +73,12 @@ impl Driver {
     /// Puts a delivery into its inbox. For the inbox of a pattern, `role` says which role it concerns.
     #[inline]
     pub(super) fn deliver(&mut self, inbox: InboxId, role: Option<RoleName>, delivery: Delivery) {
-        let interaction = || Interaction::Delivered {
+        let sight = || Sight::Delivered {
             inbox,
             role: role.as_ref(),
             delivery: &delivery,
         };
-        self.witnessed.observe(&self.engine, interaction);
+        self.witnessed.saw(&self.engine, sight);
         self.work
             .on_delivered(&self.engine, &self.shared.other_work, inbox, &delivery);
         self.count(&delivery);
@@ -259,8 +259,7 @@ impl Driver {
             drop(done.send(Err(RegisterError::NoService)));
             return;
         }
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         let opened = match access {
             Access::Exclusive => self.take_up(&role, replay, &filter),
             Access::Shared | Access::WithoutCalls | Access::Skipping { .. } => {
@@ -296,13 +295,13 @@ impl Driver {
         let inbox =
             (self.engine).take_up_matching(self.now, role.clone(), replay, filter.clone())?;
         tracing::debug!(%role, "took up a role");
-        let interaction = || Interaction::Registered {
+        let sight = || Sight::TookUp {
             inbox,
             role,
             replay,
             filter,
         };
-        self.witnessed.observe(&self.engine, interaction);
+        self.witnessed.saw(&self.engine, sight);
         self.work.on_registered(inbox, role);
         Ok(self.open_inbox(inbox, role))
     }
@@ -363,8 +362,7 @@ impl Driver {
                     self.leave_calls(inbox);
                     self.engine.unsubscribe(self.now, inbox, last_taken);
                 } else if is_held {
-                    self.witnessed
-                        .observe(&self.engine, || Interaction::Drops { inbox });
+                    self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
                     self.engine.drop_role(self.now, inbox);
                 }
             }

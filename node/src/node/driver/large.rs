@@ -12,7 +12,7 @@ use crate::error::ClosedReason;
 use crate::messaging::large::upload::{Upload, UploadItem};
 use crate::messaging::large::{Download, PayloadError};
 use crate::messaging::multicast::receipt::HolderOutcome;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 /// The uploads in progress.
 #[derive(Default)]
@@ -76,8 +76,7 @@ impl Driver {
         let Some(large) = upload.flow() else { return };
         upload.unschedule();
         while let Some(next) = upload.next() {
-            self.witnessed
-                .observe(&self.engine, || Interaction::BeforeCommand);
+            self.witnessed.saw(&self.engine, || Sight::Asks);
             let sent = match &next {
                 UploadItem::Chunk(chunk) => self.engine.send_chunk(self.now, large, chunk.clone()),
                 UploadItem::End { complete } => self.engine.end_large(self.now, large, *complete),
@@ -85,25 +84,25 @@ impl Driver {
             match (sent, next) {
                 (Ok(()), UploadItem::Chunk(chunk)) => {
                     upload.chunk_taken();
-                    let interaction = || Interaction::SentChunk {
+                    let sight = || Sight::SentChunk {
                         flow: large,
                         chunk: &chunk,
                     };
-                    self.witnessed.observe(&self.engine, interaction);
+                    self.witnessed.saw(&self.engine, sight);
                     self.counters.bytes_sent.increment(chunk.len() as u64);
                 }
                 (Ok(()), UploadItem::End { complete }) => {
                     upload.all_taken();
-                    let interaction = || Interaction::SentEnd {
+                    let sight = || Sight::SentEnd {
                         flow: large,
                         complete,
                     };
-                    self.witnessed.observe(&self.engine, interaction);
+                    self.witnessed.saw(&self.engine, sight);
                 }
                 // The engine says when there is room.
                 (Err(ChunkError::Full), _) => {
-                    let interaction = || Interaction::Refused { flow: large };
-                    self.witnessed.observe(&self.engine, interaction);
+                    let sight = || Sight::Refused { flow: large };
+                    self.witnessed.saw(&self.engine, sight);
                     self.counters.full.increment(1);
                     return;
                 }

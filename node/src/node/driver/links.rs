@@ -18,7 +18,7 @@ use super::Driver;
 use crate::error::{JoinError, lasts};
 use crate::node::joining::DialStatus;
 use crate::node::members::MeshEvent;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 /// When the links are checked for an implausible round trip.
 #[derive(Default)]
@@ -88,8 +88,7 @@ impl Driver {
             }
             _ => return,
         };
-        self.witnessed
-            .observe(&self.engine, || Interaction::Input(&input));
+        self.witnessed.saw(&self.engine, || Sight::Hears(&input));
         self.engine.handle(self.now, input);
     }
 

@@ -8,7 +8,7 @@ use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 use rolecast_membership::NodeId;
 use rolecast_protocol::Engine;
 
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 #[cfg(feature = "simulation")]
 use crate::node::simulation::Witness;
 
@@ -134,20 +134,16 @@ impl Witnessed {
         false
     }
 
-    /// Shows an interaction to the witness. The closure runs only if there is a witness.
+    /// Shows a sight to the witness.
     #[cfg(feature = "simulation")]
-    pub(crate) fn observe<'a>(
-        &mut self,
-        engine: &Engine,
-        interaction: impl FnOnce() -> Interaction<'a>,
-    ) {
+    pub(crate) fn saw<'a>(&mut self, engine: &Engine, sight: impl FnOnce() -> Sight<'a>) {
         if let Some(witness) = &mut self.by {
-            witness.observe(engine, interaction());
+            witness.saw(engine, sight());
         }
     }
 
     /// There is no witness outside a simulation.
     #[cfg(not(feature = "simulation"))]
     #[inline]
-    pub(crate) fn observe<'a>(&mut self, _: &Engine, _: impl FnOnce() -> Interaction<'a>) {}
+    pub(crate) fn saw<'a>(&mut self, _: &Engine, _: impl FnOnce() -> Sight<'a>) {}
 }

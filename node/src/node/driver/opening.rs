@@ -14,7 +14,7 @@ use super::Driver;
 use crate::error::NotSent;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::opening::Stage;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 /// The outboxes whose flows cannot be opened yet.
 #[derive(Default)]
@@ -117,14 +117,13 @@ impl Driver {
     fn open_flow(&mut self, outbox: &Arc<Outbox>) -> Result<FlowId, OpenFlowError> {
         let role = &outbox.role.name;
         let slow = outbox.policy;
-        self.witnessed
-            .observe(&self.engine, || Interaction::BeforeCommand);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
         let flow = self
             .engine
             .open_flow_for(self.now, role.clone(), outbox.mode, slow)?;
         self.flows.opened(flow, outbox);
         self.witnessed
-            .observe(&self.engine, || Interaction::Opened { flow, role, slow });
+            .saw(&self.engine, || Sight::Opened { flow, role, slow });
         outbox.set_stage(Stage::Open(flow));
         Ok(flow)
     }

@@ -21,7 +21,7 @@ use super::mesh::IncarnationWatches;
 use super::opening::Blocked;
 use crate::error::ClosedReason;
 use crate::node::members::send_closed;
-use crate::node::simulation::Interaction;
+use crate::node::simulation::Sight;
 
 /// How long a shutdown waits for the epoch to be written to disk.
 const EPOCH_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -124,7 +124,7 @@ impl Driver {
         for to in self.engine.refuse_waiting_calls(self.now) {
             let answer = &Err(Refusal::NotHolder);
             self.witnessed
-                .observe(&self.engine, || Interaction::Replies { to, answer });
+                .saw(&self.engine, || Sight::Replies { to, answer });
         }
         if let Phase::Answering { refused, .. } = &mut self.phase {
             *refused = true;
@@ -237,8 +237,7 @@ impl Driver {
             self.engine.leave(self.now);
             self.carry_out();
         }
-        self.witnessed
-            .observe(&self.engine, || Interaction::Ended { left });
+        self.witnessed.saw(&self.engine, || Sight::Ended { left });
         // No further work would be handled, and closing may take seconds.
         self.refuse_everything(reason);
         self.close_transport().await;
