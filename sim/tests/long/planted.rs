@@ -1,7 +1,7 @@
 //! The stored seeds that find planted bugs.
 //!
 //! A stored seed costs two runs where a search costs hundreds.
-//! A change of behaviour can move a bug to other seeds; `UPDATE_GOLDENS=1 cargo test-sim planted` then searches again.
+//! A change of behaviour can move a bug to other seeds; `UPDATE_GOLDENS=1 cargo test-long planted` then searches again.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -35,7 +35,7 @@ pub(crate) fn assert_found<Bug: Copy>(
     let advice = if updates {
         "no seed below the limit shows these bugs"
     } else {
-        "to search again: UPDATE_GOLDENS=1 cargo test-sim planted"
+        "to search again: UPDATE_GOLDENS=1 cargo test-long planted"
     };
     assert!(missed.is_empty(), "not found: {missed:#?}\n{advice}");
 }
@@ -65,5 +65,5 @@ fn with_stored<T>(writes: bool, then: impl FnOnce(&mut BTreeMap<String, u64>) ->
 
 const HEADING: &str = "\
 # The level, a planted bug, and a seed that fails with the bug and passes without it.
-# `UPDATE_GOLDENS=1 cargo test-sim planted` replaces the seeds that have stopped finding theirs.
+# `UPDATE_GOLDENS=1 cargo test-long planted` replaces the seeds that have stopped finding theirs.
 ";
