@@ -56,6 +56,8 @@ pub(crate) struct JoinState {
     advancing: watch::Sender<bool>,
     /// Whether the join has ended or stalled at least once, or there is no mesh to join.
     has_settled: AtomicBool,
+    /// Whether the log has said that messages are dropped while the node is alone.
+    has_logged_drop: AtomicBool,
     /// The seeds whose names do not resolve.
     unknown_seeds: Mutex<Vec<String>>,
     /// The addresses of the seeds, if any of them has a name.
@@ -75,6 +77,7 @@ impl JoinState {
             is_advancing: AtomicBool::new(!is_seedless),
             advancing: watch::Sender::new(!is_seedless),
             has_settled: AtomicBool::new(is_seedless),
+            has_logged_drop: AtomicBool::new(false),
             unknown_seeds: Mutex::new(unknown_seeds),
             seed_addrs: Mutex::default(),
             dialled_seeds: Mutex::default(),
@@ -175,6 +178,18 @@ impl JoinState {
         self.lock_unknown_seeds().clone()
     }
 
+    /// Warns once that a published message is dropped although a mesh behind the seeds may have subscribers.
+    fn log_drop_while_alone(&self) {
+        if self.is_joining()
+            && self.has_other_seeds()
+            && !self.has_logged_drop.swap(true, Ordering::Relaxed)
+        {
+            let mut seeds = self.unknown_seeds();
+            seeds.extend(self.lock_dialled_seeds().keys().map(ToString::to_string));
+            tracing::warn!(seeds = %seeds.join(", "), "no seed answers, so published messages reach no other node: check that a seed is running and reachable over UDP");
+        }
+    }
+
     fn why_alone(&self) -> Option<JoinError> {
         if self.has_peers() {
             return None;
@@ -244,7 +259,10 @@ impl Shared {
     pub(crate) fn excuse_no_receiver(&self, error: SendError) -> Result<(), SendError> {
         let has_settled = self.join_state.has_settled.load(Ordering::Acquire);
         match self.explain(error) {
-            SendError::NotSent(NotSent::NoHolder { .. }) if has_settled => Ok(()),
+            SendError::NotSent(NotSent::NoHolder { .. }) if has_settled => {
+                self.join_state.log_drop_while_alone();
+                Ok(())
+            }
             error => Err(error),
         }
     }
