@@ -374,7 +374,7 @@ pub struct ConsumerStatus {
     pub oldest_ms: Option<u64>,
     /// Its settings.
     pub settings: ConsumerSettings,
-    /// How many messages have expired while they waited for it. It travels in the supplement of the reply.
+    /// How many messages expired before this consumer finished them. The count is sent in the supplement that follows the reply.
     #[serde(skip)]
     pub expired: u64,
     /// How many unfinished messages are in each phase. This travels in the supplement too.

@@ -95,7 +95,9 @@ impl Renewals {
         self.next_at = next_at;
     }
 
-    /// Records a sent query. Only renewals are sent at intervals, because each registration creates a client.
+    /// Records a sent query, and schedules the next.
+    ///
+    /// A renewal is repeated after `interval`. A registration is repeated only after `timeout`, because each registration creates a client at the electors.
     pub(crate) fn on_sent(&mut self, pending: PendingQuery, is_renewal: bool) {
         let is_overdue = |renewal: &&Renewal| renewal.stage == Stage::Overdue;
         // Back off, so that overloaded electors are not flooded.

@@ -593,7 +593,8 @@ impl<M: StateMachine> Replica<M> {
                 return;
             };
             let sent_index = leader.followers[voter].sent_index;
-            // An eager follower serves listeners, so it has to learn at once when it stops being eager.
+            // A follower that has been getting entries at once (`was_eager`) gets this entry too.
+            // That tells it that later entries will be delayed, which matters to its listeners.
             let is_next = voter == self.me
                 || leader.followers[voter].was_eager
                 || self.is_eager(leader, voter)

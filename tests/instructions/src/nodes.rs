@@ -17,7 +17,7 @@ pub(crate) enum Operation {
     Multicast,
     Request,
     Job,
-    /// The same as the first two, with a subscription instead of an inbox.
+    /// A multicast that is received through a subscription instead of an inbox.
     SubscribedMulticast,
     SubscribedRequest,
 }

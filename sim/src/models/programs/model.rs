@@ -107,7 +107,7 @@ fn receipts_count_each_holder_once(log: &Log) {
 
 /// Invariant 1. A multicast that has succeeded had a holder, so its receipt cannot be complete without one.
 fn complete_receipts_have_a_holder(log: &Log) {
-    // A sender is exempt for a role once it has published there while the role may have had only observers.
+    // All of a sender's multicasts to a role are skipped if a message that it published there may have reached only observers.
     let is_unheard = |multicast: &&Multicast| {
         multicast.is_published
             && (multicast.outcome.as_ref()).is_none_or(|(_, holders, _)| *holders == 0)
