@@ -293,7 +293,11 @@ class AioConnecting(Connecting):
                 sends = [mesh.send("chat", text) for text in "ab"]
                 return await asyncio.gather(*sends, return_exceptions=True)
 
-        self.node.on(SEND, problem(503, "no-holder"), SENT)
+        def refuse_once_overtaken(call):
+            self.node.wait_for(SEND, 2)
+            problem(503, "no-holder").send(call)
+
+        self.node.on(SEND, SimpleNamespace(send=refuse_once_overtaken), SENT)
         first, second = on_loop(main)
         self.assertEqual((first.type, second.id, len(self.node.of(SEND))), ("no-holder", "a", 2))
 
