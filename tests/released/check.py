@@ -7,11 +7,13 @@ API reference, and a function for each public type that names every variant and 
 They are checked against what `cargo test --workspace` has built, so this takes seconds.
 """
 
+import io
 import json
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -32,7 +34,7 @@ use std::{collections::BTreeMap, io, net::SocketAddr, ops::Range, path::PathBuf}
 use std::time::{Duration, SystemTime};
 """
 # A release with fewer programs than this was not read correctly.
-PROGRAMS_MIN = 100
+PROGRAMS_MIN = 200
 
 
 def output(*command: str) -> str:
@@ -42,14 +44,18 @@ def output(*command: str) -> str:
 
 def files_of(commit: str) -> dict[str, str]:
     """Reads the Rust and Markdown files of a commit."""
-    paths = output("git", "ls-tree", "-r", "--name-only", commit).split()
-    wanted = (path for path in paths if path.endswith((".rs", ".md")))
-    return {path: output("git", "show", f"{commit}:{path}") for path in wanted}
+    command = ["git", "archive", commit, "*.rs", "*.md"]
+    with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=ROOT))) as archive:
+        return {
+            member.name: file.read().decode()
+            for member in archive
+            if member.isfile() and (file := archive.extractfile(member))
+        }
 
 
 def exports_of(library: str) -> dict[str, str]:
-    """Maps each name that `lib.rs` exports to the folder in which it is defined."""
-    uses = re.findall(r"^pub use (\w+)(?:::\w+)*::(\{[^}]*\}|\w+);", library, re.MULTILINE)
+    """Maps each name that `lib.rs` or a module in it exports to the folder that defines it."""
+    uses = re.findall(r"^ *pub use (\w+)(?:::\w+)*::(\{[^}]*\}|\w+);", library, re.MULTILINE)
     return {
         name: SOURCES.get(crate, SOURCES["rolecast"])
         for crate, names in uses
@@ -145,7 +151,7 @@ def programs_of(files: dict[str, str]) -> Iterator[tuple[str, str]]:
                 if code := as_a_user_writes_it(block, exports):
                     yield f"{path}-{line}.rs", code
             for name, folder in exports.items():
-                if path.startswith(folder) and (code := shape(name, text)):
+                if path.startswith(folder) and name in text and (code := shape(name, text)):
                     yield f"{path}-{name}.rs", code
 
 
