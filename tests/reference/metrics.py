@@ -47,7 +47,7 @@ def render(node: Node) -> dict[str, str]:
         return names - metrics.keys()
 
     advice = "every metric of the sources (rebuild, or extend `_give_work` or `RARE` in metrics.py)"
-    eventually(missing, advice, until=lambda rest: not rest, within=20)
+    eventually(missing, advice, until=lambda rest: not rest)
     rows: dict[str, list[list[str]]] = {group: [] for group in ("node", *GROUPS)}
     for name, metric in sorted(metrics.items()):
         group = next((group for group in GROUPS if name.startswith(f"rolecast_{group}")), "node")
