@@ -1,8 +1,8 @@
 //! Assertions that only tests pay for.
 
-/// As `debug_assert!`, but also checked with the calling crate's feature `canaries`, which all test builds have.
+/// Asserts in debug builds, and in the long tests, which have the calling crate's feature `canaries`.
 ///
-/// Those builds turn debug assertions off, because the standard library's own slow the simulator down.
+/// The long tests turn debug assertions off, because the standard library's own slow the simulator down.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! invariant {

@@ -187,3 +187,25 @@ fn panicked(scenario: &Scenario, what: String) -> Outcome {
         ..Outcome::empty(scenario.seed, scenario.nodes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Family, Level};
+
+    /// A short sweep for `cargo test --workspace`; the long tests have the thorough ones.
+    #[test]
+    fn engines_and_whole_nodes_keep_their_promises_through_partitions() {
+        let family = Family::named("partitions").expect("the family exists");
+        for (level, seeds) in [(Level::Engine, 0..6), (Level::Quic, 0..1)] {
+            let mut was_disturbed = false;
+            for seed in seeds {
+                let drawn = Scenario::draw_from(family, seed, Some(3));
+                let outcome = run(&Scenario { level, ..drawn });
+                assert_eq!(outcome.violation, None, "seed {seed} at {level:?}");
+                was_disturbed |= outcome.effects.iter().any(|(_, had_effect)| *had_effect);
+            }
+            assert!(was_disturbed, "no fault had an effect at {level:?}");
+        }
+    }
+}

@@ -120,16 +120,7 @@ TESTS = {"readme": readme, "tutorial": tutorial}
 
 def prebuilt_crates() -> dict[str, str]:
     """Maps crates to their rlibs. target/ can have several, and only cargo knows which match."""
-    cargo = [
-        "cargo",
-        "test",
-        "--workspace",
-        "--test",
-        "check",
-        "--no-run",
-        "-q",
-        "--message-format=json",
-    ]
+    cargo = ["cargo", "long", "--test", "check", "--no-run", "-q", "--message-format=json"]
     return {
         message["target"]["name"]: file
         for message in map(json.loads, run(*cargo, cwd=ROOT, within=None).stdout.splitlines())

@@ -2,7 +2,7 @@
 
 /// Declares a crate's `Canary`, and the functions that plant one. Its place is the crate's module `canary`.
 ///
-/// Without that crate's feature `canaries`, `is_planted` is the constant `false`.
+/// Outside that crate's unit tests, and without its feature `canaries`, `is_planted` is the constant `false`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! canaries {
@@ -13,7 +13,7 @@ macro_rules! canaries {
             $($(#[doc = $about])+ $name,)+
         }
 
-        #[cfg(feature = "canaries")]
+        #[cfg(any(test, feature = "canaries"))]
         impl Canary {
             /// All bugs, in the order of their declaration.
             pub const ALL: [Canary; [$(Canary::$name,)+].len()] = [$(Canary::$name,)+];
@@ -27,27 +27,27 @@ macro_rules! canaries {
             }
         }
 
-        #[cfg(feature = "canaries")]
+        #[cfg(any(test, feature = "canaries"))]
         thread_local! {
             /// All nodes that a thread runs at one time have the same bug, as all nodes of a mesh run the same program.
             static PLANTED: ::std::cell::Cell<Option<Canary>> = const { ::std::cell::Cell::new(None) };
         }
 
         /// Plants a bug, or none, in what this thread runs.
-        #[cfg(feature = "canaries")]
+        #[cfg(any(test, feature = "canaries"))]
         pub fn plant(canary: Option<Canary>) {
             PLANTED.set(canary);
         }
 
         /// Whether this bug is planted.
-        #[cfg(feature = "canaries")]
+        #[cfg(any(test, feature = "canaries"))]
         #[must_use]
         pub fn is_planted(canary: Canary) -> bool {
             PLANTED.get() == Some(canary)
         }
 
         /// No bug can be planted in this build.
-        #[cfg(not(feature = "canaries"))]
+        #[cfg(not(any(test, feature = "canaries")))]
         #[inline]
         #[must_use]
         pub const fn is_planted(_: Canary) -> bool {

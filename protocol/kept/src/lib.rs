@@ -58,7 +58,6 @@ mod message;
 mod peer;
 mod query;
 mod schedule;
-#[cfg(feature = "simulation")]
 pub mod simulated;
 mod state;
 mod store;

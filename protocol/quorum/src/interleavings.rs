@@ -6,7 +6,6 @@
 use rolecast_test_support::effort;
 use stateright::{Checker as _, Model, Property};
 
-#[cfg(feature = "canaries")]
 use crate::canary::{Canary, plant};
 use crate::machine::{Entry, StateMachine};
 use crate::replica::{Message, Replica};
@@ -60,7 +59,6 @@ struct Case {
     campaigns: u8,
     entries: u8,
     /// The bug that the voters have.
-    #[cfg(feature = "canaries")]
     canary: Option<Canary>,
 }
 
@@ -120,7 +118,6 @@ impl Model for Case {
     }
 
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
-        #[cfg(feature = "canaries")]
         plant(self.canary);
         let mut next = world.clone();
         let voter = match action {
@@ -169,13 +166,11 @@ fn no_order_of_events_makes_voters_disagree() {
     let case = Case {
         campaigns: effort(2, 3),
         entries: 2,
-        #[cfg(feature = "canaries")]
         canary: None,
     };
     check(case).assert_properties();
 }
 
-#[cfg(feature = "canaries")]
 #[test]
 fn a_planted_bug_is_found() {
     let case = Case {

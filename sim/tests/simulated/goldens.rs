@@ -1,6 +1,6 @@
 //! The trace hashes of fifty seeds, kept so that no run changes unnoticed.
 //!
-//! A change of the protocol changes them, and so does a change of the simulation; then `UPDATE_GOLDENS=1 cargo test -p rolecast-sim goldens` rewrites them, and the commit says why.
+//! A change of the protocol changes them, and so does a change of the simulation; then `UPDATE_GOLDENS=1 cargo long --test simulated goldens` rewrites them, and the commit says why.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -308,5 +308,15 @@ fn the_tests_of_every_package_share_one_set_of_features() {
     }
 }
 
+#[test]
+fn the_tests_reuse_the_demos_build_of_the_pure_crates() {
+    let tests = built_for_tests(&["--workspace"]);
+    let demo = built_for_tests(&["--edges=no-dev", "--package", "rolecast-cli"]);
+    let pure = linked_into("rolecast-kept");
+    let is_pure = |line: &&String| line.split(' ').take(1).all(|name| pure.contains(name));
+    let again: Vec<_> = demo.difference(&tests).filter(is_pure).collect();
+    assert!(again.is_empty(), "the tests add features to {again:#?}");
+}
+
 /// The package that turns on the same features for all tests.
 const SUPPORT: &str = "rolecast-test-support";

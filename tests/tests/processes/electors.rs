@@ -1,6 +1,6 @@
 //! Electors, owners and holders as processes that are killed, and stopped for a while.
 //!
-//! `ROLECAST_ROUNDS=20 cargo test --test processes electors` breaks more.
+//! `ROLECAST_ROUNDS=20 cargo long --test processes electors` breaks more.
 
 use std::path::Path;
 use std::time::Duration;

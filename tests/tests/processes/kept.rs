@@ -1,6 +1,6 @@
 //! Keepers, senders and a consumer that are all killed under load, with stores that are lost or damaged.
 //!
-//! `KEPT_ROUNDS=100 cargo test --test processes kept::every` kills them more often.
+//! `KEPT_ROUNDS=100 cargo long --test processes kept::every` kills them more often.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -1,11 +1,20 @@
 //! Tests of the `rolecast` command: the real binary in real processes.
 
+mod benchmarks;
 mod check;
+mod credentials;
+mod demo;
 mod dev;
+mod electors;
 mod ending;
+mod host;
+mod host_files;
+mod host_mesh;
 mod http;
 mod keep_last;
-#[expect(dead_code, reason = "the long tests use the rest")]
+mod kept;
+mod lock;
+mod long_lines;
 mod machine;
 mod mesh;
 mod names;

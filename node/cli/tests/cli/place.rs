@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 
 use rolecast_test_support::{Ended, Process, run};
 use serde_json::Value;
@@ -85,6 +86,13 @@ impl Place {
         command.args(["--seed", seed, "--secret-file", "mesh.secret"]);
         command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
         run(command, input)
+    }
+
+    /// Runs a command that keeps all cores busy. Such commands take turns, or their nodes would declare each other failed.
+    pub(crate) fn run_busy(&self, args: &[&str]) -> Ended {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        self.run(args)
     }
 }
 

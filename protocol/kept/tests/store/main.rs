@@ -1,6 +1,6 @@
 //! Keepers on simulated disks and a simulated network.
 //!
-//! `KEPT_SEEDS=2000 cargo test -p rolecast-kept --test store` tries more seeds.
+//! `KEPT_SEEDS=2000 cargo long --test store` tries more seeds.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -69,8 +69,7 @@ fn sweep(thorough: u64, mut run: impl FnMut(u64)) -> u64 {
     let failed = seeds.clone().filter_map(|seed| {
         catch_unwind(AssertUnwindSafe(|| run(seed))).err()?;
         let end = seed + 1;
-        let line =
-            format!("KEPT_SEEDS={seed}..{end} cargo test -p rolecast-kept --test store {test}");
+        let line = format!("KEPT_SEEDS={seed}..{end} cargo long --test store {test}");
         eprintln!("{line}");
         Some(line)
     });

@@ -1,6 +1,6 @@
 //! Groups of electors under faults and hostile peers.
 //!
-//! `QUORUM_SEEDS=100000 cargo test -p rolecast-quorum --test group` tries more seeds.
+//! `QUORUM_SEEDS=100000 cargo long --test group` tries more seeds.
 
 mod directed;
 mod hostile;

@@ -1,6 +1,6 @@
 //! Electors, owners and holders on machines that are cut off for a while.
 //!
-//! `ROLECAST_ROUNDS=20 cargo test --test processes networks::electors` cuts more.
+//! `ROLECAST_ROUNDS=20 cargo long --test processes networks::electors` cuts more.
 
 use std::path::Path;
 use std::thread::sleep;
