@@ -18,10 +18,10 @@ impl Group {
         })
     }
 
-    /// Whether another node is a member, and [old](rolecast_membership::Record::is_old).
-    pub(crate) fn is_old(&self, node: NodeId) -> bool {
+    /// Whether another node is a member, and lacks a capability.
+    pub(crate) fn lacks(&self, node: NodeId, capability: Capability) -> bool {
         let member = self.membership.member(node);
-        member.is_some_and(|member| member.record.is_old())
+        member.is_some_and(|member| !capability.is_supported_by(&member.record))
     }
 }
 

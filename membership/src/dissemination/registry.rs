@@ -8,6 +8,7 @@ use rand::{Rng, RngExt as _};
 
 use crate::dissemination::stored::Stored;
 use crate::random::sample;
+use crate::record::compat::Capability;
 use crate::record::difference::{Changed, ChangedRoles};
 use crate::wire::entry::{Digest, Entry, Stamp};
 use crate::wire::packet::{Side, Weight};
@@ -233,7 +234,7 @@ impl Registry {
         let mut nodes = 0;
         let records = self.members().map(|member| &member.record);
         for record in records.chain([self.own()]) {
-            if record.is_old() {
+            if !Capability::SideWeights.is_supported_by(record) {
                 return None;
             }
             if record.attached.is_none() && !is_left_out(record.identity.id) {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use crate::dissemination::pieces::{self, Source};
 use crate::membership::Membership;
+use crate::record::compat::Capability;
 use crate::record::difference::Difference;
 use crate::wire::entry::{Entry, Stamp};
 use crate::wire::frame::{ANSWER_BYTES_MAX, Frame, PULL_MAX, Piece};
@@ -93,10 +94,10 @@ impl Membership {
     /// A node's record in one piece, unless it travels by difference.
     fn whole(&mut self, id: NodeId) -> Option<Bytes> {
         let stored = self.registry.stored_mut(id)?;
-        if stored.record().is_old() {
-            Some(stored.encoded())
-        } else {
+        if Capability::Differences.is_supported_by(stored.record()) {
             stored.encoded_within(WHOLE_BYTES_MAX)
+        } else {
+            Some(stored.encoded())
         }
     }
 
@@ -142,7 +143,9 @@ impl Membership {
         let entry = Entry { id, stamp };
         let known = self.registry.member(id).map(|member| &member.record);
         let known = known.filter(|known| {
-            known.identity.epoch == epoch && known.version >= difference.base && !known.is_old()
+            known.identity.epoch == epoch
+                && known.version >= difference.base
+                && Capability::Differences.is_supported_by(known)
         });
         let Some(known) = known else {
             return self.on_hint(from, entry, false);

@@ -21,6 +21,14 @@ pub enum Capability {
     Bundles,
     /// The node reports the marks that the flow control of requests needs.
     CallWindows,
+    /// The node sends and reads changes of roles as differences, and so reads records of any size.
+    Differences,
+    /// The node forgets the flows that their senders have closed.
+    ClosedFlows,
+    /// The node reads a batch that is packed for several attached processes.
+    PackedFrames,
+    /// After a partition, the node compares the sides by their weights.
+    SideWeights,
     /// The node reads the terms of a call.
     CallTerms,
     /// The node reads express frames.
@@ -34,7 +42,12 @@ impl Capability {
     #[inline]
     const fn since(self) -> u8 {
         match self {
-            Self::Bundles | Self::CallWindows => 1,
+            Self::Bundles
+            | Self::CallWindows
+            | Self::Differences
+            | Self::ClosedFlows
+            | Self::PackedFrames
+            | Self::SideWeights => 1,
             Self::CallTerms | Self::ExpressFrames | Self::PassedOverReports => 2,
         }
     }

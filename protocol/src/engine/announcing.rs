@@ -2,7 +2,7 @@
 //!
 //! The changes go to each member in its session, and the session's acknowledgement confirms them.
 
-use rolecast_membership::{Member, Time};
+use rolecast_membership::{Capability, Member, Time};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -20,7 +20,7 @@ pub(super) struct Announcing {
 impl Engine {
     /// Sends this node's record to the members, and returns its version. [`Event::Announced`] follows, with that version or a later one.
     ///
-    /// [Old](rolecast_membership::Record::is_old) members are not waited for. Suspects are, because most are alive and go on sending.
+    /// Members without [`Capability::Differences`] are not waited for. Suspects are, because most are alive and go on sending.
     /// If the mesh has many attached processes, their daemons answer for them.
     pub fn announce(&mut self, now: Time) -> u64 {
         self.cx.links.now = now;
@@ -78,7 +78,7 @@ impl Engine {
         let are_many = self.others().filter(is_remote_process).count() > PROCESSES_MAX;
         let members = self.others().filter(move |member| {
             let has_proxy = are_many && is_remote_process(member);
-            !has_proxy && !member.record.is_old()
+            !has_proxy && Capability::Differences.is_supported_by(&member.record)
         });
         members.map(|member| Recipient {
             node: member.record.identity.id,

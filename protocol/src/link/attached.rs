@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{
-    Epoch, Identity, Input as MembershipInput, NodeId, Record, RoleName, Time,
+    Capability, Epoch, Identity, Input as MembershipInput, NodeId, Record, RoleName, Time,
 };
 
 use crate::canary::planted;
@@ -219,7 +219,8 @@ impl LinkLayer<'_> {
         let member = self.membership.member(id);
         let pairing = member.map_or(Pairing::Linked, |member| Pairing::of(own, &member.record));
         let peer = self.links.get_or_create(id);
-        peer.reads_packed = member.is_some_and(|member| !member.record.is_old());
+        peer.reads_packed =
+            member.is_some_and(|member| Capability::PackedFrames.is_supported_by(&member.record));
         let before = std::mem::replace(&mut peer.pairing, pairing);
         if pairing == Pairing::Linked {
             if before != Pairing::Linked {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::NodeId;
+use rolecast_membership::{Capability, NodeId};
 
 use crate::api::Payload;
 use crate::canary::planted;
@@ -128,7 +128,7 @@ impl Context {
         let membership = &self.group.membership;
         let version = membership.record().version;
         let member = membership.member(to.node);
-        if member.is_none_or(|member| member.record.is_old()) {
+        if !member.is_some_and(|member| Capability::Differences.is_supported_by(&member.record)) {
             return;
         }
         let Some(session) = self.links.session(to.node, to.epoch) else {

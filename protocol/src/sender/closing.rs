@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Capability, Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::OpenFlowError;
 use crate::api::mode::{Mode, SlowMembers};
@@ -311,7 +311,9 @@ impl Sender {
 
 impl KnownFlows {
     fn is_untold(&self, cx: &Context, node: NodeId) -> bool {
-        self.has_closed && self.told != cx.group.live_epoch(node) && !cx.group.is_old(node)
+        self.has_closed
+            && self.told != cx.group.live_epoch(node)
+            && !cx.group.lacks(node, Capability::ClosedFlows)
     }
 
     fn tell(&mut self, cx: &mut Context, node: NodeId, frame: &Bytes) {

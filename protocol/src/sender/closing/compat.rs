@@ -1,6 +1,6 @@
 //! Flows to [old](rolecast_membership::Record::is_old) receivers. Such a receiver cannot forget a flow, so its flows are *pinned*: they are never closed.
 
-use rolecast_membership::NodeId;
+use rolecast_membership::{Capability, NodeId};
 
 use super::{Closing, FLOWS_PER_RECEIVER_MAX, KnownFlows};
 use crate::api::error::OpenFlowError;
@@ -16,7 +16,7 @@ impl Closing {
         node: NodeId,
     ) -> Result<bool, OpenFlowError> {
         let max = FLOWS_PER_RECEIVER_MAX;
-        if cx.group.is_old(node) {
+        if cx.group.lacks(node, Capability::ClosedFlows) {
             return Err(OpenFlowError::OldReceiver { node, max });
         }
         let (pinned, by) = self.pinned(cx, node);
@@ -31,7 +31,7 @@ impl Closing {
 
     pub(super) fn old_receivers(&self, cx: &Context) -> Vec<(NodeId, &KnownFlows)> {
         let receivers = self.receivers.iter().map(|(&node, known)| (node, known));
-        Vec::from_iter(receivers.filter(|(node, _)| cx.group.is_old(*node)))
+        Vec::from_iter(receivers.filter(|(node, _)| cx.group.lacks(*node, Capability::ClosedFlows)))
     }
 
     /// How many of a receiver's flows cannot be closed because an old receiver knows them, and the old receiver of the latest one.
