@@ -219,32 +219,33 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         witnessed,
     };
     Driver::new(Arc::clone(&shared), engine, clock, network, state).spawn();
-    tokio::spawn(seeds.follow(Arc::clone(&shared), seed));
+    tokio::spawn(boxed(seeds.follow(Arc::clone(&shared), seed)));
     let span = tracing::error_span!("node", %id);
-    tasks.spawn(
-        Agent::new(&Core::new(&shared), agent_commands)
-            .run()
-            .instrument(span.clone()),
-    );
-    tasks.spawn(kept::report_attempts(Core::new(&shared)).instrument(span.clone()));
+    let agent = Agent::new(&Core::new(&shared), agent_commands);
+    tasks.spawn(boxed(agent.run()).instrument(span.clone()));
+    tasks.spawn(boxed(kept::report_attempts(Core::new(&shared))).instrument(span.clone()));
     if shared.trust.needs_watching() {
-        tokio::spawn(trust::watch(Arc::clone(&shared)).instrument(span.clone()));
+        tokio::spawn(boxed(trust::watch(Arc::clone(&shared))).instrument(span.clone()));
     }
     #[cfg(unix)]
     if let Some(attachment) = attachment {
-        tokio::spawn(
-            attachment
-                .keep(Arc::clone(&shared))
-                .instrument(span.clone()),
-        );
+        tokio::spawn(boxed(attachment.keep(Arc::clone(&shared))).instrument(span.clone()));
     }
     if let Some((seat, size)) = elector {
-        tasks.spawn(serve(Core::new(&shared), seat, size, store, seed).instrument(span.clone()));
+        let voting = serve(Core::new(&shared), seat, size, store, seed);
+        tasks.spawn(boxed(voting).instrument(span.clone()));
     }
     if let Some(store) = kept_store {
-        tasks.spawn(kept::serve(Core::new(&shared), store).instrument(span));
+        tasks.spawn(boxed(kept::serve(Core::new(&shared), store)).instrument(span));
     }
     Ok(Node::new(shared, addr))
+}
+
+/// Erases a task's type, because tokio's code for a task is compiled once for each type.
+fn boxed(
+    task: impl Future<Output = ()> + Send + 'static,
+) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    Box::pin(task)
 }
 
 /// Attaches to the daemon, if the builder says so.
