@@ -80,6 +80,18 @@ impl Subject {
         [&levels[..], &families, &Model::ALL.map(Subject::Model)].concat()
     }
 
+    /// This subject's weight when `sweep --all` divides its time. The weights are a guess at how much code only that subject checks.
+    pub(crate) fn share(self) -> u32 {
+        match self {
+            Subject::Planned {
+                family: None,
+                level: Level::Engine,
+                ..
+            } => 5,
+            Subject::Planned { .. } | Subject::Model(_) => 1,
+        }
+    }
+
     /// The case that a seed stands for.
     pub(crate) fn case(self, seed: u64) -> Case {
         match self {

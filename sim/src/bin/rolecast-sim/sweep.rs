@@ -1,5 +1,6 @@
 //! `sweep`: many seeds.
 
+mod interleave;
 pub(crate) mod runner;
 
 use std::io::{self, IsTerminal as _, Write};
@@ -8,7 +9,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::{TraceHash, models};
+use rolecast_sim::{Outcome, TraceHash, models, pool};
 
 use crate::output::Progress;
 use crate::subject::{Subject, SubjectArgs};
@@ -31,7 +32,7 @@ pub(crate) struct SweepArgs {
     budget: Option<Duration>,
     #[command(flatten)]
     subject: SubjectArgs,
-    /// Sweep every level, the special scenarios and every model in turn; they share the budget equally.
+    /// Sweep every level, the special scenarios and every model at once; they share the budget.
     #[arg(long, conflicts_with_all = ["scenario", "nodes", "level"])]
     all: bool,
     /// Print one JSON object with the summary; with --all, one for each sweep.
@@ -57,6 +58,23 @@ impl SweepArgs {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         self.jobs.map_or(cores, usize::from)
     }
+
+    fn sweep_of(&self, subject: Subject) -> Sweep {
+        let jobs = self.jobs();
+        // The rest of the budget is for the repeated seeds, which run on one thread for each subject.
+        let share = REPEAT_EVERY as f64 / (REPEAT_EVERY as f64 + jobs as f64);
+        Sweep {
+            seeds: self.seeds.clone(),
+            first: if self.no_stored {
+                Vec::new()
+            } else {
+                subject.regressions()
+            },
+            subject,
+            jobs,
+            budget: self.budget.map(|total| total.mul_f64(share)),
+        }
+    }
 }
 
 pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
@@ -71,7 +89,7 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
     if let Err(code) = memory::check_subject(subject, at_once) {
         return Ok(code);
     }
-    let summary = sweep_subject(args, subject, args.budget)?;
+    let summary = run_sweeps(args, &[subject])?.remove(0);
     let mut out = anstream::stdout().lock();
     if args.json {
         serde_json::to_writer(&mut out, &summary)?;
@@ -82,27 +100,24 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
     Ok(code(summary.has_passed()))
 }
 
-/// Sweeps every subject in turn, even after a failure.
+/// Sweeps every subject, and goes on after a failure.
 fn sweep_all(args: &SweepArgs) -> io::Result<ExitCode> {
     if let Err(error) = models::ensure_built() {
         return Ok(refuse(error));
     }
     let subjects = Subject::all();
-    let budget = args.budget.map(|total| total / subjects.len() as u32);
+    let summaries = run_sweeps(args, &subjects)?;
     let mut out = anstream::stdout();
     let mut failures = 0;
-    for &subject in &subjects {
+    for (&subject, summary) in subjects.iter().zip(summaries) {
         let options = subject.options().join(" ");
-        if !args.json {
-            writeln!(out, "sweep {options}")?;
-        }
-        let summary = sweep_subject(args, subject, budget)?;
         failures += usize::from(!summary.has_passed());
         if args.json {
             let mut object = serde_json::to_value(&summary)?;
             object["options"] = options.into();
             writeln!(out, "{object}")?;
         } else {
+            writeln!(out, "sweep {options}")?;
             output::human_sweep(&mut out, subject, &summary)?;
             writeln!(out)?;
         }
@@ -113,56 +128,52 @@ fn sweep_all(args: &SweepArgs) -> io::Result<ExitCode> {
     Ok(code(failures == 0))
 }
 
-/// Runs the regressions and the seeds of one subject, and then repeats some seeds in a fresh process.
-fn sweep_subject(
-    args: &SweepArgs,
-    subject: Subject,
-    budget: Option<Duration>,
-) -> io::Result<Summary> {
-    let jobs = args.jobs();
-    // The rest of the budget is for the repeated seeds, which run on one thread.
-    let share = REPEAT_EVERY as f64 / (REPEAT_EVERY as f64 + jobs as f64);
-    let sweep = Sweep {
-        seeds: args.seeds.clone(),
-        first: if args.no_stored {
-            Vec::new()
-        } else {
-            subject.regressions()
-        },
-        subject,
-        jobs,
-        budget: budget.map(|total| total.mul_f64(share)),
-    };
-    let mut again: Vec<(u64, TraceHash)> = Vec::new();
-    let first = sweep.first.len() as u64;
-    let asked = (sweep.seeds.end - sweep.seeds.start) + first;
+/// Runs the regressions and the seeds of the subjects, and then repeats some seeds in fresh processes.
+fn run_sweeps(args: &SweepArgs, subjects: &[Subject]) -> io::Result<Vec<Summary>> {
+    let sweeps = Vec::from_iter(subjects.iter().map(|&subject| args.sweep_of(subject)));
+    let asked = sweeps.iter().map(|sweep| sweep.empty_summary().asked);
+    let asked = asked.fold(0, u64::saturating_add);
     let mut progress = Progress::new(io::stderr().is_terminal(), asked, "seeds");
-    let mut drawn_runs: u64 = 0;
-    let mut summary = sweep.run(|source, outcome| {
+    let mut again = vec![Vec::new(); sweeps.len()];
+    let mut on_outcome = |sweep: usize, source, outcome: &Outcome| {
         if let Some(violation) = &outcome.violation {
             // Printed at once, so that a user who stops the sweep before its summary still sees the failure.
             progress.clear();
+            if args.all {
+                anstream::eprint!("{}: ", subjects[sweep].options().join(" "));
+            }
             anstream::eprintln!("seed {} broke a promise: {violation}", outcome.seed);
         }
         progress.note(outcome.violation.is_some());
-        if source == Source::Drawn {
-            if drawn_runs.is_multiple_of(REPEAT_EVERY) {
-                again.push((outcome.seed, outcome.hash));
-            }
-            drawn_runs += 1;
+        if source == Source::Drawn && (outcome.seed - args.seeds.start).is_multiple_of(REPEAT_EVERY)
+        {
+            again[sweep].push((outcome.seed, outcome.hash));
         }
-    });
+    };
+    let mut summaries = match &sweeps[..] {
+        [only] => vec![only.run(|source, outcome| on_outcome(0, source, outcome))],
+        several => interleave::run(several, args.jobs(), on_outcome),
+    };
     progress.clear();
-    check_determinism(&mut summary, &again, subject)?;
-    Ok(summary)
+    let mut results = Vec::new();
+    let repeat = |sweep: usize| unrepeatable_seeds(&again[sweep], subjects[sweep]);
+    pool::in_order(
+        args.jobs(),
+        sweeps.len(),
+        |_| false,
+        repeat,
+        |_, seeds| results.push(seeds),
+    );
+    for (sweep, seeds) in results.into_iter().enumerate() {
+        summaries[sweep].ran_again = again[sweep].len() as u64;
+        summaries[sweep].not_repeated = seeds?;
+    }
+    Ok(summaries)
 }
 
-/// Runs seeds again in fresh processes, and notes those that gave another run there.
-fn check_determinism(
-    summary: &mut Summary,
-    again: &[(u64, TraceHash)],
-    subject: Subject,
-) -> io::Result<()> {
+/// Runs seeds again in fresh processes, and returns those that gave another run there.
+fn unrepeatable_seeds(again: &[(u64, TraceHash)], subject: Subject) -> io::Result<Vec<u64>> {
+    let mut seeds = Vec::new();
     for some in again.chunks(SEEDS_PER_PROCESS) {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("hashes").args(subject.options());
@@ -171,14 +182,13 @@ fn check_determinism(
         let text = String::from_utf8_lossy(&output.stdout);
         let mut lines = text.lines();
         for (seed, hash) in some {
-            summary.ran_again += 1;
             let expected = format!("{seed} {hash}");
             if lines.next() != Some(expected.as_str()) {
-                summary.not_repeated.push(*seed);
+                seeds.push(*seed);
             }
         }
     }
-    Ok(())
+    Ok(seeds)
 }
 
 pub(crate) fn hashes(args: &HashesArgs) -> io::Result<ExitCode> {

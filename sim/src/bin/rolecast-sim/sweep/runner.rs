@@ -106,20 +106,13 @@ impl Sweep {
     /// Runs the stored scenarios and then the seeds; `on_outcome` sees every outcome in that order.
     pub(crate) fn run(&self, mut on_outcome: impl FnMut(Source, &Outcome)) -> Summary {
         let start = Instant::now();
-        let drawn = self.seeds.end.saturating_sub(self.seeds.start);
-        let mut summary = Summary {
-            asked: drawn.saturating_add(self.first.len() as u64),
-            ..Summary::default()
-        };
+        let mut summary = self.empty_summary();
         for source in [Source::Stored, Source::Drawn] {
             let (count, budget) = match source {
                 Source::Stored => (self.first.len(), self.budget.map(|all| all / STORED_SHARE)),
-                Source::Drawn => (usize::try_from(drawn).unwrap_or(usize::MAX), self.budget),
+                Source::Drawn => (self.seed_count(), self.budget),
             };
-            let case = |index: usize| match source {
-                Source::Stored => self.first[index].clone(),
-                Source::Drawn => self.subject.case(self.seeds.start + index as u64),
-            };
+            let case = |index| self.case(source, index);
             pool::in_order(
                 self.jobs,
                 count,
@@ -136,6 +129,28 @@ impl Sweep {
         }
         summary.finish(self.subject, start.elapsed());
         summary
+    }
+
+    /// How many seeds the range has.
+    pub(super) fn seed_count(&self) -> usize {
+        let count = self.seeds.end.saturating_sub(self.seeds.start);
+        usize::try_from(count).unwrap_or(usize::MAX)
+    }
+
+    /// The stored case or the seed with this index.
+    pub(super) fn case(&self, source: Source, index: usize) -> Case {
+        match source {
+            Source::Stored => self.first[index].clone(),
+            Source::Drawn => self.subject.case(self.seeds.start + index as u64),
+        }
+    }
+
+    /// The summary before the first run.
+    pub(super) fn empty_summary(&self) -> Summary {
+        Summary {
+            asked: self.seed_count().saturating_add(self.first.len()) as u64,
+            ..Summary::default()
+        }
     }
 }
 
@@ -154,7 +169,7 @@ impl Summary {
         self.ran_again - self.not_repeated.len() as u64
     }
 
-    fn add(&mut self, outcome: &Outcome, case: impl FnOnce() -> Case) {
+    pub(super) fn add(&mut self, outcome: &Outcome, case: impl FnOnce() -> Case) {
         self.runs += 1;
         for probe in outcome.reached.iter() {
             *self.probes.entry(probe.sentence()).or_default() += 1;
@@ -186,7 +201,7 @@ impl Summary {
         }
     }
 
-    fn finish(&mut self, subject: Subject, wall: Duration) {
+    pub(super) fn finish(&mut self, subject: Subject, wall: Duration) {
         self.wall_s = wall.as_secs_f64();
         self.seeds_per_minute = self.runs as f64 * 60.0 / self.wall_s.max(1e-9);
         self.events_per_second = self.events as f64 / self.wall_s.max(1e-9);
@@ -215,6 +230,6 @@ impl Summary {
 }
 
 /// The stored cases may use the budget divided by this number.
-const STORED_SHARE: u32 = 4;
+pub(super) const STORED_SHARE: u32 = 4;
 /// How often a kind of fault must be drawn before its lack of effect fails the sweep.
 const DRAWS_ENOUGH: u64 = 20;
