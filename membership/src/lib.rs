@@ -12,6 +12,7 @@
 //! SWIM's *incarnation number* (`foca::Incarnation`) counts within one such run, and rises when the node refutes a suspicion.
 
 mod api;
+mod audit;
 mod budget;
 pub mod canary;
 mod dissemination;
@@ -29,6 +30,7 @@ mod time;
 mod wire;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output};
+pub use audit::Audit;
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use links::seeds::SEEDS_MAX;
 pub use membership::own::{Description, RoleRefusal};

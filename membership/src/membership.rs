@@ -1,5 +1,6 @@
 //! The membership of one node: its entry points and its clock.
 
+mod audit;
 mod daemon;
 mod differences;
 mod guests;

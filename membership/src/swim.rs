@@ -21,6 +21,7 @@ use rand::rngs::ChaCha8Rng;
 use self::health::Health;
 use self::suspicion::{Patience, Suspicions};
 use self::tempo::Tempo;
+use crate::audit::Audit;
 use crate::id::SwimId;
 use crate::wire::codec::{PacketCodec, packet_of};
 use crate::wire::packet::Doubt;
@@ -406,6 +407,10 @@ impl Swim {
             self.suspicions.clear_own();
             self.paused_gossip = None;
         }
+    }
+
+    pub(crate) fn audit(&self, audit: &mut Audit) {
+        self.suspicions.audit(audit);
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod config;
 pub(crate) mod error;
 pub(crate) mod headers;
 pub(crate) mod mode;
+pub mod snapshot;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;

@@ -10,6 +10,7 @@ pub(crate) mod call;
 pub(crate) mod holder;
 pub(crate) mod queue;
 mod shared;
+mod snapshot;
 mod sticky;
 pub(crate) mod table;
 mod window;

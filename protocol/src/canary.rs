@@ -33,6 +33,8 @@ rolecast_membership::canaries! {
     DroppedRoleDelivered,
     /// A receiver does not forward a batch when it first gets it.
     RelayForgotten,
+    /// Members do not retain a late joiner's first message for it.
+    FirstMessageUnretained,
     /// Batches do not name their dependencies.
     DependenciesForgotten,
     /// A message counts as safe when one member fewer than required holds it.

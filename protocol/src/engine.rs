@@ -23,6 +23,7 @@ mod frames;
 mod inboxes;
 mod may;
 mod mesh;
+mod snapshot;
 mod stop;
 pub(crate) mod view;
 

@@ -37,6 +37,8 @@ pub use crate::api::headers::{
     Filter, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers, HeadersIter,
 };
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
+#[doc(hidden)]
+pub use crate::api::snapshot;
 pub use crate::api::{
     Answer, CallId, CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, Forwarded, Gap,
     InboxId, Input, LagReason, Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick,

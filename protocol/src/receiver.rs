@@ -16,6 +16,7 @@ pub(crate) mod missing;
 pub(crate) mod quarantine;
 pub(crate) mod receive;
 mod skips;
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,6 +11,7 @@ pub(crate) mod own_safety;
 pub(crate) mod progress;
 pub(crate) mod send;
 pub(crate) mod slow;
+mod snapshot;
 pub(crate) mod stability;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use rand::{Rng, RngExt as _};
 
+use crate::audit::Audit;
 use crate::dissemination::stored::Stored;
 use crate::random::sample;
 use crate::record::compat::Capability;
@@ -261,6 +262,26 @@ impl Registry {
         } else {
             self.members.get(&id).map(|stored| &**stored)
         }
+    }
+
+    pub(crate) fn audit(&self, audit: &mut Audit) {
+        let mut sum = self.own.entry().hash();
+        for stored in self.members.values() {
+            sum = sum.wrapping_add(stored.entry().hash());
+        }
+        audit.require(sum == self.sum, "the digest covers the stored records");
+        let suspects = self
+            .members
+            .iter()
+            .filter(|(_, stored)| stored.member.liveness == Liveness::Suspect);
+        audit.require(
+            suspects.map(|(id, _)| id).eq(&self.suspects),
+            "the index of suspects matches the members",
+        );
+        audit.require(
+            self.drawn_from.len() == self.members.len(),
+            "gossip draws from all members",
+        );
     }
 }
 

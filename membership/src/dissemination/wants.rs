@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::audit::Audit;
 use crate::wire::entry::{Entry, Stamp};
 use crate::{NodeId, Time};
 
@@ -168,6 +169,13 @@ impl Wants {
             .retain(|_, want| want.vital || want.tries <= TRIES_MAX);
         self.find_first_due();
         due
+    }
+
+    pub(crate) fn audit(&self, audit: &mut Audit) {
+        audit.require(
+            self.wants.is_empty() || self.first_due.is_some(),
+            "a missing record has a timer",
+        );
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use foca::{Incarnation, Timer};
 
+use crate::audit::Audit;
 use crate::id::SwimId;
 use crate::wire::packet::Doubt;
 use crate::{NodeId, Time};
@@ -280,6 +281,19 @@ impl Suspicions {
     pub(crate) fn clear_own(&mut self) {
         self.own.clear();
         self.first_due = None;
+    }
+
+    pub(crate) fn audit(&self, audit: &mut Audit) {
+        for own in self.own.values() {
+            audit.require(
+                self.first_due.is_some_and(|at| at <= own.due),
+                "a suspicion has a timer",
+            );
+            audit.require(
+                own.since < own.due && own.due <= own.latest,
+                "a suspicion ends within its bounds",
+            );
+        }
     }
 }
 

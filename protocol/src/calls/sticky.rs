@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rolecast_membership::RoleName;
+use rolecast_membership::{Audit, RoleName};
 
 use crate::api::CallId;
 use crate::link::session::Recipient;
@@ -144,5 +144,25 @@ impl StickyKeys {
         } else {
             self.due.push(key);
         }
+    }
+
+    /// `waiting` is the number of calls that are marked as waiting behind their keys.
+    pub(super) fn audit(
+        &self,
+        waiting: usize,
+        is_outstanding: impl Fn(CallId) -> bool,
+        audit: &mut Audit,
+    ) {
+        let mut in_lines = 0;
+        for line in self.lines.values() {
+            in_lines += line.waiting.len();
+            let has_cause =
+                !line.placed.is_empty() && line.placed.iter().all(|call| is_outstanding(*call));
+            audit.require(has_cause, "a sticky key waits only for outstanding calls");
+        }
+        audit.require(
+            in_lines == waiting,
+            "a call that waits behind its key is in the key's line",
+        );
     }
 }

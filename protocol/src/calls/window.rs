@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_membership::{Audit, NodeId, RoleName, Time};
 
 use crate::api::{CallId, Origin};
 
@@ -299,6 +299,39 @@ impl Windows {
     fn get(&self, holder: Origin, role: &RoleName) -> Option<&Window> {
         self.has_marks()
             .then(|| self.windows.get(&(holder, role.clone())))?
+    }
+
+    /// The outstanding marks, each with its holder.
+    pub(super) fn show(
+        &self,
+        is_waiting: impl Fn(CallId) -> bool,
+        audit: &mut Audit,
+    ) -> Vec<(CallId, Origin)> {
+        let mut marks = Vec::new();
+        for ((holder, _), window) in &self.windows {
+            let mut bytes = 0;
+            for waiting in window.timely.values().chain(window.late.values()) {
+                bytes += waiting.request.bytes;
+                audit.require(
+                    is_waiting(waiting.request.call),
+                    "a window queues only unsent requests",
+                );
+                audit.require(
+                    window.marks.len() == MARKS_MAX,
+                    "a request waits only at a closed window",
+                );
+            }
+            audit.require(
+                bytes == window.waiting_bytes,
+                "a window counts the bytes of its requests",
+            );
+            audit.require(
+                window.marks.len() <= MARKS_MAX && window.stride > 0,
+                "a window of requests stays within its bounds",
+            );
+            marks.extend(window.marks.iter().map(|mark| (mark.request.call, *holder)));
+        }
+        marks
     }
 }
 

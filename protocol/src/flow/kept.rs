@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use rolecast_membership::Audit;
 
 use crate::api::headers::Headers;
 use crate::wire::batch::{BATCH_BYTES_FULL, Batch, BatchBuilder, SINGLE_BYTES_MIN};
@@ -152,6 +153,14 @@ impl KeptLast {
     /// The size of the kept messages, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(crate) fn audit(&self, audit: &mut Audit) {
+        let bytes: usize = self.messages.values().map(KeptMessage::cost_bytes).sum();
+        audit.require(
+            bytes == self.bytes && self.by_key.len() == self.messages.len(),
+            "a flow counts the messages that it keeps for lagging members",
+        );
     }
 }
 

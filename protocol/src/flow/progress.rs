@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Time};
 
+use crate::api::Origin;
 use crate::wire::digest::{FlowDigest, Span};
 
 /// The progress that the other members of one flow have reported.
@@ -161,6 +162,15 @@ impl Progress {
             self.pulled = Some((after, now));
         }
         !waits
+    }
+
+    /// How far each member has reported to hold the flow.
+    pub(crate) fn show(&self) -> Vec<(Origin, u64)> {
+        let mut reports = Vec::new();
+        for (&node, &MemberReport { epoch, upto, .. }) in &self.members {
+            reports.push((Origin { node, epoch }, upto));
+        }
+        reports
     }
 }
 

@@ -11,11 +11,12 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, Time};
+use rolecast_membership::{Audit, Epoch, NodeId, Time};
 
 use crate::flow::KnownDestSet;
 use crate::flow::timer::{AntiEntropyTimer, Pace};
@@ -316,6 +317,25 @@ impl Retained {
     /// The retained bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The messages of each batch.
+    pub(crate) fn show(&self, audit: &mut Audit) -> Vec<RangeInclusive<u64>> {
+        if self.batches.is_empty() {
+            audit.require(
+                self.bytes == 0 && self.versions.is_empty(),
+                "released batches take no room",
+            );
+            return Vec::new();
+        }
+        audit.require(
+            self.timer.is_queued(),
+            "a retained batch has a digest timer",
+        );
+        self.batches
+            .values()
+            .map(|batch| batch.first..=batch.last)
+            .collect()
     }
 }
 

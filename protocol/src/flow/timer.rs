@@ -197,6 +197,11 @@ impl AntiEntropyTimer {
         let counts = self.queued_at.take_if(|at| *at == noted).is_some();
         counts && self.due_at.is_some_and(|at| at <= noted)
     }
+
+    /// Whether a round is scheduled, and the engine's timer queue knows of one.
+    pub(super) fn is_queued(&self) -> bool {
+        self.due_at.is_some() && self.queued_at.is_some()
+    }
 }
 
 /// The delay of a round at the fast pace, which lets several changes share one digest.

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use rolecast_membership::Time;
+use rolecast_membership::{Audit, Time};
 
+use crate::api::snapshot::StreamState;
 use crate::api::{CallId, FlowId, StreamKind};
 use crate::wire::bundle::{BUNDLE_BYTES_FULL, Entry};
 use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
@@ -550,6 +551,34 @@ impl Stream {
     /// Whether the peer has acknowledged all frames that a stopping node waits for.
     pub(crate) fn may_stop(&self) -> bool {
         self.is_settled_upto(self.stops_after)
+    }
+
+    pub(crate) fn show(&self, audit: &mut Audit) -> StreamState {
+        let first = self.queue.front().map_or(self.next, |queued| queued.number);
+        let mut next = first;
+        let mut bytes = 0;
+        let mut plain = (0, 0);
+        for queued in &self.queue {
+            next += queued.count;
+            bytes += queued.frame.len_bytes();
+            if queued.frame.cargo == Cargo::Plain {
+                plain = (plain.0 + 1, plain.1 + queued.frame.len_bytes());
+            }
+        }
+        audit.require(
+            next == self.next,
+            "a session keeps every unacknowledged frame",
+        );
+        audit.require(
+            bytes == self.bytes && plain == self.plain(),
+            "a session counts the bytes that it keeps",
+        );
+        StreamState {
+            queued: self.next - 1,
+            handed: self.handed - 1,
+            acked: first - 1,
+            received: self.received,
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rolecast_membership::{Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Audit, Epoch, NodeId, RoleName, Time};
 
 use crate::api::{FlowId, Origin};
 use crate::canary::planted;
@@ -260,6 +260,16 @@ impl DueAcks {
     pub(crate) fn on_sent(&mut self, node: NodeId) {
         if let Some(waiting) = self.peers.remove(&node) {
             self.order.change(node, Some(waiting.due), None);
+        }
+    }
+
+    pub(super) fn audit(&self, audit: &mut Audit) {
+        for key in &self.flows {
+            let timer = self.order.at().zip(self.peers.get(&key.origin));
+            audit.require(
+                timer.is_some_and(|(at, waiting)| at <= waiting.due),
+                "a pending acknowledgement has a timer",
+            );
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use rolecast_membership::Time;
+use rolecast_membership::{Audit, Time};
 
 use crate::api::mode::Order;
 use crate::canary::planted;
@@ -382,6 +382,15 @@ impl Early {
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) fn audit(&self, audit: &mut Audit) {
+        let bytes: usize = self
+            .batches
+            .iter()
+            .map(|(_, early)| early.cost_bytes())
+            .sum();
+        audit.require(bytes == self.bytes, "the reorder buffer counts its bytes");
     }
 }
 

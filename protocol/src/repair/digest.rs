@@ -16,6 +16,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom;
 use rolecast_membership::{Epoch, NodeId, Time};
 
+use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
 use crate::flow::dissemination;
@@ -420,6 +421,9 @@ fn raise_stability(cx: &Context, receiver: &mut Receiver, key: FlowKey) {
     for member in other_members(cx, receiver, key) {
         let reported = flow.known_to_have(member.node, member.epoch);
         let mut reported = reported.max(member.start - 1);
+        if planted!(FirstMessageUnretained) && member.start > 1 {
+            reported = reported.max(member.start);
+        }
         if reported < agreed {
             agreed = reported;
         }

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use rolecast_membership::{Epoch, NodeId, Record, RoleName};
+use rolecast_membership::{Audit, Epoch, NodeId, Record, RoleName};
 
 use crate::api::FlowId;
 use crate::context::Context;
@@ -63,6 +63,23 @@ impl History {
             });
         }
         runs
+    }
+
+    /// `next` is the number of the flow's next message.
+    pub(super) fn audit(&self, mut next: u64, audit: &mut Audit) {
+        let mut bytes = 0;
+        for (first, batch) in self.batches.iter().rev() {
+            audit.require(
+                first + u64::from(batch.count()) == next,
+                "the messages for replay have no holes",
+            );
+            next = *first;
+            bytes += batch.cost_bytes();
+        }
+        audit.require(
+            bytes == self.bytes,
+            "a flow counts the bytes that it keeps for replay",
+        );
     }
 }
 
