@@ -109,6 +109,7 @@ impl Flows {
             let past = flow.past.iter().filter(asked).map(|(&seat, _)| seat);
             let mut seats = members.chain(past).chain(flow.evicted_seats());
             seats.any(|seat| incarnations.place_of(seat) == (process, inbox))
+                || self.was_left_out_early((flow.origin, id), incarnations.node_of(process), seq)
         })
     }
 }
