@@ -137,6 +137,13 @@ impl ReferenceModel {
         }
     }
 
+    /// No period is steady before this time, for a reason that the scenario's plan does not show.
+    pub(crate) fn unsettle_until(&mut self, until: Time) {
+        if let Some(steady) = &mut self.steady {
+            steady.unsettle(until);
+        }
+    }
+
     /// The registration that asked for a replay to this inbox has ended, so a sender that has not seen it replays nothing.
     pub(crate) fn waive_replay(&mut self, process: ProcessId, inbox: InboxId) {
         self.flows.waived.insert((process, inbox));

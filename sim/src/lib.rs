@@ -47,9 +47,9 @@ pub use report::statistics::{Quantiles, Statistics};
 pub use report::trace::TraceHash;
 #[cfg(feature = "qlog")]
 pub use run::run_qlog;
-pub use run::{Case, Outcome, run, run_filmed, run_recorded, run_traced};
+pub use run::{Case, Outcome, pin_aims, run, run_filmed, run_recorded, run_traced};
 pub use scenario::{FAMILIES, Family, Impossible, Level, NODES_MAX, NetworkShape, Scenario};
-pub use scenario::{plan, replay, words, workload};
+pub use scenario::{aim, plan, replay, words, workload};
 #[cfg(feature = "canaries")]
 pub use search::canary;
 pub use search::{exhaust, pool};

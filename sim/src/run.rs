@@ -142,6 +142,19 @@ pub fn run_qlog(
     Ok(timed(scenario, || quic::run_qlog(scenario, sink, dir)))
 }
 
+/// Runs a scenario of engines, and returns it with planned faults in place of the aims that fired.
+#[must_use]
+pub fn pin_aims(scenario: &Scenario) -> Scenario {
+    let mut world = World::new(scenario, None, false, Film::off());
+    // The faults up to a violation or a panic are the ones that matter.
+    let _ = catch_unwind(AssertUnwindSafe(|| world.play()));
+    let mut pinned = scenario.clone();
+    pinned.aims.clear();
+    pinned.plan.faults = world.into_faults();
+    pinned.plan.faults.sort_by_key(|fault| fault.at_us);
+    pinned
+}
+
 fn start(
     scenario: &Scenario,
     sink: Option<Box<dyn Write + Send>>,

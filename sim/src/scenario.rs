@@ -4,7 +4,9 @@
 //! `draw` makes a scenario from a seed and a `family`, and `valid` checks one that was read.
 //! [`replay`] encodes a scenario as one line, and [`words`] describes it in sentences.
 
+pub mod aim;
 mod dead_links;
+mod dense;
 mod draw;
 mod family;
 mod limits;
@@ -60,6 +62,9 @@ pub struct Scenario {
     pub network: NetworkShape,
     /// What breaks.
     pub plan: FaultPlan,
+    /// The faults that wait for rare moments. Whole nodes ignore them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aims: Vec<aim::Aim>,
     /// What is asked for.
     pub workload: Workload,
     /// The places among which all must be well in the end, while others stay broken for good; everywhere if not given.
@@ -112,6 +117,11 @@ impl Scenario {
     pub fn start(&self, place: Slot) -> Option<Time> {
         let at_us = (*self.starts_us.get(usize::from(place))?)?;
         (!self.plan.joins(place)).then(|| Time::from_micros(at_us))
+    }
+
+    /// Whether nothing can break.
+    pub(crate) fn is_calm(&self) -> bool {
+        self.plan.faults.is_empty() && self.aims.is_empty()
     }
 
     /// Whether this place is used at all.

@@ -1,13 +1,15 @@
 //! The simulated world of engines: processes, network, faults and applications, one event after another.
 //!
-//! The world knows nothing of the protocol's internals.
+//! Apart from `state`, the world knows nothing of the protocol's internals.
 //! It drives engines as the real driver does, and reports what happens at their boundaries to the reference model.
 //!
 //! Begin with [`World::run`], which takes one [`Happening`] after another from its schedule.
 //! The state is in `process` (an engine and its driver's state), `application` (the program on it) and `network` (links and paths).
 //! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges`, `sites`, `patterns` and `turnover` play the workload, and `faults` plays the plan.
 //! `outputs` and `links` carry out what engines say, `copies` checks where multicasts go, `probes` notes rare situations, and `rest` decides when the run is over.
+//! `aims` fires faults at rare moments, and `state` compares what the engines believe with what is true.
 
+mod aims;
 pub(crate) mod application;
 mod copies;
 mod faults;
@@ -22,6 +24,7 @@ mod probes;
 pub(crate) mod process;
 mod rest;
 mod sites;
+mod state;
 mod turnover;
 
 use std::collections::BTreeMap;
@@ -43,7 +46,7 @@ use crate::report::statistics::{Histogram, Statistics};
 use crate::report::trace::Trace;
 use crate::run::Outcome;
 use crate::scenario::Scenario;
-use crate::scenario::plan::{Restart, Slot};
+use crate::scenario::plan::{Fault, Restart, Slot};
 use crate::world::network::{EndId, Network};
 use crate::world::process::{Process, State};
 use links::Dial;
@@ -112,6 +115,12 @@ pub(crate) struct World<'a> {
     scenario: &'a Scenario,
     schedule: Schedule<Happening>,
     network: Network,
+    /// The planned faults, followed by the aimed ones that have fired.
+    faults: Vec<Fault>,
+    aims: aims::Aims,
+    /// When all of `faults` are healed, and all has been asked for.
+    healed_at: Time,
+    state: state::StateChecks,
     processes: Vec<Process>,
     places: Vec<EnginePlace>,
     by_addr: BTreeMap<SocketAddr, ProcessId>,
@@ -182,6 +191,10 @@ impl<'a> World<'a> {
                 scenario.network,
                 scenario.plan.faults.len(),
             ),
+            faults: scenario.plan.faults.clone(),
+            aims: aims::Aims::of(scenario),
+            healed_at: scenario.healed_at(),
+            state: state::StateChecks::of(scenario),
             processes: Vec::new(),
             places: (0..scenario.nodes)
                 .map(|_| EnginePlace::default())
@@ -203,7 +216,7 @@ impl<'a> World<'a> {
                 .with_steady_times(scenario)
                 .with_arrivals()
                 .in_one_piece(scenario.stays_whole())
-                .in_calm(scenario.plan.faults.is_empty()),
+                .in_calm(scenario.is_calm()),
             sent_so_far: SentSoFar::new(),
             succession: turnover::Succession::default(),
             trace: Trace::new(sink),
@@ -248,17 +261,24 @@ impl<'a> World<'a> {
 
     /// Runs to the end, or to the first broken promise.
     pub(crate) fn run(mut self) -> Outcome {
-        let mut violation = None;
+        // A promise that a program sees broken says more than the state that led to it.
+        let violation = self.play().err().or_else(|| self.state.violation());
+        self.outcome(violation)
+    }
+
+    pub(crate) fn play(&mut self) -> Result<(), Violation> {
         while !self.done
             && let Some((now, happening)) = self.schedule.take_next()
         {
             self.steps += 1;
-            if let Err(broken) = self.step(now, happening) {
-                violation = Some(broken);
-                break;
-            }
+            self.step(now, happening)?;
+            self.check_state_if_due(now);
         }
-        self.outcome(violation)
+        Ok(())
+    }
+
+    pub(crate) fn into_faults(self) -> Vec<Fault> {
+        self.faults
     }
 
     fn outcome(mut self, violation: Option<Violation>) -> Outcome {
@@ -468,6 +488,7 @@ impl<'a> World<'a> {
             }
             self.output(now, process, output)?;
         }
+        self.check_records(now, process);
         if outputs > 0 {
             self.finish_arrival(now, process)?;
             let told = self.processes[process.0 as usize].shared.inboxes.at_rest();
@@ -509,6 +530,8 @@ impl<'a> World<'a> {
             self.check_succession(process, &observation)
                 .map_err(|broken| self.violation(now, process, broken))?;
         }
+        self.aim_at_observation(process, &observation);
+        self.note_for_state(now, process, &observation);
         let delivered = self.model.observe(now, process, observation)?;
         if delivered.messages > 0 {
             self.note_delivery(process, &delivered);

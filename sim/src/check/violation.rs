@@ -23,6 +23,14 @@ pub struct Violation {
 /// What can be broken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
+    /// The engines' state breaks a rule on which a promise rests, whether or not a program has noticed.
+    #[error("state: it does not hold that {rule}{details}")]
+    EngineState {
+        /// The rule.
+        rule: &'static str,
+        /// The peer and the message that it concerns, after a colon; may be empty.
+        details: String,
+    },
     /// A delivery from an unknown origin.
     #[error("no creation: a message of {what} was delivered, which no node sent")]
     FromNowhere {

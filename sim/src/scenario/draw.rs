@@ -89,10 +89,13 @@ impl Scenario {
             workload,
             core,
             bound_us,
+            aims: Vec::new(),
             canary: None,
         };
         if family.dead_links {
             scenario.with_dead_links()
+        } else if family.dense {
+            scenario.with_dense_workload(&family.recipe)
         } else {
             scenario
         }
@@ -100,7 +103,7 @@ impl Scenario {
 }
 
 /// Attaches most places to a daemon at one of the first two.
-fn draw_attached(stream: &mut Stream, nodes: Slot) -> Vec<(Slot, Slot)> {
+pub(super) fn draw_attached(stream: &mut Stream, nodes: Slot) -> Vec<(Slot, Slot)> {
     let daemon = |place| stream.percent(85).then(|| (place, *stream.pick(&[0, 1])));
     (2..nodes).filter_map(daemon).collect()
 }

@@ -33,6 +33,8 @@ pub struct Family {
     pub(super) tight: bool,
     /// Whether links die, a node restarts, and all nodes call each other once the mesh has settled; this replaces the recipe and the style.
     pub(super) dead_links: bool,
+    /// Whether all nodes work on one role, and faults are aimed at rare moments; this replaces the style.
+    pub(super) dense: bool,
     /// Whether most nodes are attached to daemons.
     pub(super) attached: bool,
     /// Whether nodes subscribe to patterns and filter, and messages have headers.
@@ -124,6 +126,7 @@ const BASE: Family = Family {
     lasting: false,
     tight: false,
     dead_links: false,
+    dense: false,
     attached: false,
     patterns: false,
     turnover: false,
@@ -132,7 +135,7 @@ const BASE: Family = Family {
 };
 
 /// All families, those that a seed draws most often first.
-pub const FAMILIES: [Family; 24] = [
+pub const FAMILIES: [Family; 25] = [
     Family {
         name: "swarm",
         about: "Any traffic, any faults: each seed draws which kinds are on.",
@@ -436,6 +439,38 @@ pub const FAMILIES: [Family; 24] = [
         name: "names",
         about: "Any of the families above, while nodes close their flows as soon as they can, and hold names only briefly.",
         turnover: true,
+        weight: 0,
+        ..BASE
+    },
+    Family {
+        name: "dense",
+        about: "Long flows, bursts of requests or changes of records around one role, with faults aimed at rare moments.",
+        recipe: Recipe {
+            kinds: &[
+                FaultKind::Crash,
+                FaultKind::RestartSame,
+                FaultKind::Leave,
+                FaultKind::Join,
+                FaultKind::Pause,
+                FaultKind::Pause,
+                FaultKind::CutComplete,
+                FaultKind::CutPartial,
+                FaultKind::CutOneWay,
+                FaultKind::CutIsolate,
+                FaultKind::CutFlapping,
+                FaultKind::Reset,
+                FaultKind::Slow,
+                FaultKind::Slow,
+                FaultKind::Loss,
+            ],
+            shares: &[8, 15, 25],
+            each: (1, 2),
+            busy_percent: 80,
+            ..FOCUSED
+        },
+        style: Style::Idle,
+        nodes: &[3, 3, 4, 4, 4, 5],
+        dense: true,
         weight: 0,
         ..BASE
     },

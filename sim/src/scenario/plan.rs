@@ -303,6 +303,28 @@ impl Fault {
     }
 }
 
+impl Breakage {
+    /// A cut that begins at once, and loses what is sent.
+    pub(super) fn cut(shape: CutShape, edges: Vec<Edge>, for_us: u64) -> Self {
+        Breakage::Cut {
+            shape,
+            manner: Manner::Drop,
+            spans: vec![Span {
+                after_us: 0,
+                for_us,
+                edges,
+            }],
+        }
+    }
+
+    /// Cuts one node off from the others.
+    pub(super) fn isolate(node: Slot, nodes: Slot, for_us: u64) -> Self {
+        let others = (0..nodes).filter(|&other| other != node);
+        let edges = others.flat_map(|other| [(node, other), (other, node)]);
+        Breakage::cut(CutShape::Isolate, edges.collect(), for_us)
+    }
+}
+
 impl Span {
     /// When it is healed, after the beginning of its fault.
     #[must_use]

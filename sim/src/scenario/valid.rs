@@ -111,6 +111,13 @@ impl Scenario {
     }
 
     fn plan_why_not(&self) -> Option<String> {
+        if let Some(aim) = self
+            .aims
+            .iter()
+            .find(|aim| aim.after_us.max(aim.for_us) > TIME_MAX_US)
+        {
+            return Some(format!("an aimed fault makes no sense: {aim:?}"));
+        }
         let mut ids = BTreeSet::new();
         self.plan.faults.iter().find_map(|fault| {
             if !ids.insert(fault.id) || fault.id >= FAULT_IDS {
@@ -186,8 +193,14 @@ fn is_possible(operation: &Operation, nodes: Slot, roles: u8) -> bool {
                 within_us,
                 ..
             } => to < nodes && fits(role, bytes, within_us),
-            Ask::Cancel | Ask::Register(_) | Ask::Unregister { .. } => true,
-            Ask::TakeUp { role } | Ask::Drop { role } => role < roles,
+            Ask::Requests {
+                role, within_us, ..
+            } => fits(role, 0, within_us),
+            Ask::Announce | Ask::Cancel | Ask::Register(_) | Ask::Unregister { .. } => true,
+            Ask::HandBack { role }
+            | Ask::SetReady { role, .. }
+            | Ask::TakeUp { role }
+            | Ask::Drop { role } => role < roles,
             Ask::Move { site } => site < SITES,
         }
 }

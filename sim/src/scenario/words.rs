@@ -70,6 +70,14 @@ pub fn describe(scenario: &Scenario) -> Vec<String> {
             turnover.flows_kept, turnover.flows_before, turnover.names_held
         ));
     }
+    for aim in &scenario.aims {
+        lines.push(format!(
+            "from {} on, the fault {:?} waits for the moment {:?}",
+            Lasting(aim.from_us),
+            aim.fault,
+            aim.moment
+        ));
+    }
     if scenario.counts_as_large {
         lines.push("the nodes follow the rules of a large mesh".to_string());
     }
@@ -144,6 +152,14 @@ fn asked(scenario: &Scenario, operation: &Operation) -> String {
         Ask::Gather { .. } | Ask::Anycast { .. } | Ask::Unicast { .. } => {
             called(scenario, operation)
         }
+        Ask::Requests {
+            role: which, count, ..
+        } => format!("n{node} makes {count} requests to {}", role(which)),
+        Ask::SetReady { role: which, ready } => {
+            format!("n{node} sets its readiness for {} to {ready}", role(which))
+        }
+        Ask::HandBack { role: which } => format!("n{node} hands {} back", role(which)),
+        Ask::Announce => format!("n{node} announces its record"),
         Ask::Cancel => format!("n{node} gives up its oldest call"),
         Ask::TakeUp { role: which } => format!("n{node} takes up {}", role(which)),
         Ask::Drop { role: which } => format!("n{node} drops {}", role(which)),

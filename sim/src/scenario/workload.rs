@@ -81,7 +81,11 @@ impl Ask {
             | Ask::Gather { bytes, .. }
             | Ask::Anycast { bytes, .. }
             | Ask::Unicast { bytes, .. } => *bytes as usize,
-            Ask::Cancel
+            Ask::Requests { .. } => 8,
+            Ask::HandBack { .. }
+            | Ask::SetReady { .. }
+            | Ask::Announce
+            | Ask::Cancel
             | Ask::TakeUp { .. }
             | Ask::Drop { .. }
             | Ask::Register(_)
@@ -176,6 +180,33 @@ pub enum Ask {
         /// How long it may take.
         within_us: u64,
     },
+    /// Make short requests within one turn of the driver, so that they share frames. Whole nodes ignore it.
+    Requests {
+        /// To whom.
+        role: RoleIndex,
+        /// How each holder is chosen.
+        choice: Choice,
+        /// How many requests.
+        count: u8,
+        /// Whether they overtake queued data.
+        urgent: bool,
+        /// How long each may take.
+        within_us: u64,
+    },
+    /// Drop a role, and hand the unread requests back to their callers. Whole nodes ignore it.
+    HandBack {
+        /// Which.
+        role: RoleIndex,
+    },
+    /// Say whether the program is ready for calls. Whole nodes ignore it.
+    SetReady {
+        /// To which role.
+        role: RoleIndex,
+        /// Whether it is ready.
+        ready: bool,
+    },
+    /// Wait until the members know the node's record. Whole nodes ignore it.
+    Announce,
     /// Give up the oldest call that is outstanding.
     Cancel,
     /// Take up a role.
@@ -335,9 +366,12 @@ impl Workload {
             | Ask::Anycast { role, .. }
             | Ask::Unicast { role, .. }
             | Ask::TakeUp { role }
+            | Ask::Requests { role, .. }
+            | Ask::HandBack { role }
+            | Ask::SetReady { role, .. }
             | Ask::Drop { role } => is_allowed(role),
             Ask::Pattern { .. } | Ask::Register(_) | Ask::Unregister { .. } => false,
-            Ask::Cancel | Ask::Move { .. } => true,
+            Ask::Announce | Ask::Cancel | Ask::Move { .. } => true,
         };
         self.operations = self.operations.iter().filter(is_kept).cloned().collect();
         self.held[usize::from(node)].retain(|role| *role != barred);

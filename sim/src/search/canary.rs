@@ -95,7 +95,7 @@ pub fn search(canary: Canary, seeds_max: u64, jobs: usize, mut on_seed: impl FnM
 
 /// What this bug breaks at a seed, if it is the bug that does.
 ///
-/// Each seed stands for three scenarios: the one that it draws, one of a family that no seed draws, and, of the first ones, one that once failed.
+/// Each seed stands for four scenarios: the one that it draws, two of families that no seed draws, and, of the first ones, one that once failed.
 /// The first [`LINK_SEEDS`] stand for five more: one with attached processes, one with patterns, one with short-lived names, and two in which links are cut so that every node stays reachable over routes.
 #[must_use]
 pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
@@ -112,6 +112,10 @@ pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
         static ONCE_FAILED: LazyLock<Vec<Scenario>> = LazyLock::new(regressions);
         let once_failed = ONCE_FAILED.get(place)?.clone();
         broken_in(canary, once_failed, None)
+    });
+    let found = found.or_else(|| {
+        let scenario = Scenario::draw_from(Family::named("dense")?, seed, None);
+        broken_in(canary, scenario, Some(" --scenario dense"))
     });
     if found.is_some() || seed >= LINK_SEEDS {
         return found;

@@ -124,6 +124,7 @@ impl Exhaust {
             attached: Vec::new(),
             counts_as_large: false,
             bound_us: 60_000_000,
+            aims: Vec::new(),
             canary: None,
         }
     }

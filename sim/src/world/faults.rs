@@ -8,6 +8,7 @@ use rolecast_protocol::Refusal;
 use super::{Happening, World};
 use crate::check::{Observation, ProcessId, Violation};
 use crate::report::probe::sometimes;
+use crate::scenario::aim::Moment;
 use crate::scenario::plan::{Breakage, Edge, FOREVER_US, Manner, Paths, Slot, Span};
 use crate::world::network::{Act, EndId, Part, Throat};
 use crate::world::process::State;
@@ -17,9 +18,9 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 impl World<'_> {
     pub(super) fn begin_fault(&mut self, now: Time, number: u32) -> Result<(), Violation> {
-        let scenario = self.scenario;
-        let fault = &scenario.plan.faults[number as usize];
+        let fault = self.faults[number as usize].clone();
         self.note_fault(now, number, true);
+        self.state.on_fault(&fault);
         let effect = match &fault.what {
             Breakage::Crash { node, restart } => {
                 let running = self.current(*node);
@@ -86,8 +87,7 @@ impl World<'_> {
     }
 
     pub(super) fn heal_fault(&mut self, now: Time, number: u32) -> Result<(), Violation> {
-        let scenario = self.scenario;
-        let fault = &scenario.plan.faults[number as usize];
+        let fault = self.faults[number as usize].clone();
         self.note_fault(now, number, false);
         match &fault.what {
             Breakage::Pause { .. } => match self.paused.remove(&number) {
@@ -115,9 +115,7 @@ impl World<'_> {
 
     /// A part of a cut begins.
     pub(super) fn cut(&mut self, now: Time, number: u32, span: u32) {
-        let scenario = self.scenario;
-        let Breakage::Cut { manner, spans, .. } = &scenario.plan.faults[number as usize].what
-        else {
+        let Breakage::Cut { manner, spans, .. } = &self.faults[number as usize].what.clone() else {
             return;
         };
         let Span { for_us, edges, .. } = &spans[span as usize];
@@ -138,9 +136,7 @@ impl World<'_> {
 
     /// A part of a cut is healed.
     pub(super) fn uncut(&mut self, now: Time, number: u32, span: u32) {
-        let scenario = self.scenario;
-        let Breakage::Cut { manner, spans, .. } = &scenario.plan.faults[number as usize].what
-        else {
+        let Breakage::Cut { manner, spans, .. } = &self.faults[number as usize].what.clone() else {
             return;
         };
         let edges = &spans[span as usize].edges;
@@ -154,8 +150,7 @@ impl World<'_> {
     }
 
     fn note_fault(&mut self, now: Time, number: u32, begins: bool) {
-        let scenario = self.scenario;
-        let what = &scenario.plan.faults[number as usize].what;
+        let what = &self.faults[number as usize].what;
         let word = if begins { "FAULT" } else { "MENDED" };
         self.trace
             .line(now, Default::default(), format_args!("{word} {what:?}"));
@@ -174,7 +169,7 @@ impl World<'_> {
     }
 
     fn part(&self, fault: u32, span: u32) -> Part {
-        let id = self.scenario.plan.faults[fault as usize].id;
+        let id = self.faults[fault as usize].id;
         Part { fault, span, id }
     }
 
@@ -278,6 +273,7 @@ impl World<'_> {
             return Ok(false);
         }
         self.processes[process.0 as usize].leaving = true;
+        self.aim_at(Moment::Leave, process, None);
         self.schedule
             .put(now + DRAIN_MAX, Happening::Depart(process));
         let entry = &mut self.processes[process.0 as usize];

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    Accepted, Batch, CallError, CallKind, Filter, FlowId, InboxId, Input, Mode, MulticastError,
-    Pick, SlowMembers, TakeUpError, Target,
+    Accepted, Batch, CallError, CallKind, CallOptions, Filter, FlowId, InboxId, Input, Mode,
+    MulticastError, Pick, Refusal, SlowMembers, TakeUpError, Target,
 };
 
 use super::larges::IncomingLarge;
@@ -17,6 +17,15 @@ use crate::report::probe::sometimes;
 use crate::scenario::plan::Slot;
 use crate::scenario::workload::{Ask, Choice, RoleIndex, scoped};
 use crate::world::application::{Answering, Sender, batch, payload};
+
+/// A call to one holder that an application is about to make.
+struct NewCall {
+    target: Target,
+    request: bool,
+    is_urgent: bool,
+    payload: Bytes,
+    deadline: Time,
+}
 
 impl World<'_> {
     pub(super) fn operate(&mut self, now: Time, number: u32) -> Result<(), Violation> {
@@ -77,20 +86,51 @@ impl World<'_> {
             Ask::Anycast { .. } | Ask::Unicast { .. } => {
                 self.call_one(now, process, &operation.ask, mark)
             }
+            Ask::Requests {
+                role,
+                choice,
+                count,
+                urgent,
+                within_us,
+            } => {
+                let target = Target::Any(self.role(role), pick(choice));
+                let deadline = self.clock(process).at(now) + Duration::from_micros(within_us);
+                for number in 0..count {
+                    let payload = payload(mark << 8 | u64::from(number), 8);
+                    let call = NewCall {
+                        target: target.clone(),
+                        request: true,
+                        is_urgent: urgent,
+                        payload,
+                        deadline,
+                    };
+                    self.call(now, process, call)?;
+                }
+                self.carry_out(now, process)
+            }
+            Ask::SetReady { role, ready } => self.set_ready(now, process, role, ready),
+            Ask::Announce => {
+                let version = self.tell(now, process, |engine, now| engine.announce(now));
+                self.state.on_announce(process, version);
+                self.carry_out(now, process)
+            }
             Ask::Cancel => self.cancel(now, process),
             Ask::TakeUp { role } if role < scenario.workload.roles => {
                 self.take_up(now, process, usize::from(role))
             }
             Ask::Drop { role } if role < scenario.workload.roles => {
-                self.drop_role(now, process, self.role(role).as_str())
+                self.drop_role(now, process, self.role(role).as_str(), Refusal::Dropped)
             }
-            Ask::TakeUp { .. } | Ask::Drop { .. } => Ok(()),
+            Ask::HandBack { role } if role < scenario.workload.roles => {
+                self.drop_role(now, process, self.role(role).as_str(), Refusal::NotHolder)
+            }
+            Ask::TakeUp { .. } | Ask::HandBack { .. } | Ask::Drop { .. } => Ok(()),
             Ask::Register(ref subscription) => match subscription.parse(&scenario.workload) {
                 Some((name, filter)) => self.register(now, process, &name, filter),
                 None => Ok(()),
             },
             Ask::Unregister { ref name } if name == RoleName::everyone().as_str() => Ok(()),
-            Ask::Unregister { ref name } => self.drop_role(now, process, name),
+            Ask::Unregister { ref name } => self.drop_role(now, process, name, Refusal::Dropped),
             Ask::Move { site } => self.move_to(now, process, site),
         }
     }
@@ -159,14 +199,39 @@ impl World<'_> {
             _ => unreachable!("not an operation for one holder"),
         };
         let deadline = self.clock(process).at(now) + Duration::from_micros(within_us);
+        let payload = payload(mark << 8, bytes);
         self.call(
             now,
             process,
-            target,
-            request,
-            payload(mark << 8, bytes),
-            deadline,
-        )
+            NewCall {
+                target,
+                request,
+                is_urgent: false,
+                payload,
+                deadline,
+            },
+        )?;
+        self.carry_out(now, process)
+    }
+
+    fn set_ready(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        role: RoleIndex,
+        is_ready: bool,
+    ) -> Result<(), Violation> {
+        if let Some(inbox) = self.processes[process.0 as usize]
+            .app
+            .inbox_of(&self.role(role))
+        {
+            // Round robin passes over a holder that is not ready.
+            self.model.unsettle_until(self.healed_at);
+            self.tell(now, process, |engine, now| {
+                engine.set_ready(now, inbox, is_ready);
+            });
+        }
+        self.carry_out(now, process)
     }
 
     pub(super) fn take_up(
@@ -224,7 +289,13 @@ impl World<'_> {
         self.open_scoped(now, process, inbox, role, replay)
     }
 
-    fn drop_role(&mut self, now: Time, process: ProcessId, name: &str) -> Result<(), Violation> {
+    fn drop_role(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        name: &str,
+        refusal: Refusal,
+    ) -> Result<(), Violation> {
         let entry = &mut self.processes[process.0 as usize];
         let name = RoleName::address(name).ok();
         let Some(inbox) = name.and_then(|name| entry.app.inbox_of(&name)) else {
@@ -241,9 +312,9 @@ impl World<'_> {
             self.close_scoped(now, process, inbox)?;
         }
         self.carry_out(now, process)?;
-        // Dropping an inbox drops the requests in it.
+        // Dropping an inbox refuses the requests in it.
         for to in left.into_iter().flat_map(|item| item.requests) {
-            let answer = Err(rolecast_protocol::Refusal::Dropped);
+            let answer = Err(refusal);
             self.reply(now, process, Answering { to, answer })?;
         }
         Ok(())
@@ -504,15 +575,19 @@ impl World<'_> {
         }
     }
 
-    fn call(
-        &mut self,
-        now: Time,
-        process: ProcessId,
-        target: Target,
-        request: bool,
-        payload: Bytes,
-        deadline: Time,
-    ) -> Result<(), Violation> {
+    /// Makes a call, and leaves the engine's outputs to the caller.
+    fn call(&mut self, now: Time, process: ProcessId, call: NewCall) -> Result<(), Violation> {
+        let NewCall {
+            target,
+            request,
+            is_urgent,
+            payload,
+            deadline,
+        } = call;
+        let options = CallOptions {
+            is_urgent,
+            ..CallOptions::default()
+        };
         let kind = if request {
             CallKind::Request
         } else {
@@ -525,15 +600,22 @@ impl World<'_> {
         };
         let payload = self.with_headers(payload);
         let entry = &mut self.processes[process.0 as usize];
-        match entry
-            .engine
-            .call(entry.clock.at(now), target.clone(), kind, payload, deadline)
-        {
+        match entry.engine.call_with(
+            entry.clock.at(now),
+            options,
+            target.clone(),
+            kind,
+            payload,
+            deadline,
+        ) {
             Ok(call) => {
                 entry.app.calls.push_back(call);
                 self.statistics.calls += 1;
                 let calling = Calling { call, to, deadline };
                 self.observe(now, process, Observation::Calls(calling))?;
+                if is_urgent {
+                    self.state.on_urgent(process, call);
+                }
             }
             Err(CallError::NoHolder) => {
                 sometimes!(self.reached, NoHolder);
@@ -549,7 +631,7 @@ impl World<'_> {
             Err(CallError::Leaving) if entry.leaving => {}
             Err(why) => return self.complain(now, process, format!("a call: {why}")),
         }
-        self.carry_out(now, process)
+        Ok(())
     }
 
     fn cancel(&mut self, now: Time, process: ProcessId) -> Result<(), Violation> {

@@ -8,6 +8,7 @@ use rolecast_protocol::{Answer, CallId, Event, FlowId, Input, Origin, ReplyTo, m
 use super::World;
 use crate::check::{Delivered, ProcessId};
 use crate::report::probe::sometimes;
+use crate::scenario::aim::Moment;
 use crate::world::process::State;
 
 /// Earlier events of calls and flows, by which later events are classified.
@@ -57,6 +58,8 @@ impl World<'_> {
             return;
         }
         sometimes!(self.reached, RelayFirst);
+        let relay = self.network.end(end.other()).party.node;
+        self.aim_at(Moment::Relay, process, Some(relay));
         let Some(sender) = self.latest(origin.node).filter(|p| p.id != process) else {
             return;
         };

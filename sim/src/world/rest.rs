@@ -25,12 +25,17 @@ const AWAKE_BESIDE: usize = 6;
 
 impl World<'_> {
     pub(super) fn probe(&mut self, now: Time) -> Result<(), Violation> {
+        if now < self.healed_at {
+            // An aimed fault has fired meanwhile.
+            self.schedule.put(self.healed_at, Happening::Probe);
+            return Ok(());
+        }
         let unrest = self.unrest(now);
-        let healed_at = self.scenario.healed_at();
+        let healed_at = self.healed_at;
         match unrest {
             None => {
                 let since = *self.restful_since.get_or_insert(now);
-                if now.since(since) >= REST {
+                if now.since(since) >= REST && !self.has_pending_work(now) {
                     let recovery = since.since(healed_at).as_micros();
                     self.statistics.recovery_us = u64::try_from(recovery).unwrap_or(u64::MAX);
                     self.done = true;
@@ -123,7 +128,7 @@ impl World<'_> {
     }
 
     fn wrong_view(&self, now: Time) -> Option<Violation> {
-        let late_s = now.since(self.scenario.healed_at()).as_secs();
+        let late_s = now.since(self.healed_at).as_secs();
         let truth = self.model.truth();
         self.running().find_map(|process| {
             let entry = &self.processes[process.0 as usize];
@@ -150,7 +155,7 @@ impl World<'_> {
         if faults.any(|fault| fault.healed_at().is_none() && is_cut(&fault.what)) {
             return None;
         }
-        let late_s = now.since(self.scenario.healed_at()).as_secs();
+        let late_s = now.since(self.healed_at).as_secs();
         self.running().find_map(|process| {
             let engine = &self.processes[process.0 as usize].engine;
             let mut others = engine.others().map(|member| member.record.identity.id);
@@ -187,7 +192,7 @@ impl World<'_> {
         // In a large mesh, some node has twice the average.
         let awake = 2 * usize::try_from(awake).unwrap_or(usize::MAX) + AWAKE_BESIDE;
         let most = limits.links_max.saturating_add(awake);
-        let late_s = now.since(self.scenario.healed_at()).as_secs();
+        let late_s = now.since(self.healed_at).as_secs();
         self.running().find_map(|process| {
             let links = self.processes[process.0 as usize].links.len();
             let what = Broken::Links {
@@ -206,7 +211,7 @@ impl World<'_> {
         if self.scenario.attached.is_empty() || !is_whole || self.is_retaining() {
             return None;
         }
-        let late_s = now.since(self.scenario.healed_at()).as_secs();
+        let late_s = now.since(self.healed_at).as_secs();
         self.running().find_map(|process| {
             let engine = &self.processes[process.0 as usize].engine;
             let runs = |daemon: &NodeId| engine.other(*daemon).is_some();

@@ -195,7 +195,7 @@ impl World<'_> {
         if self.scenario.core.is_some() {
             return None;
         }
-        let late_s = now.since(self.scenario.healed_at()).as_secs();
+        let late_s = now.since(self.healed_at).as_secs();
         self.running().find_map(|process| {
             let engine = &self.processes[process.0 as usize].engine;
             let what = self
@@ -205,8 +205,7 @@ impl World<'_> {
                     // After a fault, a flow stays open for a member that may return.
                     let open = engine.flows_sent().count();
                     let are_many = open > turnover.flows_kept.into();
-                    (are_many && self.scenario.plan.faults.is_empty())
-                        .then(|| format!("keeps {open} flows open"))
+                    (are_many && self.faults.is_empty()).then(|| format!("keeps {open} flows open"))
                 })?;
             Some(self.violation(now, process, Broken::Leftover { late_s, what }))
         })

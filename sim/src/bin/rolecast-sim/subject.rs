@@ -40,7 +40,14 @@ pub(crate) enum Subject {
 }
 
 /// The families that `sweep --all` sweeps by name, on engines.
-const SWEPT_BY_NAME: [&str; 5] = ["lasting", "dead-links", "attached", "patterns", "names"];
+const SWEPT_BY_NAME: [&str; 6] = [
+    "dense",
+    "lasting",
+    "dead-links",
+    "attached",
+    "patterns",
+    "names",
+];
 
 impl SubjectArgs {
     /// Returns the subject that the options select, or the reason why it cannot run.

@@ -35,6 +35,7 @@ impl Program {
             }
             // Only engines play subscriptions.
             Ask::Register(_) | Ask::Unregister { .. } => {}
+            Ask::Requests { .. } | Ask::HandBack { .. } | Ask::SetReady { .. } | Ask::Announce => {}
             Ask::Move { site } => {
                 if let Some(site) = self.0.workload.site(site) {
                     self.spawn(|this| this.move_to(site));

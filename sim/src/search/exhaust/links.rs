@@ -201,6 +201,7 @@ impl LinkCuts {
             attached: Vec::new(),
             counts_as_large: false,
             bound_us: 30_000_000,
+            aims: Vec::new(),
             canary: None,
         }
     }

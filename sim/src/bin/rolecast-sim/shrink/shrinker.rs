@@ -139,6 +139,10 @@ where
     }
 
     fn go_around(&mut self, best: &mut Best) {
+        if !best.scenario.aims.is_empty() {
+            let pinned = rolecast_sim::pin_aims(&best.scenario);
+            self.try_out(best, pinned);
+        }
         self.fewer_faults(best);
         self.fewer_operations(best);
         self.fewer_places(best);
@@ -240,6 +244,7 @@ pub(crate) fn same_promise(one: &Broken, other: &Broken) -> bool {
     match (one, other) {
         // Of these there is one for each thing that does not come to rest, and for each queue.
         (Broken::Livelock { what: one }, Broken::Livelock { what: other })
+        | (Broken::EngineState { rule: one, .. }, Broken::EngineState { rule: other, .. })
         | (Broken::Bound { what: one, .. }, Broken::Bound { what: other, .. }) => one == other,
         _ => discriminant(one) == discriminant(other),
     }

@@ -203,6 +203,10 @@ fn smallest(ask: &mut Ask) -> bool {
         | Ask::Drop { .. }
         | Ask::Register(_)
         | Ask::Unregister { .. }
+        | Ask::Requests { .. }
+        | Ask::HandBack { .. }
+        | Ask::SetReady { .. }
+        | Ask::Announce
         | Ask::Move { .. } => false,
     }
 }
