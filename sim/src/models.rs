@@ -4,6 +4,8 @@
 //! A *model*, which shares no code with the product, then checks the history against the documented promises.
 //! Unlike a [`Scenario`](crate::Scenario), such a run has no plan: it draws its faults and operations while it runs.
 //!
+//! The simulations in `pure.rs` run electors or keepers without nodes, which is far faster.
+//!
 //! The simulations need the gateway, so only the feature `models` compiles them. Every build knows their names.
 
 // The hidden modules are public because this package's directed tests use their clients and their setup.
@@ -17,9 +19,20 @@ pub mod gateway;
 #[doc(hidden)]
 pub mod keepers;
 #[cfg(feature = "models")]
+#[doc(hidden)]
+pub mod owners;
+#[cfg(feature = "models")]
 mod programs;
 #[cfg(feature = "models")]
+mod pure;
+#[cfg(feature = "models")]
 mod runner;
+#[cfg(feature = "models")]
+#[doc(hidden)]
+pub mod store;
+#[cfg(feature = "models")]
+#[doc(hidden)]
+pub mod voters;
 
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +49,9 @@ pub enum Model {
     Clients,
     Attempts,
     Schedules,
+    Store,
+    Owners,
+    Voters,
 }
 
 /// One run of a model. Its replay line encodes these two fields.
@@ -63,13 +79,16 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 6] = [
+    pub const ALL: [Model; 9] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
         Model::Clients,
         Model::Attempts,
         Model::Schedules,
+        Model::Store,
+        Model::Owners,
+        Model::Voters,
     ];
 
     /// Finds a model by its [name](Model::name).
@@ -88,6 +107,9 @@ impl Model {
             Model::Clients => "clients",
             Model::Attempts => "attempts",
             Model::Schedules => "schedules",
+            Model::Store => "store",
+            Model::Owners => "owners",
+            Model::Voters => "voters",
         }
     }
 
@@ -109,6 +131,9 @@ impl Model {
             Model::Schedules => {
                 "Schedules run for a year while keepers fail and one has the wrong date."
             }
+            Model::Store => "Keepers without nodes store messages while disks and machines fail.",
+            Model::Owners => "Electors without nodes grant roles and order messages under faults.",
+            Model::Voters => "The electors' log alone runs on a network that is cut in all shapes.",
         }
     }
 
@@ -128,7 +153,7 @@ impl ModelRun {
     #[must_use]
     pub fn run(self) -> Outcome {
         #[cfg(feature = "models")]
-        return runner::run(self);
+        return pure::run(self).unwrap_or_else(|| runner::run(self));
         #[cfg(not(feature = "models"))]
         panic!("{NotBuilt}")
     }

@@ -45,7 +45,7 @@
 //! | `store.rs`, `store/` | the log and its checkpoints in files, and how space is reused |
 //! | `compat.rs` | the store formats, and what only earlier releases and their logs need |
 //! | `disk.rs` | what the store needs of a directory |
-//! | `simulated.rs` | such a directory in memory, with faults, for simulators |
+//! | `simulated.rs`, `simulated/` | for simulators: such a directory in memory, with faults, and a cluster of keepers in virtual time |
 
 mod backup;
 pub mod canary;

@@ -8,6 +8,9 @@
     reason = "a simulator and its keeper share the disk"
 )]
 
+#[doc(hidden)]
+pub mod cluster;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

@@ -42,6 +42,7 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
         Model::Gateway | Model::Clients => Box::pin(gateway::run(sim, model == Model::Clients)),
         Model::Attempts => Box::pin(attempts::run(sim)),
         Model::Schedules => attempts::schedules::run_year(sim, RANDOM_NIGHTS),
+        _ => unreachable!("{model:?} runs without nodes"),
     }
 }
 
@@ -51,6 +52,7 @@ fn time_limit(model: Model) -> Duration {
         Model::Programs | Model::Uploads | Model::Gateway | Model::Clients => secs(900),
         Model::Attempts => secs(3_000),
         Model::Schedules => secs(20_000),
+        _ => unreachable!("{model:?} runs without nodes"),
     }
 }
 

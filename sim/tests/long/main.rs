@@ -9,9 +9,12 @@ mod kept_disks;
 mod kept_jobs;
 mod kept_members;
 mod models;
+mod owners;
 mod planted;
 mod queues;
 mod quic;
+mod store;
+mod voters;
 mod year;
 
 use rolecast_sim::{Check, Sim, Verdict};

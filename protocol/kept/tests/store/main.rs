@@ -1,6 +1,7 @@
 //! Keepers on simulated disks and a simulated network.
 //!
 //! `KEPT_SEEDS=2000 cargo long --test store` tries more seeds.
+//! The random runs are the simulator's scenario `store`.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -13,7 +14,6 @@
 //! | `schedules.rs` | jobs that recur, through crashes, changes and jumps of the clocks |
 //! | `scarcity.rs` | reads that fail for a while, and disks that are full |
 //! | `clocks.rs` | wall clocks that are wrong, and are corrected |
-//! | `world.rs`, `world/` | random clients and faults, and the ledger that checks what clients see |
 //! | `directed.rs` | schedules that chance rarely finds |
 //! | `members.rs` | replaced, retired and added keepers, and stores that meet |
 //! | `recovery.rs` | damage to a majority, and backups |
@@ -38,7 +38,6 @@ mod scarcity;
 mod schedules;
 mod scheduling;
 mod script;
-mod world;
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -2,36 +2,14 @@
 
 use bytes::Bytes;
 use rolecast_kept::simulated::Image;
+pub(crate) use rolecast_kept::simulated::cluster::{PLAIN, consumer, role};
 use rolecast_kept::{
-    AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Format,
-    Found, Kind, Message, Order, Participation, Properties, Query, Reply, RoleStatus, StoreOptions,
-    Stored, Trouble,
+    AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found,
+    Message, Order, Query, Reply, RoleStatus, StoreOptions, Stored, Trouble,
 };
-use rolecast_membership::RoleName;
 use rolecast_queue::Outcome;
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
-
-pub(crate) const PLAIN: Properties<'static> = Properties {
-    origin: CLIENT,
-    kind: Kind::Plain,
-    ttl_ms: 7 * 24 * 3_600_000,
-    delay_ms: 0,
-    id: "",
-    key: "",
-    headers: "",
-};
-
-pub(crate) fn role(name: &str) -> RoleName {
-    RoleName::new(name).expect("it is valid")
-}
-
-pub(crate) fn consumer(role_name: &str, name: &str) -> ConsumerId {
-    ConsumerId {
-        role: role(role_name),
-        name: name.to_owned(),
-    }
-}
 
 /// The first batch of a sender.
 pub(crate) fn store_query(sender: u64, name: &str, messages: &[Message]) -> Query {
@@ -68,14 +46,6 @@ impl Cluster {
         cluster.await_members(seats);
         cluster.await_health();
         cluster
-    }
-
-    pub(crate) fn start_all(&mut self) {
-        self.all().for_each(|node| self.start(node));
-    }
-
-    pub(crate) fn cut_all_power(&mut self) {
-        self.all().for_each(|node| self.cut_power(node));
     }
 
     /// Restarts a keeper with other files.
@@ -123,10 +93,6 @@ impl Cluster {
         assert!(is_met, "waited in vain for {what}, {}", self.describe());
     }
 
-    pub(crate) fn participation(&self, node: usize) -> Option<Participation> {
-        Some(self.status(node)?.affiliation?.participation)
-    }
-
     /// Waits for a leader whose log names so many members, which all vote.
     #[track_caller]
     pub(crate) fn await_members(&mut self, seats: usize) {
@@ -139,24 +105,9 @@ impl Cluster {
         });
     }
 
-    /// Whether there is a leader, and all keepers vote as members and have all that is committed.
-    pub(crate) fn is_healthy(&self) -> bool {
-        let leader = self.leader().and_then(|node| self.status(node));
-        let index = leader.map(|status| status.commit_index);
-        let is_held_back = self.nodes.iter().any(|node| node.format_max < Format::V3);
-        self.all().all(|node| {
-            self.status(node).is_some_and(|status| {
-                status.trouble.is_none()
-                    && (is_held_back || status.affiliation.is_some_and(|own| own.members.is_some()))
-                    && status.missing == 0
-                    && Some(status.commit_index) == index
-            })
-        })
-    }
-
     #[track_caller]
     pub(crate) fn await_health(&mut self) {
-        self.await_that("healthy keepers", Cluster::is_healthy);
+        self.await_that("healthy keepers", |cluster| cluster.is_healthy());
     }
 
     #[track_caller]

@@ -11,22 +11,22 @@ use std::collections::BTreeMap;
 
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
-use rolecast_kept::{BYTES_MIN, Query, QueryId, Reply};
+use rolecast_kept::simulated::cluster::{Cluster, Event, role};
+use rolecast_kept::{BYTES_MIN, Query, QueryId, Reply, RoleStatus};
 use rolecast_membership::{Schedule, Time};
 
 use self::faults::Faults;
 use self::ledger::{Ledger, ROLES};
 use self::senders::Sender;
 use self::workers::Feeds;
-use crate::cluster::{Cluster, Event};
-use crate::script::role;
+use super::pure::{PureWorld, Summary};
 
 /// How long the faults of a run last.
 const FAULTS_MS: u64 = 40_000;
 const SENDERS: usize = 3;
 
-pub(crate) struct World {
-    pub(crate) cluster: Cluster,
+pub struct World {
+    cluster: Cluster,
     ledger: Ledger,
     faults: Faults,
     senders: Vec<Sender>,
@@ -60,7 +60,17 @@ enum Timer {
 }
 
 impl World {
-    pub(crate) fn new(seats: usize, seed: u64) -> Self {
+    /// The world of the scenario `store` for a seed.
+    pub(super) fn draw(seed: u64) -> Self {
+        match seed % 7 {
+            3 => World::new(1, seed),
+            4 => World::new(5, seed),
+            1 | 5 => World::with_changing_machines(seed),
+            _ => World::new(3, seed),
+        }
+    }
+
+    pub fn new(seats: usize, seed: u64) -> Self {
         World::of(Cluster::new(seats, 0, seed), Faults::new)
     }
 
@@ -95,7 +105,11 @@ impl World {
         world
     }
 
-    pub(crate) fn run(mut self) -> BTreeMap<&'static str, u64> {
+    /// Runs to the end, and returns how often each thing has happened.
+    ///
+    /// # Panics
+    /// If a promise is broken.
+    pub fn run(&mut self) -> BTreeMap<&'static str, u64> {
         self.suffer(FAULTS_MS);
         self.drain();
         self.audit();
@@ -113,11 +127,11 @@ impl World {
         }
         self.counts
             .insert("state transfers", self.cluster.network.state_transfers);
-        self.counts
+        self.counts.clone()
     }
 
     /// Runs with faults, and then until the keepers are healthy again.
-    pub(crate) fn suffer(&mut self, ms: u64) {
+    fn suffer(&mut self, ms: u64) {
         self.run_for(ms);
         self.is_draining = true;
         self.end_faults();
@@ -129,16 +143,13 @@ impl World {
     fn drain(&mut self) {
         for _ in 0..60 {
             self.run_for(1_000);
-            let only = None;
-            let after = None;
-            if let Reply::Roles(roles, _) = self.ask_now(Query::Roles { only, after })
-                && (roles.iter().flat_map(|role| &role.consumers))
-                    .all(|consumer| consumer.waiting == 0)
-            {
+            let roles = self.roles();
+            let mut consumers = roles.iter().flat_map(|role| &role.consumers);
+            if consumers.all(|consumer| consumer.waiting == 0) {
                 return;
             }
         }
-        let roles = self.cluster.roles();
+        let roles = self.roles();
         panic!("not drained: {roles:?}, {}", self.cluster.describe());
     }
 
@@ -170,9 +181,8 @@ impl World {
             };
             assert!(matches!(self.ask_now(purge), Reply::Purged(..)));
         }
-        assert!(self.cluster.roles().iter().all(|role| role.bytes == 0));
-        let cluster = &mut self.cluster;
-        cluster.await_that("files that shrink", |cluster| {
+        assert!(self.roles().iter().all(|role| role.bytes == 0));
+        self.await_that("files that shrink", |World { cluster, .. }| {
             let is_small = |node| {
                 cluster
                     .status(node)
@@ -180,14 +190,24 @@ impl World {
             };
             cluster.is_healthy() && cluster.all().all(is_small)
         });
-        let before = cluster.turns;
-        cluster.run_for(1_000);
+        let before = self.cluster.turns;
+        self.run_for(1_000);
+        let cluster = &mut self.cluster;
         let turns = (cluster.turns - before) / cluster.nodes.len() as u64;
         assert!(turns < 100, "an idle keeper takes {turns} turns a second");
         assert_eq!(cluster.unanswered(), 0);
         cluster.cut_all_power();
         cluster.start_all();
-        cluster.await_health();
+        self.await_that("healthy keepers", |world| world.cluster.is_healthy());
+    }
+
+    fn roles(&mut self) -> Vec<RoleStatus> {
+        let only = None;
+        let after = None;
+        match self.ask_now(Query::Roles { only, after }) {
+            Reply::Roles(roles, false) => roles,
+            other => panic!("no roles: {other:?}"),
+        }
     }
 
     fn step(&mut self, until_ms: u64) -> bool {
@@ -301,63 +321,17 @@ impl World {
     }
 }
 
-/// Asserts that the runs together have met each of these at least once in so many seeds.
-fn sweep(world: impl Fn(u64) -> World, thorough: u64, expected: &[(&str, u64)]) {
-    let mut sums = BTreeMap::<&str, u64>::new();
-    let seeds = crate::sweep(thorough, |seed| {
-        for (what, count) in world(seed).run() {
-            *sums.entry(what).or_default() += count;
-        }
-    });
-    println!("{seeds} seeds: {sums:#?}");
-    for (what, seeds_each) in EXPECTED.iter().chain(expected).filter(|_| seeds >= 10) {
-        let sum = sums.get(what).copied().unwrap_or(0);
-        assert!(sum >= seeds / seeds_each, "only {sum} {what}");
+impl PureWorld for World {
+    fn play(&mut self) -> Result<(), String> {
+        self.run();
+        Ok(())
     }
-}
 
-const EXPECTED: [(&str, u64); 11] = [
-    ("confirmed batches", 1),
-    ("repeated batches", 1),
-    ("full", 1),
-    ("duplicates", 1),
-    ("later attempts", 1),
-    ("dead letters", 1),
-    ("results", 1),
-    ("purges", 1),
-    ("freed segments", 1),
-    ("failed syncs", 10),
-    ("files refused by a full disk", 10),
-];
-const EXPECTED_OF_GROUPS: [(&str, u64); 3] = [
-    ("state transfers", 1),
-    ("repaired disks", 2),
-    ("stores set aside", 10),
-];
-
-#[test]
-fn one_keeper_keeps_its_promises() {
-    sweep(|seed| World::new(1, seed), 20, &[]);
-}
-
-#[test]
-fn three_keepers_keep_their_promises() {
-    sweep(|seed| World::new(3, seed), 30, &EXPECTED_OF_GROUPS);
-}
-
-#[test]
-fn five_keepers_keep_their_promises() {
-    sweep(|seed| World::new(5, seed), 10, &EXPECTED_OF_GROUPS);
-}
-
-/// A follower has no room for the messages that it lacks, and misses a change of the members.
-#[test]
-fn a_full_follower_enters_the_next_configuration() {
-    World::new(5, 88).run();
-}
-
-#[test]
-fn keepers_that_come_and_go_keep_their_promises() {
-    let expected = [("resizes", 2), ("readmitted keepers", 1)];
-    sweep(World::with_changing_machines, 10, &expected);
+    fn summary(&mut self) -> Summary {
+        Summary {
+            nodes: self.cluster.nodes.len(),
+            virtual_us: self.cluster.now_ms * 1_000,
+            next_random: self.cluster.rng.random(),
+        }
+    }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rolecast_kept::simulated::cluster::{CLIENT, Input};
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
 use rolecast_queue::{AttemptId, Outcome};
 
 use super::ledger::{Subscription, result_of};
 use super::{Timer, World};
-use crate::cluster::{CLIENT, Input};
 
 /// The feeds that keepers have announced, by node and consumer.
 #[derive(Default)]

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast_kept::simulated::cluster::consumer;
 use rolecast_kept::{
     ConsumerId, ConsumerSettings, DeadLetter, Delivery, Found, Kind, Message, Outcome, Page, Query,
     Reply,
@@ -14,8 +15,6 @@ use rolecast_kept::{
 use rolecast_queue::BackOff;
 
 use rolecast_queue::Outcome as Ended;
-
-use crate::script::consumer;
 
 pub(super) const JOBS: &str = "jobs";
 /// The last one has no consumer.

@@ -1,18 +1,11 @@
 //! Two processes never own a role at the same true time, and all receivers of a channel have the same messages in the same order.
 //! The faults are clocks that run a fifth apart, paused processes, partitions, and crashes of any process, and the mistakes of an operator.
 
-mod clock;
-mod ledger;
-mod world;
-
 use std::collections::BTreeSet;
 
 use rolecast_quorum::canary::{Canary, plant};
-
-use self::world::{MS, ROLES, SECOND, Shape, World, name};
-
-/// Seconds with faults in each run.
-const SECONDS: u64 = 60;
+use rolecast_sim::models::owners::{MS, ROLES, SECOND, SECONDS, Shape, World, name};
+use rolecast_test_support::effort;
 
 /// Returns the mistakes that were made.
 fn sweep(shape: impl Fn(u64) -> Shape) -> BTreeSet<&'static str> {
@@ -21,7 +14,7 @@ fn sweep(shape: impl Fn(u64) -> Shape) -> BTreeSet<&'static str> {
     let mut grants = 0;
     let mut losses = 0;
     let mut received = 0;
-    let seeds = crate::seeds(200);
+    let seeds = 0..effort(40, 200);
     let count = seeds.end - seeds.start;
     for seed in seeds {
         let mut world = World::new(shape(seed), 4, seed);
@@ -31,7 +24,7 @@ fn sweep(shape: impl Fn(u64) -> Shape) -> BTreeSet<&'static str> {
         mistakes.extend(world.mistakes.keys());
         grants += world.grants;
         losses += world.losses;
-        received += world.ledger.received;
+        received += world.received();
     }
     println!(
         "{electors} electors: {grants} grants, {losses} lost with their leases; {received} messages received"

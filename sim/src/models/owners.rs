@@ -1,5 +1,7 @@
 //! Electors and processes that want to own roles, on machines whose clocks run apart, on a network that is cut.
 
+mod clock;
+mod ledger;
 mod operator;
 
 use std::collections::BTreeMap;
@@ -13,12 +15,15 @@ use rolecast_quorum::{
     Grant, LeaseLength, Output, PeerMessage, QueryId, QueryReply, Receiver, Request, Timing,
 };
 
-use super::clock::{Clock, Instant};
-use super::ledger::{Ledger, headers_of};
+use self::clock::{Clock, Instant};
+use self::ledger::{Ledger, headers_of};
+use super::pure::{PureWorld, Summary};
 
-pub(crate) const MS: u64 = 1_000;
-pub(crate) const SECOND: u64 = 1_000 * MS;
-pub(crate) const ROLES: [&str; 2] = ["db:master", "scheduler"];
+pub const MS: u64 = 1_000;
+pub const SECOND: u64 = 1_000 * MS;
+pub const ROLES: [&str; 2] = ["db:master", "scheduler"];
+/// Seconds with faults in each run.
+pub const SECONDS: u64 = 60;
 const CHANNEL: &str = "ledger";
 /// How far clocks run apart, in thousandths: a fifth.
 const PER_MILLE: std::ops::RangeInclusive<u64> = 913..=1_095;
@@ -28,18 +33,18 @@ const WALL_CLOCK_MS: u64 = 100_000_000;
 
 /// What kind of mesh it is.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
-    pub(crate) electors: usize,
+pub struct Shape {
+    pub electors: usize,
     /// The electors have state directories, leases differ, and an operator makes mistakes.
-    pub(crate) is_operated: bool,
+    pub is_operated: bool,
     /// A round trip takes 300 ms.
-    pub(crate) is_far: bool,
+    pub is_far: bool,
     /// Every other process receives the channel through a pattern.
-    pub(crate) has_subscribers: bool,
+    pub has_subscribers: bool,
 }
 
 impl Shape {
-    pub(crate) fn plain(electors: usize) -> Self {
+    pub fn plain(electors: usize) -> Self {
         Shape {
             electors,
             is_operated: false,
@@ -48,7 +53,7 @@ impl Shape {
         }
     }
 
-    pub(crate) fn operated(electors: usize, seed: u64) -> Self {
+    pub fn operated(electors: usize, seed: u64) -> Self {
         Shape {
             electors,
             is_operated: true,
@@ -124,7 +129,7 @@ struct Machine {
     process: u64,
 }
 
-pub(crate) struct World {
+pub struct World {
     rng: ChaCha8Rng,
     now: Instant,
     shape: Shape,
@@ -139,16 +144,28 @@ pub(crate) struct World {
     heals: bool,
     /// The last fence of each role, with its owner.
     fences: BTreeMap<RoleName, Grant>,
-    pub(crate) grants: u64,
-    pub(crate) losses: u64,
-    pub(crate) messages: u64,
+    pub grants: u64,
+    pub losses: u64,
+    pub messages: u64,
     /// How often the operator has made each mistake.
-    pub(crate) mistakes: BTreeMap<&'static str, u64>,
-    pub(crate) ledger: Ledger,
+    pub mistakes: BTreeMap<&'static str, u64>,
+    ledger: Ledger,
 }
 
 impl World {
-    pub(crate) fn new(shape: Shape, claimants: usize, seed: u64) -> Self {
+    /// The world of the scenario `owners` for a seed.
+    pub(super) fn draw(seed: u64) -> Self {
+        let electors = if seed % 5 == 4 { 5 } else { 3 };
+        let mut shape = if seed.is_multiple_of(3) {
+            Shape::plain(electors)
+        } else {
+            Shape::operated(electors, seed)
+        };
+        shape.has_subscribers = seed % 7 < 3;
+        World::new(shape, 4, seed)
+    }
+
+    pub fn new(shape: Shape, claimants: usize, seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let electors = shape.electors;
         let spares = electors + claimants;
@@ -192,7 +209,7 @@ impl World {
     }
 
     /// Breaks things for so many seconds, heals them, and sees that every role has an owner soon.
-    pub(crate) fn run(&mut self, seconds: u64) -> Result<(), String> {
+    pub fn run(&mut self, seconds: u64) -> Result<(), String> {
         let end = self.now + seconds * SECOND;
         let mut trouble_at = self.now + 5 * SECOND;
         while self.now < end {
@@ -235,6 +252,11 @@ impl World {
         Ok(())
     }
 
+    /// How many messages the processes have received.
+    pub fn received(&self) -> u64 {
+        self.ledger.received
+    }
+
     fn describe_electors(&self) -> String {
         let states = self
             .machines
@@ -256,25 +278,25 @@ impl World {
     }
 
     /// Lets time pass on a network that loses and delays nothing.
-    pub(crate) fn pass_calmly(&mut self, time: u64) -> Result<(), String> {
+    pub fn pass_calmly(&mut self, time: u64) -> Result<(), String> {
         self.heals = true;
         self.go_to(self.now + time)
     }
 
     /// The machine of the elector that leads.
-    pub(crate) fn leader(&self) -> Option<usize> {
+    pub fn leader(&self) -> Option<usize> {
         (0..self.electors).find(|index| match &self.machines[*index].program {
             Program::Elector(elector, ..) => elector.seat().leader() == Some(elector.voter().seat),
             _ => false,
         })
     }
 
-    pub(crate) fn cut_link(&mut self, one: usize, other: usize) {
+    pub fn cut_link(&mut self, one: usize, other: usize) {
         self.cut[one][other] = true;
         self.cut[other][one] = true;
     }
 
-    pub(crate) fn kill(&mut self, machine: usize) {
+    pub fn kill(&mut self, machine: usize) {
         self.machines[machine].program = Program::Dead;
     }
 
@@ -492,7 +514,7 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn owners(&self, role: &RoleName) -> Vec<(usize, u64)> {
+    pub fn owners(&self, role: &RoleName) -> Vec<(usize, u64)> {
         let machines = self.machines.iter().enumerate();
         let owns = machines.filter_map(|(index, machine)| match &machine.program {
             Program::Process(process) => {
@@ -625,7 +647,7 @@ impl World {
         }
     }
 
-    pub(crate) fn claim(&mut self, machine: usize, role: &str) {
+    pub fn claim(&mut self, machine: usize, role: &str) {
         self.at_process(machine, |process, now, _| {
             process.claimant.claim(now, name(role));
         });
@@ -673,7 +695,21 @@ impl World {
     }
 }
 
-pub(crate) fn name(role: &str) -> RoleName {
+impl PureWorld for World {
+    fn play(&mut self) -> Result<(), String> {
+        self.run(SECONDS)
+    }
+
+    fn summary(&mut self) -> Summary {
+        Summary {
+            nodes: self.spares,
+            virtual_us: self.now,
+            next_random: self.rng.random(),
+        }
+    }
+}
+
+pub fn name(role: &str) -> RoleName {
     RoleName::address(role).expect("it is a name")
 }
 

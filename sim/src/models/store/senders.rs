@@ -1,5 +1,6 @@
 //! Senders: each has one batch in flight, and repeats it after an unknown outcome.
 
+use rolecast_kept::simulated::cluster::{PLAIN, role};
 use rolecast_kept::{
     BYTES_MIN, BatchBuilder, JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties, Query,
     Reply, Stored,
@@ -8,7 +9,6 @@ use rolecast_protocol::Headers;
 
 use super::ledger::{JOBS, ROLES, STEADY};
 use super::{Asked, Timer, World};
-use crate::script::{PLAIN, role};
 
 const TIMEOUT_MS: u64 = 2_000;
 

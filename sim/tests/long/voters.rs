@@ -1,14 +1,8 @@
 //! Voters on a network where everything goes wrong that may: they never disagree, and go on once it heals.
 
-mod chain;
-mod world;
-
 use rolecast_quorum::canary::{Canary, plant};
-
-use self::world::{Crashes, Faults, World};
-
-/// Steps with faults in each run.
-const STEPS: u64 = 4_000;
+use rolecast_sim::models::voters::{Crashes, Faults, STEPS, World};
+use rolecast_test_support::effort;
 
 fn sweep(seats: usize, crashes: Crashes) {
     let faults = Faults {
@@ -18,7 +12,7 @@ fn sweep(seats: usize, crashes: Crashes) {
     let mut committed = 0;
     let mut generations = 0;
     let mut groups = 0;
-    let seeds = crate::seeds(300);
+    let seeds = 0..effort(60, 300);
     let count = seeds.end - seeds.start;
     for seed in seeds {
         let mut world = World::new(seats, seed, faults);

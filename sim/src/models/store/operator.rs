@@ -1,10 +1,10 @@
 //! The client that subscribes, reads, waits for outcomes, purges, revives and forgets.
 
+use rolecast_kept::simulated::cluster::role;
 use rolecast_kept::{Outcome, Query, Reply};
 
 use super::ledger::{JOBS, ROLES, STEADY, SUBSCRIPTIONS};
 use super::{Timer, World};
-use crate::script::role;
 
 impl World {
     pub(super) fn operate(&mut self) {

@@ -1,5 +1,7 @@
 //! Seats on a network that loses, doubles, delays and repeats what they send, is cut in every shape, and kills their processes.
 
+mod chain;
+
 use std::collections::BTreeMap;
 
 use rand::rngs::ChaCha8Rng;
@@ -7,8 +9,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Schedule, Time};
 use rolecast_quorum::{Envelope, Seat};
 
-use super::chain::{Chain, Link};
+use self::chain::{Chain, Link};
+use super::pure::{PureWorld, Summary};
 
+/// Steps with faults in each run.
+pub const STEPS: u64 = 4_000;
 /// Steps between two ticks of a seat.
 const TICK_STEPS: u64 = 25;
 /// Steps between two commands, on average.
@@ -20,16 +25,16 @@ const OLD_MAX: usize = 400;
 
 /// What may go wrong, each with one chance in so many.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Faults {
-    pub(crate) lost: u32,
-    pub(crate) doubled: u32,
-    pub(crate) repeated: u32,
-    pub(crate) crashes: Crashes,
+pub struct Faults {
+    pub lost: u32,
+    pub doubled: u32,
+    pub repeated: u32,
+    pub crashes: Crashes,
 }
 
 /// Which processes may die; each comes back without its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Crashes {
+pub enum Crashes {
     None,
     /// One at a time, so that a group goes on in others.
     Single,
@@ -37,7 +42,7 @@ pub(crate) enum Crashes {
 }
 
 impl Faults {
-    pub(crate) const ALL: Faults = Faults {
+    pub const ALL: Faults = Faults {
         lost: 20,
         doubled: 10,
         repeated: 20,
@@ -47,7 +52,7 @@ impl Faults {
 
 type Sent = (usize, Envelope<Chain>);
 
-pub(crate) struct World {
+pub struct World {
     faults: Option<Faults>,
     rng: ChaCha8Rng,
     now: u64,
@@ -60,13 +65,26 @@ pub(crate) struct World {
     /// The hash that the first voter to come there had at each index.
     agreed: BTreeMap<(u64, u64), u64>,
     generation: u64,
-    pub(crate) generations: u64,
-    pub(crate) committed: u64,
-    pub(crate) groups: u64,
+    pub generations: u64,
+    pub committed: u64,
+    pub groups: u64,
 }
 
 impl World {
-    pub(crate) fn new(seats: usize, seed: u64, faults: Faults) -> Self {
+    /// The world of the scenario `voters` for a seed.
+    pub(super) fn draw(seed: u64) -> Self {
+        let crashes = [Crashes::Single, Crashes::None, Crashes::Any][(seed % 3) as usize];
+        World::new(
+            [3, 5][(seed % 2) as usize],
+            seed,
+            Faults {
+                crashes,
+                ..Faults::ALL
+            },
+        )
+    }
+
+    pub fn new(seats: usize, seed: u64, faults: Faults) -> Self {
         let mut world = World {
             faults: Some(faults),
             rng: ChaCha8Rng::seed_from_u64(seed),
@@ -87,7 +105,7 @@ impl World {
     }
 
     /// Runs the faults for so many steps, heals everything, and sees that the group goes on.
-    pub(crate) fn run(&mut self, steps: u64) -> Result<(), String> {
+    pub fn run(&mut self, steps: u64) -> Result<(), String> {
         for _ in 0..steps {
             self.step()?;
         }
@@ -295,5 +313,19 @@ impl World {
 
     fn one_in(&mut self, count: u32) -> bool {
         count > 0 && self.rng.random_range(0..count) == 0
+    }
+}
+
+impl PureWorld for World {
+    fn play(&mut self) -> Result<(), String> {
+        self.run(STEPS)
+    }
+
+    fn summary(&mut self) -> Summary {
+        Summary {
+            nodes: self.seats.len(),
+            virtual_us: self.now * 1_000,
+            next_random: self.rng.random(),
+        }
     }
 }

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
+use rolecast_kept::simulated::cluster::{Cluster, DELAY_MS_MAX};
 
 use super::{Timer, World};
-use crate::cluster::{Cluster, DELAY_MS_MAX};
 
 /// While a disk may have gone back in time, faults end after this long, and pause for so long.
 const STORM_MS: u64 = 5_000;
