@@ -480,6 +480,11 @@ impl Keeper {
 }
 
 impl Keeper {
+    #[cfg(feature = "simulation")]
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
+    }
+
     fn tick(&mut self) -> io::Result<()> {
         let is_timeout_tick = self.advance_timeout_tick();
         self.peers.tick(is_timeout_tick);

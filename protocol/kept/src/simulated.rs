@@ -10,6 +10,8 @@
 
 #[doc(hidden)]
 pub mod cluster;
+#[doc(hidden)]
+pub mod inspection;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -143,6 +145,13 @@ impl Directory {
     pub fn image(&self) -> Image {
         let file = |(name, inode): (&String, _)| (name.clone(), self.files[inode].cache.clone());
         self.names.iter().map(file).collect()
+    }
+
+    /// What a power cut leaves if it keeps nothing that was not synced.
+    #[doc(hidden)]
+    pub fn synced_image(&self) -> Image {
+        let file = |(name, inode): (&String, _)| (name.clone(), self.files[inode].durable.clone());
+        self.durable_names.iter().map(file).collect()
     }
 
     /// Replaces all files.

@@ -38,9 +38,20 @@ pub struct Cluster {
     /// The hash of the state at each index; `None` while a recovery gives indexes another meaning.
     pub states: Option<BTreeMap<u64, u64>>,
     pub turns: u64,
+    /// States are compared at the multiples of this index, and after each start.
+    pub compared_every: u64,
+    /// The turn that the last step has taken, if it has taken one.
+    pub last_turn: Option<Turn>,
     /// What is under way to each node, and when its driver takes its next turn.
     schedule: Schedule<(usize, Input)>,
     queries: u64,
+}
+
+/// One half of a driver's loop: either the keeper handles its inputs, or it syncs.
+#[derive(Clone, Copy)]
+pub struct Turn {
+    pub node: usize,
+    pub is_flush: bool,
 }
 
 /// A machine. Its seat is its index plus one, unless it is a spare.
@@ -86,6 +97,8 @@ pub enum Input {
     Seat,
     /// Its node is about to stop.
     Leaving,
+    /// Its driver stops, and assigns no further attempt.
+    HandOver,
     Query(QueryId, NodeId, Query),
     Workers(ConsumerId, BTreeSet<NodeId>),
     Window(ConsumerId, usize),
@@ -116,6 +129,8 @@ impl Cluster {
             events: VecDeque::new(),
             states: Some(BTreeMap::new()),
             turns: 0,
+            compared_every: 1,
+            last_turn: None,
             schedule: Schedule::default(),
             queries: 0,
         };
@@ -307,6 +322,7 @@ impl Cluster {
         }
         let due = self.schedule.take_until(Time::from_millis(until_ms));
         self.now_ms = self.schedule.now().as_micros() / 1_000;
+        self.last_turn = None;
         match due {
             None => return false,
             Some(Due::Event((node, input))) => self.give(node, input),
@@ -324,7 +340,9 @@ impl Cluster {
         let others = self.all().filter(move |other| *other != node);
         let own = &mut self.nodes[node];
         let keeper = own.keeper.as_mut().expect("it was due");
-        if own.flush_ms.take().is_some() {
+        let is_flush = own.flush_ms.take().is_some();
+        self.last_turn = Some(Turn { node, is_flush });
+        if is_flush {
             keeper.flush()?;
             own.wake_ms = keeper.poll_timeout().as_micros().div_ceil(1_000);
             self.check(node);
@@ -344,6 +362,7 @@ impl Cluster {
                     keeper.set_nodes(&others.collect());
                 }
                 Input::Leaving => keeper.announce_leaving(),
+                Input::HandOver => keeper.hand_over()?,
                 Input::Query(id, from, query) => {
                     own.unanswered.insert(id);
                     keeper.handle_query(now, id, from, &self.may, query)?;
@@ -443,10 +462,12 @@ impl Cluster {
     fn check(&mut self, node: usize) {
         let own = &mut self.nodes[node];
         let keeper = own.keeper.as_ref().expect("it has just run");
-        let index = keeper.status().commit_index;
+        let index = keeper.store().marks().commit_index;
+        let is_due = own.checked_index == 0 || index.is_multiple_of(self.compared_every);
         let is_new = std::mem::replace(&mut own.checked_index, index) != index;
         if let Some(states) = &mut self.states
             && is_new
+            && is_due
             && keeper.damage().is_none()
         {
             let (_, hash) = keeper.fingerprint();
