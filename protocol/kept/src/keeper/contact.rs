@@ -151,6 +151,7 @@ impl Keeper {
             has_majority: self.has_majority(),
             has_caught_up: (is_voting || self.participation() == Participation::Ready)
                 && !self.store.is_verifying()
+                && !self.store.has_unsaved_repairs()
                 && (self.store.size().missing == 0 || self.is_repair_exhausted()),
             is_leaving: self.is_leaving,
             longest_turn_ms: self.longest_turn().as_millis() as u16,

@@ -134,7 +134,8 @@ impl Leader<'_> {
 
     fn up_to_date_member(&self, seat: u8) -> Option<DirectoryId> {
         if seat == self.config.seat {
-            let has_all = self.store.size().missing == 0 || self.is_repair_exhausted;
+            let has_all = (self.store.size().missing == 0 || self.is_repair_exhausted)
+                && !self.store.has_unsaved_repairs();
             return (has_all && !self.store.is_verifying()).then(|| self.store.directory());
         }
         let (_, report) = self.peers.holder(seat)?;

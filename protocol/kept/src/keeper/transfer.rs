@@ -144,6 +144,12 @@ impl Keeper {
     }
 
     pub(super) fn tick_transfers(&mut self) {
+        // The keeper counts as a copy of the store only once a checkpoint has all that it can fetch.
+        if self.store.has_unsaved_repairs()
+            && (self.store.size().missing == 0 || self.is_repair_exhausted())
+        {
+            self.store.request_checkpoint();
+        }
         self.transfers.served.retain(|_, served| {
             served.idle_ticks += 1;
             served.idle_ticks < GIVE_UP_TICKS

@@ -56,6 +56,10 @@ pub(super) struct Cleaner {
     plan_ticks: u8,
     /// The bytes that were repaired since the last checkpoint, and are lost in a restart.
     repaired_bytes: u64,
+    /// Whether a repaired message is in no finished checkpoint yet.
+    has_unsaved_repairs: bool,
+    /// Whether the keeper has asked for a checkpoint.
+    is_requested: bool,
     /// Whether a frame that a restart would read may be damaged.
     has_bad_frame: bool,
     hold_ticks: u8,
@@ -96,6 +100,7 @@ impl Cleaner {
 
     pub(super) fn on_repaired(&mut self, bytes: u64) {
         self.repaired_bytes += bytes;
+        self.has_unsaved_repairs = true;
     }
 }
 
@@ -117,6 +122,16 @@ impl Store {
     /// The size of the state, a tick ago at most.
     pub(crate) fn size(&self) -> Size {
         self.cleaner.size
+    }
+
+    /// Whether a restart would lose messages that were fetched from other keepers.
+    pub(crate) fn has_unsaved_repairs(&self) -> bool {
+        self.cleaner.has_unsaved_repairs
+    }
+
+    /// Begins a checkpoint with the next sync, unless one is under way.
+    pub(crate) fn request_checkpoint(&mut self) {
+        self.cleaner.is_requested = !self.is_cleaning();
     }
 
     /// The size of all files.
@@ -319,7 +334,8 @@ impl Store {
             size.checkpoint_bytes + length
         };
         let repaired = self.cleaner.repaired_bytes;
-        let is_needed = self.cleaner.has_bad_frame
+        let is_needed = std::mem::take(&mut self.cleaner.is_requested)
+            || self.cleaner.has_bad_frame
             || repaired > 0 && (size.missing == 0 || repaired > 4 * gain_min);
         if is_needed && self.available_bytes() >= 2 * size.checkpoint_bytes + MARGIN_BYTES {
             return Cycle::Copying(VecDeque::new());
@@ -518,6 +534,7 @@ impl Store {
         anchor.format.raise_to(self.state.format);
         anchor.write(&mut *self.journal.segments.disk, self.anchor_file)?;
         self.anchor = anchor;
+        self.cleaner.has_unsaved_repairs = self.cleaner.repaired_bytes > 0;
         let replay_from = self.anchor.replay_from;
         let length = self.anchor.segment_bytes;
         let outdated = self
