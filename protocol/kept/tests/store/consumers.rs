@@ -180,10 +180,8 @@ fn a_worker_with_another_filter_waits_and_loses_nothing() {
         eu.query.settings.is_in_order = Some(is_in_order);
         assert!(eu.check_in(&mut cluster));
         // The leader has not heard of the first worker yet.
-        cluster.give(
-            cluster.leader().unwrap(),
-            Input::Workers(billing(), [].into()),
-        );
+        let leader = cluster.leader().unwrap();
+        cluster.give(leader, Input::Workers(billing(), [].into()));
         assert!(!us.check_in(&mut cluster));
         cluster.store_regions(&["us", "eu", "asia", "us", "eu"]);
         cluster.churn();
@@ -201,7 +199,8 @@ fn a_worker_with_another_filter_waits_and_loses_nothing() {
         assert!(!eu.check_in(&mut cluster));
         assert_eq!(cluster.payloads("a"), ["eu"]);
 
-        cluster.give(cluster.leader().unwrap(), Input::Window(billing(), 1));
+        let leader = cluster.leader().unwrap();
+        cluster.give(leader, Input::Window(billing(), 1));
         cluster.run_for(302_000);
         assert!(cluster.payloads("a").is_empty());
     }

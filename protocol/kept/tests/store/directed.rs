@@ -136,7 +136,8 @@ impl Cluster {
     /// Whether one keeper confirms a message within that time.
     pub(crate) fn offer(&mut self, node: usize, payload: &str, ms: u64) -> bool {
         let message = Message::new(&PLAIN, payload.as_bytes());
-        let id = self.query(node, store_query(self.now_ms, "a", &[message]), 0);
+        let query = store_query(self.now_ms, "a", &[message]);
+        let id = self.query(node, query, 0);
         let is_stored = |cluster: &Event| matches!(cluster, Event::Reply(of, Some(Reply::Stored(_))) if *of == id);
         self.run_until(ms, |cluster| cluster.events.iter().any(is_stored))
     }

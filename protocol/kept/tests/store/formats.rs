@@ -401,7 +401,8 @@ fn mangled_messages_panic_no_keeper() {
                 999 => cluster.replace_disk(node, Image::new()),
                 step if step % 20 == 0 => {
                     let messages = [Message::new(&PLAIN, &[1; 300])];
-                    cluster.query(node, store_query(cluster.now_ms, "a", &messages), 0);
+                    let query = store_query(cluster.now_ms, "a", &messages);
+                    cluster.query(node, query, 0);
                 }
                 _ => {}
             }
