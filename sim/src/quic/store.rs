@@ -4,6 +4,7 @@
 
 mod guest;
 pub(super) mod ledger;
+pub(super) mod records;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

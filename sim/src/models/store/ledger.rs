@@ -1,6 +1,7 @@
 //! What clients and workers have seen, and the promises that all of it has to keep.
 //!
 //! The ledger knows nothing of the keepers. Where it cannot know what has happened, such as a purge without a reply, it allows both.
+//! [`Records`] has the rules that it shares with the level `kept`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,6 +16,8 @@ use rolecast_kept::{
 use rolecast_queue::BackOff;
 
 use rolecast_queue::Outcome as Ended;
+
+use crate::quic::Records;
 
 pub(super) const JOBS: &str = "jobs";
 /// The last one has no consumer.
@@ -51,14 +54,13 @@ pub(super) struct Subscription {
 pub(super) struct Ledger {
     /// By the serial number with which their payloads begin.
     sent: Vec<Sent>,
+    records: Records,
     roles: BTreeMap<&'static str, Role>,
     clock_error_ms: u64,
 }
 
 #[derive(Default)]
 struct Role {
-    /// The serial number at each position that was seen.
-    serials: BTreeMap<u64, usize>,
     /// The last position of each id.
     ids: BTreeMap<String, u64>,
     /// The positions of each purge, and whether it is only for one region.
@@ -68,7 +70,6 @@ struct Role {
 }
 
 struct Sent {
-    sender: usize,
     role: &'static str,
     message: Message,
     sent_ms: u64,
@@ -87,8 +88,6 @@ struct Work {
     done: BTreeSet<u32>,
     /// The attempts whose failure makes a dead letter.
     fatal: BTreeSet<u32>,
-    /// The last attempt, once the store has said that it is finished.
-    decided: Option<u32>,
     /// Whether the last list of dead letters had it.
     is_dead: bool,
 }
@@ -155,6 +154,7 @@ impl Ledger {
     pub(super) fn new(clock_error_ms: u64) -> Self {
         Ledger {
             sent: Vec::new(),
+            records: Records::default(),
             roles: ROLES.map(|name| (name, Role::default())).into(),
             clock_error_ms,
         }
@@ -167,8 +167,8 @@ impl Ledger {
     }
 
     pub(super) fn last_position(&self, role: &str) -> u64 {
-        let last = self.roles[role].serials.keys().next_back();
-        last.copied().unwrap_or(0)
+        let last = self.records.between(role, 0..u64::MAX).next_back();
+        last.map_or(0, |(position, _)| position)
     }
 
     pub(super) fn on_sent(
@@ -179,7 +179,6 @@ impl Ledger {
         sent_ms: u64,
     ) -> usize {
         self.sent.push(Sent {
-            sender,
             role,
             message,
             sent_ms,
@@ -188,16 +187,12 @@ impl Ledger {
             is_not_stored: false,
             work: BTreeMap::new(),
         });
-        self.sent.len() - 1
+        self.records.on_sent(sender as u64, role)
     }
 
     pub(super) fn on_not_stored(&mut self, serial: usize) {
-        let sent = &mut self.sent[serial];
-        assert_eq!(
-            sent.position, None,
-            "a message that was not stored is there"
-        );
-        sent.is_not_stored = true;
+        require(self.records.set_refused(serial, true));
+        self.sent[serial].is_not_stored = true;
     }
 
     pub(super) fn on_confirmed(&mut self, serial: usize, position: u64, now_ms: u64) {
@@ -234,16 +229,16 @@ impl Ledger {
         if !to.is_steady {
             return;
         }
-        let earlier = self.roles[to.role].serials.range(..position);
-        for (at, &serial) in earlier.filter(|_| to.is_in_order) {
-            let work = self.sent[serial].work.get(to.name);
-            let has_ended =
-                work.is_some_and(|work| !work.done.is_empty() || !work.fatal.is_empty());
-            assert!(
-                has_ended || self.may_be_gone(serial, now_ms),
-                "{to:?} gets {position} before {at}"
-            );
-        }
+        let blocks: &dyn Fn(usize) -> bool = &|earlier| {
+            let work = self.sent[earlier].work.get(to.name);
+            work.is_none_or(|work| work.done.is_empty() && work.fatal.is_empty())
+                && !self.may_be_gone(earlier, now_ms)
+        };
+        let blocks = to.is_in_order.then_some(blocks);
+        require(
+            self.records
+                .check_delivery(serial, to.name, attempt, blocks),
+        );
         let work = self.sent[serial].work.entry(to.name).or_default();
         // A leader that was replaced may be late with an attempt that it has committed.
         let mut later = work.attempts.range(attempt..);
@@ -251,15 +246,13 @@ impl Ledger {
             later.all(|(number, of)| *number > attempt && *of != feed),
             "{to:?} gets attempt {attempt} of {position} after {work:?}"
         );
-        assert!(
-            work.decided.is_none_or(|last| attempt < last),
-            "{to:?} gets {position} after it was finished: {work:?}"
-        );
         work.attempts.insert(attempt, feed);
     }
 
     pub(super) fn on_ended(&mut self, of: Subscription, delivery: &Delivery, outcome: &Ended) {
-        let serial = self.roles[of.role].serials[&delivery.attempt.position];
+        let serial = self
+            .serial_at(of.role, delivery.attempt.position)
+            .expect("it was delivered");
         let Some(work) = self.sent[serial].work.get_mut(of.name) else {
             return;
         };
@@ -272,32 +265,32 @@ impl Ledger {
     }
 
     pub(super) fn on_retract(&self, of: Subscription, position: u64, now_ms: u64) {
-        let serial = self.roles[of.role].serials[&position];
+        let serial = self.serial_at(of.role, position).expect("it was delivered");
         let role = &self.roles[of.role];
-        let may_be_revived = |(at, other): (&u64, &usize)| {
-            let work = self.sent[*other].work.get(of.name);
+        let may_be_revived = |(at, other): (u64, usize)| {
+            let work = self.sent[other].work.get(of.name);
             work.is_some_and(|work| !work.fatal.is_empty())
-                && role.revivals.iter().any(|range| range.contains(at))
+                && role.revivals.iter().any(|range| range.contains(&at))
         };
-        let gives_way = || of.is_in_order && role.serials.range(..position).any(may_be_revived);
+        let gives_way = || {
+            of.is_in_order
+                && self
+                    .records
+                    .between(of.role, 0..position)
+                    .any(may_be_revived)
+        };
         assert!(
             !of.is_steady || self.may_be_gone(serial, now_ms) || gives_way(),
             "{position} of {of:?} is retracted for no reason"
         );
     }
 
-    /// After the drain, each consumer has finished or given up each confirmed message, and each sender's order holds.
+    /// After the drain, each consumer has finished or given up each confirmed message.
     pub(super) fn audit(&self, now_ms: u64) {
-        let mut last = BTreeMap::new();
         for (serial, sent) in self.sent.iter().enumerate() {
             let (role, Some(position)) = (sent.role, sent.position) else {
                 continue;
             };
-            let before = last.insert((sent.sender, role), position);
-            assert!(
-                before < Some(position),
-                "{position} of {role} is out of order"
-            );
             for name in sent.consumers() {
                 let work = sent.work.get(name);
                 let has_ended = work.is_some_and(|work| !work.done.is_empty() || work.is_dead);
@@ -345,7 +338,7 @@ impl Ledger {
                 self.on_dead(role.as_str(), *from, page);
             }
             (Query::Outcome { role, position, .. }, Reply::Outcome(outcome)) => {
-                let serial = self.roles[role.as_str()].serials.get(position).copied();
+                let serial = self.serial_at(role.as_str(), *position);
                 let is_confirmed =
                     |serial: &usize| self.sent[*serial].was_confirmed_before(during.start);
                 if let Some(serial) = serial.filter(is_confirmed) {
@@ -359,8 +352,10 @@ impl Ledger {
     fn on_page(&mut self, role: &str, from: u64, page: &Page<Found>, during: &Range<u64>) {
         let see = |found: &Found| self.see(role, found.position, &found.message);
         let found: BTreeSet<usize> = page.items.iter().map(see).collect();
-        let serials = &self.roles[role].serials;
-        for (position, &serial) in serials.range(from..page.next.unwrap_or(u64::MAX)) {
+        for (position, serial) in self
+            .records
+            .between(role, from..page.next.unwrap_or(u64::MAX))
+        {
             let sent = &self.sent[serial];
             let is_done = |name: &&str| {
                 sent.work
@@ -406,8 +401,10 @@ impl Ledger {
     }
 
     fn on_dead(&mut self, role: &str, from: u64, page: &Page<DeadLetter>) {
-        let serials = &self.roles[role].serials;
-        for (_, &serial) in serials.range(from..page.next.unwrap_or(u64::MAX)) {
+        for (_, serial) in self
+            .records
+            .between(role, from..page.next.unwrap_or(u64::MAX))
+        {
             (self.sent[serial].work.values_mut()).for_each(|work| work.is_dead = false);
         }
         for dead in &page.items {
@@ -461,8 +458,10 @@ impl Ledger {
             "{position} of {role} is not {outcome:?} at {now_ms} ms: {work:?}"
         );
         if matches!(outcome, Outcome::Taken(_)) {
-            for work in self.sent[serial].work.values_mut() {
-                work.decided = work.done.last().copied();
+            for (name, work) in &self.sent[serial].work {
+                if let Some(last) = work.done.last() {
+                    self.records.on_acked(serial, name, *last);
+                }
             }
         }
     }
@@ -479,18 +478,16 @@ impl Ledger {
         serial
     }
 
+    fn serial_at(&self, role: &str, position: u64) -> Option<usize> {
+        let mut found = self.records.between(role, position..position + 1);
+        found.next().map(|(_, serial)| serial)
+    }
+
     fn place(&mut self, serial: usize, position: u64) {
-        let sent = &mut self.sent[serial];
-        let role = sent.role;
-        assert!(!sent.is_not_stored, "{position} of {role} was not stored");
-        let before = *sent.position.get_or_insert(position);
-        assert_eq!(before, position, "a message of {role} has two positions");
-        let other = *self
-            .role_mut(role)
-            .serials
-            .entry(position)
-            .or_insert(serial);
-        assert_eq!(other, serial, "{position} of {role} has two messages");
+        require(self.records.place(serial, position, false));
+        if self.sent[serial].position.replace(position).is_none() {
+            require(self.records.check_order(serial, position));
+        }
         self.place_id(serial, position);
     }
 
@@ -532,6 +529,13 @@ impl Ledger {
             sent.position.is_none_or(|at| positions.contains(&at))
                 && (!is_for_one || sent.is_in("us"))
         })
+    }
+}
+
+#[track_caller]
+fn require(checked: Result<(), String>) {
+    if let Err(what) = checked {
+        panic!("{what}");
     }
 }
 

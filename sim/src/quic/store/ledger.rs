@@ -1,6 +1,7 @@
 //! What senders, workers and readers of kept messages have seen, and the promises that it has to fit.
 //!
 //! The ledger checks that the store loses, moves, skips and revives no message through disk faults and an operator's actions.
+//! `records.rs` has the rules that it shares with the scenario `store`.
 //! The promises about running attempts, such as that those of a group never overlap, belong to `models/attempts/model.rs`.
 //!
 //! Each message has a number, which is the beginning of its payload.
@@ -13,6 +14,7 @@ use rolecast::KeptError;
 use rolecast_membership::Time;
 
 use super::VAULT;
+use super::records::Records;
 use crate::check::Name;
 use crate::scenario::plan::Slot;
 
@@ -60,8 +62,7 @@ struct Chain {
 #[derive(Default)]
 pub(in crate::quic) struct Ledger {
     messages: Vec<Sent>,
-    /// The number of the message at each position of each role.
-    numbers: BTreeMap<(&'static str, u64), usize>,
+    records: Records,
     consumers: BTreeSet<(&'static str, &'static str)>,
     /// Those that a restore may have forgotten, and that have had no message since.
     forgotten: BTreeSet<(&'static str, &'static str)>,
@@ -84,13 +85,11 @@ struct Unrepeated {
 
 #[derive(Debug)]
 struct Sent {
-    sender: Name,
     order: Order,
     sent_at: Time,
     /// How often it was sent, and how often its sender was told that it was not stored.
     attempts: u32,
     refusals: u32,
-    position: Option<u64>,
     is_confirmed: bool,
     /// Whether the store has shown it to a reader, which is as good as a confirmation.
     is_read: bool,
@@ -102,8 +101,6 @@ struct Sent {
     begun_by: BTreeSet<Worker>,
     /// Whether the store knew all of those consumers. Otherwise it may count as taken before one of them has it.
     is_owed_knowingly: bool,
-    /// Whether its sender was told that all consumers have finished it.
-    is_taken: bool,
     /// Whether a restore may have undone what became of it, and whether even that it was stored.
     may_repeat: bool,
     may_be_lost: bool,
@@ -128,92 +125,54 @@ impl Ledger {
             .iter()
             .filter(|(role, _)| *role == order.role);
         self.messages.push(Sent {
-            sender,
             order,
             sent_at: now,
             attempts: 0,
             refusals: 0,
-            position: None,
             is_confirmed: false,
             is_read: false,
             owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
             finished: BTreeMap::new(),
             begun_by: BTreeSet::new(),
             is_owed_knowingly: self.forgotten.iter().all(|(role, _)| *role != order.role),
-            is_taken: false,
             may_repeat: false,
             may_be_lost: false,
         });
-        self.messages.len() - 1
+        let sender = u64::from(sender.slot) << 32 | u64::from(sender.incarnation);
+        self.records.on_sent(sender, order.role)
     }
 
     pub(super) fn on_attempt(&mut self, number: usize) {
         self.messages[number].attempts += 1;
+        self.records
+            .set_refused(number, false)
+            .expect("only a refusal can fail");
     }
 
     pub(super) fn on_error(&mut self, number: usize, error: &KeptError) -> Result<(), String> {
         let sent = &mut self.messages[number];
         sent.refusals += u32::from(!error.may_be_stored());
-        if sent.refusals == sent.attempts && sent.position.is_some() {
-            return Err(format!(
-                "message {number} has appeared, and its sender is told: {error}"
-            ));
-        }
-        Ok(())
+        let checked = self
+            .records
+            .set_refused(number, sent.refusals == sent.attempts);
+        checked.map_err(|what| format!("{what}: {error}"))
     }
 
     pub(super) fn on_confirmed(&mut self, number: usize, position: u64) -> Result<(), String> {
-        self.messages[number].is_confirmed = true;
-        self.place(number, position)
+        let sent = &mut self.messages[number];
+        sent.is_confirmed = true;
+        self.records.place(number, position, sent.may_be_lost)?;
+        // A message with an id is sent twice, and may be stored only the second time.
+        if sent.order.has_id || sent.may_be_lost {
+            return Ok(());
+        }
+        self.records.check_order(number, position)
     }
 
     pub(in crate::quic) fn on_read(&mut self, numbers: &BTreeSet<usize>) {
         for number in numbers {
             self.messages[*number].is_read = true;
         }
-    }
-
-    /// A message was seen at a position.
-    fn place(&mut self, number: usize, position: u64) -> Result<(), String> {
-        let sent = &mut self.messages[number];
-        let role = sent.order.role;
-        let known = *self.numbers.entry((role, position)).or_insert(number);
-        if known != number {
-            return Err(format!(
-                "the messages {known} and {number} are both at {role}@{position}"
-            ));
-        }
-        if sent.refusals == sent.attempts {
-            return Err(format!(
-                "message {number} was not stored, and is at {role}@{position}"
-            ));
-        }
-        match sent.position.replace(position) {
-            Some(before) if before == position || sent.may_be_lost => Ok(()),
-            Some(before) => Err(format!(
-                "message {number} is at {role}@{before} and at {position}"
-            )),
-            None => self.check_order(number),
-        }
-    }
-
-    /// A sender's messages have rising positions, unless it has repeated them or has given up waiting.
-    fn check_order(&self, number: usize) -> Result<(), String> {
-        let own = &self.messages[number];
-        let is_plain = |sent: &Sent| !sent.order.has_id && sent.is_confirmed && !sent.may_be_lost;
-        for (other, sent) in self.messages.iter().enumerate() {
-            let is_comparable = sent.sender == own.sender && sent.order.role == own.order.role;
-            if is_comparable
-                && is_plain(sent)
-                && is_plain(own)
-                && (other < number) != (sent.position < own.position)
-            {
-                return Err(format!(
-                    "the messages {other} and {number} of one sender have changed places"
-                ));
-            }
-        }
-        Ok(())
     }
 
     /// Checks a payload that was delivered or read, and returns its number.
@@ -231,7 +190,9 @@ impl Ledger {
         });
         let number =
             number.ok_or_else(|| format!("no sender has sent what is at {role}@{position}"))?;
-        self.place(number, position).map(|()| number)
+        self.records
+            .place(number, position, self.messages[number].may_be_lost)?;
+        Ok(number)
     }
 
     pub(super) fn on_delivered(
@@ -255,29 +216,19 @@ impl Ledger {
             consumer: run.consumer,
             slot,
         });
-        // The attempt of a former leader may arrive late.
-        let is_later = (sent.finished.get(run.consumer)).is_some_and(|last| run.attempt > *last);
-        if sent.is_taken && is_later && !sent.may_repeat && sent.owed_to.contains(run.consumer) {
-            return Err(format!(
-                "message {number} is offered again after its ack was committed: {run:?}"
-            ));
-        }
-        let Some(chain) = Chain::of(run.role, run.consumer, number) else {
-            return Ok(());
-        };
-        match self.first_open_before(chain, run.position) {
-            Some(skipped) => Err(format!("{chain:?} has skipped message {skipped}: {run:?}")),
-            None => Ok(()),
-        }
+        let chain = Chain::of(run.role, run.consumer, number);
+        let blocks = |earlier| self.blocks(earlier, chain);
+        self.records
+            .check_delivery(number, run.consumer, run.attempt, Some(&blocks))
     }
 
-    fn first_open_before(&self, chain: Chain, position: u64) -> Option<usize> {
-        let mut messages = self.messages.iter().enumerate();
-        messages.position(|(number, earlier)| {
-            Chain::of(earlier.order.role, chain.consumer, number) == Some(chain)
-                && earlier.position.is_some_and(|earlier| earlier < position)
-                && earlier.must_stay()
-                && earlier.is_open_for(chain.consumer)
+    /// Whether the later messages of a chain have to wait for this message.
+    fn blocks(&self, number: usize, chain: Option<Chain>) -> bool {
+        let sent = &self.messages[number];
+        chain.is_some_and(|chain| {
+            Chain::of(sent.order.role, chain.consumer, number) == Some(chain)
+                && sent.must_stay()
+                && sent.is_open_for(chain.consumer)
         })
     }
 
@@ -299,11 +250,15 @@ impl Ledger {
                 let waits = sent.order.role == worker.role
                     && sent.is_open_for(worker.consumer)
                     && !sent.begun_by.iter().any(is_own);
-                let Some(position) = sent.position.filter(|_| waits) else {
+                if !waits || self.records.position(number).is_none() {
                     continue;
-                };
+                }
                 let chain = Chain::of(worker.role, worker.consumer, number);
-                if chain.is_some_and(|chain| self.first_open_before(chain, position).is_some()) {
+                if self
+                    .records
+                    .earlier(number)
+                    .any(|earlier| self.blocks(earlier, chain))
+                {
                     continue;
                 }
                 let freed_at = chain.and_then(|chain| self.ended_at.get(&chain).copied());
@@ -346,7 +301,11 @@ impl Ledger {
             Ok(Some(result)) if *result != number.to_string() => false,
             Ok(_) if !sent.is_owed_knowingly => !sent.finished.is_empty() || sent.may_be_lost,
             Ok(_) => {
-                sent.is_taken = true;
+                for (consumer, attempt) in &sent.finished {
+                    if !sent.may_repeat && sent.owed_to.contains(consumer) {
+                        self.records.on_acked(number, consumer, *attempt);
+                    }
+                }
                 sent.may_be_lost
                     || sent
                         .owed_to
@@ -403,6 +362,7 @@ impl Ledger {
     /// The store goes back to a copy that has these messages. A consumer that is missing there has no claim to them.
     pub(in crate::quic) fn on_restore(&mut self, kept: &BTreeSet<usize>) {
         self.forgotten = self.consumers.clone();
+        self.records.forget_acks();
         for (number, sent) in self.messages.iter_mut().enumerate() {
             sent.may_repeat = true;
             sent.may_be_lost |= !kept.contains(&number);
