@@ -50,6 +50,7 @@ pub enum Model {
     Attempts,
     Schedules,
     Store,
+    Leases,
     Owners,
     Voters,
 }
@@ -79,7 +80,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 9] = [
+    pub const ALL: [Model; 10] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -87,6 +88,7 @@ impl Model {
         Model::Attempts,
         Model::Schedules,
         Model::Store,
+        Model::Leases,
         Model::Owners,
         Model::Voters,
     ];
@@ -108,6 +110,7 @@ impl Model {
             Model::Attempts => "attempts",
             Model::Schedules => "schedules",
             Model::Store => "store",
+            Model::Leases => "leases",
             Model::Owners => "owners",
             Model::Voters => "voters",
         }
@@ -129,9 +132,10 @@ impl Model {
                 "Long kept jobs with all options run while keepers and workers fail."
             }
             Model::Schedules => {
-                "Schedules run for a year while keepers fail and one has the wrong date."
+                "Schedules run for months while keepers fail and one has the wrong date."
             }
             Model::Store => "Keepers without nodes store messages while disks and machines fail.",
+            Model::Leases => "Keepers without nodes run jobs and schedules, and restore a backup.",
             Model::Owners => "Electors without nodes grant roles and order messages under faults.",
             Model::Voters => "The electors' log alone runs on a network that is cut in all shapes.",
         }

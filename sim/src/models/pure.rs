@@ -29,6 +29,7 @@ pub(super) struct Summary {
 pub(super) fn run(ModelRun { model, seed }: ModelRun) -> Option<Outcome> {
     let draw: fn(u64) -> Box<dyn PureWorld> = match model {
         Model::Store => |seed| Box::new(store::World::draw(seed)),
+        Model::Leases => |seed| Box::new(store::World::with_jobs(seed)),
         Model::Owners => |seed| Box::new(owners::World::draw(seed)),
         Model::Voters => |seed| Box::new(voters::World::draw(seed)),
         _ => return None,

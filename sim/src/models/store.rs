@@ -1,9 +1,23 @@
 //! Senders, workers and an operator use a store while everything goes wrong that may. Then all heals, and the store has to drain.
+//!
+//! The keepers run without nodes. The scenarios `store` and `leases` differ in their workload.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `faults.rs`, `aims.rs`, `machines.rs` | random faults, aimed faults, and changes of the members |
+//! | `replicas.rs` | the state checks on the keepers' logs and disks |
+//! | `backups.rs` | backups and restores |
+//! | `senders.rs`, `workers.rs`, `operator.rs`, `ledger.rs` | the clients of `store`, and the checks on what they see |
+//! | `jobs.rs` | the clients of `leases`, and the state checks on their jobs |
 
+mod aims;
+mod backups;
 mod faults;
+mod jobs;
 mod ledger;
 mod machines;
 mod operator;
+mod replicas;
 mod senders;
 mod workers;
 
@@ -11,12 +25,16 @@ use std::collections::BTreeMap;
 
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
-use rolecast_kept::simulated::cluster::{Cluster, Event, role};
-use rolecast_kept::{BYTES_MIN, Query, QueryId, Reply, RoleStatus};
+use rolecast_kept::simulated::cluster::{Cluster, Event, Turn, role};
+use rolecast_kept::{BYTES_MIN, Message, Query, QueryId, Reply, RoleStatus};
 use rolecast_membership::{Schedule, Time};
 
+use self::aims::{Aims, Moment};
+use self::backups::Backups;
 use self::faults::Faults;
+use self::jobs::{Jobs, QUEUE, RunId, SentReport};
 use self::ledger::{Ledger, ROLES};
+use self::replicas::Replicas;
 use self::senders::Sender;
 use self::workers::Feeds;
 use super::pure::{PureWorld, Summary};
@@ -29,6 +47,13 @@ pub struct World {
     cluster: Cluster,
     ledger: Ledger,
     faults: Faults,
+    aims: Aims,
+    replicas: Replicas,
+    backups: Backups,
+    /// Whether the workload is that of `jobs`, instead of the senders and the operator.
+    has_jobs: bool,
+    jobs: Jobs,
+    reports: BTreeMap<QueryId, SentReport>,
     senders: Vec<Sender>,
     feeds: Feeds,
     feeds_opened: u64,
@@ -47,34 +72,66 @@ pub struct World {
 }
 
 enum Asked {
-    Batch { sender: usize, number: u64 },
-    Other { query: Query, at_ms: u64 },
+    Backup,
+    /// A query about the queue, with the jobs that it submits.
+    Queue(Query, Vec<Message>),
+    Batch {
+        sender: usize,
+        number: u64,
+    },
+    Other {
+        query: Query,
+        at_ms: u64,
+    },
 }
 
 enum Timer {
+    AimedFault(usize),
+    Heal,
+    /// The process of a keeper that has handed over ends.
+    Stop(usize),
+    Backup,
+    Queue,
+    Run(RunId),
     Fault,
     Operator,
     Machines,
-    Send { sender: usize, round: u64 },
+    Send {
+        sender: usize,
+        round: u64,
+    },
     Work(Box<workers::Attempt>),
 }
 
 impl World {
     /// The world of the scenario `store` for a seed.
     pub(super) fn draw(seed: u64) -> Self {
-        match seed % 7 {
+        let mut world = match seed % 7 {
             3 => World::new(1, seed),
             4 => World::new(5, seed),
             1 | 5 => World::with_changing_machines(seed),
             _ => World::new(3, seed),
-        }
+        };
+        // A difference lasts, and fingerprints are costly.
+        world.cluster.compared_every = 16;
+        world
     }
 
     pub fn new(seats: usize, seed: u64) -> Self {
-        World::of(Cluster::new(seats, 0, seed), Faults::new)
+        World::of(seats, seed, Faults::new)
     }
 
-    fn of(mut cluster: Cluster, faults: fn(&mut Cluster) -> Faults) -> Self {
+    /// The world of the scenario `leases` for a seed.
+    pub fn with_jobs(seed: u64) -> Self {
+        let mut world = World::draw(seed);
+        world.has_jobs = true;
+        world.jobs = Jobs::draw(seed, world.faults.clock_error_ms() > 0);
+        world.after(0, Timer::Queue);
+        world
+    }
+
+    fn of(seats: usize, seed: u64, faults: fn(&mut Cluster) -> Faults) -> Self {
+        let mut cluster = Cluster::new(seats, 0, seed);
         let (bytes_max, payload_bytes) = match cluster.rng.random_range(0..16) {
             0 => (BYTES_MIN, 30_000),
             1..5 => (512 << 10, 4_000),
@@ -87,6 +144,12 @@ impl World {
             cluster,
             ledger: Ledger::new(faults.clock_error_ms()),
             faults,
+            aims: Aims::draw(seed),
+            replicas: Replicas::default(),
+            backups: Backups::default(),
+            has_jobs: false,
+            jobs: Jobs::default(),
+            reports: BTreeMap::new(),
             senders: (0..SENDERS).map(|_| Sender::default()).collect(),
             feeds: Feeds::default(),
             feeds_opened: 0,
@@ -100,6 +163,9 @@ impl World {
             counts: BTreeMap::new(),
         };
         world.after(0, Timer::Fault);
+        if !seed.is_multiple_of(4) {
+            world.after(FAULTS_MS / 2, Timer::Backup);
+        }
         world.after(0, Timer::Operator);
         (0..SENDERS).for_each(|sender| world.after(0, Timer::Send { sender, round: 0 }));
         world
@@ -111,9 +177,15 @@ impl World {
     /// If a promise is broken.
     pub fn run(&mut self) -> BTreeMap<&'static str, u64> {
         self.suffer(FAULTS_MS);
+        self.replicas.check_states(&self.cluster);
+        if self.has_jobs {
+            self.finish_jobs();
+        }
         self.drain();
         self.audit();
-        self.empty();
+        if !self.has_jobs {
+            self.empty();
+        }
         for node in &self.cluster.nodes {
             let disk = node.disk.lock().counts;
             for (what, count) in [
@@ -138,6 +210,17 @@ impl World {
         self.restore_machines();
         self.await_that("healthy keepers", |world| world.cluster.is_healthy());
         self.await_that("a reply to each query", |world| world.asked.is_empty());
+    }
+
+    /// Restores a backup in some runs, and lets the clients work without faults for a while.
+    fn finish_jobs(&mut self) {
+        if self.jobs.settings.restores {
+            self.restore();
+        }
+        self.jobs.is_extended = true;
+        self.run_for(5_000);
+        self.jobs.is_extended = false;
+        self.wind_down_queue();
     }
 
     fn drain(&mut self) {
@@ -220,21 +303,62 @@ impl World {
             let (_, timer) = self.timers.take_next().expect("it was due");
             match timer {
                 Timer::Fault => self.inject(),
+                Timer::AimedFault(node) => self.strike(node),
+                Timer::Heal => self.heal(),
+                Timer::Stop(node) => self.cluster.kill(node),
+                Timer::Backup => self.back_up(),
+                Timer::Queue => self.use_queue(),
+                Timer::Run(id) => self.advance_run(id),
+                Timer::Operator | Timer::Send { .. } if self.has_jobs => {}
                 Timer::Operator => self.operate(),
                 Timer::Machines => self.change_machines(),
                 Timer::Send { sender, round } => self.send(sender, round),
                 Timer::Work(attempt) => self.end_attempt(*attempt),
             }
         }
+        if let Some(turn) = self.cluster.last_turn {
+            self.check_turn(turn);
+        }
         while let Some(event) = self.cluster.events.pop_front() {
             match event {
                 Event::Reply(id, reply) => self.on_reply(id, reply),
+                Event::Order(node, id, order) if id.role.as_str() == QUEUE => {
+                    self.on_queue_order(node, &id, order);
+                }
                 Event::Order(node, consumer, order) => self.on_order(node, &consumer, order),
                 Event::Expired(_) => {}
-                Event::Stopped(node) => self.feeds.retire_all(node),
+                Event::Stopped(node) => {
+                    self.feeds.retire_all(node);
+                    self.on_driver_stopped(node);
+                    self.faults.disturbed_ms = self.cluster.now_ms;
+                }
             }
         }
         true
+    }
+
+    fn check_turn(&mut self, turn: Turn) {
+        let now_ms = self.cluster.now_ms;
+        let is_disk_intact = self.faults.is_disk_intact(turn.node);
+        if !is_disk_intact || self.replicas.lacks_messages(turn.node) {
+            self.jobs.on_incomplete_store(now_ms);
+        }
+        self.replicas.on_turn(
+            &self.cluster,
+            turn,
+            is_disk_intact,
+            &mut |state, proposal| {
+                if self.has_jobs {
+                    self.jobs.on_commit(state, proposal, now_ms);
+                }
+            },
+        );
+        while let Some((moment, node)) = self.replicas.moments.pop() {
+            if moment != Moment::Commit {
+                self.faults.disturbed_ms = now_ms;
+            }
+            self.aim_at(moment, node);
+        }
     }
 
     fn on_reply(&mut self, id: QueryId, reply: Option<Reply>) {
@@ -243,11 +367,23 @@ impl World {
             .rng
             .random_bool(self.cluster.network.fault_rate);
         assert_ne!(reply, Some(Reply::Refused));
-        match (self.asked.remove(&id), reply.filter(|_| !is_lost)) {
+        let reply = reply.filter(|_| !is_lost);
+        if let Some(report) = self.reports.remove(&id) {
+            return self.on_verdict(&report, reply);
+        }
+        match (self.asked.remove(&id), reply) {
+            (Some(Asked::Backup), reply) => self.on_backup_reply(reply),
+            (Some(Asked::Queue(query, jobs)), reply) => self.on_queue_reply(query, jobs, reply),
             (Some(Asked::Batch { sender, number }), reply) => {
                 self.on_batch_reply(sender, number, reply);
             }
             (Some(Asked::Other { query, at_ms }), Some(reply)) => {
+                if matches!(
+                    reply,
+                    Reply::Messages(_) | Reply::Dead(_) | Reply::Outcome(_)
+                ) {
+                    self.replicas.check_confirmed(at_ms);
+                }
                 self.on_answer(&query, at_ms, &reply);
                 self.last_reply = Some(reply);
             }

@@ -71,6 +71,17 @@ fn keepers_that_come_and_go_keep_their_promises() {
 }
 
 #[test]
+fn leased_jobs_keep_their_promises() {
+    let runs = Vec::from_iter((0..effort(8, 100)).map(|seed| World::with_jobs(seed).run()));
+    for what in ["granted leases", "hand-overs", "aimed faults", "restores"] {
+        assert!(
+            runs.iter().any(|counts| counts.contains_key(what)),
+            "no {what}"
+        );
+    }
+}
+
+#[test]
 fn a_planted_bug_is_found() {
     let run = |seed| World::new(1, seed).run();
     plant(Some(Canary::DirectoryNotSynced));

@@ -25,6 +25,10 @@ pub(super) struct Faults {
     joined: BTreeSet<usize>,
     backups: BTreeMap<usize, Image>,
     calm_until_ms: u64,
+    /// The last time at which a keeper was known to be in trouble.
+    pub(super) disturbed_ms: u64,
+    /// The disks that have ever been damaged. Bits may be flipped in parts that their keepers have not read.
+    damaged: BTreeSet<usize>,
 }
 
 struct Bad {
@@ -65,7 +69,17 @@ impl Faults {
             joined: BTreeSet::new(),
             backups: BTreeMap::new(),
             calm_until_ms: 0,
+            disturbed_ms: 0,
+            damaged: BTreeSet::new(),
         }
+    }
+
+    pub(super) fn are_suspended(&self, now_ms: u64) -> bool {
+        now_ms < self.calm_until_ms
+    }
+
+    pub(super) fn is_disk_intact(&self, node: usize) -> bool {
+        !self.damaged.contains(&node)
     }
 
     /// How far the store's time may run ahead. A keeper whose clock is wrong goes by those of the others, which it learns late.
@@ -99,6 +113,18 @@ impl World {
             Some(leader) if self.below(3) == 0 => leader,
             _ => self.below(self.cluster.nodes.len() as u64) as usize,
         };
+        if self.has_jobs {
+            // Leases need a store that mostly works, so faults are rarer and end sooner.
+            if self.below(2_500) >= self.faults.pause_ms {
+                return;
+            }
+            self.faults.disturbed_ms = now_ms;
+            let length_ms = 10 + self.below(4_000);
+            self.after(length_ms, Timer::Heal);
+            if self.below(6) == 0 {
+                return self.hand_over();
+            }
+        }
         match self.below(24) {
             0..5 => self.heal(),
             5..9 => self.cluster.all().for_each(|node| self.start(node)),
@@ -108,6 +134,30 @@ impl World {
             _ if self.faults.damages_disks => self.damage_disk(node),
             _ => {}
         }
+    }
+
+    /// Since when a leader has served without any fault, as far as the calls of this function have seen.
+    pub(super) fn calm_since_ms(&mut self) -> u64 {
+        let cluster = &self.cluster;
+        let is_well = |node: usize| {
+            let own = &cluster.nodes[node];
+            own.stalled_until_ms <= cluster.now_ms
+                && own.disk.lock().capacity == u64::MAX
+                && cluster.status(node).is_some_and(|status| {
+                    status.trouble.is_none()
+                        && status.missing == 0
+                        && status.room_bytes > 32 << 10
+                        && status.seats == own.seats
+                })
+        };
+        if cluster.network.fault_rate > 0.0
+            || !cluster.network.cut.is_empty()
+            || !cluster.all().all(is_well)
+            || cluster.leader().is_none()
+        {
+            self.faults.disturbed_ms = cluster.now_ms;
+        }
+        self.faults.disturbed_ms
     }
 
     fn crash(&mut self, node: usize) {
@@ -129,7 +179,7 @@ impl World {
         }
     }
 
-    fn partition(&mut self, node: usize) {
+    pub(super) fn partition(&mut self, node: usize) {
         let way = self.below(4);
         for other in self.cluster.all() {
             let links = match way {
@@ -142,7 +192,7 @@ impl World {
         }
     }
 
-    fn hamper_disk(&mut self, node: usize) {
+    pub(super) fn hamper_disk(&mut self, node: usize) {
         if self.below(2) == 0 {
             let until_ms = self.cluster.now_ms + (100 << self.below(6));
             self.cluster.nodes[node].stalled_until_ms = until_ms;
@@ -190,6 +240,7 @@ impl World {
             is_reopened: false,
         };
         self.faults.bad.insert(node, bad);
+        self.faults.damaged.insert(node);
         self.start(node);
     }
 
@@ -224,7 +275,7 @@ impl World {
         }
     }
 
-    fn heal(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.cluster.network.cut.clear();
         for node in self.cluster.all() {
             let own = &mut self.cluster.nodes[node];

@@ -2,7 +2,7 @@
 //!
 //! No directory is destroyed, so the store has to survive all of that at any moment.
 
-use rolecast_kept::simulated::cluster::{Cluster, Input};
+use rolecast_kept::simulated::cluster::Input;
 use rolecast_kept::{Participation, Query};
 
 use super::faults::Faults;
@@ -13,7 +13,7 @@ const SEATS_MAX: usize = 5;
 impl World {
     /// Three keepers that have founded a store, two for further seats, and two spares.
     pub fn with_changing_machines(seed: u64) -> Self {
-        let mut world = World::of(Cluster::new(3, 0, seed), Faults::without_losses);
+        let mut world = World::of(3, seed, Faults::without_losses);
         world.has_changing_machines = true;
         world.after(0, Timer::Machines);
         world
