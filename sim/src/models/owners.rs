@@ -1,8 +1,11 @@
 //! Electors and processes that want to own roles, on machines whose clocks run apart, on a network that is cut.
 
+mod busy;
 mod clock;
 mod ledger;
 mod operator;
+mod replicas;
+mod replies;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +15,13 @@ use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Schedule, Time};
 use rolecast_quorum::{
     BatchBuilder, BatchId, Claimant, ClientEvent, Directory, DurableState, Elector, ElectorConfig,
-    Grant, LeaseLength, Output, PeerMessage, QueryId, QueryReply, Receiver, Request, Timing,
+    Grant, LeaseLength, Output, PeerMessage, Query, QueryId, QueryReply, Receiver, Request, Timing,
 };
 
 use self::clock::{Clock, Instant};
 use self::ledger::{Ledger, headers_of};
+use self::replicas::Replicas;
+use self::replies::Replies;
 use super::pure::{PureWorld, Summary};
 
 pub const MS: u64 = 1_000;
@@ -25,6 +30,7 @@ pub const ROLES: [&str; 2] = ["db:master", "scheduler"];
 /// Seconds with faults in each run.
 pub const SECONDS: u64 = 60;
 const CHANNEL: &str = "ledger";
+const PATTERN: &str = "led*";
 /// How far clocks run apart, in thousandths: a fifth.
 const PER_MILLE: std::ops::RangeInclusive<u64> = 913..=1_095;
 
@@ -41,6 +47,10 @@ pub struct Shape {
     pub is_far: bool,
     /// Every other process receives the channel through a pattern.
     pub has_subscribers: bool,
+    /// See `busy.rs`.
+    pub is_busy: bool,
+    /// Some messages are so large that the electors compact their logs, and send snapshots.
+    pub has_large_messages: bool,
 }
 
 impl Shape {
@@ -50,6 +60,8 @@ impl Shape {
             is_operated: false,
             is_far: false,
             has_subscribers: false,
+            is_busy: false,
+            has_large_messages: false,
         }
     }
 
@@ -59,6 +71,8 @@ impl Shape {
             is_operated: true,
             is_far: seed % 4 == 3,
             has_subscribers: false,
+            is_busy: false,
+            has_large_messages: false,
         }
     }
 
@@ -82,7 +96,8 @@ struct Arrival {
 enum Event {
     /// Counts the wakes of a machine: an earlier one takes the place of a later one.
     Wake(u64),
-    PeerMessage(PeerMessage),
+    /// A message, with the machine and the time of its sending.
+    PeerMessage(PeerMessage, usize, Instant),
     Query(Asker, Request),
     Reply(Asker, QueryReply),
     /// A write has reached the disk.
@@ -92,7 +107,7 @@ enum Event {
 /// Which machine asks with which of its processes, which part of its program, and what that calls the query.
 type Asker = ((usize, u64), Part, u64);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Claimant,
     Receiver,
@@ -150,6 +165,11 @@ pub struct World {
     /// How often the operator has made each mistake.
     pub mistakes: BTreeMap<&'static str, u64>,
     ledger: Ledger,
+    replicas: Replicas,
+    replies: Replies,
+    /// How many more faults are aimed at rare moments, and when a busy run next ends its faults.
+    aims_left: u32,
+    repair_at: Instant,
 }
 
 impl World {
@@ -162,6 +182,8 @@ impl World {
             Shape::operated(electors, seed)
         };
         shape.has_subscribers = seed % 7 < 3;
+        shape.is_busy = seed % 11 < 9;
+        shape.has_large_messages = seed % 11 < 3;
         World::new(shape, 4, seed)
     }
 
@@ -199,7 +221,16 @@ impl World {
             grants: 0,
             losses: 0,
             ledger: Ledger::default(),
+            replicas: Replicas::default(),
+            replies: Replies::default(),
+            aims_left: if shape.is_busy { 12 } else { 0 },
+            repair_at: 0,
         };
+        // The margins of leases are tightest between the fastest and the slowest clock.
+        for machine in world.machines.iter_mut().filter(|_| shape.is_busy) {
+            let rate = [PER_MILLE.start(), PER_MILLE.end()][world.rng.random_range(0..2)];
+            machine.clock = Clock::new(world.rng.random_range(0..SECOND), *rate);
+        }
         for index in 0..electors {
             world.machines[index].seat = Some((index as u8 + 1, electors as u8));
             world.machines[index].directory = shape.is_operated.then(|| world.empty_directory());
@@ -213,7 +244,11 @@ impl World {
         let end = self.now + seconds * SECOND;
         let mut trouble_at = self.now + 5 * SECOND;
         while self.now < end {
-            self.go_to(trouble_at.min(end))?;
+            if self.shape.is_busy {
+                self.work_until(trouble_at.min(end))?;
+            } else {
+                self.go_to(trouble_at.min(end))?;
+            }
             if self.shape.is_operated && self.rng.random_range(0..4) == 0 {
                 self.make_mistake();
             } else {
@@ -221,12 +256,16 @@ impl World {
             }
             trouble_at = self.now + self.rng.random_range(MS..2 * SECOND);
         }
+        self.aims_left = 0;
         self.heals = true;
         self.connect_all();
         for machine in 0..self.spares {
             self.machines[machine].paused_until = 0;
             if matches!(self.machines[machine].program, Program::Dead) {
                 self.start(machine);
+            }
+            if self.shape.is_busy {
+                self.set_full(machine, false);
             }
             for role in ROLES {
                 self.claim(machine, role);
@@ -249,7 +288,26 @@ impl World {
                 return Err(format!("{role} has no owner after all is well; {electors}"));
             }
         }
+        if self.shape.is_busy {
+            self.drill()?;
+        }
         Ok(())
+    }
+
+    fn start_dead(&mut self) {
+        for machine in 0..self.spares {
+            if matches!(self.machines[machine].program, Program::Dead) {
+                self.start(machine);
+            }
+        }
+    }
+
+    fn lease_seconds(&self, machine: usize) -> u64 {
+        if self.shape.is_operated {
+            [1, 2, 10][machine % 3]
+        } else {
+            2
+        }
     }
 
     /// How many messages the processes have received.
@@ -297,6 +355,9 @@ impl World {
     }
 
     pub fn kill(&mut self, machine: usize) {
+        if matches!(self.machines[machine].program, Program::Elector(..)) {
+            self.ledger.forgotten_at = self.now;
+        }
         self.machines[machine].program = Program::Dead;
     }
 
@@ -340,9 +401,11 @@ impl World {
             }
             *wakes_at = None;
         }
+        let is_forwarded = matches!(event, Event::Reply((_, Part::Forwarder, _), _));
         match (program, event) {
             (Program::Elector(elector, ..), Event::Wake(_)) => elector.handle_timeout(now),
-            (Program::Elector(elector, ..), Event::PeerMessage(message)) => {
+            (Program::Elector(elector, ..), Event::PeerMessage(message, from, sent)) => {
+                self.replies.on_peer_message(machine, from, sent);
                 elector.handle_message(now, message);
             }
             (Program::Elector(elector, askers, count), Event::Query(asker, query)) => {
@@ -354,6 +417,7 @@ impl World {
                 elector.handle_forwarded(QueryId(id), Some(reply));
             }
             (Program::Elector(elector, ..), Event::Stored(durable)) => {
+                self.replies.on_stored(machine, &durable);
                 directory.as_mut().expect("it has one").stored = durable;
                 elector.handle_stored(now);
             }
@@ -372,11 +436,11 @@ impl World {
             }
             _ => {}
         }
-        self.carry(machine)
+        self.carry(machine, is_forwarded)
     }
 
-    /// Sends what a program says, and checks what it believes.
-    fn carry(&mut self, machine: usize) -> Result<(), String> {
+    /// Sends what a program says, and checks what it believes. `is_forwarded` says that an elector passes on the leader's reply.
+    fn carry(&mut self, machine: usize, is_forwarded: bool) -> Result<(), String> {
         let mut sent = Vec::new();
         let mut replies = Vec::new();
         let mut changes = Vec::new();
@@ -394,10 +458,16 @@ impl World {
                     match output {
                         Output::Send(seat, message) => {
                             self.messages += 1;
-                            sent.push((seat, Event::PeerMessage(message)));
+                            sent.push((seat, Event::PeerMessage(message, machine, self.now)));
                         }
                         Output::Reply(QueryId(id), reply) => {
                             let asker = askers.remove(&id).expect("it is answered once");
+                            self.replies.on_reply(
+                                (!is_forwarded).then_some(machine),
+                                asker,
+                                &reply,
+                                self.electors,
+                            )?;
                             replies.push((asker, reply));
                         }
                         Output::Forward(QueryId(id), seat, query) => {
@@ -407,6 +477,9 @@ impl World {
                         Output::Store(durable) => write = Some(durable),
                         Output::Rival(_) => {}
                     }
+                }
+                if elector.seat().group().is_none() {
+                    self.ledger.forgotten_at = self.now;
                 }
                 Some(elector.poll_timeout())
             }
@@ -445,6 +518,11 @@ impl World {
             self.wake(machine, at);
         }
         for (seat, event) in sent {
+            if let Event::Query(asker, request) = &event
+                && let Query::Renew(client) = request.query
+            {
+                self.replies.on_renewal(*asker, client, self.now);
+            }
             if let Some(to) = self.holder_of(seat, machine) {
                 self.send(machine, to, event);
             }
@@ -458,10 +536,37 @@ impl World {
         if let Some(durable) = write {
             self.write(machine, durable);
         }
+        let grants = self.grants;
         for change in changes {
-            self.check_change(change)?;
+            self.check_change(machine, change)?;
         }
-        self.check_owners()
+        let Machine { program, clock, .. } = &self.machines[machine];
+        let is_rare = match program {
+            Program::Dead => false,
+            Program::Elector(elector, ..) => {
+                self.replicas.on_elector(machine, elector, self.now)?
+            }
+            Program::Process(process) => {
+                let claimant = &process.claimant;
+                let until = clock.shows(claimant.lease_until());
+                let sent = self.replies.renewed_at.get(&machine).copied().unwrap_or(0);
+                if claimant.lease_until()
+                    > clock.at(sent) + Duration::from_secs(self.lease_seconds(machine))
+                {
+                    return Err(format!("machine {machine} counts its lease from too late"));
+                }
+                let owns = |grant: &Grant| {
+                    claimant.fence(clock.at(self.now), &grant.role) == Some(grant.fence)
+                };
+                self.replicas.on_lease(machine, until, self.now, &owns)?;
+                self.check_owners()?;
+                self.grants > grants
+            }
+        };
+        if is_rare {
+            self.aim_at(machine, 8);
+        }
+        Ok(())
     }
 
     /// The machine in a seat that another one reaches.
@@ -482,10 +587,11 @@ impl World {
         self.put(self.now + delay, machine, process, Event::Stored(durable));
     }
 
-    fn check_change(&mut self, change: ClientEvent) -> Result<(), String> {
+    fn check_change(&mut self, machine: usize, change: ClientEvent) -> Result<(), String> {
         match change {
             ClientEvent::Owner(grant) => {
                 self.grants += 1;
+                self.replicas.on_granted(machine, grant.clone());
                 let before = self.fences.insert(grant.role.clone(), grant.clone());
                 match before {
                     Some(before) if before.fence >= grant.fence => Err(format!(
@@ -505,8 +611,8 @@ impl World {
 
     /// At no true moment two processes believe that they own a role.
     fn check_owners(&self) -> Result<(), String> {
-        for role in ROLES.map(name) {
-            let owners = self.owners(&role);
+        for role in self.fences.keys() {
+            let owners = self.owners(role);
             if owners.len() > 1 {
                 return Err(format!("{owners:?} own {role} at {} µs", self.now));
             }
@@ -562,11 +668,14 @@ impl World {
         let count = self.rng.random_range(1..=3);
         let mut texts = Vec::new();
         let sent = self.now;
+        let is_large = self.shape.has_large_messages && self.rng.random_range(0..6) == 0;
         self.at_process(machine, |process, now, ledger| {
             let mut batch = BatchBuilder::default();
             texts.extend((0..count).map(|_| ledger.next_text(sent)));
             for text in &texts {
-                batch.push(&u64::to_le_bytes(*text));
+                let mut payload = vec![0; if is_large { 120_000 } else { 8 }];
+                payload[..8].copy_from_slice(&u64::to_le_bytes(*text));
+                batch.push(&payload);
                 batch.set_headers(headers_of(*text).as_bytes());
             }
             let batch = batch.finish(Epoch(1));
@@ -598,6 +707,7 @@ impl World {
         let machine = &self.machines[index];
         let program = match machine.seat {
             Some((seat, seats)) => {
+                self.ledger.forgotten_at = self.now;
                 let number = WALL_CLOCK_MS + self.now / MS - machine.behind_ms;
                 let config = ElectorConfig {
                     timing,
@@ -608,11 +718,7 @@ impl World {
             }
             None => {
                 self.ledger.hold((index, machine.process + 1), self.now);
-                let seconds = if self.shape.is_operated {
-                    [1, 2, 10][index % 3]
-                } else {
-                    2
-                };
+                let seconds = self.lease_seconds(index);
                 let lease = LeaseLength::new(Duration::from_secs(seconds)).expect("it is a lease");
                 let seats: Vec<u8> = (1..=self.electors as u8).collect();
                 let mut process = Process {
@@ -623,7 +729,7 @@ impl World {
                 process.claimant.set_seats(now, &seats);
                 process.receiver.set_seats(now, &seats);
                 let subscribes = self.shape.has_subscribers && index.is_multiple_of(2);
-                let wanted = if subscribes { "led*" } else { CHANNEL };
+                let wanted = if subscribes { PATTERN } else { CHANNEL };
                 process.receiver.begin(now, name(wanted), 0, now);
                 Program::Process(Box::new(process))
             }
@@ -654,6 +760,7 @@ impl World {
     }
 
     fn release(&mut self, machine: usize, role: &str) {
+        self.replicas.on_released(machine, &name(role));
         self.at_process(machine, |process, now, _| {
             process.claimant.release(now, &name(role));
         });

@@ -62,6 +62,8 @@ pub struct World {
     old: Vec<Sent>,
     cut: Vec<Vec<bool>>,
     commands: u64,
+    /// Whether a voter is often cut off when it is the first to commit an entry.
+    aims: bool,
     /// The hash that the first voter to come there had at each index.
     agreed: BTreeMap<(u64, u64), u64>,
     generation: u64,
@@ -74,14 +76,16 @@ impl World {
     /// The world of the scenario `voters` for a seed.
     pub(super) fn draw(seed: u64) -> Self {
         let crashes = [Crashes::Single, Crashes::None, Crashes::Any][(seed % 3) as usize];
-        World::new(
+        let mut world = World::new(
             [3, 5][(seed % 2) as usize],
             seed,
             Faults {
                 crashes,
                 ..Faults::ALL
             },
-        )
+        );
+        world.aims = seed % 5 < 3;
+        world
     }
 
     pub fn new(seats: usize, seed: u64, faults: Faults) -> Self {
@@ -94,6 +98,7 @@ impl World {
             old: Vec::new(),
             cut: vec![vec![false; seats]; seats],
             commands: 0,
+            aims: false,
             agreed: BTreeMap::new(),
             generation: 0,
             generations: 0,
@@ -189,7 +194,7 @@ impl World {
     }
 
     fn break_something(&mut self, faults: Faults) {
-        if self.one_in(300) {
+        if self.one_in(if self.aims { 1_000 } else { 300 }) {
             self.repartition();
         }
         if self.one_in(faults.repeated) && !self.old.is_empty() {
@@ -243,8 +248,17 @@ impl World {
         let envelopes = seat.take_envelopes();
         let group = seat.group().map_or(0, |(group, _)| group.step);
         self.groups = self.groups.max(group + 1);
+        let committed = self.committed;
         for link in links {
             self.check(index, link)?;
+        }
+        // The former leader returns with the entries that it could not commit.
+        if self.aims && self.faults.is_some() && self.committed > committed && self.one_in(4) {
+            for (from, row) in self.cut.iter_mut().enumerate() {
+                for (to, cut) in row.iter_mut().enumerate() {
+                    *cut = from == index || to == index;
+                }
+            }
         }
         for (to, envelope) in envelopes {
             self.post(index, usize::from(to) - 1, envelope);

@@ -47,6 +47,11 @@ fn kept_jobs_keep_their_promises_through_long_failures() {
 }
 
 #[test]
+fn busy_electors_keep_their_promises() {
+    sweep(Model::Owners, effort(10, 200));
+}
+
+#[test]
 fn the_model_of_attempts_finds_a_planted_bug() {
     let model = Model::Attempts;
     let fails = |bug, seed| {

@@ -33,6 +33,8 @@ pub(crate) struct Ledger {
     /// Since when each receiver holds the role, and where it began.
     holders: BTreeMap<Process, (Instant, Option<u64>)>,
     pub(crate) received: u64,
+    /// When an elector last lost its memory or had no group. The electors have every message that was sent later.
+    pub(crate) forgotten_at: Instant,
 }
 
 impl Ledger {
@@ -107,6 +109,14 @@ impl Ledger {
                 if next != Some(positions.start) || positions.end <= positions.start {
                     return Err(format!(
                         "{process:?} is at {next:?} and misses {positions:?}"
+                    ));
+                }
+                let mut missed = self.known.range(positions.clone());
+                if let Some((position, _)) =
+                    missed.find(|(_, text)| self.sent[text].0 > self.forgotten_at)
+                {
+                    return Err(format!(
+                        "{process:?} misses {position}, which the electors must have"
                     ));
                 }
                 self.next.insert(process, positions.end);
