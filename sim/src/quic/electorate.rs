@@ -186,6 +186,16 @@ impl Electorate {
             .then_some("a copy lacks something that was put in order")
     }
 
+    /// The place of the program that owns the role.
+    pub(super) fn owner(&self) -> Option<Slot> {
+        let state = self.state();
+        let owns = |id| state.is_alive(id) && state.owners.get(&id).is_some_and(Owner::is_owner);
+        state
+            .seats
+            .iter()
+            .find_map(|(slot, id)| owns(*id).then_some(*slot))
+    }
+
     async fn own(self, id: ProcessId, node: Node) {
         // The node may close before there are electors.
         let Ok(mut role) = node.register_unique(ROLE).await else {

@@ -24,6 +24,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const SETTLED: Duration = Duration::from_secs(1);
 /// Long enough for the mesh to declare nodes failed, and for a second group to grant a role.
 const APART: Duration = Duration::from_secs(15);
+/// The 250 ms in which a former owner's program stops, on a clock that is a fifth fast.
+const STOPS_WITHIN: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug)]
 enum Mistake {
@@ -93,7 +95,7 @@ impl World<'_> {
             }
             self.settle_electors(&electorate, ELECTORS).await?;
         }
-        Ok(())
+        self.cut_off_owners(&electorate).await
     }
 
     async fn replace(&mut self, slot: Slot) -> Result<(), Violation> {
@@ -127,20 +129,7 @@ impl World<'_> {
             return Ok(());
         }
         let is_apart = |slot: Slot| slot == 0 || spares.contains(&slot);
-        let nodes = 0..self.scenario.nodes;
-        let edges = nodes
-            .clone()
-            .flat_map(|from| nodes.clone().map(move |to| (from, to)));
-        let edges = edges.filter(|(from, to)| is_apart(*from) != is_apart(*to));
-        let id = RuleId(u64::MAX - u64::from(number));
-        let seed = self.scenario.seed;
-        let dice = Dice {
-            seed,
-            fault: 0,
-            part: 0,
-        };
-        self.network
-            .impose(id, Rule::new(Some(edges.collect()), Effect::Cut, dice));
+        let id = self.split(&is_apart, number);
         for (seat, slot) in (2..).zip(spares) {
             electorate.disk().write(&directory(slot), None);
             electorate.misplace(slot, Some((seat, 3)));
@@ -155,6 +144,54 @@ impl World<'_> {
             self.replace(slot).await?;
         }
         Ok(())
+    }
+
+    /// Cuts off the owner, and then its successor as soon as that has the role. Each has to give up in time for its program to stop.
+    async fn cut_off_owners(&self, electorate: &Electorate) -> Result<(), Violation> {
+        for number in MISTAKES..MISTAKES + 2 {
+            let Some(owner) = electorate.owner() else {
+                break;
+            };
+            self.watch
+                .line(format_args!("FAULT the owner at {owner} is cut off"));
+            let rule = self.split(&|slot| slot == owner, number);
+            let cut_at = self.network.now();
+            let mut owned_at = cut_at;
+            while self.network.now().since(cut_at) < APART {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                let gap = self.network.now().since(owned_at);
+                match electorate.owner() {
+                    None => {}
+                    Some(slot) if slot == owner => owned_at = self.network.now(),
+                    Some(_) if gap >= STOPS_WITHIN => break,
+                    Some(slot) => {
+                        let what = format!("{slot} owns the role only {gap:?} after {owner}");
+                        return Err(self.violation(Name::default(), Broken::Owners { what }));
+                    }
+                }
+            }
+            self.network.lift(rule);
+        }
+        self.settle_electors(electorate, ELECTORS).await
+    }
+
+    /// Cuts some places off from the others. Each cut of a run has another number.
+    fn split(&self, is_apart: &dyn Fn(Slot) -> bool, number: u32) -> RuleId {
+        let nodes = 0..self.scenario.nodes;
+        let edges = nodes
+            .clone()
+            .flat_map(|from| nodes.clone().map(move |to| (from, to)));
+        let edges = edges.filter(|(from, to)| is_apart(*from) != is_apart(*to));
+        let id = RuleId(u64::MAX - u64::from(number));
+        let seed = self.scenario.seed;
+        let dice = Dice {
+            seed,
+            fault: 0,
+            part: 0,
+        };
+        self.network
+            .impose(id, Rule::new(Some(edges.collect()), Effect::Cut, dice));
+        id
     }
 
     /// Waits until so many electors vote, the role has an owner, and all copies of the ledger grow.
