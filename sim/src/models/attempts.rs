@@ -16,6 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rolecast::Node;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::models::keepers::{await_leader, keeper, start};
 use crate::{Sim, millis, secs};
@@ -31,6 +33,8 @@ struct World {
     /// The keepers have the first places. Two workers and the client follow.
     seats: usize,
     faults_end_at: Duration,
+    /// Gets the place of a worker whenever an attempt begins or ends there.
+    moments: watch::Sender<usize>,
 }
 
 /// Runs jobs through a series of faults, and checks what the client and the workers have observed.
@@ -47,6 +51,7 @@ pub(super) async fn run(sim: Sim) {
         history: Arc::new(Mutex::new(history)),
         seats,
         faults_end_at: sim.now() + FAULT_PERIOD,
+        moments: Default::default(),
         sim,
     };
     world.create_consumers(&client).await;
@@ -71,11 +76,13 @@ impl World {
                 return;
             }
             let leader = await_leader(&self.sim, &nodes[..self.seats]).await;
+            let aimed_at = self.aim().await;
             let from = self.sim.now();
             let length = secs(self.choose(&[1, 3, 12, 40]));
             let victim = if !spares_workers && self.one_in(2) {
                 let place = self.seats + self.sim.below(2);
-                self.break_worker(nodes, place, length).await
+                self.break_worker(nodes, aimed_at.unwrap_or(place), length)
+                    .await
             } else if self.one_in(3) {
                 self.restart_keepers(nodes, 0..self.seats, length).await;
                 Victim::Store
@@ -87,6 +94,16 @@ impl World {
             let span = self.since(from);
             self.history().faults.push(Fault { victim, span });
         }
+    }
+
+    /// With an odd seed, waits a while for an attempt to begin or to end, and returns the place of its worker.
+    async fn aim(&self) -> Option<usize> {
+        let mut moments = self.moments.subscribe();
+        if self.sim.seed().is_multiple_of(2) {
+            return None;
+        }
+        timeout(secs(5), moments.changed()).await.ok()?.ok()?;
+        Some(*moments.borrow())
     }
 
     async fn break_worker(&self, nodes: &mut [Node], place: usize, length: Duration) -> Victim {
@@ -128,6 +145,10 @@ impl World {
         } else {
             futures_util::future::join_all(nodes[places.clone()].iter().map(Node::shutdown)).await;
         }
+        if places.len() == self.seats {
+            self.note_cut_off(self.seats, length);
+            self.note_cut_off(self.seats + 1, length);
+        }
         self.sim.sleep(length).await;
         for place in places {
             nodes[place] = keeper(self.sim.builder_at(place), place, self.seats).await;
@@ -142,8 +163,14 @@ impl World {
 
     async fn isolate(&self, place: usize, length: Duration) {
         self.sim.isolate(place);
+        self.note_cut_off(place, length);
         self.sim.sleep(length).await;
         self.sim.heal();
+    }
+
+    fn note_cut_off(&self, place: usize, length: Duration) {
+        let now = self.sim.now();
+        self.history().cut_off.push((place, now..now + length));
     }
 
     fn history(&self) -> MutexGuard<'_, History> {

@@ -9,9 +9,6 @@ use super::{Model, ModelRun, attempts, gateway, programs};
 use crate::check::{Broken, Violation};
 use crate::{Check, Outcome, Sim, replay, secs};
 
-/// How many random nights the model `schedules` simulates in its year.
-const RANDOM_NIGHTS: usize = 20;
-
 pub(super) fn run(run: ModelRun) -> Outcome {
     let started = Instant::now();
     let outcome = RefCell::new(Outcome::empty(run.seed, 0));
@@ -41,7 +38,7 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
         Model::Uploads => Box::pin(programs::run_with_abandoned_uploads(sim)),
         Model::Gateway | Model::Clients => Box::pin(gateway::run(sim, model == Model::Clients)),
         Model::Attempts => Box::pin(attempts::run(sim)),
-        Model::Schedules => attempts::schedules::run_year(sim, RANDOM_NIGHTS),
+        Model::Schedules => attempts::schedules::run(sim),
         _ => unreachable!("{model:?} runs without nodes"),
     }
 }

@@ -16,6 +16,8 @@ pub(super) struct History {
     pub(super) runs: Vec<Run>,
     pub(super) actions: Vec<Action>,
     pub(super) faults: Vec<Fault>,
+    /// The times in which the node at a place could reach no keeper.
+    pub(super) cut_off: Vec<(usize, Span)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

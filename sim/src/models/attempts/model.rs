@@ -14,6 +14,8 @@ const PROPAGATION: Duration = Duration::from_secs(2);
 /// An attempt in a group or of an in-order consumer survives an outage of the store that is shorter than this.
 const TOLERATED_OUTAGE: Duration = Duration::from_secs(10);
 const LEASE: Duration = Duration::from_secs(15);
+/// A worker relies on four fifths of its lease, since its clock may be slow, and notices the end within a second.
+const RELIED_ON: Duration = Duration::from_secs(13);
 
 struct Model<'a> {
     history: &'a History,
@@ -102,6 +104,17 @@ impl Model<'_> {
         self.require(
             began + PROPAGATION >= job.span.start + job.options.delay,
             "a delay holds",
+            (job, run),
+        );
+        let relied_until = run.interrupted_at.unwrap_or(run.span.end);
+        let outlives_lease = history.cut_off.iter().any(|(place, span)| {
+            *place == run.place
+                && began < span.end
+                && span.start + RELIED_ON < span.end.min(relied_until)
+        });
+        self.require(
+            !outlives_lease || !history.is_ordered(run),
+            "a worker gives up its lease before the keepers end it",
             (job, run),
         );
         if history.has_lost_worker(run) {

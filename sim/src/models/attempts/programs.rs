@@ -203,6 +203,7 @@ impl World {
             interrupted_at: None,
             end: End::Crashed,
         });
+        self.moments.send_replace(place);
         let is_long = began < self.faults_end_at && self.one_in(3);
         let length = self.time_up_to(if is_long {
             secs(self.choose(&[6, 20, 60]))
@@ -229,6 +230,7 @@ impl World {
             end = End::Overdue;
         }
         self.history().runs[index].end = end;
+        self.moments.send_replace(place);
         match end {
             End::Done => drop(job.done("done").await),
             End::Failed => drop(job.failed("failed").await),

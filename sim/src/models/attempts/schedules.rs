@@ -51,7 +51,26 @@ struct Year {
 
 /// Runs a year of schedules. The nodes live through both changes of daylight saving time, the last night, and `random_nights` others.
 pub fn run_year(sim: Sim, random_nights: usize) -> LocalBoxFuture<'static, ()> {
-    // The box keeps a test that calls this function from compiling the future again.
+    let some_days = (0..random_nights).map(|_| FIRST_DAY + 1 + sim.below(364) as u64);
+    let days = some_days.chain([SPRING, AUTUMN, FIRST_DAY + 366]).collect();
+    run_nights(sim, days)
+}
+
+/// Runs the schedules up to one night of the year, in which the nodes run. One seed in a hundred lives through many nights.
+pub(in crate::models) fn run(sim: Sim) -> LocalBoxFuture<'static, ()> {
+    if sim.seed() % 100 == 99 {
+        return run_year(sim, 20);
+    }
+    let day = match sim.seed() % 4 {
+        0 => AUTUMN,
+        1 => SPRING,
+        _ => FIRST_DAY + 2 + sim.below(365) as u64,
+    };
+    run_nights(sim, [day].into())
+}
+
+fn run_nights(sim: Sim, days: BTreeSet<u64>) -> LocalBoxFuture<'static, ()> {
+    // The box keeps a test that calls `run_year` from compiling the future again.
     Box::pin(async move {
         let mut nodes = start(&sim, 3).await;
         let client = nodes[CLIENT].clone();
@@ -66,16 +85,20 @@ pub fn run_year(sim: Sim, random_nights: usize) -> LocalBoxFuture<'static, ()> {
             first_ms.insert(plan, ms_of(info.next[0]));
         }
 
-        let some_days = (0..random_nights).map(|_| FIRST_DAY + 1 + sim.below(364) as u64);
-        let days = some_days.chain([SPRING, AUTUMN, FIRST_DAY + 366]);
-        for day in BTreeSet::from_iter(days) {
+        for &day in &days {
             year.visit(day, &mut nodes).await;
         }
+        let mut paused = Vec::new();
         for plan in Plan::ALL {
             let before_ms = year.now_ms();
             let info = client.schedule(plan.name()).pause().await.unwrap().schedule;
-            let paused_ms = before_ms..year.now_ms();
-            sleep(secs(20)).await;
+            paused.push((plan, info, before_ms..year.now_ms()));
+        }
+        sleep(secs(20)).await;
+        for (plan, info, paused_ms) in paused {
+            // A single night may have no long job.
+            let must_overlap = plan == Plan::Poll && days.len() > 1;
+            assert!(!must_overlap || info.skips.overlapping > 0, "{info:?}");
             year.check(plan, &info, first_ms[&plan], paused_ms);
         }
     })
@@ -140,6 +163,7 @@ impl Year {
             history: Arc::default(),
             seats: 3,
             faults_end_at: Duration::ZERO,
+            moments: Default::default(),
         };
         Year {
             world,
@@ -264,6 +288,5 @@ impl Year {
             [paused_ms.start - 100, paused_ms.end].map(|ms| plan.count(first_ms, ms));
         let outcomes = info.runs + info.skips.total();
         assert!((least..=most).contains(&outcomes), "{most} times: {info:?}");
-        assert!(plan != Plan::Poll || info.skips.overlapping > 0, "{info:?}");
     }
 }
