@@ -343,6 +343,13 @@ impl Driver {
         // A message is reported as skipped only until it is acknowledged.
         for (origin, flow, seq) in ready.work.skips.drain(..) {
             self.engine.skip(origin, flow, seq);
+            // The engine reports only skips of chunks that it has sent, and this node can skip its own payload before the first chunk.
+            if flow.is_large()
+                && origin.node == self.shared.id
+                && origin.epoch == self.shared.epoch()
+            {
+                self.uploads.skipped(flow, origin.node);
+            }
         }
         // Tickets go before commands, so that messages taken before a role was dropped count as taken.
         for ticket in ready.work.tickets.drain(..) {
