@@ -392,11 +392,13 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => return,
                 replies = queries.next() => {
+                    let mut has_got_slots = false;
                     for grants in replies {
                         queries_in_flight -= 1;
                         let Some(grants) = grants else { continue };
                         seen = seen.max(grants.number);
                         for slot in backlog.slots_in(grants) {
+                            has_got_slots = true;
                             reported_jobs = reported_jobs.saturating_sub(1);
                             if backlog.grant(slot) {
                                 continue;
@@ -410,6 +412,13 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                     }
                     if queries_in_flight == 0 {
                         break;
+                    }
+                    // The pending query may list only the jobs that have just left, and then no grant answers it.
+                    if has_got_slots {
+                        backlog.state().reported = None;
+                        if backlog.has_more_urgent() {
+                            break;
+                        }
                     }
                 }
                 () = backlog.changed.notified() => {
