@@ -8,16 +8,24 @@
 //!
 //! The simulations need the gateway, so only the feature `models` compiles them. Every build knows their names.
 
+#[cfg(feature = "models")]
+mod aim;
 // The hidden modules are public because this package's directed tests use their clients and their setup.
 #[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod attempts;
 #[cfg(feature = "models")]
+mod calls;
+#[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod gateway;
 #[cfg(feature = "models")]
+mod jobs;
+#[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod keepers;
+#[cfg(feature = "models")]
+mod lan;
 #[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod owners;
@@ -53,6 +61,8 @@ pub enum Model {
     Leases,
     Owners,
     Voters,
+    Calls,
+    Jobs,
 }
 
 /// One run of a model. Its replay line encodes these two fields.
@@ -80,7 +90,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 10] = [
+    pub const ALL: [Model; 12] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -91,6 +101,8 @@ impl Model {
         Model::Leases,
         Model::Owners,
         Model::Voters,
+        Model::Calls,
+        Model::Jobs,
     ];
 
     /// Finds a model by its [name](Model::name).
@@ -113,6 +125,8 @@ impl Model {
             Model::Leases => "leases",
             Model::Owners => "owners",
             Model::Voters => "voters",
+            Model::Calls => "calls",
+            Model::Jobs => "jobs",
         }
     }
 
@@ -131,13 +145,13 @@ impl Model {
             Model::Attempts => {
                 "Long kept jobs with all options run while keepers and workers fail."
             }
-            Model::Schedules => {
-                "Schedules run for months while keepers fail and one has the wrong date."
-            }
+            Model::Schedules => "Schedules run while keepers fail and one has the wrong date.",
             Model::Store => "Keepers without nodes store messages while disks and machines fail.",
             Model::Leases => "Keepers without nodes run jobs and schedules, and restore a backup.",
             Model::Owners => "Electors without nodes grant roles and order messages under faults.",
             Model::Voters => "The electors' log alone runs on a network that is cut in all shapes.",
+            Model::Calls => "Requests, locks and shutdowns keep exact times on a fast network.",
+            Model::Jobs => "Jobs in memory with all options keep exact times on a fast network.",
         }
     }
 

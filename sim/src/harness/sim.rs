@@ -167,6 +167,16 @@ impl Sim {
         slot(self.state().places.len())
     }
 
+    #[cfg(feature = "models")]
+    pub(crate) fn one_in(&self, count: usize) -> bool {
+        self.below(count) == 0
+    }
+
+    #[cfg(feature = "models")]
+    pub(crate) fn choose<T: Copy>(&self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
     /// The bytes that a place has sent so far, by the place to which they went.
     ///
     /// For this crate's reports and tests; not part of the interface for programs.
@@ -446,6 +456,12 @@ impl Sim {
             latency_us: (us, us),
             jitter_us: us,
         });
+    }
+
+    /// Lifts the loss that the seed may have drawn. Call it before anything is broken.
+    #[cfg(feature = "models")]
+    pub(crate) fn lose_nothing(&self) {
+        self.0.network.lift(RuleId(1));
     }
 
     /// Mends this and nothing else.

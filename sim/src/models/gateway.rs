@@ -6,17 +6,22 @@
 pub mod client;
 pub mod connection;
 mod history;
+mod locks;
 mod model;
+mod ordered;
 mod readers;
 mod senders;
+mod tickets;
 mod workers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_gateway::InMemory;
+use rolecast::Limits;
 use tokio::task::JoinSet;
 
+use super::aim::{Aim, Moment};
+use super::keepers::keeper;
 use crate::{Sim, millis, secs};
 use client::Client;
 use connection::Transport;
@@ -29,12 +34,19 @@ const SENDER: usize = 0;
 const GATEWAYS: [usize; 2] = [1, 2];
 /// How long programs fail, while messages are sent to them.
 const FAULT_PERIOD: Duration = Duration::from_secs(10);
+/// A longer multicast travels as a large payload.
+const WHOLE_BYTES_MAX: usize = 1 << 10;
 
 /// The state that all simulated processes share.
 #[derive(Clone)]
 struct World {
     sim: Sim,
     history: Arc<History>,
+    aim: Arc<Aim>,
+    /// Whether some programs read the news through a pattern.
+    uses_patterns: bool,
+    /// Whether some readers of messages to one holder do not confirm them.
+    has_printers: bool,
     /// When processes begin to fail.
     faults_begin_at: Duration,
     /// Whether the readers of messages to one holder state their programs' names, which released clients do not.
@@ -45,27 +57,43 @@ struct World {
 
 /// Runs the processes, with or without network faults, and checks what they have observed.
 pub(super) async fn run(sim: Sim, uses_client_protocol: bool) {
-    let mut nodes = vec![sim.builder().elector(1, 1).start().await.unwrap()];
+    let is_calm = sim.below(5) < 3;
+    let has_keeper = is_calm && sim.one_in(2);
+    let builder = sim.builder().limits(Limits {
+        large_bytes_min: WHOLE_BYTES_MAX,
+        ..Limits::default()
+    });
+    let mut nodes = vec![if has_keeper {
+        keeper(builder, SENDER, 1).await
+    } else {
+        builder.elector(1, 1).start().await.unwrap()
+    }];
     nodes.extend(sim.start(GATEWAYS.len()).await);
     sim.meet(&nodes).await;
     sim.sleep(secs(3)).await;
     let world = World {
-        history: Arc::new(History::new(sim.below(5) < 3)),
+        history: Arc::new(History::new(is_calm)),
+        aim: Arc::default(),
+        uses_patterns: sim.one_in(2),
+        has_printers: sim.one_in(2),
         faults_begin_at: sim.now() + secs(4),
         is_mail_named: sim.below(2) == 0,
         uses_client_protocol,
         sim,
     };
+    world.history.lock().is_mail_confirmed = world.is_mail_named && !world.has_printers;
     let mut processes = JoinSet::new();
-    for place in GATEWAYS {
-        let (serving, gateway) = InMemory::serve(nodes[place].clone());
-        world.sim.spawn(place, serving);
-        let client = Client::new(&world.sim, place, nodes[place].id(), gateway);
-        world.start_programs(&client, &mut processes);
+    let clients = GATEWAYS.map(|place| client::serve(&world.sim, &nodes, place));
+    for client in &clients {
+        world.start_programs(client, &mut processes);
     }
     world.sim.sleep(secs(4)).await;
     let sender = Sender::new(&world, &nodes[SENDER]);
-    tokio::join!(sender.send_during_faults(), world.break_the_network());
+    tokio::join!(
+        sender.send_during_faults(),
+        world.break_the_network(),
+        Box::pin(world.run_self_checking_programs(&clients, has_keeper))
+    );
     world.sim.meet(&nodes).await;
     sender.probe().await;
     while let Some(ended) = processes.try_join_next() {
@@ -81,6 +109,9 @@ impl World {
         // For each kind of work, the first gateway has one process that never fails.
         let is_steady = client.place == GATEWAYS[0];
         for service in Service::ALL {
+            if service == Service::Printer && !self.has_printers {
+                continue;
+            }
             let steady = (is_steady && service.takes_calls()).then_some(Behaviour::Steady);
             let unreliable = (0..self.sim.below(3)).map(|_| Behaviour::Unreliable);
             for behaviour in steady.into_iter().chain(unreliable) {
@@ -114,6 +145,31 @@ impl World {
         }
     }
 
+    /// Runs the programs that know the right answer to each of their requests.
+    async fn run_self_checking_programs(&self, clients: &[Client; 2], has_keeper: bool) {
+        let processes = || clients.each_ref().map(|client| self.process_at(client));
+        let [one, other] = processes();
+        let is_calm = self.history.lock().is_calm;
+        let ordering = async {
+            if has_keeper {
+                ordered::consume_kept(self, processes()).await;
+            } else {
+                ordered::use_total_order(self, processes()).await;
+            }
+        };
+        let submitting = async {
+            while is_calm && self.is_fault_period() {
+                tickets::follow_one_job(self, processes(), has_keeper && self.sim.one_in(2)).await;
+            }
+        };
+        tokio::join!(
+            locks::compete(self, one),
+            locks::compete(self, other),
+            ordering,
+            submitting
+        );
+    }
+
     fn process_at(&self, client: &Client) -> Client {
         let transports = [
             None,
@@ -133,15 +189,33 @@ impl World {
             return;
         }
         self.pause_up_to(FAULT_PERIOD / 2).await;
-        let place = GATEWAYS[self.sim.below(GATEWAYS.len())];
-        if self.sim.below(2) == 0 {
-            self.sim.lose(20);
-        } else {
-            self.sim.isolate(place);
-        }
+        let moment = self.sim.choose(&[
+            Moment::Subscribed,
+            Moment::Unsubscribed,
+            Moment::Resumed,
+            Moment::JobTaken,
+            Moment::JobReturned,
+            Moment::LockGranted,
+            Moment::LockGranted,
+        ]);
+        let aimed = self.aim.wait_for(moment, secs(3)).await;
+        let place = aimed.unwrap_or_else(|| self.sim.choose(&GATEWAYS));
         // A long fault gets nodes declared down.
-        let longest = if self.sim.below(2) == 0 { 3 } else { 20 };
-        self.pause_up_to(secs(longest)).await;
+        let length = self.time_up_to(secs(self.sim.choose(&[3, 20])));
+        match self.sim.below(6) {
+            0 => {
+                self.sim.pause(place);
+                self.pause_up_to(secs(4)).await;
+                return self.sim.resume(place);
+            }
+            1 | 2 => self.sim.lose(20),
+            _ => {
+                let now = self.sim.now();
+                self.history.lock().isolation = Some((place, now..now + length));
+                self.sim.isolate(place)
+            }
+        };
+        self.sim.sleep(length).await;
         self.sim.heal();
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use rolecast::{Limits, Node, NodeBuilder};
 
+use super::aim::{Aim, Moment};
 use crate::{Sim, millis, secs};
 use history::History;
 use tasks::{Phase, Program, Progress};
@@ -30,6 +31,7 @@ struct Run {
     sim: Sim,
     history: Arc<History>,
     phase: Arc<Progress>,
+    aim: Arc<Aim>,
     /// The node and the number of the process at each place.
     running: Vec<(Node, usize)>,
 }
@@ -85,6 +87,7 @@ impl Run {
         let mut run = Run {
             history: Arc::new(History::new(is_calm)),
             phase: Arc::default(),
+            aim: Arc::default(),
             running: Vec::new(),
             sim,
         };
@@ -111,6 +114,7 @@ impl Run {
             process,
             history: Arc::clone(&self.history),
             phase: Arc::clone(&self.phase),
+            aim: Arc::clone(&self.aim),
         }
     }
 
@@ -124,11 +128,22 @@ impl Run {
     }
 
     async fn inject_fault(&mut self) {
-        self.pause_up_to(secs(3)).await;
-        let place = 1 + self.sim.below(OBSERVER);
+        self.pause_up_to(secs(2)).await;
+        let moment = self.sim.choose(&[
+            Moment::Subscribed,
+            Moment::Unsubscribed,
+            Moment::CallTaken,
+            Moment::JobTaken,
+            Moment::LockGranted,
+        ]);
+        let aimed = self.aim.wait_for(moment, secs(2)).await;
+        let place = aimed
+            .filter(|place| *place != ELECTOR)
+            .unwrap_or_else(|| 1 + self.sim.below(OBSERVER));
         match self.sim.below(6) {
             0 => {
-                self.sim.isolate(self.sim.below(OBSERVER + 1));
+                self.sim
+                    .isolate(aimed.unwrap_or_else(|| self.sim.below(OBSERVER + 1)));
             }
             1 => {
                 self.sim
@@ -151,7 +166,9 @@ impl Run {
         let (node, process) = self.running[place].clone();
         self.history.end_process(process);
         if is_graceful {
-            node.shutdown().await;
+            // Some nodes crash in the middle of their shutdown.
+            let patience = millis(self.sim.choose(&[20, 300, 60_000, 60_000]));
+            let _ = tokio::time::timeout(patience, node.shutdown()).await;
         }
         self.sim.crash(place);
         self.pause_up_to(secs(3)).await;

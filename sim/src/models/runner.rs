@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 
-use super::{Model, ModelRun, attempts, gateway, programs};
+use super::{Model, ModelRun, attempts, calls, gateway, jobs, programs};
 use crate::check::{Broken, Violation};
 use crate::{Check, Outcome, Sim, replay, secs};
 
@@ -38,6 +38,8 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
         Model::Uploads => Box::pin(programs::run_with_abandoned_uploads(sim)),
         Model::Gateway | Model::Clients => Box::pin(gateway::run(sim, model == Model::Clients)),
         Model::Attempts => Box::pin(attempts::run(sim)),
+        Model::Calls => Box::pin(calls::run(sim)),
+        Model::Jobs => Box::pin(jobs::run(sim)),
         Model::Schedules => attempts::schedules::run(sim),
         _ => unreachable!("{model:?} runs without nodes"),
     }
@@ -49,6 +51,7 @@ fn time_limit(model: Model) -> Duration {
         Model::Programs | Model::Uploads | Model::Gateway | Model::Clients => secs(900),
         Model::Attempts => secs(3_000),
         Model::Schedules => secs(20_000),
+        Model::Calls | Model::Jobs => secs(120),
         _ => unreachable!("{model:?} runs without nodes"),
     }
 }

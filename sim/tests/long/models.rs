@@ -42,6 +42,12 @@ fn programs_that_use_the_client_protocol_get_what_they_are_promised() {
 }
 
 #[test]
+fn calls_and_jobs_keep_exact_times_on_a_fast_network() {
+    sweep(Model::Calls, effort(3, 300));
+    sweep(Model::Jobs, effort(3, 300));
+}
+
+#[test]
 fn kept_jobs_keep_their_promises_through_long_failures() {
     sweep(Model::Attempts, effort(6, 200));
 }

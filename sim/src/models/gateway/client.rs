@@ -92,6 +92,24 @@ impl Client {
         response
     }
 
+    /// Posts a payload with the message header `region`.
+    pub(super) async fn post(&self, target: &str, region: &str, payload: &str) -> Response {
+        let request = format!("POST {target}");
+        let field = format!("Rolecast-Header-Region: {region}");
+        match self.connection() {
+            Some(connection) => {
+                connection
+                    .call(&format!("{request}\n{field}"), payload)
+                    .response()
+                    .await
+            }
+            None => {
+                self.call_with(&request, &format!("{field}\r\n"), payload)
+                    .await
+            }
+        }
+    }
+
     pub async fn call_with(&self, request: &str, fields: &str, body: impl AsRef<[u8]>) -> Response {
         let body = body.as_ref();
         let mut text = String::new();

@@ -1,5 +1,6 @@
 //! What the processes and their senders have seen. A message's payload is its index here.
 
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,12 +14,18 @@ pub(crate) struct History(Mutex<Log>);
 pub(crate) struct Log {
     /// Whether this run has no network faults.
     pub(crate) is_calm: bool,
+    /// The gateway that was cut off from the elector, and when.
+    pub(crate) isolation: Option<(usize, Range<Duration>)>,
+    /// Whether every reader of messages to one holder has a name and confirms them.
+    pub(crate) is_mail_confirmed: bool,
     pub(crate) processes: Vec<Process>,
     pub(crate) multicasts: Vec<Multicast>,
     pub(crate) calls: Vec<Call>,
     pub(crate) jobs: Vec<Job>,
     /// The owners of the unique role.
     pub(crate) ownerships: Vec<Ownership>,
+    /// The owners of the lock, which gets no messages.
+    pub(crate) lock_ownerships: Vec<Ownership>,
     /// How many multicasts have succeeded although their role has at most an observer of a similar name.
     pub(crate) sent_to_nobody: usize,
 }
@@ -33,6 +40,12 @@ pub(crate) struct Process {
     /// When it crashed, stopped, or began to hang for good.
     pub(crate) until: Option<Duration>,
     pub(crate) is_hanging: bool,
+    /// Whether the process told its node how far it had come when it ended.
+    pub(crate) has_stopped: bool,
+    /// The multicasts that it has begun, and whether each was marked as redelivered.
+    pub(crate) begun: Vec<(usize, bool)>,
+    /// How many of its multicasts it has confirmed.
+    pub(crate) confirmed: usize,
     /// The multicasts that it has handled, and when.
     pub(crate) multicasts: Vec<(usize, Duration)>,
     pub(crate) has_heard_of_loss: bool,
@@ -42,6 +55,7 @@ pub(crate) struct Process {
 pub(crate) struct Multicast {
     pub(crate) sent_at: Duration,
     pub(crate) is_sent: bool,
+    pub(crate) is_large: bool,
     /// The receipt's outcome, and when the sender learned it.
     pub(crate) outcome: Option<(Outcome, Duration)>,
 }
@@ -69,6 +83,7 @@ pub(crate) struct Call {
 pub(crate) struct Run {
     pub(crate) process: usize,
     pub(crate) is_redelivered: bool,
+    pub(crate) finished_at: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -81,6 +96,7 @@ pub(crate) struct Job {
 /// A period in which a process believed that it owned the unique role.
 #[derive(Debug)]
 pub(crate) struct Ownership {
+    pub(crate) place: usize,
     pub(crate) claim: String,
     pub(crate) fence: u64,
     pub(crate) from: Duration,

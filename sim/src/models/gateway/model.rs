@@ -8,7 +8,7 @@ use rolecast::{NodeId, Refusal, SendError};
 use super::history::{Call, CallKind, Log, Ownership, Process};
 use super::readers::{NEWS, Service};
 use super::workers::ONCE;
-use crate::secs;
+use crate::{millis, secs};
 
 /// The first example of each kind of violation.
 #[derive(Default)]
@@ -28,6 +28,7 @@ pub(crate) fn check(log: &Log) {
         receipts_are_true(log, node, program, violations);
         if log.is_calm {
             a_program_that_confirms_misses_nothing(log, program, violations);
+            a_successor_continues_where_its_predecessor_ended(log, program, violations);
         }
     }
     for process in &log.processes {
@@ -36,7 +37,9 @@ pub(crate) fn check(log: &Log) {
     for call in &log.calls {
         a_call_begins_once(log, call, violations);
     }
-    owners_do_not_overlap(log, violations);
+    owners_do_not_overlap(&log.ownerships, violations);
+    owners_do_not_overlap(&log.lock_ownerships, violations);
+    an_isolated_gateway_extends_no_lease(log, violations);
     violations.require(
         log.sent_to_nobody == 0,
         "an observer counts as a holder",
@@ -50,6 +53,7 @@ pub(crate) fn check(log: &Log) {
     if log.is_calm {
         nothing_waits_for_a_process_that_has_failed(log, violations);
         running_programs_are_not_reported_as_gone(log, violations);
+        receipts_are_prompt(log, violations);
     }
     assert!(
         violations.0.is_empty(),
@@ -70,7 +74,11 @@ fn programs_that_read_the_news(log: &Log) -> BTreeMap<(NodeId, u8), Vec<&Process
 }
 
 fn wants(process: &Process, index: usize) -> bool {
-    process.service != Service::Audit || index.is_multiple_of(2)
+    match process.service {
+        Service::Audit => index.is_multiple_of(2),
+        Service::Search => !index.is_multiple_of(3),
+        _ => true,
+    }
 }
 
 fn handled_at(program: &[&Process], index: usize) -> Option<Duration> {
@@ -138,9 +146,64 @@ fn a_program_that_confirms_misses_nothing(
         return;
     }
     for (index, multicast) in log.multicasts.iter().enumerate() {
-        let is_owed = multicast.is_sent && first.since < multicast.sent_at;
+        let is_owed = multicast.is_sent && first.since < multicast.sent_at && wants(first, index);
         let holds = !is_owed || handled_at(program, index).is_some();
         violations.require(holds, "a program has missed a multicast", &(index, program));
+    }
+}
+
+/// Invariant 2, for a program that runs one process at a time: a successor gets what its predecessor has left and no more, with a mark on what the predecessor had begun.
+fn a_successor_continues_where_its_predecessor_ended(
+    log: &Log,
+    program: &[&Process],
+    violations: &mut Violations,
+) {
+    // A stop reaches the node within 200 ms.
+    let is_apart = |pair: &&[&Process]| {
+        pair[0]
+            .until
+            .is_some_and(|until| until + millis(200) < pair[1].since)
+    };
+    for pair in program.windows(2).take_while(is_apart) {
+        let former = pair[0];
+        let next = pair[1];
+        for &(index, is_marked) in &next.begun {
+            if let Some(position) = former.begun.iter().position(|(own, _)| *own == index) {
+                let holds = is_marked && !former.has_stopped && position >= former.confirmed;
+                violations.require(holds, "a successor repeats a multicast", &(index, pair));
+            }
+        }
+        if let Some(((last, _), (first, _))) = former.begun.iter().max().zip(next.begun.first()) {
+            let is_missed = |index: usize| {
+                let multicast = &log.multicasts[index];
+                multicast.is_sent && !multicast.is_large && wants(next, index)
+            };
+            let holds = !former.has_stopped || !(last + 1..*first).any(is_missed);
+            violations.require(holds, "a planned restart loses a multicast", &pair);
+        }
+    }
+}
+
+/// A node waits for an absent reader only until its program has another one.
+fn receipts_are_prompt(log: &Log, violations: &mut Violations) {
+    let programs = programs_that_read_the_news(log);
+    let mut settled_at = Duration::ZERO;
+    for program in programs.values() {
+        let has_gone = program.iter().all(|own| own.until.is_some());
+        let grace = secs(if has_gone { 30 } else { 0 });
+        for process in program {
+            let handled_at = process.multicasts.last().map(|(_, at)| *at);
+            settled_at =
+                settled_at.max(process.until.or(handled_at).unwrap_or(process.since) + grace);
+        }
+    }
+    for multicast in &log.multicasts {
+        let due_at = settled_at.max(multicast.sent_at) + secs(8);
+        let holds = multicast
+            .outcome
+            .iter()
+            .all(|(_, known_at)| *known_at < due_at);
+        violations.require(holds, "a receipt is late", multicast);
     }
 }
 
@@ -148,17 +211,29 @@ fn a_program_that_confirms_misses_nothing(
 fn multicasts_come_once_and_in_order(log: &Log, process: &Process, violations: &mut Violations) {
     let got = Vec::from_iter(process.multicasts.iter().map(|(index, _)| *index));
     let distinct = BTreeSet::from_iter(got.iter().copied());
+    // Unless its reader confirms, a large payload holds up the later messages for only 2 s.
+    let keeps_its_place = |(index, at): &&(usize, Duration)| {
+        let multicast = &log.multicasts[*index];
+        !multicast.is_large || process.service.confirms() || *at < multicast.sent_at + secs(2)
+    };
     let is_right = distinct.len() == got.len()
         && got.iter().all(|index| wants(process, *index))
-        && (got.is_sorted() || !log.is_calm);
+        && (process
+            .multicasts
+            .iter()
+            .filter(keeps_its_place)
+            .is_sorted()
+            || !log.is_calm);
     violations.require(is_right, "multicasts are repeated or out of order", process);
-    if process.service.role() != NEWS || process.until.is_some() || !log.is_calm {
+    if process.service.role() != NEWS || !log.is_calm {
         return;
     }
+    violations.require(!process.has_heard_of_loss, "a loss has no cause", process);
     for (index, multicast) in log.multicasts.iter().enumerate() {
         let is_owed =
             multicast.is_sent && process.since < multicast.sent_at && wants(process, index);
-        let holds = !is_owed || distinct.contains(&index) || process.has_heard_of_loss;
+        let is_due = process.until.is_none() || (!multicast.is_large && Some(&index) < got.last());
+        let holds = !is_owed || !is_due || distinct.contains(&index);
         violations.require(holds, "a hole is not reported", &(index, process));
     }
 }
@@ -172,6 +247,17 @@ fn a_call_begins_once(log: &Log, call: &Call, violations: &mut Violations) {
     let is_repeatable = call.kind == CallKind::Message;
     let is_once = repeats.all(|run| is_repeatable && run.is_redelivered);
     violations.require(is_once, "a call is repeated without a mark", call);
+    if let Some((Ok(()), known_at)) = call.result
+        && is_repeatable
+        && log.is_mail_confirmed
+    {
+        let holds = call
+            .runs
+            .iter()
+            .filter_map(|run| run.finished_at)
+            .any(|at| at <= known_at);
+        violations.require(holds, "a message is delivered before it is confirmed", call);
+    }
     match call.result.as_ref().map(|(result, _)| result) {
         // A message that a node has to pass on is lost if no holder can be reached, and so is one in flight to an owner that loses its role.
         Some(Ok(())) => {
@@ -235,14 +321,30 @@ fn nothing_waits_for_a_process_that_has_failed(log: &Log, violations: &mut Viola
 }
 
 /// Invariant 5: the unique role has one owner at a time, and each owner has a higher fence.
-fn owners_do_not_overlap(log: &Log, violations: &mut Violations) {
-    for (index, later) in log.ownerships.iter().enumerate() {
-        for earlier in log.ownerships[..index]
+fn owners_do_not_overlap(ownerships: &[Ownership], violations: &mut Violations) {
+    for (index, later) in ownerships.iter().enumerate() {
+        for earlier in ownerships[..index]
             .iter()
             .filter(|own| own.claim != later.claim)
         {
             let is_apart = earlier.until <= later.from && earlier.fence < later.fence;
             violations.require(is_apart, "two owners overlap", &(earlier, later));
         }
+    }
+}
+
+/// Invariant 5, even if no other process wants the role: a program's lease ends within the lease of 2 s that its node had when it was cut off.
+fn an_isolated_gateway_extends_no_lease(log: &Log, violations: &mut Violations) {
+    let Some((place, span)) = &log.isolation else {
+        return;
+    };
+    for ownership in log.ownerships.iter().chain(&log.lock_ownerships) {
+        let is_isolated = ownership.place == *place && span.contains(&ownership.from);
+        let holds = !is_isolated || ownership.until <= span.start + millis(2_010);
+        violations.require(
+            holds,
+            "a program's lease outlasts its node's",
+            &(ownership, span),
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! The processes that read roles, and what happens to them.
 
+use std::collections::VecDeque;
 use std::future::pending;
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use tokio::time::timeout;
 use super::World;
 use super::client::{Client, Events};
 use super::history::{Ownership, Process, Run, append};
+use super::senders::region_of;
+use crate::models::aim::Moment;
 use crate::{millis, secs};
 
 pub(crate) const NEWS: &str = "news";
@@ -19,8 +22,9 @@ pub(crate) const LEDGER: &str = "ledger";
 /// A program, of which a node may have several processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
-    /// Two programs that confirm the news.
+    /// It confirms the news.
     Billing,
+    /// It confirms the news whose region begins with `eu`.
     Search,
     /// It reads the news without confirming them.
     Cache,
@@ -63,7 +67,10 @@ struct Reader<'a> {
     index: Option<usize>,
     /// How long it needs for a message.
     pace: Duration,
+    /// The id of the last event that the process has handled.
     last_id: String,
+    /// The events that the process has received ahead of their handling, with their ids.
+    buffered: VecDeque<(String, Value)>,
 }
 
 impl Service {
@@ -96,19 +103,30 @@ impl Service {
         matches!(self, Service::Mailer | Service::Pricing)
     }
 
-    fn target(self, is_mail_named: bool) -> String {
+    /// The role or the pattern in the program's requests.
+    fn address(self, world: &World) -> &'static str {
+        match self {
+            Service::Search | Service::Audit | Service::Observer if world.uses_patterns => "news*",
+            _ => self.role(),
+        }
+    }
+
+    fn target(self, world: &World) -> String {
         let options = match self {
             Service::Observer => "observe=true",
             Service::Audit => "where=parity=even",
+            Service::Search => "slow=wait&where=region=eu*",
+            // A filter does not apply to requests.
+            Service::Pricing => "where=region=eu",
             Service::Bookkeeper => "unique=true&renew=true",
             _ if self.confirms() => "slow=wait",
             _ => "slow=skip",
         };
-        let role = self.role();
+        let role = self.address(world);
         let target = format!("/v1/roles/{role}/messages?{options}");
         match self {
             Service::Observer | Service::Bookkeeper => target,
-            Service::Mailer | Service::Printer if !is_mail_named => target,
+            Service::Mailer | Service::Printer if !world.is_mail_named => target,
             _ => format!("{target}&program={self:?}"),
         }
     }
@@ -157,11 +175,13 @@ impl<'a> Reader<'a> {
             index: None,
             pace: millis(if is_slow { 150 } else { 1 }),
             last_id: String::new(),
+            buffered: VecDeque::new(),
         }
     }
 
     async fn live(mut self, behaviour: Behaviour) {
         let world = self.world;
+        let mut _half_open = None;
         loop {
             let mut events = self.connect().await.0;
             let fails_at = self
@@ -179,21 +199,53 @@ impl<'a> Reader<'a> {
                 self.end(true);
                 return pending().await;
             }
-            drop(events);
+            self.fall_behind(&mut events, failure).await;
             if failure == Failure::Cut {
-                world.pause_up_to(secs(2)).await;
+                // The node may still take the old connection for open when the process resumes.
+                _half_open = (self.client.transport.is_none()
+                    && self.service.role() == NEWS
+                    && world.sim.one_in(4))
+                .then_some(events);
+                world
+                    .pause_up_to(millis(world.sim.choose(&[20, 2_000])))
+                    .await;
                 continue;
             }
+            drop(events);
+            world.aim.report(Moment::Unsubscribed, self.client.place);
             self.end(false);
             if failure == Failure::Stop {
+                self.note(|process| process.has_stopped = true);
                 world.pause_up_to(millis(200)).await;
-                let role = self.service.role();
+                let role = self.service.address(self.world);
                 let observes = self.service == Service::Observer;
                 let query = format!("observe={observes}&after={}", self.last_id);
                 let request = format!("DELETE /v1/roles/{role}/messages?{query}");
                 self.client.call(&request).await;
             }
             return;
+        }
+    }
+
+    /// Handles nothing for a while, so that the failure finds a backlog. A process that confirms the news keeps receiving them, as a client does while its program is busy.
+    async fn fall_behind(&mut self, events: &mut Events, failure: Failure) {
+        if self.service.role() != NEWS || !self.service.confirms() {
+            return self.world.pause_up_to(secs(1)).await;
+        }
+        let until = Some(self.world.sim.now() + self.world.time_up_to(secs(2)));
+        while let Ok(next) = timeout(self.time_until(until), events.next()).await {
+            self.buffered
+                .push_back(next.expect("the node does not stop"));
+        }
+        // A process that crashes may have begun whatever it had received.
+        for (_, event) in &self.buffered {
+            if failure == Failure::Crash && event["payload"].is_string() {
+                self.note(|process| {
+                    process
+                        .begun
+                        .push((index_in(event), event["redelivered"] == true));
+                });
+            }
         }
     }
 
@@ -223,11 +275,16 @@ impl<'a> Reader<'a> {
 
     /// Returns the stream and its `holding` event.
     async fn connect(&mut self) -> (Events, Value) {
-        let target = self.service.target(self.world.is_mail_named);
-        let mut events = self.client.listen(&target, &self.last_id).await;
+        let target = self.service.target(self.world);
+        let received_id = self.buffered.back().map_or(&self.last_id, |(id, _)| id);
+        let mut events = self.client.listen(&target, received_id).await;
+        let moment = self.index.map_or(Moment::Subscribed, |_| Moment::Resumed);
+        self.world.aim.report(moment, self.client.place);
         loop {
             let (id, event) = events.next().await.expect("a stream begins with holding");
-            self.last_id = id;
+            if self.buffered.is_empty() {
+                self.last_id = id;
+            }
             if event["event"] == "holding" {
                 let process = Process {
                     node: self.client.node,
@@ -235,6 +292,9 @@ impl<'a> Reader<'a> {
                     since: self.world.sim.now(),
                     until: None,
                     is_hanging: false,
+                    has_stopped: false,
+                    begun: Vec::new(),
+                    confirmed: 0,
                     multicasts: Vec::new(),
                     has_heard_of_loss: false,
                 };
@@ -249,37 +309,63 @@ impl<'a> Reader<'a> {
 
     /// Handles events until this time, or until the unique role is lost.
     async fn read(&mut self, events: &mut Events, until: Option<Duration>) {
+        if !self.buffered.is_empty() {
+            // The program is still busy when its client has resumed.
+            self.world.pause_up_to(secs(2)).await;
+        }
         while until.is_none_or(|until| self.world.sim.now() < until)
-            && let Ok(next) = timeout(self.time_until(until), events.next()).await
+            && let Ok(next) = timeout(self.time_until(until), self.next_event(events)).await
         {
             let (id, event) = next.expect("the node does not stop");
             match event["event"].as_str().unwrap() {
-                "message" => self.handle(&event).await,
+                "large" if event["problem"].is_string() => {
+                    self.note(|own| own.has_heard_of_loss = true);
+                }
+                "message" | "large" => self.handle(&event).await,
                 "skipped" | "gap" | "lagged" => self.note(|own| own.has_heard_of_loss = true),
                 "lost" | "closed" => return,
                 _ => {}
             }
             if self.service.confirms() {
-                let role = self.service.role();
+                let role = self.service.address(self.world);
                 let request = format!("POST /v1/roles/{role}/ack?upto={id}");
                 self.client.call(&request).await;
+                self.note(|process| process.confirmed = process.multicasts.len());
             }
             self.last_id = id;
         }
     }
 
+    /// Cancel safe.
+    async fn next_event(&mut self, events: &mut Events) -> Option<(String, Value)> {
+        match self.buffered.pop_front() {
+            None => events.next().await,
+            buffered => buffered,
+        }
+    }
+
     async fn handle(&self, message: &Value) {
         let sim = &self.world.sim;
-        let index: usize = message["payload"].as_str().unwrap().parse().unwrap();
+        let index = index_in(message);
+        assert!(
+            message["role"] == self.service.role()
+                && message["headers"]["region"] == region_of(index),
+            "an event has the wrong role or headers: {message}"
+        );
+        let is_redelivered = message["redelivered"] == true;
         if self.service.role() == NEWS {
+            self.note(|process| process.begun.push((index, is_redelivered)));
             sim.sleep(self.pace).await;
             return self.note(|process| process.multicasts.push((index, sim.now())));
         }
-        self.world.history.lock().calls[index].runs.push(Run {
+        let run = Run {
             process: self.index.expect("it is holding"),
-            is_redelivered: message["redelivered"] == true,
-        });
+            is_redelivered,
+            finished_at: None,
+        };
+        let run = append(&mut self.world.history.lock().calls[index].runs, run);
         sim.sleep(self.pace).await;
+        self.world.history.lock().calls[index].runs[run].finished_at = Some(sim.now());
         if let Some(request) = message["request"].as_u64() {
             let request = format!("POST /v1/requests/{request}/reply");
             self.client.call(&request).await;
@@ -289,7 +375,9 @@ impl<'a> Reader<'a> {
     /// When this process fails next; `None` if the period of faults ends before that.
     fn next_failure_at(&self) -> Option<Duration> {
         let world = self.world;
-        let at = world.sim.now().max(world.faults_begin_at) + world.time_up_to(secs(8));
+        // Some failures come while the process works off what it found when it connected.
+        let longest = millis(world.sim.choose(&[300, 8_000, 8_000]));
+        let at = world.sim.now().max(world.faults_begin_at) + world.time_up_to(longest);
         (at < world.faults_begin_at + super::FAULT_PERIOD).then_some(at)
     }
 
@@ -312,6 +400,10 @@ impl<'a> Reader<'a> {
     }
 }
 
+fn index_in(message: &Value) -> usize {
+    message["payload"].as_str().unwrap().trim().parse().unwrap()
+}
+
 /// Renews a claim until it is gone, and records for how long that makes this process the owner.
 async fn renew(world: &World, client: &Client, claim: &str) {
     loop {
@@ -322,6 +414,7 @@ async fn renew(world: &World, client: &Client, claim: &str) {
         }
         if let Some(fence) = renewal.body["fence"].as_u64() {
             world.history.lock().ownerships.push(Ownership {
+                place: client.place,
                 claim: claim.to_owned(),
                 fence,
                 from: world.sim.now(),

@@ -9,12 +9,17 @@ use rolecast::{Node, SendError};
 
 use super::history::{Call, CallKind, Job, Multicast, append};
 use super::readers::{LEDGER, MAIL, NEWS, PRICES};
-use super::{World, workers};
+use super::{WHOLE_BYTES_MAX, World, workers};
 use crate::{millis, secs};
 
 /// Longer than a node waits for a reader that has gone.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
 const KEYS: usize = 6;
+
+/// The header `region` of the message with this index.
+pub(crate) fn region_of(index: usize) -> &'static str {
+    ["us-eu", "eu", "eu-west"][index % 3]
+}
 
 pub(crate) struct Sender<'a> {
     world: &'a World,
@@ -68,7 +73,12 @@ impl<'a> Sender<'a> {
             6 if key.is_some() => self.submit(workers::ONCE, 1).await,
             6 => self.submit(workers::RETRIED, 2).await,
             _ => {
-                let archive = self.node.channel(format!("{NEWS}-archive"));
+                // Every pattern that matches the news matches the longer name too.
+                let archive = self.node.channel(if self.world.uses_patterns {
+                    "new"
+                } else {
+                    "news-archive"
+                });
                 let is_sent = archive.multicast("old").await.is_ok();
                 self.world.history.lock().sent_to_nobody += usize::from(is_sent);
             }
@@ -77,7 +87,9 @@ impl<'a> Sender<'a> {
 
     async fn multicast(&self) {
         let World { sim, history, .. } = self.world;
+        let is_large = sim.one_in(10);
         let multicast = Multicast {
+            is_large,
             sent_at: sim.now(),
             is_sent: false,
             outcome: None,
@@ -85,7 +97,11 @@ impl<'a> Sender<'a> {
         let index = append(&mut history.lock().multicasts, multicast);
         let parity = ["even", "odd"][index % 2];
         let news = self.node.channel(NEWS);
-        let sending = news.multicast(index.to_string()).header("parity", parity);
+        let width = usize::from(is_large) * 2 * WHOLE_BYTES_MAX;
+        let sending = news
+            .multicast(format!("{index:width$}"))
+            .header("parity", parity)
+            .header("region", region_of(index));
         let Ok(receipt) = sending.await else {
             return;
         };
@@ -105,17 +121,19 @@ impl<'a> Sender<'a> {
             runs: Vec::new(),
         };
         let index = append(&mut history.lock().calls, call);
-        let result = (self.make(kind, index.to_string(), key, patience)).await;
+        let result = (self.make(kind, index, key, patience)).await;
         history.lock().calls[index].result = Some((result, sim.now()));
     }
 
     async fn make(
         &self,
         kind: CallKind,
-        payload: String,
+        index: usize,
         key: Option<usize>,
         patience: Duration,
     ) -> Result<(), SendError> {
+        let payload = index.to_string();
+        let region = region_of(index);
         let pick = key.map(|key| rolecast::Pick::Sticky(key.to_string().into()));
         let pick = pick.unwrap_or_default();
         let channel = self.node.channel(match kind {
@@ -127,6 +145,7 @@ impl<'a> Sender<'a> {
             CallKind::Message | CallKind::MessageToOwner => {
                 channel
                     .anycast(payload)
+                    .header("region", region)
                     .pick(pick)
                     .timeout(patience)
                     .await?;
@@ -134,12 +153,17 @@ impl<'a> Sender<'a> {
             CallKind::Request => {
                 channel
                     .request(payload)
+                    .header("region", region)
                     .pick(pick)
                     .timeout(patience)
                     .await?;
             }
             CallKind::RequestToAll => {
-                let answers = channel.request_all(payload).timeout(patience).await?;
+                let answers = channel
+                    .request_all(payload)
+                    .header("region", region)
+                    .timeout(patience)
+                    .await?;
                 answers.count().await;
             }
         }

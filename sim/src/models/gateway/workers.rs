@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::World;
 use super::client::Client;
 use crate::millis;
+use crate::models::aim::Moment;
 
 /// A queue with a healthy worker and a broken one.
 pub(crate) const RETRIED: &str = "bills";
@@ -64,6 +65,12 @@ async fn work_on_one_connection(world: &World, client: &Client, queue: &str, wor
 async fn run(world: &World, client: &Client, job: &Value, is_broken: bool) {
     let index: usize = job["payload"].as_str().unwrap().parse().unwrap();
     world.history.lock().jobs[index].runs += 1;
+    let moment = if is_broken {
+        Moment::JobReturned
+    } else {
+        Moment::JobTaken
+    };
+    world.aim.report(moment, client.place);
     let end = if is_broken {
         "failed"
     } else {

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use rolecast::{LockGuard, NodeId, Outcome, SendError};
+use rolecast::{LockGuard, Loss, NodeId, Outcome, SendError};
 
 pub(crate) struct History(Mutex<Log>);
 
@@ -61,13 +61,23 @@ pub(crate) struct Subscription {
     pub(crate) kind: Kind,
     /// Whether its filter leaves out the multicasts with odd indexes.
     pub(crate) is_filtered: bool,
+    /// The length of the longest payload that it accepts.
+    pub(crate) bytes_max: usize,
     /// Whether it never pauses.
     pub(crate) is_quick: bool,
     pub(crate) opened: Step,
     pub(crate) announced: Option<Step>,
     pub(crate) ended: Option<Step>,
     pub(crate) messages: Vec<(usize, Step)>,
-    pub(crate) losses: Vec<(String, Step)>,
+    pub(crate) losses: Vec<ReportedLoss>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ReportedLoss {
+    pub(crate) loss: Loss,
+    /// `None` if the loss concerns all rooms of a pattern.
+    pub(crate) room: Option<Room>,
+    pub(crate) step: Step,
 }
 
 #[derive(Debug)]
@@ -76,6 +86,9 @@ pub(crate) struct Multicast {
     pub(crate) room: Room,
     pub(crate) key: usize,
     pub(crate) is_published: bool,
+    pub(crate) bytes: usize,
+    /// Its sequence number, once a holder has received it.
+    pub(crate) seq: Option<u64>,
     pub(crate) begun: Step,
     pub(crate) sent: Option<Result<(), SendError>>,
     /// Its sender's incarnation, once it has been received.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rolecast::{NotSent, Outcome, Refusal, SendError};
+use rolecast::{Loss, NotSent, Outcome, Refusal, SendError};
 
-use super::history::{Execution, Kind, Log, Multicast, Room, Step, Subscription};
+use super::history::{Execution, Kind, Log, Multicast, ReportedLoss, Room, Step, Subscription};
 use crate::{millis, secs};
 
 pub(crate) fn check(log: &Log) {
@@ -15,6 +15,8 @@ pub(crate) fn check(log: &Log) {
         holes_are_reported(log, subscription, &got);
         if log.is_calm {
             slow_subscriptions_cause_no_loss(log, subscription, &got);
+            reports_name_the_missing_messages(log, subscription, &got);
+            unread_messages_are_not_acknowledged(log, subscription, &got);
         }
     }
     receipts_count_each_holder_once(log);
@@ -24,6 +26,7 @@ pub(crate) fn check(log: &Log) {
     observers_change_nothing(log);
     if log.is_calm {
         nothing_waits_beside_an_idle_task(log);
+        skips_have_a_cause(log);
     }
 }
 
@@ -134,7 +137,10 @@ fn messages_come_once_and_in_order(log: &Log, subscription: &Subscription) {
         let is_refused = matches!(multicast.sent, Some(Err(SendError::NotSent(_))));
         let before = last.insert((multicast.process, multicast.epoch, multicast.room), index);
         assert!(
-            accepted.contains(&index) && !is_refused && before < Some(index),
+            accepted.contains(&index)
+                && multicast.bytes <= subscription.bytes_max
+                && !is_refused
+                && before < Some(index),
             "{index} came after {before:?}: {multicast:?} {subscription:?}"
         );
     }
@@ -142,7 +148,7 @@ fn messages_come_once_and_in_order(log: &Log, subscription: &Subscription) {
 
 /// Invariant 2: a missing message is reported, to the subscription or in the sender's receipt.
 fn holes_are_reported(log: &Log, subscription: &Subscription, got: &BTreeMap<usize, Step>) {
-    let last_loss = subscription.losses.last().map(|(_, step)| *step);
+    let last_loss = subscription.losses.last().map(|report| report.step);
     for (index, multicast) in owed(log, subscription) {
         let is_in_receipt = multicast.outcome.as_ref().is_some_and(|(outcome, ..)| {
             outcome
@@ -153,6 +159,97 @@ fn holes_are_reported(log: &Log, subscription: &Subscription, got: &BTreeMap<usi
             got.contains_key(&index) || last_loss > Some(multicast.begun) || is_in_receipt,
             "{index} has vanished: {multicast:?} {subscription:?}"
         );
+    }
+}
+
+/// Invariant 2: the reported ranges contain every message that a holder's subscription has missed, and none that it has got.
+fn reports_name_the_missing_messages(
+    log: &Log,
+    subscription: &Subscription,
+    got: &BTreeMap<usize, Step>,
+) {
+    for (index, multicast) in owed(log, subscription) {
+        let Some(seq) = multicast
+            .seq
+            .filter(|_| subscription.kind != Kind::Observer)
+        else {
+            continue;
+        };
+        let sender = log.processes[multicast.process].node;
+        let is_missing = !got.contains_key(&index);
+        let covers = |report: &ReportedLoss| match &report.loss {
+            Loss::Lagged(range) => {
+                range.origin.node == sender
+                    && report.room == Some(multicast.room)
+                    && (range.first.0..=range.last.0).contains(&seq)
+            }
+            _ => is_missing,
+        };
+        assert!(
+            subscription.losses.iter().any(covers) == is_missing,
+            "the reports are wrong about {index}: {multicast:?} {subscription:?}"
+        );
+    }
+}
+
+/// Invariant 1: a receipt shows it if a subscription ends without reading a message that has reached its node.
+fn unread_messages_are_not_acknowledged(
+    log: &Log,
+    subscription: &Subscription,
+    got: &BTreeMap<usize, Step>,
+) {
+    let Some(ended) = subscription
+        .ended
+        .filter(|_| subscription.kind == Kind::Awaited)
+    else {
+        return;
+    };
+    let node = log.processes[subscription.process].node;
+    let siblings = log
+        .subscriptions
+        .iter()
+        .filter(|own| own.process == subscription.process && own.kind != Kind::Observer);
+    let taken = siblings
+        .flat_map(|own| &own.messages)
+        .filter(|(_, step)| *step < ended);
+    let arrived = BTreeSet::from_iter(taken.map(|(index, _)| *index));
+    for (index, multicast) in matching(log, subscription) {
+        let is_unread = subscription.opened < multicast.begun
+            && arrived.contains(&index)
+            && !got.contains_key(&index);
+        let is_acknowledged = multicast
+            .outcome
+            .iter()
+            .any(|(outcome, ..)| outcome.acknowledged_by.contains(&node));
+        assert!(
+            !(is_unread && is_acknowledged),
+            "{index} was acknowledged, and dropped unread: {multicast:?} {subscription:?}"
+        );
+    }
+}
+
+/// Where senders wait, a receipt lists a node as skipped only if a subscription there has ended without the message, or has found it too long.
+fn skips_have_a_cause(log: &Log) {
+    for (index, multicast) in log.multicasts.iter().enumerate() {
+        let Some((outcome, ..)) = multicast
+            .outcome
+            .as_ref()
+            .filter(|_| multicast.room == Room::Waits)
+        else {
+            continue;
+        };
+        for node in &outcome.skipped {
+            let has_cause = log.subscriptions.iter().any(|own| {
+                log.processes[own.process].node == *node
+                    && own.room.is_none_or(|room| room == Room::Waits)
+                    && (own.ended > Some(multicast.begun) || multicast.bytes > own.bytes_max)
+                    && own.messages.iter().all(|(got, _)| *got != index)
+            });
+            assert!(
+                has_cause,
+                "{index} is skipped without a cause: {multicast:?}"
+            );
+        }
     }
 }
 
@@ -178,7 +275,7 @@ fn slow_subscriptions_cause_no_loss(
             Room::Waits | Room::Unheld => subscription.kind == Kind::Awaited,
         };
         assert!(
-            !is_due || got.contains_key(&index),
+            !is_due || multicast.bytes > subscription.bytes_max || got.contains_key(&index),
             "{index} is lost although nothing has failed: {multicast:?} {subscription:?}"
         );
     }

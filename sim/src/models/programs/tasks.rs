@@ -12,8 +12,11 @@ use rolecast::{Bytes, Channel, Node, SlowReceivers};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::history::{Call, Execution, History, Job, Kind, Multicast, Room, Subscription, append};
+use super::history::{
+    Call, Execution, History, Job, Kind, Multicast, ReportedLoss, Room, Subscription, append,
+};
 use super::{ELECTOR, OBSERVER, WHOLE_BYTES_MAX, WINDOW_BYTES};
+use crate::models::aim::{Aim, Moment};
 use crate::{Sim, millis, secs};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +57,7 @@ pub(crate) struct Program {
     pub(crate) process: usize,
     pub(crate) history: Arc<History>,
     pub(crate) phase: Arc<Progress>,
+    pub(super) aim: Arc<Aim>,
 }
 
 /// How a task that receives behaves.
@@ -208,11 +212,21 @@ impl Program {
     }
 
     async fn subscribe(self, room: Option<Room>, kind: Kind, behaviour: Behaviour) -> Option<()> {
+        if behaviour == Behaviour::Restarting && self.sim.one_in(2) {
+            // This subscription begins in the middle of the flows.
+            self.reach(Phase::Sending).await;
+            self.pause_up_to(secs(3)).await;
+        }
         loop {
             let is_filtered = self.sim.below(4) == 0;
             let mut start = self.node.subscribe(room.map_or("room:*", name_of));
             if is_filtered {
-                start = start.matching("parity", "0");
+                start = start.matching("parity", "0").matching("Index", "#*");
+            }
+            let mut bytes_max = usize::MAX;
+            if kind == Kind::Awaited && self.sim.one_in(6) {
+                bytes_max = self.sim.choose(&[8, WHOLE_BYTES_MAX, 3 * WHOLE_BYTES_MAX]);
+                start = start.bytes_max(bytes_max);
             }
             if kind == Kind::Observer {
                 start = start.observe();
@@ -228,6 +242,7 @@ impl Program {
                     room,
                     kind,
                     is_filtered,
+                    bytes_max,
                     is_quick: behaviour == Behaviour::Quick,
                     opened: log.step(),
                     announced: None,
@@ -237,6 +252,7 @@ impl Program {
                 };
                 append(&mut log.subscriptions, entry)
             };
+            self.aim.report(Moment::Subscribed, self.place);
             let announced = subscription.announced();
             self.spawn(|program| async move {
                 announced.await.ok()?;
@@ -246,29 +262,42 @@ impl Program {
             });
             loop {
                 let item = subscription.next().await?;
-                self.record(index, item);
+                self.record(index, subscription.item_role().as_str(), item);
                 if !self.pause_after_item(behaviour).await {
                     break;
                 }
             }
             let mut log = self.history.lock();
             log.subscriptions[index].ended = Some(log.step());
+            self.aim.report(Moment::Unsubscribed, self.place);
         }
     }
 
-    fn record(&self, subscription: usize, item: Result<rolecast::Message, rolecast::Loss>) {
+    fn record(
+        &self,
+        subscription: usize,
+        role: &str,
+        item: Result<rolecast::Message, rolecast::Loss>,
+    ) {
         let mut log = self.history.lock();
         let step = log.step();
         match item {
             Ok(message) => {
                 let index = index_in(message.payload());
                 assert_eq!(message.role().as_str(), name_of(log.multicasts[index].room));
+                assert_eq!(message.header("index"), Some(&*format!("#{index}")));
+                if log.subscriptions[subscription].kind != Kind::Observer {
+                    log.multicasts[index].seq = message.seq().map(|seq| seq.0);
+                }
                 log.multicasts[index].epoch = Some(message.epoch());
                 log.subscriptions[subscription].messages.push((index, step));
             }
-            Err(loss) => log.subscriptions[subscription]
-                .losses
-                .push((loss.to_string(), step)),
+            Err(loss) => {
+                let room = HELD_ROOMS.into_iter().find(|room| name_of(*room) == role);
+                log.subscriptions[subscription]
+                    .losses
+                    .push(ReportedLoss { loss, room, step });
+            }
         }
     }
 
@@ -307,6 +336,11 @@ impl Program {
     ) -> Option<(usize, rolecast::Receipt)> {
         let key = self.sim.below(4);
         let is_published = self.sim.below(3) > 0;
+        let bytes = bytes.unwrap_or_else(|| match self.sim.below(20) {
+            0 if room != Room::KeepsLast => 3 * WHOLE_BYTES_MAX,
+            0..10 => WHOLE_BYTES_MAX,
+            _ => 8,
+        });
         let index = {
             let mut log = self.history.lock();
             let entry = Multicast {
@@ -314,6 +348,8 @@ impl Program {
                 room,
                 key,
                 is_published,
+                bytes,
+                seq: None,
                 begun: log.step(),
                 sent: None,
                 epoch: None,
@@ -321,11 +357,6 @@ impl Program {
             };
             append(&mut log.multicasts, entry)
         };
-        let bytes = bytes.unwrap_or_else(|| match self.sim.below(20) {
-            0 if room != Room::KeepsLast => 3 * WHOLE_BYTES_MAX,
-            0..10 => WHOLE_BYTES_MAX,
-            _ => 8,
-        });
         let payload = payload_of(index, bytes);
         let send = if is_published {
             channel.publish(payload)
@@ -335,6 +366,7 @@ impl Program {
         let sent = send
             .key(key.to_string())
             .header("parity", (index % 2).to_string())
+            .header("index", format!("#{index}"))
             .await;
         self.history.lock().multicasts[index].sent = Some(sent.clone().map(drop));
         Some((index, sent.ok()?))
@@ -348,6 +380,7 @@ impl Program {
                     continue;
                 };
                 let index = index_in(call.payload());
+                self.aim.report(Moment::CallTaken, self.place);
                 let execution = self.execution(call.time_left());
                 let run = append(&mut self.history.lock().calls[index].runs, execution);
                 let goes_on = self.pause_after_item(behaviour).await;
@@ -468,6 +501,7 @@ impl Program {
                     _ => jobs.next().await?,
                 };
                 let index = index_in(job.payload());
+                self.aim.report(Moment::JobTaken, self.place);
                 let execution = self.execution(None);
                 let run = append(&mut self.history.lock().jobs[index].attempts, execution);
                 let goes_on = self.pause_after_item(behaviour).await;
@@ -527,6 +561,7 @@ impl Program {
             };
             let guard = Arc::new(guard.ok()?);
             if guard.is_owner() {
+                self.aim.report(Moment::LockGranted, self.place);
                 let grants = &mut self.history.lock().grants[lock];
                 for (fence, earlier) in grants.iter() {
                     let is_owner = earlier.upgrade().is_some_and(|earlier| earlier.is_owner());
