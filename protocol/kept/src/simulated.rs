@@ -9,8 +9,10 @@
 )]
 
 #[doc(hidden)]
+#[cfg(feature = "simulation")]
 pub mod cluster;
 #[doc(hidden)]
+#[cfg(feature = "simulation")]
 pub mod inspection;
 
 use std::collections::BTreeMap;

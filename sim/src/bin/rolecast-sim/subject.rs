@@ -94,7 +94,21 @@ impl Subject {
                 family: None,
                 level: Level::Engine,
                 ..
-            } => 5,
+            } => 6,
+            Subject::Planned {
+                family: Some(family),
+                ..
+            } if family.name == "dense" => 10,
+            Subject::Model(Model::Leases) => 4,
+            Subject::Model(
+                Model::Owners
+                | Model::Store
+                | Model::Attempts
+                | Model::Gateway
+                | Model::Clients
+                | Model::Programs
+                | Model::Jobs,
+            ) => 2,
             Subject::Planned { .. } | Subject::Model(_) => 1,
         }
     }
