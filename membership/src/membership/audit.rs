@@ -2,9 +2,9 @@
 
 use foca::State;
 
-use super::{Membership, Phase};
 use crate::api::Liveness;
 use crate::audit::Audit;
+use crate::membership::{Membership, Phase};
 
 impl Membership {
     /// For simulators: checks this node's state between two steps.

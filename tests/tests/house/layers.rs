@@ -54,7 +54,14 @@ const CARRIED_BY_THE_CORE: [&str; 3] = [
 
 /// The layers of `membership/src`.
 const MEMBERSHIP: Layers = &[
-    &[&["canary"], &["id"], &["invariant"], &["random"], &["time"]],
+    &[
+        &["audit"],
+        &["canary"],
+        &["id"],
+        &["invariant"],
+        &["random"],
+        &["time"],
+    ],
     &[&["budget"], &["record"], &["simulation"]],
     &[&["api"], &["wire"]],
     &[&["swim"], &["dissemination"], &["links"]],

@@ -85,8 +85,15 @@ pub struct Network {
     pub filter: Option<Box<Filter>>,
     /// How often a keeper was sent another one's state.
     pub state_transfers: u64,
-    /// Every message between keepers, encoded, after its sender and its receiver.
-    pub tap: Option<Vec<(usize, usize, Vec<u8>)>>,
+    /// Every message between keepers.
+    pub tap: Option<Vec<Tapped>>,
+}
+
+/// An encoded message from one keeper to another.
+pub struct Tapped {
+    pub from: usize,
+    pub to: usize,
+    pub bytes: Vec<u8>,
 }
 
 pub type Filter = dyn FnMut(usize, usize, &str) -> bool;
@@ -400,11 +407,11 @@ impl Cluster {
 
     fn transmit(&mut self, from: usize, to: usize, envelope: Envelope) {
         if let Some(tap) = &mut self.network.tap {
-            tap.push((
+            tap.push(Tapped {
                 from,
                 to,
-                postcard::to_stdvec(&envelope).expect("it encodes"),
-            ));
+                bytes: postcard::to_stdvec(&envelope).expect("it encodes"),
+            });
         }
         if let Some(filter) = &mut self.network.filter
             && !filter(from, to, kind_of(&envelope))

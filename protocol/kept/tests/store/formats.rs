@@ -8,6 +8,7 @@ use std::path::Path;
 
 use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
+use rolecast_kept::simulated::cluster::Tapped;
 use rolecast_kept::{
     AttemptEvent, Config, Envelope, Format, Keeper, Limit, Message, OpenError, Order, Outcome,
     Participation, Properties, Query, Reply, Stored,
@@ -407,7 +408,12 @@ fn mangled_messages_panic_no_keeper() {
                 _ => {}
             }
             cluster.step(u64::MAX);
-            for (from, to, mut bytes) in cluster.network.tap.replace(Vec::new()).unwrap() {
+            for Tapped {
+                from,
+                to,
+                mut bytes,
+            } in cluster.network.tap.replace(Vec::new()).unwrap()
+            {
                 // The incarnations come first, and a message with another one is not read.
                 let at = cluster
                     .rng
