@@ -101,7 +101,7 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// The driver's name for a query.
+/// The id that the driver gives a query, to match the reply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueryId(pub u64);
 
@@ -116,13 +116,13 @@ pub enum Output {
     Consumer(ConsumerId, Order),
     /// Tell the operator that messages have expired unprocessed.
     Expired(Expiry),
-    /// Tell the operator that the schedule with this name has skipped so many further times.
+    /// Tell the operator that the schedule with this name has skipped runs. The counts cover only the newly skipped runs.
     Skipped(String, ScheduleSkips),
     /// Start the program of a role that has messages and no consumer, if a daemon starts it on demand.
     Unclaimed(RoleName),
 }
 
-/// What the driver has to do for one consumer. It reports with [`Keeper::handle_attempt_events`].
+/// What the driver has to do for one consumer. The driver reports the results with [`Keeper::handle_attempt_events`].
 #[derive(Debug)]
 pub enum Order {
     /// Watch for the consumer's workers, ask each one for its attempts, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
@@ -135,7 +135,7 @@ pub enum Order {
     Follow(AttemptId, NodeId),
     /// Return the message at this position, unless a worker has it.
     Retract(u64),
-    /// Drop the message at this position, and stop waiting for its worker's reply. That worker reports by itself.
+    /// Drop the message at this position, and stop waiting for its worker's reply. The worker reports the outcome to the leader itself.
     Detach(u64),
     /// Tell this worker to stop an attempt.
     Cancel(AttemptId, NodeId),
@@ -162,7 +162,7 @@ pub struct Keeper {
     store: Store,
     incarnation: u64,
     peers: Peers,
-    /// Whether the keeper's node's elector has the seat.
+    /// Whether the elector on this node holds the keeper's seat.
     is_seated: bool,
     is_leaving: bool,
     latest: Option<LatestConfiguration>,
@@ -292,7 +292,7 @@ impl Keeper {
         }
     }
 
-    /// The commit index, and a hash of the state that all keepers of a group have there.
+    /// The commit index, and a hash of the state that all keepers of a group have at that index.
     #[must_use]
     pub fn fingerprint(&self) -> (LogIndex, u64) {
         let mut hasher = SipHasher13::new();
@@ -408,7 +408,8 @@ impl Keeper {
 
     /// Prepares to stop. A leader takes back the attempts that no worker has, and asks a follower to take over.
     ///
-    /// The driver has reported all that it has assigned, and assigns nothing more. It takes one more turn, and [closes](Self::close) the keeper.
+    /// The driver must have reported every attempt that it has assigned to a worker, and must assign no more.
+    /// After this call, the driver advances and flushes the keeper once more, and then [closes](Self::close) it.
     pub fn hand_over(&mut self) -> io::Result<()> {
         let Some(mut leader) = self.leader() else {
             return Ok(());
@@ -431,7 +432,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Records where the log ends, so that the next start notices if the disk has lost that part.
+    /// Records where the log ends, so that the next start notices if the disk has lost the last entries.
     pub fn close(mut self) -> io::Result<()> {
         self.store.mark_end()
     }
@@ -565,7 +566,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Campaigns at once, if the leader that asks for it is still this keeper's.
+    /// Campaigns at once, at a stopping leader's request, if that leader's configuration and term are still current and this keeper has the disk space to lead.
     fn take_over(&mut self, configuration: u64, term: Term) {
         let is_own = configuration == self.configuration();
         let has_room = !self.should_step_down();
@@ -613,14 +614,14 @@ impl Keeper {
         Ok(())
     }
 
-    /// Makes room for the entries of a message; returns false if it has to be dropped, like one that is lost.
+    /// Allocates disk space for a message's log entries. Returns false if the caller has to drop the message, as if the network had lost it.
     ///
-    /// A keeper that cannot take what is committed stops voting, and fetches that instead.
+    /// If the keeper lacks committed entries and cannot append them from this message, it stops voting and fetches them from the sender.
     fn admit(&mut self, from: NodeId, group: Group, message: &Message<Relay>) -> io::Result<bool> {
         let Some(suffix) = message.entries() else {
             return Ok(true);
         };
-        // No keeper proposes such an entry, and the store could not write it.
+        // Drop a message that contains an `Entry::Reconfigure`: keepers propose only commands, and the store can write nothing else.
         if suffix
             .entries
             .iter()
@@ -630,8 +631,8 @@ impl Keeper {
         }
         let own_index = self.store.marks().commit_index;
         let refused_for = self.refusing_since.map(|at| self.now.time.since(at));
-        // A leader that gets no reports from this keeper does not know that its disk is full.
-        // If the entries stay uncommitted, the quorum needs this keeper, so they may use the reserve.
+        // A leader that gets no reports from this keeper does not know that this keeper's disk is full.
+        // If the entries stay uncommitted, the quorum needs this keeper, so the keeper may write them to its reserved space.
         let (their_index, optional_until) = match *message {
             Message::Append { commit_index, .. } if refused_for < Some(NEEDED_AFTER) => {
                 (commit_index, LogIndex::MAX)
@@ -687,7 +688,7 @@ impl Keeper {
             leading.applied.extend(applied);
         }
         // The replica's messages belong to a closed configuration, and are dropped.
-        // The other keepers learn of the next one from the reports.
+        // The other keepers learn of the next configuration from the reports.
         if matches!(self.phase, Phase::Voting(_)) && self.store.step() != self.replica_step {
             return self.enter_next_configuration();
         }
@@ -703,7 +704,8 @@ impl Keeper {
                 self.outputs.push_back(send);
                 continue;
             }
-            // The leader's term is synced, and its own copy of an entry counts only after the sync.
+            // An append need not wait for the sync: the leader's term is already on disk,
+            // and the leader counts its own copy of an entry towards the majority only after the sync.
             if is_append {
                 self.outputs.push_back(send);
             } else {
@@ -809,7 +811,7 @@ impl Keeper {
         }
     }
 
-    /// Whether the candidate of a term has a seat. Only a faulty peer names another one.
+    /// Whether the term's candidate is in a seat that exists. Only a faulty peer sends a term whose seat is out of range.
     fn is_valid_term(&self, term: Term) -> bool {
         let members = self.store.state.members;
         term.voter < usize::from(members.map_or(self.config.seats, |members| members.seats()))
@@ -841,7 +843,7 @@ fn store_log(replica: &mut Replica<Relay>, store: &mut Store) -> Vec<(LogIndex, 
     (first..).zip(effects).collect()
 }
 
-/// Keepers change their members with a command, so the replica sees no reconfiguration.
+/// The command in an entry, or `None` for a reconfiguration. Keepers propose no such entries, because they change their members with a command.
 fn command_of(entry: &Entry<Bytes>) -> Option<&Bytes> {
     match entry {
         Entry::Command(entry) => Some(entry),

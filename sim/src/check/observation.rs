@@ -15,147 +15,147 @@ use crate::clock::Clock;
 /// Something that happened at the edge of one engine.
 #[derive(Clone, Debug)]
 pub enum Observation {
-    /// The process starts, as this node.
+    /// The process started.
     Started {
-        /// How reports call it.
+        /// The process's name in reports, which stays the same when the process starts a new incarnation.
         name: Name,
-        /// Who it is.
+        /// The identity of the process's first incarnation.
         identity: Identity,
     },
     /// The process died.
     Crashed,
     /// The process left the mesh.
     Left {
-        /// Whether it was told that everything it sent is acknowledged.
+        /// Whether the engine reported that all of the process's messages were acknowledged.
         drained: bool,
     },
     /// The process comes out of a pause.
     Resumed,
-    /// The process's clock runs like this from here on.
+    /// The process's clock was set to a different time or rate.
     ClockSet {
         /// The clock.
         clock: Clock,
     },
     /// The process continues in a later incarnation, with these registrations.
     Renewed {
-        /// Who it is from here on.
+        /// The identity of the new incarnation.
         identity: Identity,
-        /// Its open inboxes and the registrations they have from here on.
+        /// The process's open inboxes, each with its registration in the new incarnation.
         registrations: Vec<(InboxId, Registration)>,
     },
     /// The process took up a role.
     TookUp {
-        /// Its inbox.
+        /// The role's inbox.
         inbox: InboxId,
         /// The role.
         role: RoleName,
-        /// This registration.
+        /// The process's registration of the role.
         registration: Registration,
     },
-    /// An inbox that has just been opened asks for what was sent before.
+    /// An inbox that has just been opened asks for a replay of earlier messages.
     AsksForPast {
-        /// Its inbox.
+        /// The role's inbox.
         inbox: InboxId,
-        /// For how many messages of each flow.
+        /// The number of messages to replay from each flow.
         messages: u32,
     },
     /// The process dropped a role.
     Dropped {
-        /// Its inbox.
+        /// The role's inbox.
         inbox: InboxId,
     },
     /// A batch was accepted.
     Sent(Sending),
-    /// A large payload was announced, and has this flow of its own from here on.
+    /// A large payload was announced. Each large payload has its own flow.
     Announced {
-        /// Its flow.
+        /// The payload's flow.
         flow: FlowId,
-        /// Its length, if that was announced.
+        /// The payload's length in bytes, if the sender announced it.
         length: Option<u64>,
     },
     /// The application sends the end of a large payload, which follows as the last batch of its flow.
     Ended {
-        /// Its flow.
+        /// The payload's flow.
         flow: FlowId,
-        /// Whether it is all of it.
+        /// Whether the sender completed the payload, rather than aborting it.
         complete: bool,
     },
-    /// The reader of a large payload was told how it ended.
+    /// The reader of a large payload was told how the payload ended.
     LargeEnded {
-        /// In which inbox.
+        /// The reader's inbox.
         inbox: InboxId,
-        /// Whose it is.
+        /// The payload's sender.
         origin: Origin,
-        /// Its flow.
+        /// The payload's flow.
         flow: FlowId,
-        /// How it ended.
+        /// How the payload ended.
         end: LargeEnd,
     },
     /// A batch was put into an inbox.
     Delivered(Receiving),
     /// A gap was put into an inbox.
     Gapped {
-        /// Which inbox.
+        /// The receiving inbox.
         inbox: InboxId,
         /// What was lost.
         gap: Gap,
     },
-    /// An inbox was told from which message on it gets a flow.
+    /// An inbox was told which message of a flow is the first that it will receive.
     Begun {
-        /// Which inbox.
+        /// The receiving inbox.
         inbox: InboxId,
-        /// What it was told.
+        /// The notice that the inbox received.
         started: FlowStart,
     },
     /// The application opened a flow that evicts slow members.
     Evicts {
-        /// Which flow.
+        /// The sender's flow.
         flow: FlowId,
-        /// How long its window may stay full.
+        /// How long the flow's window may stay full before an eviction.
         after: Duration,
     },
     /// A flow had no room for what its application wanted to send.
     Refused {
-        /// Which flow.
+        /// The sender's flow.
         flow: FlowId,
     },
     /// The application opened a flow that keeps the last message of each key for slow members, and never waits for them.
     KeepsLast {
-        /// Which flow.
+        /// The sender's flow.
         flow: FlowId,
     },
-    /// An inbox was told what it does not get because its program was too slow.
+    /// An inbox was told which messages were skipped because its program was too slow.
     Lagged {
-        /// Which inbox.
+        /// The receiving inbox.
         inbox: InboxId,
-        /// What it was told.
+        /// The notice that the inbox received.
         lagged: Lagged,
     },
     /// The application took multicasts from an inbox.
     Consumed {
-        /// Which inbox.
+        /// The receiving inbox.
         inbox: InboxId,
-        /// Whose.
+        /// The sender of the multicasts.
         origin: Origin,
-        /// Of which flow.
+        /// The sender's flow.
         flow: FlowId,
-        /// Up to which position.
+        /// The position in the flow up to which the application has taken messages.
         upto: u64,
     },
     /// A call was accepted.
     Calls(Calling),
     /// The application gave a call up.
     Cancels {
-        /// Which.
+        /// The cancelled call.
         call: CallId,
     },
     /// A call was put into an inbox.
     Called(Called),
     /// The application answers a request.
     Replies {
-        /// Whose.
+        /// The caller and its call.
         to: ReplyTo,
-        /// What it says.
+        /// The reply's payload, or the reason for refusing the request.
         answer: Result<Bytes, Refusal>,
     },
     /// The engine told its application something.
@@ -164,13 +164,13 @@ pub enum Observation {
     AtRest,
 }
 
-/// An observation with its time and place.
+/// An observation with its time and process.
 #[derive(Clone, Debug)]
 pub struct Recorded {
-    /// When.
+    /// The time of the observation.
     pub at: Time,
-    /// At which process.
+    /// The observed process.
     pub process: ProcessId,
-    /// What.
+    /// What happened.
     pub observation: Observation,
 }

@@ -61,7 +61,8 @@ impl World<'_> {
         };
         let action = *stream.pick(actions);
         self.await_electors(store).await?;
-        // The only workers that a restore has left to this consumer may be at places that are stopped below.
+        // After a restore from backup, the `audit` consumer may have workers only on nodes that are not keepers.
+        // The action below may stop those nodes, so let every node start a worker for that consumer.
         store.start_audit();
         store.state().is_sending = true;
         self.watch.line(format_args!("FAULT {action:?}"));
