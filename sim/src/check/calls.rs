@@ -15,7 +15,7 @@ use crate::clock::Clock;
 pub struct Calling {
     /// Its number.
     pub call: CallId,
-    /// To whom.
+    /// The holder or holders that are called.
     pub to: Callee,
     /// When it is to end at the latest, by the caller's own clock.
     pub deadline: Time,

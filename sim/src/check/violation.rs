@@ -40,7 +40,7 @@ pub enum Broken {
     /// A message that was never sent.
     #[error("no creation: {message} was delivered, but only {sent} were sent")]
     NeverSent {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// How many there are.
         sent: u64,
@@ -48,7 +48,7 @@ pub enum Broken {
     /// A message with other bytes than were sent.
     #[error("no creation: {message} was delivered with other bytes than were sent")]
     Altered {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
     },
     /// A message with other headers than were sent.
@@ -72,13 +72,13 @@ pub enum Broken {
     /// A message delivered again.
     #[error("no duplication: {message} was delivered to the same inbox again")]
     Duplicated {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
     },
     /// A message delivered although a `Gap` had said that it would never come.
     #[error("once or Gap: {message} was delivered after a Gap had said that it is lost")]
     DeliveredAfterGap {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
     },
     /// A message delivered before an earlier one.
@@ -86,7 +86,7 @@ pub enum Broken {
         "order: {message} was delivered before message {missing}, which was due to the same inbox"
     )]
     OutOfOrder {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// The position of the earlier one.
         missing: u64,
@@ -94,7 +94,7 @@ pub enum Broken {
     /// A message delivered before one on which it depends.
     #[error("causal order: {message} was delivered before {missing}, which its sender had before")]
     Causality {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// Which one its sender had been given before.
         missing: MessageName,
@@ -104,7 +104,7 @@ pub enum Broken {
         "routing: {message} was delivered to an inbox of {role:?} that is not in its destination set"
     )]
     Misrouted {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// The inbox's role.
         role: RoleName,
@@ -164,7 +164,7 @@ pub enum Broken {
         "agreement: {message} was delivered by {deliverer}, but {how} here, although both stayed up"
     )]
     Agreement {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// Who delivered it.
         deliverer: Name,
@@ -176,7 +176,7 @@ pub enum Broken {
         "uniform agreement: {message}, which was to be held by {k} members, was delivered by {deliverer}, but {how} here, although fewer than {k} are gone"
     )]
     Uniformity {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// Who delivered it.
         deliverer: Name,
@@ -190,7 +190,7 @@ pub enum Broken {
         "stability: {message} was {how} here, although its sender was told that enough members hold it, and fewer are gone"
     )]
     Stability {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// What happened instead.
         how: Instead,
@@ -198,7 +198,7 @@ pub enum Broken {
     /// A k-safe message that was delivered, or reported as stable, before it had arrived at k members.
     #[error("stability: {message} was to be held by {k} members before, and had come to {held}")]
     HeldByTooFew {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// To how many it had come.
         held: usize,
@@ -210,7 +210,7 @@ pub enum Broken {
         "once or Gap: {message} was neither delivered here nor named in a Gap, although {told} got it or was told that it is lost, and both stayed up"
     )]
     Untold {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// Who knows of it.
         told: Name,
@@ -218,7 +218,7 @@ pub enum Broken {
     /// A message of a sender that stays up, not delivered.
     #[error("validity: {message} was {how} here, although its sender stayed up")]
     Validity {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// What happened instead.
         how: Instead,
@@ -228,7 +228,7 @@ pub enum Broken {
         "drain: {message} was {how} here, although its sender left only after it was told that everything was acknowledged"
     )]
     LostInLeaving {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// What happened instead.
         how: Instead,
@@ -238,7 +238,7 @@ pub enum Broken {
         "gaps: {gap:?} was put into an inbox of {role:?} although no node involved was ever declared down"
     )]
     GapUnjustified {
-        /// Which.
+        /// The gap that was reported.
         gap: Gap,
         /// The inbox's role.
         role: RoleName,
@@ -246,7 +246,7 @@ pub enum Broken {
     /// A `Gap` about what was delivered, or was never due.
     #[error("gaps: {gap:?} names messages that were delivered, were never due or were never sent")]
     GapWrong {
-        /// Which.
+        /// The gap that was reported.
         gap: Gap,
     },
     /// A sender that should evict slow members, and waited for one too long.
@@ -264,7 +264,7 @@ pub enum Broken {
     /// A member that should not have been evicted, or readmitted.
     #[error("slow receivers: {node} was evicted from flow {flow}, but {what}")]
     EvictedWrongly {
-        /// Who.
+        /// The node concerned.
         node: String,
         /// From which flow.
         flow: u32,
@@ -280,7 +280,7 @@ pub enum Broken {
     /// A message of which the sender was told that an inbox does not get it, and that came.
     #[error("slow receivers: {message} was delivered, though the sender heard that it is left out")]
     SupersededCame {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
     },
     /// A message that was left out for an inbox, and of which the sender does not know that.
@@ -294,7 +294,7 @@ pub enum Broken {
         "slow receivers: {message} was delivered to one that was left out of {missing}, and was not told so"
     )]
     LagUntold {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// The first message of which it does not know.
         missing: u64,
@@ -322,7 +322,7 @@ pub enum Broken {
         "beginnings: the messages before {message} were not addressed to this inbox, which was not told so"
     )]
     StartUntold {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
     },
     /// A renewed node whose inbox was not told.
@@ -338,7 +338,7 @@ pub enum Broken {
     /// A sender was told that all members have taken a message that one has not.
     #[error("receipts: {message} was said to be settled, but {holder} has not taken it")]
     SettledEarly {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
         /// Who has not.
         holder: Name,
@@ -346,9 +346,9 @@ pub enum Broken {
     /// A sender told that it lost a member to which nothing happened.
     #[error("receipts: {message} was said to be lost to {holder}, which was there all the time")]
     NeverLost {
-        /// Which.
+        /// The message concerned.
         message: MessageName,
-        /// To whom.
+        /// The holder concerned.
         holder: Name,
     },
     /// A receipt about messages that were never sent.
@@ -448,19 +448,19 @@ pub enum Broken {
     /// A call delivered with other bytes.
     #[error("no creation: {call} was delivered with other bytes than were sent")]
     CallAltered {
-        /// Which.
+        /// The call concerned.
         call: CallName,
     },
     /// A call that was delivered to an inbox to which it was not addressed.
     #[error("routing: {call} was delivered to an inbox to which it was not addressed")]
     CallMisrouted {
-        /// Which.
+        /// The call concerned.
         call: CallName,
     },
     /// A call at one holder twice.
     #[error("calls: {call} was put into an inbox of the same node again")]
     CallTwice {
-        /// Which.
+        /// The call concerned.
         call: CallName,
     },
     /// A call at a second holder that was not free to be retried.
@@ -468,7 +468,7 @@ pub enum Broken {
         "calls: {call} was handed to a second holder although {first} had it and did not refuse it"
     )]
     CallAtTwo {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// Who has it.
         first: Name,
@@ -476,7 +476,7 @@ pub enum Broken {
     /// A call delivered although its caller was told that no program acted on it.
     #[error("calls: {call} ended as {answer:?}, but an application has it")]
     CallSeen {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// What the caller was told.
         answer: Answer,
@@ -484,7 +484,7 @@ pub enum Broken {
     /// A call that was said to be taken, and is not.
     #[error("calls: {call} ended as {answer:?}, but no application of that node has it")]
     CallUnseen {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// What the caller was told.
         answer: Answer,
@@ -492,7 +492,7 @@ pub enum Broken {
     /// An answer that the holder did not give.
     #[error("calls: {call} was answered {answer:?}, which is not what the holder said")]
     AnswerForged {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// What the caller was told.
         answer: Answer,
@@ -500,7 +500,7 @@ pub enum Broken {
     /// An answer of a kind that the call cannot have, or from a node that was not asked.
     #[error("calls: {call} got an answer that it cannot have: {answer:?}")]
     AnswerUnfit {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// What the caller was told.
         answer: Answer,
@@ -508,7 +508,7 @@ pub enum Broken {
     /// An answer to a call that has ended.
     #[error("calls: {call} was answered {answer:?} after it had ended")]
     AnsweredAfterEnd {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// What the caller was told.
         answer: Answer,
@@ -516,7 +516,7 @@ pub enum Broken {
     /// A scatter-gather that ended with answers missing, or went on after the last.
     #[error("calls: {call} ended with {answered} of {members} answers")]
     GatherIncomplete {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// How many came.
         answered: usize,
@@ -526,13 +526,13 @@ pub enum Broken {
     /// A call number used twice.
     #[error("calls: {call} has the number of an earlier call")]
     CallReused {
-        /// Which.
+        /// The call concerned.
         call: CallName,
     },
     /// A call that ended too late, or not at all.
     #[error("deadlines: {call} was due at {deadline} and had not ended by then")]
     CallLate {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// When it was due.
         deadline: Time,
@@ -540,7 +540,7 @@ pub enum Broken {
     /// A call that timed out before its time.
     #[error("deadlines: {call} timed out before its deadline at {deadline}")]
     CallEarly {
-        /// Which.
+        /// The call concerned.
         call: CallName,
         /// When it was due.
         deadline: Time,
@@ -550,7 +550,7 @@ pub enum Broken {
         "calls: the holder was told that the caller does not await {call}, but it has not ended"
     )]
     CancelledWrongly {
-        /// Which.
+        /// The call concerned.
         call: CallName,
     },
     /// A queue above its bound.
@@ -586,7 +586,7 @@ pub enum Broken {
         "protocol: {peer} was accused of breaking the protocol ({what}), but every node here keeps it"
     )]
     Accusation {
-        /// Who.
+        /// The peer concerned.
         peer: String,
         /// Of what.
         what: String,
@@ -602,7 +602,7 @@ pub enum Broken {
     /// A node said to have left that did not.
     #[error("membership: {who} was said to have left, but did not")]
     NeverLeft {
-        /// Who.
+        /// The node concerned.
         who: String,
     },
     /// A node that stopped as superseded, although no other process has its key.
@@ -625,7 +625,7 @@ pub enum Broken {
         "order across flows: a message of {sender}'s flow {closed} came after one of its successor {later}"
     )]
     Overtaken {
-        /// Whose.
+        /// The process that sent the message.
         sender: Name,
         /// The flow that was closed.
         closed: u32,
@@ -637,7 +637,7 @@ pub enum Broken {
         "subscribe, then act: {sender} sent something at version {sent} of its record, which came while version {known} was known"
     )]
     Unaware {
-        /// Whose.
+        /// The process that sent the message.
         sender: Name,
         /// The version of the sender's record when it sent.
         sent: u64,
@@ -655,7 +655,7 @@ pub enum Broken {
     /// A live node declared down although the mesh is connected.
     #[error("dead links: {who} was declared down, although it is alive and others reach it")]
     FalseAlarm {
-        /// Who.
+        /// The process concerned.
         who: Name,
     },
     /// A call without an answer although the mesh is connected.
@@ -671,7 +671,7 @@ pub enum Broken {
     StillRelayed {
         /// How long everything has worked, in seconds.
         late_s: u64,
-        /// Who.
+        /// The node concerned.
         who: String,
     },
     /// A node that keeps more idle links than its limit allows.

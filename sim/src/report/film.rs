@@ -15,7 +15,7 @@ pub(crate) struct Stamp(u32);
 pub struct Passage {
     /// From whom.
     pub from: ProcessId,
-    /// To whom.
+    /// The receiving process.
     pub to: ProcessId,
     /// In which of the link's streams; `None` for a datagram.
     pub stream_kind: Option<StreamKind>,

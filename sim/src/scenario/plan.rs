@@ -47,33 +47,33 @@ pub const FOREVER_US: u64 = u64::MAX;
 pub enum Breakage {
     /// The process dies without notice; maybe another one takes its place.
     Crash {
-        /// Where.
+        /// The node at which it happens.
         node: Slot,
         /// What follows.
         restart: Option<Restart>,
     },
     /// The process leaves gracefully; maybe another one takes its place.
     Leave {
-        /// Where.
+        /// The node at which it happens.
         node: Slot,
         /// What follows.
         restart: Option<Restart>,
     },
     /// The first process at this place starts only at this moment.
     Join {
-        /// Where.
+        /// The node at which it happens.
         node: Slot,
     },
     /// The process handles nothing for a while, and then everything at once.
     Pause {
-        /// Where.
+        /// The node at which it happens.
         node: Slot,
         /// For how long.
         for_us: u64,
     },
     /// The node's clock runs too fast or too slow.
     Drift {
-        /// Where.
+        /// The node at which it happens.
         node: Slot,
         /// By how many microseconds a second; negative for a slow clock.
         ppm: i32,
@@ -84,7 +84,7 @@ pub enum Breakage {
     ///
     /// The clock by which deadlines are kept never goes back, so a jump back shows only in the epoch of later processes at this place.
     Jump {
-        /// Where.
+        /// The node at which it happens.
         node: Slot,
         /// By how much.
         by_us: i64,
@@ -107,7 +107,7 @@ pub enum Breakage {
     },
     /// Packets come to harm.
     Packets {
-        /// Where.
+        /// The paths that the fault affects.
         paths: Paths,
         /// How.
         harm: Harm,
@@ -116,7 +116,7 @@ pub enum Breakage {
     },
     /// Packets take longer.
     Slow {
-        /// Where.
+        /// The paths that the fault affects.
         paths: Paths,
         /// By how much every packet is later, in microseconds.
         extra_us: u64,
@@ -127,7 +127,7 @@ pub enum Breakage {
     },
     /// Each path carries only so much; what is more waits in a queue, and what finds that full is lost.
     Narrow {
-        /// Where.
+        /// The paths that the fault affects.
         paths: Paths,
         /// How much a path carries.
         bytes_per_s: u64,
@@ -199,7 +199,7 @@ pub struct Span {
 pub enum Paths {
     /// All.
     All,
-    /// These.
+    /// Only the listed paths.
     Of(Vec<Edge>),
 }
 

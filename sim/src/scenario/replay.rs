@@ -53,7 +53,7 @@ pub enum ReplayError {
     File {
         /// Which file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         why: io::Error,
     },
     /// What it holds says more than this version understands.

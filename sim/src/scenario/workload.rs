@@ -101,7 +101,7 @@ impl Ask {
 pub enum Ask {
     /// Send a batch to all holders.
     Multicast {
-        /// To whom.
+        /// The role concerned.
         role: RoleIndex,
         /// What is to be promised.
         #[serde(flatten, with = "mode::ModeData")]
@@ -123,7 +123,7 @@ pub enum Ask {
     },
     /// Send a large payload to all holders, chunk by chunk.
     Large {
-        /// To whom.
+        /// The role concerned.
         role: RoleIndex,
         /// The mode of its announcement; its chunks do not wait for other members.
         #[serde(flatten, with = "mode::ModeData")]
@@ -141,7 +141,7 @@ pub enum Ask {
     },
     /// Ask all holders.
     Gather {
-        /// Whom.
+        /// The role concerned.
         role: RoleIndex,
         /// What is to be promised.
         #[serde(flatten, with = "mode::ModeData")]
@@ -153,7 +153,7 @@ pub enum Ask {
     },
     /// Send to any one holder, or ask it.
     Anycast {
-        /// To whom.
+        /// The role concerned.
         role: RoleIndex,
         /// How the holder is chosen.
         choice: Choice,
@@ -182,7 +182,7 @@ pub enum Ask {
     },
     /// Make short requests within one turn of the driver, so that they share frames. Whole nodes ignore it.
     Requests {
-        /// To whom.
+        /// The role concerned.
         role: RoleIndex,
         /// How each holder is chosen.
         choice: Choice,
@@ -195,7 +195,7 @@ pub enum Ask {
     },
     /// Drop a role, and hand the unread requests back to their callers. Whole nodes ignore it.
     HandBack {
-        /// Which.
+        /// The role concerned.
         role: RoleIndex,
     },
     /// Say whether the program is ready for calls. Whole nodes ignore it.
@@ -211,12 +211,12 @@ pub enum Ask {
     Cancel,
     /// Take up a role.
     TakeUp {
-        /// Which.
+        /// The role concerned.
         role: RoleIndex,
     },
     /// Drop a role.
     Drop {
-        /// Which.
+        /// The role concerned.
         role: RoleIndex,
     },
     /// Register a role or a pattern, in a workload with subscriptions.
@@ -228,7 +228,7 @@ pub enum Ask {
     },
     /// Say that the node is in this site.
     Move {
-        /// Which.
+        /// The number of the site.
         site: u8,
     },
 }

@@ -39,21 +39,21 @@ pub(crate) enum Heard {
 pub(crate) enum Act {
     /// Send a packet.
     Datagram {
-        /// To whom.
+        /// The destination.
         to: PlaceIndex,
         /// The packet.
         bytes: Bytes,
     },
     /// Send a frame over the link, if there is one.
     Frame {
-        /// To whom.
+        /// The destination.
         to: PlaceIndex,
         /// The frame.
         bytes: Bytes,
     },
     /// Open a link.
     Dial {
-        /// To whom.
+        /// The destination.
         to: PlaceIndex,
     },
     /// A node is alive in this incarnation.
