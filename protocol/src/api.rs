@@ -479,6 +479,8 @@ pub struct CallOptions {
     pub number: Option<CallId>,
     /// Whether it and its answer overtake queued data and earlier calls, if they are [short](crate::EXPRESS_PAYLOAD_MAX).
     pub is_urgent: bool,
+    /// Whether a request may also be sent to another holder while the first one is silent.
+    pub is_idempotent: bool,
     /// Set if this node passes on a message that it has received, and so is not to get it again.
     pub forwarded: Option<Forwarded>,
 }
@@ -652,6 +654,13 @@ pub enum Event {
         flow: FlowId,
         /// The member.
         node: NodeId,
+    },
+    /// A peer has stopped acknowledging frames. Until it does so again, flows run ahead of it and calls avoid it.
+    Silent(NodeId),
+    /// A large payload that a silent member lacks does not count towards [`LARGE_OPEN_MAX`](crate::LARGE_OPEN_MAX) any more.
+    LargeSetAside {
+        /// The payload's own flow.
+        flow: FlowId,
     },
     /// Every member has taken the whole large payload, or was named in [`Event::Lost`] or [`Event::LargeRefused`].
     /// The payload's flow is over and accepts no more chunks.

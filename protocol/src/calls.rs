@@ -7,6 +7,7 @@
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
+mod failover;
 pub(crate) mod holder;
 pub(crate) mod queue;
 mod shared;
@@ -24,6 +25,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
 use crate::api::{CallId, CallKind, InboxId, Origin, Payload, Pick, ReplyTo, Target};
+use crate::calls::failover::Copies;
 use crate::calls::shared::{PARTIAL_ANSWERS_MAX, SharedRequests};
 use crate::calls::sticky::{StickyKey, StickyKeys};
 use crate::calls::table::CallTable;
@@ -42,6 +44,8 @@ pub(crate) struct Calls {
     spare: Vec<Box<Call>>,
     windows: Windows,
     sticky_keys: StickyKeys,
+    /// The outstanding requests that may run at several holders.
+    idempotent: BTreeMap<CallId, Copies>,
     /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
     /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
     unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
@@ -142,6 +146,7 @@ impl Calls {
         let pending = &self.pending;
         self.len()
             + self.sticky_keys.len()
+            + self.idempotent.len()
             + pending.len()
             + pending.watched.len()
             + pending.urgent.len()

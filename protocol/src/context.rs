@@ -63,6 +63,8 @@ pub(crate) enum Notice {
     Dropped(OutFrame),
     /// A link or route to this incarnation of a peer works again. Control frames may have been lost before.
     Resumed(NodeId, Epoch),
+    /// A peer has fallen silent.
+    Silent(NodeId),
     /// The incarnations of a peer before this one have ended.
     IncarnationsEnded {
         node: NodeId,

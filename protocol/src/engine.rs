@@ -189,6 +189,7 @@ impl Engine {
             self.sender.eviction_timers.at(),
             self.calls.next_deadline(),
             self.cx.fan_out.review_at,
+            self.cx.links.silence_timers.at,
             self.cx.links.next_dial(),
         ])
     }
@@ -228,6 +229,7 @@ impl Engine {
             self.finish_step(now);
         }
         self.calls.expire_calls(&mut self.cx, now);
+        self.cx.link_layer().detect_silence(now);
         if self.cx.fan_out.review_at.is_some_and(|at| at <= now) {
             self.cx.review_pressures();
         }
@@ -270,17 +272,19 @@ impl Engine {
             || !self.record().unreachable.is_empty()
             || self.calls.pending.has_unconfirmed_callers()
             || self.calls.may_be_stalled()
+            || self.calls.has_idempotent()
     }
 
     /// Runs the periodic work that has no deadline of its own.
     fn tick(&mut self, now: Time) {
         self.cx.link_layer().maintain_routes(now);
         self.cx.link_layer().trim_packing();
-        self.cx.link_layer().release_stuck_forwarded();
         self.route_notices(now);
         self.release_known(now);
         self.calls.expire_unawaited(&mut self.cx, now);
         self.calls.leave_stalled_holders(&mut self.cx);
+        self.calls.watch_idempotent(&mut self.cx);
+        self.sender.probe_blockers(&mut self.cx);
         self.receiver.tick_quarantine(&mut self.cx, now);
         self.route_notices(now);
         let Engine {
@@ -388,6 +392,11 @@ impl Engine {
                 Notice::Resumed(node, epoch) => {
                     receiver.repeat_acks(cx, node, epoch);
                     repair.digest_to(cx, sender, receiver, now, node);
+                }
+                Notice::Silent(node) => {
+                    cx.event(Event::Silent(node));
+                    sender.on_silence(cx);
+                    calls.on_silence(cx, node);
                 }
                 Notice::IncarnationsEnded {
                     node,

@@ -13,6 +13,7 @@ pub(crate) mod route;
 pub(crate) mod routing;
 pub(crate) mod send;
 pub(crate) mod session;
+mod silence;
 mod stand_in;
 pub(crate) mod stream;
 
@@ -38,6 +39,7 @@ use crate::link::packing::Packing;
 use crate::link::route::{Carrier, InboundRoute};
 use crate::link::routing::Avoided;
 use crate::link::session::{Recipient, Session};
+use crate::link::silence::SilenceTimers;
 use crate::link::stand_in::StandIn;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::{DataHead, FlowKey, Heads, encode_head};
@@ -58,6 +60,7 @@ pub(crate) struct Links {
     small: SmallTraffic,
     /// When each peer may be due for a dial. Entries can be stale: the peer's own `dial.at` decides.
     dials: BinaryHeap<Reverse<(Time, NodeId)>>,
+    pub(crate) silence_timers: SilenceTimers,
     /// The number of the route that was opened last.
     last_route: u64,
     /// The peers that are reached over a route or have a link on trial.
@@ -103,6 +106,8 @@ pub(crate) struct Peer {
     pub(crate) session: Option<Session>,
     /// The peer's flow window, from its latest hello: how many bytes of one flow an origin may have in flight to it.
     pub(crate) window_bytes: Option<usize>,
+    /// The longest payload that the peer accepts in one piece, from its latest hello.
+    pub(crate) payload_bytes: Option<usize>,
     /// The latest incarnation of the peer that has ended.
     pub(crate) dead_epoch: Option<Epoch>,
     /// Whether that incarnation has resumed a stream all the same, whose frames this node discards.
@@ -220,6 +225,7 @@ impl Links {
             now: Time::ZERO,
             small: SmallTraffic::default(),
             dials: BinaryHeap::new(),
+            silence_timers: SilenceTimers::default(),
             last_route: 0,
             routed_peers: BTreeSet::new(),
             awake_peers: BTreeSet::new(),
@@ -426,6 +432,9 @@ impl Links {
     ) -> Option<u64> {
         let session = self.session(to.node, to.epoch)?;
         let number = session.stream_mut(stream).push(frame);
+        if session.ack_watch.is_settled() {
+            self.restart_ack_watch(to.node);
+        }
         self.pump(own_epoch, to.node, out);
         Some(number)
     }

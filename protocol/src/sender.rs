@@ -1,6 +1,7 @@
 //! The sending side of a flow: its destination set, the messages in flight, and each member's progress.
 
 mod acknowledged;
+mod ahead;
 pub(crate) mod closing;
 pub(crate) mod destination;
 pub(crate) mod evict;
@@ -29,6 +30,7 @@ use crate::flow::retained::Retained;
 use crate::flow::safety::Safety;
 use crate::flow::table::FlowTable;
 use crate::group::Holder;
+use crate::sender::ahead::Excuses;
 use crate::sender::closing::Closing;
 use crate::sender::history::History;
 use crate::sender::ids::FlowIds;
@@ -80,9 +82,16 @@ pub(crate) struct FlowOut {
     announcement: Option<Bytes>,
     /// The current destination set, cached on first use.
     set: Option<Arc<DestSet>>,
-    /// The batches that some member has not acknowledged, each as its last message and its size in bytes.
-    in_flight: VecDeque<(u64, usize)>,
+    /// The batches that some member has not acknowledged.
+    in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
+    /// The bytes of all batches that were ever in flight. The count wraps around.
+    sent_bytes: usize,
+    /// The size of the batch that asked for room last.
+    next_batch_bytes: usize,
+    /// The backlogs that do not count against the window, and against the limit on large payloads.
+    excused_bytes: Excuses,
+    excused_larges: Excuses,
     /// Every member that does not lag has acknowledged all messages up to here, or was given up.
     settled: u64,
     /// Like `settled`, but lagging members count too.
@@ -118,6 +127,15 @@ pub(crate) struct FlowOut {
     pub(crate) delivered_own: u64,
     /// The state of the large payload, if this flow carries the chunks of one.
     pub(crate) large: Option<Outgoing>,
+}
+
+/// A batch that some member has not acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    last: u64,
+    bytes: usize,
+    /// The value of `FlowOut::sent_bytes` before this batch.
+    offset: usize,
 }
 
 /// The k-safety state of one of this node's flows: which members hold which messages, and the batches that await local delivery.
@@ -159,6 +177,10 @@ impl FlowOut {
             set: None,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            sent_bytes: 0,
+            next_batch_bytes: 0,
+            excused_bytes: Excuses::default(),
+            excused_larges: Excuses::default(),
             settled: 0,
             taken: 0,
             safety: (mode.k_safe > 1).then_some(()).map(own).map(Box::new),
@@ -247,6 +269,11 @@ impl FlowOut {
         self.large.as_ref().is_some_and(|large| !large.ended)
     }
 
+    /// Whether this flow carries a large payload that does not count against its parent's limit.
+    fn is_set_aside(&self) -> bool {
+        self.large.as_ref().is_some_and(|large| large.is_set_aside)
+    }
+
     /// Removes a member from the destination set; returns whether it was in it.
     fn remove_member(&mut self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
         if !self.has_member(node, epoch, registration) {
@@ -324,7 +351,12 @@ impl FlowOut {
         let first = self.next;
         self.next = first + u64::from(count);
         if self.members.active().next().is_some() {
-            self.in_flight.push_back((self.next - 1, bytes));
+            self.in_flight.push_back(InFlight {
+                last: self.next - 1,
+                bytes,
+                offset: self.sent_bytes,
+            });
+            self.sent_bytes = self.sent_bytes.wrapping_add(bytes);
             self.in_flight_bytes += bytes;
         }
         first
@@ -332,7 +364,7 @@ impl FlowOut {
 
     /// The member with the lowest acknowledgement, among those that have messages in flight.
     pub(crate) fn slowest(&self) -> Option<NodeId> {
-        let (last, _) = self.in_flight.back()?;
+        let InFlight { last, .. } = self.in_flight.back()?;
         let behind = self.members.active().filter(|(_, m)| m.acked < *last);
         let slowest = behind.min_by_key(|(_, member)| member.acked);
         slowest.map(|(holder, _)| holder.node)
@@ -388,7 +420,9 @@ impl FlowOut {
             .filter(|member| member.holds_window())
             .map(|member| member.acked);
         let stability = acked.min().unwrap_or(last);
-        while let Some(&(upto, bytes)) = self.in_flight.front()
+        while let Some(&InFlight {
+            last: upto, bytes, ..
+        }) = self.in_flight.front()
             && upto <= stability
         {
             self.in_flight.pop_front();

@@ -79,6 +79,9 @@ impl ReferenceModel {
     pub fn with_limits(limits: &Limits) -> Self {
         let mut model = ReferenceModel::default();
         model.flows.window_bytes = Some(limits.flow_window_bytes);
+        model.flows.headroom_bytes = limits
+            .payload_bytes_max
+            .min(limits.flow_window_bytes.saturating_mul(4));
         model.flows.large_bytes_max = Some(limits.large_bytes_max);
         model.flows.replay_bytes = Some(limits.replay_bytes);
         model.flows.sessions.bytes_max = Some(limits.session_bytes_max);
@@ -472,6 +475,10 @@ impl ReferenceModel {
             } => self.flows.lost(process, flow, node, after, upto),
             Event::LargeRefused { flow, node } => {
                 self.flows.large_refused(incarnations, process, flow, node)
+            }
+            Event::Silent(_) => {
+                self.flows.may_run_ahead.insert(process);
+                Ok(())
             }
             Event::LargeOver { flow } => self.flows.large_over(process, flow),
             Event::Cancelled(to) => self.calls.told_cancelled(incarnations, process, to),

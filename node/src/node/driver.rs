@@ -470,6 +470,8 @@ impl Driver {
             Event::FlowsClosed(_) => self.blocked.has_room = true,
             Event::Announced(version) => self.inboxes.on_announced(version),
             Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),
+            Event::LargeSetAside { flow } => self.uploads.set_aside(flow),
+            Event::Silent(peer) => tracing::debug!(%peer, "a peer has fallen silent"),
             Event::LargeOver { flow } => self.uploads.over(flow),
             Event::Lost { flow, node, .. } if flow.is_large() => {
                 self.uploads.lost(flow, node, self.why_lost(node));

@@ -74,6 +74,9 @@ impl Calls {
             },
             _ => 0,
         };
+        if options.is_idempotent && sticky_key == 0 && !matches!(target, Target::Node(..)) {
+            self.idempotent.entry(call).or_default();
+        }
         let one = SingleCall {
             role,
             sticky_key,
@@ -92,8 +95,8 @@ impl Calls {
         Ok(call)
     }
 
-    /// Chooses a holder that was not tried yet. Holders that are linked and ready are preferred, unless the target or a sticky key determines the holder.
-    fn choose_holder(
+    /// Chooses a holder that was not tried yet. Holders that are responsive and ready are preferred, unless the target or a sticky key determines the holder.
+    pub(super) fn choose_holder(
         &mut self,
         cx: &mut Context,
         target: &Target,
@@ -116,10 +119,11 @@ impl Calls {
             Target::Near { role, first, pick } => {
                 let near = Target::Any(first.clone(), pick.clone());
                 let near = self.choose_holder(cx, &near, tried);
-                // A holder that is stopping or not ready is the last resort.
+                // A holder that is stopping, silent or not ready is the last resort.
                 let near = near.filter(|&(node, epoch)| {
                     !cx.links.is_stopping(node, epoch)
-                        && (matches!(pick, Pick::Sticky(_)) || cx.group.is_ready(node, role))
+                        && (matches!(pick, Pick::Sticky(_))
+                            || cx.group.is_ready(node, role) && !cx.links.is_silent(node))
                 });
                 let anywhere = || Target::Any(role.clone(), pick.clone());
                 return near.or_else(|| self.choose_holder(cx, &anywhere(), tried));
@@ -158,14 +162,18 @@ impl Calls {
             let well = linked
                 .clone()
                 .filter(|(node, _)| !membership.is_suspect(*node));
+            let responsive = goes_on.clone().filter(|&(node, _)| {
+                (node == me || peers.is_responsive(node)) && !membership.is_suspect(node)
+            });
             let mut chosen = None;
             if self.windows.has_marks() {
                 let has_room = |&(node, epoch): &(NodeId, Epoch)| {
                     !self.windows.is_closed(Origin { node, epoch }, role)
                 };
-                let roomy: Vec<_> = well.clone().filter(has_room).collect();
+                let roomy: Vec<_> = responsive.clone().filter(has_room).collect();
                 chosen = self.choose(now, role, pick, roomy.into_iter());
             }
+            let chosen = chosen.or_else(|| self.choose(now, role, pick, responsive));
             let chosen = chosen.or_else(|| self.choose(now, role, pick, well));
             if let Some(chosen) = chosen.or_else(|| self.choose(now, role, pick, linked)) {
                 return Some(chosen);
@@ -250,7 +258,7 @@ impl Calls {
     }
 
     /// Places a call at another holder.
-    fn place_at(
+    pub(super) fn place_at(
         &mut self,
         cx: &mut Context,
         call: CallId,
@@ -269,7 +277,7 @@ impl Calls {
     }
 
     /// Sends an outstanding call to its holder.
-    fn send(&mut self, cx: &mut Context, call: CallId, is_mark: bool) {
+    pub(super) fn send(&mut self, cx: &mut Context, call: CallId, is_mark: bool) {
         let is_watched = is_mark || self.sticky_keys.is_watched(call);
         let Some(Call {
             deadline,
@@ -399,6 +407,9 @@ impl Calls {
 
     /// Retries a call at another holder, after `node` did not act on it. If there is no other holder, the call ends with `answer`.
     pub(crate) fn retry(&mut self, cx: &mut Context, call: CallId, node: NodeId, answer: Answer) {
+        if self.is_copied(call) {
+            return self.fall_back_on_copy(cx, call, node);
+        }
         let Some((mut one, deadline)) = self.remove_one_at(call, node) else {
             return;
         };
@@ -420,7 +431,10 @@ impl Calls {
             Some((node, epoch)) => {
                 self.place_at(cx, call, one, Recipient { node, epoch }, deadline);
             }
-            None => report_answer(cx, call, one.at.node, answer, true),
+            None => {
+                report_answer(cx, call, one.at.node, answer, true);
+                self.end_copies(cx, call);
+            }
         }
     }
 
@@ -431,6 +445,7 @@ impl Calls {
                 if !is_withdrawn {
                     self.abandon(cx, call, &one);
                 }
+                self.end_copies(cx, call);
             }
             Some(Kind::All { waiting, .. }) => {
                 for (node, epoch) in waiting {
@@ -450,7 +465,7 @@ impl Calls {
     }
 
     /// Tells a holder that a call is cancelled.
-    fn send_cancel(&mut self, cx: &mut Context, call: CallId, to: Recipient) {
+    pub(super) fn send_cancel(&mut self, cx: &mut Context, call: CallId, to: Recipient) {
         let Recipient { node, epoch } = to;
         if node == cx.me.id {
             let origin = Origin { node, epoch };
@@ -480,13 +495,14 @@ impl Calls {
             }
             match expired.kind {
                 Kind::SingleCall(one) => {
-                    if withdraw(cx, &one) {
+                    if !self.is_copied(call) && withdraw(cx, &one) {
                         report_answer(cx, call, one.at.node, Answer::NotSent, true);
                     } else {
                         self.on_timed_out(now, one.at.node, one.at.epoch);
                         report_answer(cx, call, one.at.node, Answer::TimedOut, true);
                         self.abandon(cx, call, &one);
                     }
+                    self.end_copies(cx, call);
                 }
                 Kind::All { waiting, .. } => {
                     let count = waiting.len();
@@ -514,6 +530,7 @@ impl Calls {
     ) {
         self.windows
             .end_marks_at(|holder| holder.node == node && holder.epoch < epoch);
+        self.lose_copies_at(node, epoch);
         for call in self.awaiting_before(node, epoch) {
             if let Some(last) = self.on_answer_to_all(call, node) {
                 report_answer(cx, call, node, Answer::Unknown, last);
@@ -521,8 +538,8 @@ impl Calls {
                 continue;
             } else if self.is_too_late(call) {
                 self.retry(cx, call, node, Answer::NotSent);
-            } else if self.remove_one_at(call, node).is_some() {
-                report_answer(cx, call, node, Answer::Unknown, true);
+            } else {
+                self.on_holder_lost(cx, call, node);
             }
         }
     }
@@ -547,7 +564,9 @@ impl Calls {
             self.sticky_keys.on_left_inbox(call);
             return;
         }
-        if !self.awaits(call, from.node, from.epoch) {
+        if !self.awaits(call, from.node, from.epoch)
+            && !self.on_answer_to_copy(cx, call, from, answer)
+        {
             self.unawaited.remove(&(call, from.node));
             return;
         }
@@ -561,6 +580,7 @@ impl Calls {
         } else if let Some(ended) = self.remove(call) {
             self.recycle(ended);
             report_reply(cx, call, from.node, answer, payload.headers, true);
+            self.end_copies(cx, call);
         }
     }
 
@@ -603,13 +623,19 @@ fn has_window(cx: &Context, one: &SingleCall) -> bool {
 }
 
 /// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.
-fn withdraw(cx: &mut Context, one: &SingleCall) -> bool {
+pub(super) fn withdraw(cx: &mut Context, one: &SingleCall) -> bool {
     let frame = one.frame;
     one.turn.is_some() || frame.is_some_and(|frame| cx.links.withdraw(one.at, frame))
 }
 
 /// Reports an outcome that is no reply.
-fn report_answer(cx: &mut Context, call: CallId, node: NodeId, answer: Answer, last: bool) {
+pub(super) fn report_answer(
+    cx: &mut Context,
+    call: CallId,
+    node: NodeId,
+    answer: Answer,
+    last: bool,
+) {
     report_reply(cx, call, node, answer, Headers::new(), last);
 }
 
@@ -638,7 +664,7 @@ fn report_reply(
 }
 
 /// The role to name in a call to `node`. For a pattern, this is a random matching role that the node holds, a ready one if possible.
-fn role_at(cx: &mut Context, node: NodeId, target: &Target) -> RoleName {
+pub(super) fn role_at(cx: &mut Context, node: NodeId, target: &Target) -> RoleName {
     let (Target::Any(role, _) | Target::Node(_, role) | Target::Near { role, .. }) = target;
     if !role.is_pattern() {
         return role.clone();

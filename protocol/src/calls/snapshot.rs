@@ -22,6 +22,12 @@ impl Calls {
                 Kind::All { waiting, .. } => awaited += waiting.len(),
             }
         }
+        audit.require(
+            self.idempotent
+                .keys()
+                .all(|call| self.by_id.get(*call).is_some()),
+            "copies end with their request",
+        );
         let counted: u32 = self.outstanding.values().sum();
         audit.require(
             counted as usize == awaited,

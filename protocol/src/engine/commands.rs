@@ -47,6 +47,7 @@ impl Engine {
         mode: impl Into<Mode>,
         slow: SlowMembers,
     ) -> Result<FlowId, OpenFlowError> {
+        self.cx.links.now = now;
         let opened = self.sender.open(&mut self.cx, now, role, mode.into(), slow);
         self.finish_step(now);
         opened
@@ -165,6 +166,7 @@ impl Engine {
         large: FlowId,
         complete: bool,
     ) -> Result<(), ChunkError> {
+        self.cx.links.now = now;
         self.sender
             .finish_large(&mut self.cx, now, large, complete)?;
         self.repair
@@ -313,6 +315,7 @@ impl Engine {
 
     /// Replaces the seed addresses at which the node looks for the mesh; at most `SEEDS_MAX` of them are used.
     pub fn set_seeds(&mut self, now: Time, seeds: Vec<SocketAddr>) {
+        self.cx.links.now = now;
         self.cx.group.membership.set_seeds(now, seeds);
         self.finish_step(now);
     }

@@ -52,6 +52,7 @@ impl Engine {
         role: RoleName,
         replay: u32,
     ) -> Result<InboxId, TakeUpError> {
+        self.cx.links.now = now;
         self.take_up_matching(now, role, replay, Filter::new())
     }
 
@@ -183,6 +184,7 @@ impl Engine {
 
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
     pub fn set_ready(&mut self, now: Time, inbox: InboxId, is_ready: bool) {
+        self.cx.links.now = now;
         if let Some(role) = self
             .cx
             .group
@@ -198,6 +200,7 @@ impl Engine {
     ///
     /// What it has not taken is lost, unless another inbox of this node keeps the flow: then it counts as taken.
     pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
+        self.cx.links.now = now;
         self.drop_inbox(now, inbox, Unread::CountsAsTaken);
     }
 
@@ -205,6 +208,7 @@ impl Engine {
     ///
     /// What it has not taken is reported to the senders: as skipped if another inbox keeps the flow, and otherwise as lost.
     pub fn unsubscribe(&mut self, now: Time, inbox: InboxId, last_taken: Option<LastTaken>) {
+        self.cx.links.now = now;
         self.drop_inbox(now, inbox, Unread::Reported(last_taken));
     }
 

@@ -274,6 +274,7 @@ impl Engine {
     /// # Errors
     /// [`RecordError`]: nothing has changed.
     pub fn describe(&mut self, now: Time, description: Description) -> Result<(), RecordError> {
+        self.cx.links.now = now;
         let before = self.record().head();
         let read = self.sender.locally_read_payloads(&self.cx);
         if self.cx.group.membership.describe(now, description)? {

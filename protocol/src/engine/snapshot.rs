@@ -24,6 +24,7 @@ impl Engine {
             self.ordering.due_reports.at(),
             self.sender.watermark_timers.at(),
             self.sender.eviction_timers.at(),
+            self.cx.links.silence_timers.at,
             self.cx.fan_out.review_at,
         ];
         let wakes_at = self.poll_timeout();
@@ -42,6 +43,7 @@ impl Engine {
                 .ended
                 .extend(peer.dead_epoch.map(|epoch| Origin { node, epoch }));
             if let Some(session) = &peer.session {
+                session.audit(&mut snapshot.audit);
                 let epoch = session.peer_epoch;
                 snapshot.sessions.push(SessionState {
                     peer: Origin { node, epoch },

@@ -90,6 +90,7 @@ impl Engine {
 
     /// Tells the mesh that this node leaves; the driver closes the links when the farewell has gone out.
     pub fn leave(&mut self, now: Time) {
+        self.cx.links.now = now;
         self.cx.lifecycle.draining = true;
         self.receiver.send_all_acks(&mut self.cx);
         self.cx.group.membership.leave(now);

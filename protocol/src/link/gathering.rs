@@ -38,7 +38,8 @@ impl Context {
             .group
             .supports(to.node, to.epoch, Capability::CallTerms);
         let stream = self.links.data_stream(to)?;
-        let is_allowed = stream.is_gathering && stream.is_handed_over();
+        // The first frame of a settled session has to start the wait for its acknowledgement.
+        let is_allowed = stream.is_gathering && stream.is_handed_over() && !stream.is_settled();
         let head = head.of_bundle(reads_terms).filter(|_| is_allowed)?;
         Some(stream.open_bundle(head, entry))
     }

@@ -201,6 +201,7 @@ impl LinkLayer<'_> {
         peer.on_hello(carrier, hello.epoch);
         InboundRoute::end(&mut peer.inbound_route, now, hello.epoch, hello.routes_over);
         peer.window_bytes = usize::try_from(hello.window_bytes).ok();
+        peer.payload_bytes = usize::try_from(hello.payload_bytes).ok();
         if hello.payload_bytes < self.limits.payload_bytes_max as u64 {
             self.event(Event::SmallPayloads {
                 peer: node,
@@ -219,6 +220,9 @@ impl LinkLayer<'_> {
                 Some((epoch, received)) if epoch == self.me.epoch => session.acknowledge(received),
                 _ => Vec::new(),
             };
+            if !acked.is_empty() {
+                self.links.restart_ack_watch(node);
+            }
             let peer = Recipient {
                 node,
                 epoch: hello.epoch,

@@ -10,11 +10,12 @@
 
 use std::collections::BTreeSet;
 
-use rolecast_membership::{Epoch, NodeId, Time};
+use rolecast_membership::{Audit, Epoch, NodeId, Time};
 
 use crate::api::{CloseReason, FlowId, Origin, Output};
 use crate::context::Notice;
 use crate::link::route::Carrier;
+use crate::link::silence::AckWatch;
 use crate::link::stream::{Cargo, OutFrame, Stream, StreamName};
 use crate::link::{LinkLayer, Links, Peer};
 use crate::wire::{Acks, DataHead, FlowKey, Received};
@@ -30,8 +31,7 @@ pub(crate) struct Session {
     streams: [Option<Box<Stream>>; 2],
     /// The destination set versions of each flow that were announced in this session, and to which batches may still refer.
     announced: BTreeSet<(FlowKey, u32)>,
-    /// How many frames the peer had acknowledged at the last progress check, if any were unacknowledged then.
-    looked_at: Option<u64>,
+    pub(super) ack_watch: AckWatch,
     /// The version of this node's record that was last queued for the peer; 0 if none was.
     pub(super) version_sent: u64,
     /// The version that the peer has acknowledged.
@@ -52,7 +52,7 @@ impl Session {
             peer_epoch,
             streams: [None, None],
             announced: BTreeSet::new(),
-            looked_at: None,
+            ack_watch: AckWatch::default(),
             version_sent: 0,
             version_arrived: 0,
             overtaken: Vec::new(),
@@ -208,20 +208,17 @@ impl Session {
         self.used().map(frames).sum()
     }
 
-    /// Whether frames were unacknowledged at the last progress check, and the peer has acknowledged none since.
-    pub(crate) fn is_stuck(&self) -> bool {
-        self.looked_at == Some(self.arrived())
+    pub(crate) fn audit(&self, audit: &mut Audit) {
+        self.ack_watch.audit(self.is_settled(), audit);
     }
 
-    /// Checks progress: returns whether the session is stuck, and starts the next interval.
-    fn check_progress(&mut self) -> bool {
-        let stuck = self.is_stuck();
-        self.looked_at = (!self.is_settled()).then(|| self.arrived());
-        stuck
+    /// How many frames were queued for the peer in total.
+    pub(super) fn queued(&self) -> u64 {
+        self.used().map(Stream::last_number).sum()
     }
 
     /// How many frames the peer has acknowledged.
-    fn arrived(&self) -> u64 {
+    pub(super) fn arrived(&self) -> u64 {
         self.used().map(Stream::arrived).sum()
     }
 
@@ -330,12 +327,6 @@ impl Links {
         }))
     }
 
-    /// Whether frames forwarded to a peer can be expected to arrive soon.
-    pub(crate) fn is_making_progress(&self, node: NodeId) -> bool {
-        let peer = self.get(node).filter(|peer| peer.is_linked());
-        peer.is_some_and(|peer| !peer.session.as_ref().is_some_and(Session::is_stuck))
-    }
-
     /// Withdraws a data frame from the session with this incarnation of a peer, if it was never handed to a link. Returns whether it did.
     pub(crate) fn withdraw(&mut self, to: Recipient, frame: u64) -> bool {
         let Recipient { node, epoch } = to;
@@ -422,6 +413,9 @@ impl LinkLayer<'_> {
             return Err("an acknowledgement of more than was sent");
         }
         let cargo = session.acknowledge(acks.received);
+        if !cargo.is_empty() {
+            self.links.restart_ack_watch(node);
+        }
         let [_, bulk] = acks.received;
         self.links.on_bulk_acknowledged(node, bulk);
         self.links.pump(self.me.epoch, node, self.out);
@@ -445,19 +439,6 @@ impl LinkLayer<'_> {
         let released = session.map(|session| session.release_forwarded());
         for (key, upto) in released.unwrap_or_default() {
             self.notify(Notice::Released { key, upto });
-        }
-    }
-
-    /// Calls `release_forwarded` for peers whose sessions make no progress.
-    /// Otherwise one unreachable member would make all members look slow to the origin, long before the dead link is detected.
-    pub(crate) fn release_stuck_forwarded(&mut self) {
-        let linked = self.links.awake().filter(|(_, peer)| peer.is_linked());
-        for node in linked.map(|(node, _)| node).collect::<Vec<_>>() {
-            let peer = self.links.get_mut(node);
-            let session = peer.and_then(|peer| peer.session.as_mut());
-            if session.is_some_and(Session::check_progress) {
-                self.release_forwarded(node);
-            }
         }
     }
 }

@@ -166,6 +166,18 @@ impl Cargo {
 }
 
 impl OutFrame {
+    /// A frame that the receiver acknowledges and otherwise ignores: an answer to call 0.
+    pub(super) fn blank() -> Self {
+        OutFrame {
+            head: encode_head(&DataHead::Answer {
+                call: 0,
+                answer: WireAnswer::Taken,
+            }),
+            body: Bytes::new(),
+            cargo: Cargo::Plain,
+        }
+    }
+
     /// The frame's size on a link.
     pub(crate) fn len_bytes(&self) -> usize {
         self.head.len() + self.body.len()
@@ -380,16 +392,8 @@ impl Stream {
         if self.queue[place].frame.cargo == Cargo::Calls {
             return false;
         }
-        // The frame keeps its number, and becomes an answer to call 0, which the receiver ignores.
-        let head = encode_head(&DataHead::Answer {
-            call: 0,
-            answer: WireAnswer::Taken,
-        });
-        let blank = OutFrame {
-            head,
-            body: Bytes::new(),
-            cargo: Cargo::Plain,
-        };
+        // The frame keeps its number.
+        let blank = OutFrame::blank();
         self.count_in(&blank);
         let withdrawn = std::mem::replace(&mut self.queue[place].frame, blank);
         self.count_out(&withdrawn);

@@ -189,7 +189,7 @@ pub(crate) fn forward(
         if with_set {
             receiver.announce_known(cx, to, known, true);
         }
-        let awaited = awaits && cx.links.is_making_progress(member.node);
+        let awaited = awaits && cx.links.is_responsive(member.node);
         let cargo = Cargo::Forwarded {
             key,
             upto: last,

@@ -479,7 +479,7 @@ fn forget_dead_flows(
             // Frames that are stuck now are dropped if either end is declared down, and no flow would be left to notice that.
             let is_reached = |node| {
                 let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
-                session.is_none_or(Session::is_settled) || cx.links.is_making_progress(node)
+                session.is_none_or(Session::is_settled) || cx.links.is_responsive(node)
             };
             flow.on_incarnation_over();
             note_unaware_of(

@@ -30,6 +30,8 @@ pub(crate) struct Outgoing {
     pub(crate) bytes: u64,
     /// Whether the `End` note has been sent.
     pub(crate) ended: bool,
+    /// Whether its parent has [run ahead](super::ahead) of it.
+    pub(super) is_set_aside: bool,
     /// Whether the payload exceeds this node's own limit, which matters if this node is a member.
     pub(super) refused_locally: bool,
     /// Whether the local reader has been told how the payload ended.
@@ -87,7 +89,7 @@ impl Sender {
     }
 
     /// The large payloads in flight that `parent` announced.
-    fn larges_of(&self, parent: FlowId) -> impl Iterator<Item = FlowId> + '_ {
+    pub(super) fn larges_of(&self, parent: FlowId) -> impl Iterator<Item = FlowId> + '_ {
         let of = move |id: &FlowId| {
             let large = self.flows[id].large.as_ref();
             large.is_some_and(|large| large.parent == parent)
@@ -97,7 +99,10 @@ impl Sender {
 
     /// Whether `parent` has so many large payloads in flight that no other may begin.
     pub(crate) fn is_full_of_larges(&self, parent: FlowId) -> bool {
-        self.larges_of(parent).count() >= LARGE_OPEN_MAX
+        let open = self
+            .larges_of(parent)
+            .filter(|id| !self.flows[id].is_set_aside());
+        open.count() >= LARGE_OPEN_MAX
     }
 
     /// The large payloads of `parent` that are fully sent and still in flight.
@@ -158,6 +163,7 @@ impl Sender {
             length,
             bytes: 0,
             ended: false,
+            is_set_aside: false,
             refused_locally: false,
             ended_locally: false,
             is_only_observed,
@@ -194,6 +200,9 @@ impl Sender {
                 bytes: chunk.len(),
                 max,
             });
+        }
+        if let Some(flow) = self.flows.get_mut(&id) {
+            flow.next_batch_bytes = chunk.len();
         }
         if !self.has_room(cx, id) {
             self.on_window_full(now, id);
@@ -331,6 +340,7 @@ impl Sender {
             return;
         };
         let settled = flow.settle();
+        let parent = flow.large.as_ref().map(|large| large.parent);
         let ended = flow.large.as_ref().is_some_and(|large| large.ended);
         let complete = ended && flow.is_settled();
         let is_only_observed = (flow.large.as_ref()).is_some_and(|large| large.is_only_observed);
@@ -346,6 +356,9 @@ impl Sender {
             self.end_large_flow(cx, id);
         } else {
             self.wake_refused_flow(cx, id);
+        }
+        if let Some(parent) = parent {
+            self.set_larges_aside(cx, parent);
         }
     }
 
@@ -397,7 +410,7 @@ impl Sender {
             cx.event(Event::Settled { flow: id, upto });
         }
         cx.event(Event::LargeOver { flow: id });
-        if let Some(large) = flow.large {
+        if let Some(large) = flow.large.filter(|large| !large.is_set_aside) {
             if let Some(parent) = self.flows.get_mut(&large.parent) {
                 parent.stop_large_eviction_timer();
             }

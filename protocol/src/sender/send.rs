@@ -234,12 +234,11 @@ impl Sender {
         }
         let max = cx.limits.payload_bytes_max;
         let batch_bytes_max = cx.limits.batch_bytes_max();
-        if !self.flows.contains_key(&id) {
-            return Err(MulticastError::UnknownFlow);
-        }
+        let flow = self.flows.get_mut(&id).ok_or(MulticastError::UnknownFlow)?;
         if bytes > batch_bytes_max {
             return Err(MulticastError::TooLarge { bytes, max });
         }
+        flow.next_batch_bytes = bytes;
         if self.has_room(cx, id) || self.let_blockers_lag(cx, id) {
             let flow = self
                 .flows
@@ -255,7 +254,7 @@ impl Sender {
     /// Whether a flow has room for another batch.
     /// If not, the flow emits `Event::Writable` when it has room again.
     pub(crate) fn has_room(&mut self, cx: &mut Context, id: FlowId) -> bool {
-        let Some(flow) = self.flows.get(&id) else {
+        let Some(flow) = self.flows.get_mut(&id) else {
             return false;
         };
         if planted!(WindowIgnored) {
@@ -275,7 +274,11 @@ impl Sender {
             }
         }
         let stream = StreamName::of_flow(id);
-        if flow.has_room(window)
+        let is_within_window = flow.has_room(window);
+        if is_within_window {
+            flow.excused_bytes.clear();
+        }
+        if (is_within_window || flow.may_run_ahead(cx, window))
             && full
                 .into_iter()
                 .all(|node| self.session_has_room(cx, node, stream))

@@ -117,9 +117,9 @@ impl FlowOut {
             return Vec::new();
         }
         let mut left = self.in_flight_bytes;
-        let needed = self.in_flight.iter().find_map(|&(last, bytes)| {
-            left -= bytes;
-            (left < window_bytes).then_some(last)
+        let needed = self.in_flight.iter().find_map(|batch| {
+            left -= batch.bytes;
+            (left < window_bytes).then_some(batch.last)
         });
         let needed = needed.unwrap_or(self.next - 1);
         let blockers = self.members.active().filter(|(_, m)| m.acked < needed);

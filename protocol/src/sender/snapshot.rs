@@ -48,13 +48,16 @@ impl FlowOut {
     fn audit(&self, cx: &Context, audit: &mut Audit) {
         self.history.audit(self.next, audit);
         self.eviction.kept.audit(audit);
-        let bytes: usize = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+        let bytes: usize = self.in_flight.iter().map(|batch| batch.bytes).sum();
         audit.require(
             bytes == self.in_flight_bytes,
             "a window counts the bytes in flight",
         );
-        if let Some(&(oldest, _)) = self.in_flight.front().filter(|_| self.large.is_none()) {
-            let is_awaited = self.members.iter().any(|(_, member)| member.acked < oldest);
+        if let Some(oldest) = self.in_flight.front().filter(|_| self.large.is_none()) {
+            let is_awaited = self
+                .members
+                .iter()
+                .any(|(_, member)| member.acked < oldest.last);
             audit.require(
                 is_awaited,
                 "a window frees what all members have acknowledged",

@@ -130,6 +130,8 @@ impl Net {
             Event::LargeRefused { node: by, .. } => {
                 format!("{node} hears that {} refuses a large payload", name(*by))
             }
+            Event::LargeSetAside { .. } => format!("{node} sets a large payload aside"),
+            Event::Silent(peer) => format!("{node} finds {} silent", name(*peer)),
             Event::LargeOver { .. } => format!("{node} is done with a large payload"),
             Event::Writable(_) => format!("{node} may send again"),
             Event::Cancelled(_) => format!("{node} hears that the answer is not wanted"),

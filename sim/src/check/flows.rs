@@ -194,6 +194,10 @@ pub(crate) struct Flows {
     announced: BTreeMap<(IncarnationId, FlowId), Large>,
     /// How many bytes of a flow may be in flight, if that is known.
     pub(crate) window_bytes: Option<usize>,
+    /// By how many bytes a flow may exceed its window for a silent member.
+    pub(crate) headroom_bytes: usize,
+    /// The processes that have had a silent peer.
+    pub(crate) may_run_ahead: BTreeSet<ProcessId>,
     /// How many bytes may be in flight to each node.
     pub(crate) sessions: Sessions,
     /// The longest large payload that a node takes, if that is known.
@@ -284,7 +288,12 @@ impl Flows {
             0 => 0,
             _ => sending.batch.len_bytes(),
         };
-        receipt.pass(last, bytes, window)?;
+        let headroom = if self.may_run_ahead.contains(&process) {
+            self.headroom_bytes.saturating_sub(bytes)
+        } else {
+            0
+        };
+        receipt.pass(last, bytes, window.map(|window| window + headroom))?;
         // The flow had room for this batch, so the last eviction did open its window.
         self.opening.remove(&(process, sending.flow));
         if receipt.incarnations.last() != Some(&origin) {

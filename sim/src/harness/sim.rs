@@ -459,8 +459,8 @@ impl Sim {
     }
 
     /// Lifts the loss that the seed may have drawn. Call it before anything is broken.
-    #[cfg(feature = "models")]
-    pub(crate) fn lose_nothing(&self) {
+    #[doc(hidden)]
+    pub fn lose_nothing(&self) {
         self.0.network.lift(RuleId(1));
     }
 

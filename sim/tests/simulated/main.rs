@@ -13,6 +13,7 @@ mod patterns;
 mod pauses;
 mod replies;
 mod seeds;
+mod silence;
 mod stop;
 mod tasks;
 mod usage;

@@ -142,13 +142,14 @@ impl Request<'_> {
         /// ```
     }
 
-    /// Resends the request to the next holder if the current one dies or leaves, until the timeout expires.
+    /// Resends the request to the next holder if the current one dies, leaves or stops answering, until the timeout expires.
     ///
     /// The request may then run twice: use this only where that does no harm.
     /// If there is no other holder, the request waits for one, which may be the same node after a restart.
     /// All holders see the same [`Message::id`](crate::Message::id).
     ///
-    /// A crash is noticed after some seconds ([`Profile`](crate::Profile)), and the timeout has to leave time for that.
+    /// The request is resent within a second, and the first result counts.
+    /// A request that has a sticky key or names its node is resent only when the holder is declared failed, which takes some seconds ([`Profile`](crate::Profile)), so give it a longer timeout.
     /// If no holder answers in the end, the error is one that [may have arrived](SendError::may_have_arrived).
     ///
     /// ```
@@ -504,6 +505,7 @@ impl Call<'_> {
         self.shared.submit(Command::Call {
             id: self.options.number,
             is_urgent: self.options.is_urgent,
+            is_idempotent: self.options.idempotent,
             target: self.options.target(self.channel, self.role.name.clone())?,
             kind: self.kind,
             payload: Payload {

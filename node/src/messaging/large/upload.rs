@@ -283,6 +283,11 @@ impl Upload {
         self.changed.notify_waiters();
     }
 
+    /// Stops counting the payload against its channel's limit, because it waits for a silent holder.
+    pub(crate) fn set_aside(&self) {
+        self.lock()._permit = None;
+    }
+
     /// Every holder has the whole payload, or has another known outcome.
     pub(crate) fn over(&self) {
         self.settle(UploadStatus::Over);

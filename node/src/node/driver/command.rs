@@ -96,6 +96,7 @@ pub(crate) enum Command {
         /// Its number, which no other call of this node has.
         id: CallId,
         is_urgent: bool,
+        is_idempotent: bool,
         target: Target,
         kind: CallKind,
         payload: Payload,
@@ -200,6 +201,7 @@ impl Driver {
             Command::Call {
                 id,
                 is_urgent,
+                is_idempotent,
                 target,
                 kind,
                 payload,
@@ -210,6 +212,7 @@ impl Driver {
                 let options = CallOptions {
                     number: Some(id),
                     is_urgent,
+                    is_idempotent,
                     forwarded: None,
                 };
                 self.call(options, target, kind, payload, deadline, slot);

@@ -250,6 +250,7 @@ impl Driver {
         let options = CallOptions {
             number: Some(self.shared.number_call()),
             is_urgent: false,
+            is_idempotent: false,
             forwarded: Some(Forwarded { sticky_key }),
         };
         let slot = CallSlot {

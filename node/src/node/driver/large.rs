@@ -49,6 +49,12 @@ impl Uploads {
         }
     }
 
+    pub(super) fn set_aside(&self, flow: FlowId) {
+        if let Some(upload) = self.0.get(&flow) {
+            upload.set_aside();
+        }
+    }
+
     pub(super) fn over(&mut self, flow: FlowId) {
         if let Some(upload) = self.0.remove(&flow) {
             upload.over();

@@ -1,0 +1,224 @@
+//! Calls leave a holder that has fallen [silent](crate::link::silence), if any holder will do.
+//!
+//! A call that has not left this node moves to another holder.
+//! An idempotent request that has left is *copied* to another holder, and the first result counts (Dean, Barroso: "The Tail at Scale", 2013).
+//! The original is not given up, so a holder that was wrongly taken for silent loses no work.
+
+use std::collections::BTreeSet;
+
+use rolecast_membership::{Epoch, NodeId};
+
+use crate::api::{Answer, CallId, Origin, Pick, Refusal, Target};
+use crate::calls::Calls;
+use crate::calls::call::{report_answer, role_at, withdraw};
+use crate::context::Context;
+use crate::link::session::Recipient;
+use crate::wire::WireAnswer;
+
+/// The copies of an idempotent request.
+#[derive(Debug, Default)]
+pub(super) struct Copies {
+    /// The holders that have a copy and have not answered.
+    holders: Vec<Recipient>,
+    /// Whether a holder has failed with a copy, so that the request may have run.
+    is_any_lost: bool,
+}
+
+impl Calls {
+    /// Whether [`Calls::watch_idempotent`] has work to do.
+    #[inline]
+    pub(crate) fn has_idempotent(&self) -> bool {
+        !self.idempotent.is_empty()
+    }
+
+    /// Moves or copies the calls that wait for a node which has fallen silent.
+    pub(crate) fn on_silence(&mut self, cx: &mut Context, node: NodeId) {
+        let mut calls = BTreeSet::from_iter(self.awaiting_before(node, Epoch(u64::MAX)));
+        calls.extend(self.idempotent.keys());
+        for call in calls {
+            self.fail_over(cx, call);
+        }
+    }
+
+    /// Probes the holders of idempotent requests, which may die while they work, and copies the requests that have found no other holder so far.
+    pub(crate) fn watch_idempotent(&mut self, cx: &mut Context) {
+        for call in Vec::from_iter(self.idempotent.keys().copied()) {
+            self.fail_over(cx, call);
+            for holder in self.holders_of_call(call) {
+                cx.probe_for_silence(holder);
+            }
+        }
+    }
+
+    /// The holders that have a call or a copy of it.
+    fn holders_of_call(&mut self, call: CallId) -> Vec<Recipient> {
+        let mut holders = Vec::from_iter(self.single_mut(call).map(|one| one.at));
+        holders.extend(
+            self.idempotent
+                .get(&call)
+                .into_iter()
+                .flat_map(|copies| &copies.holders),
+        );
+        holders
+    }
+
+    /// Moves or copies a call, if all the holders that have it are silent.
+    fn fail_over(&mut self, cx: &mut Context, call: CallId) {
+        if !self
+            .holders_of_call(call)
+            .iter()
+            .all(|holder| cx.links.is_silent(holder.node))
+        {
+            return;
+        }
+        let Some(other) = self.choose_substitute(cx, call) else {
+            return;
+        };
+        let is_copied = self.is_copied(call);
+        let one = self
+            .single_mut(call)
+            .expect("a call with a substitute is outstanding");
+        let original = one.at;
+        if !is_copied && withdraw(cx, one) {
+            if let Some((one, deadline)) = self.remove_one_at(call, original.node) {
+                self.place_at(cx, call, one, other, deadline);
+            }
+        } else if self.idempotent.contains_key(&call) {
+            // The original is listed as the copy, so that the request reaches the other holder like any call.
+            self.exchange_with_copy(cx, call, other);
+            self.send(cx, call, false);
+        }
+    }
+
+    /// A holder that answers, is ready, has room, and has not been tried.
+    fn choose_substitute(&mut self, cx: &mut Context, call: CallId) -> Option<Recipient> {
+        let one = self.single_mut(call)?;
+        let target = one.target.clone();
+        let (Target::Any(role, pick) | Target::Near { role, pick, .. }) = &target else {
+            return None;
+        };
+        if matches!(pick, Pick::Sticky(_)) {
+            return None;
+        }
+        let bytes = one.payload.bytes.len();
+        let tried = one.tried.clone();
+        let (node, epoch) = self.choose_holder(cx, &target, &tried)?;
+        let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
+        let is_suitable = (node == cx.me.id || cx.links.is_responsive(node))
+            && cx.group.is_ready(node, role)
+            && !cx.links.is_stopping(node, epoch)
+            && session
+                .is_none_or(|session| session.bytes_max() + bytes <= cx.limits.session_bytes_max);
+        is_suitable.then_some(Recipient { node, epoch })
+    }
+
+    /// Makes a request wait for the holder `at`, and lists its previous holder as one that has a copy.
+    fn exchange_with_copy(&mut self, cx: &mut Context, call: CallId, at: Recipient) {
+        let previous = self.redirect(cx, call, at);
+        let copies = self.idempotent.entry(call).or_default();
+        copies.holders.retain(|holder| *holder != at);
+        copies.holders.push(previous);
+    }
+
+    /// Makes a request that was sent wait for the holder `at`. Returns its previous holder.
+    fn redirect(&mut self, cx: &mut Context, call: CallId, at: Recipient) -> Recipient {
+        let one = self
+            .single_mut(call)
+            .expect("a request with copies is outstanding");
+        let previous = std::mem::replace(&mut one.at, at);
+        one.role = role_at(cx, at.node, &one.target);
+        one.tried.insert(previous.node);
+        one.frame = None;
+        one.is_too_late = false;
+        self.add_outstanding(previous.node, -1);
+        self.add_outstanding(at.node, 1);
+        previous
+    }
+
+    /// Whether a request may have run at a holder other than its present one.
+    pub(super) fn is_copied(&self, call: CallId) -> bool {
+        self.idempotent
+            .get(&call)
+            .is_some_and(|copies| copies.is_any_lost || !copies.holders.is_empty())
+    }
+
+    /// Handles a request whose holder `node` will give no result: it waits for a copy, or else ends as unknown.
+    pub(super) fn fall_back_on_copy(&mut self, cx: &mut Context, call: CallId, node: NodeId) {
+        if self.single_mut(call).is_none_or(|one| one.at.node != node) {
+            return;
+        }
+        if let Some(at) = self
+            .idempotent
+            .get_mut(&call)
+            .and_then(|copies| copies.holders.pop())
+        {
+            self.redirect(cx, call, at);
+        } else {
+            self.remove(call);
+            self.idempotent.remove(&call);
+            report_answer(cx, call, node, Answer::Unknown, true);
+        }
+    }
+
+    /// Records that the holder of a request has failed, and may have run it.
+    pub(super) fn on_holder_lost(&mut self, cx: &mut Context, call: CallId, node: NodeId) {
+        if let Some(copies) = self.idempotent.get_mut(&call) {
+            copies.is_any_lost = true;
+        }
+        self.fall_back_on_copy(cx, call, node);
+    }
+
+    /// Forgets the copies at the incarnations of `node` before `epoch`.
+    pub(super) fn lose_copies_at(&mut self, node: NodeId, epoch: Epoch) {
+        for copies in self.idempotent.values_mut() {
+            let before = copies.holders.len();
+            copies
+                .holders
+                .retain(|holder| holder.node != node || holder.epoch >= epoch);
+            copies.is_any_lost |= copies.holders.len() < before;
+        }
+    }
+
+    /// Handles an answer that may be to a copy. Returns whether it is the request's result.
+    #[cold]
+    pub(super) fn on_answer_to_copy(
+        &mut self,
+        cx: &mut Context,
+        call: CallId,
+        Origin { node, epoch }: Origin,
+        answer: WireAnswer,
+    ) -> bool {
+        let from = Recipient { node, epoch };
+        let Some(copies) = self
+            .idempotent
+            .get_mut(&call)
+            .filter(|copies| copies.holders.contains(&from))
+        else {
+            return false;
+        };
+        if matches!(
+            answer,
+            WireAnswer::Refused(Refusal::NotHolder | Refusal::Busy)
+        ) {
+            copies.holders.retain(|holder| *holder != from);
+            return false;
+        }
+        self.exchange_with_copy(cx, call, from);
+        true
+    }
+
+    /// Cancels the copies of a call that has ended.
+    #[inline]
+    pub(super) fn end_copies(&mut self, cx: &mut Context, call: CallId) {
+        if self.has_idempotent() {
+            self.cancel_copies(cx, call);
+        }
+    }
+
+    #[inline(never)]
+    fn cancel_copies(&mut self, cx: &mut Context, call: CallId) {
+        for holder in self.idempotent.remove(&call).unwrap_or_default().holders {
+            self.send_cancel(cx, call, holder);
+        }
+    }
+}
