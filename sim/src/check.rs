@@ -88,6 +88,11 @@ impl ReferenceModel {
         model
     }
 
+    /// Records that a node has taken up or dropped a name that the model does not follow.
+    pub(crate) fn note_record_change(&mut self, bytes: usize) {
+        self.flows.note_record_change(bytes);
+    }
+
     /// Declares that the run has no faults, so that a sender soon learns what each receiver has taken.
     #[must_use]
     pub fn in_calm(mut self, calm: bool) -> Self {

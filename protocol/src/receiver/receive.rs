@@ -18,7 +18,7 @@ use crate::wire::batch::{Batch, Body};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::digest::Span;
 use crate::wire::terms::{self, BatchTerms};
-use crate::wire::{Dep, FlowKey, SEQ_MAX};
+use crate::wire::{DataHead, Dep, FlowKey, SEQ_MAX, decode_with_headers};
 
 /// The head of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -260,6 +260,9 @@ impl Receiver {
             inbox,
         };
         self.report_beginning(cx, now, key, own, &before, restarted);
+        if restarted && member.replayed > 0 {
+            self.replay_retained(cx, now, key)?;
+        }
         match evicted {
             Some(DestEvicted { upto, lags, .. }) if news && mine => {
                 self.on_evicted(cx, now, key, upto, lags);
@@ -274,6 +277,51 @@ impl Receiver {
             mode,
         };
         self.on_undelivered_ranges(cx, now, flow, own, given_up)
+    }
+
+    /// Receives the retained batches again, after a replay has moved the watermark back behind them.
+    ///
+    /// Otherwise this node would stop offering them, although it has delivered them to an earlier inbox and may have the only copy.
+    fn replay_retained(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        key: FlowKey,
+    ) -> Result<(), &'static str> {
+        let flow = &self.flows[&key];
+        let version = flow.newest_version();
+        for batch in Vec::from_iter(flow.retained.range(flow.held() + 1, SEQ_MAX).cloned()) {
+            let Some((
+                DataHead::Batch {
+                    first,
+                    count,
+                    stability,
+                    ..
+                },
+                body,
+            )) = decode_with_headers(&batch.head)
+            else {
+                continue;
+            };
+            let numbers = BatchNumbers {
+                key,
+                version,
+                first,
+                count,
+                stability,
+            };
+            let checked = CheckedNumbers {
+                numbers: &numbers,
+                last: batch.last,
+            };
+            let body = Body {
+                bytes: batch.body.clone(),
+                ..body
+            };
+            self.accept_batch(cx, now, cx.me.id, checked, &[], &body)?;
+            self.deliver_ready(cx, now, key);
+        }
+        Ok(())
     }
 
     /// Handles the undelivered ranges that a destination set lists for this node, if it has an inbox for them.

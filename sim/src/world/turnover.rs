@@ -59,6 +59,7 @@ impl World<'_> {
             let star = if is_pattern { "*" } else { "" };
             entry.shared.fans_out |= is_pattern;
             let name = RoleName::address(&format!("visitor:{number:060}{star}"));
+            self.model.note_record_change(NAME_BYTES);
             match entry.engine.take_up(shown, name.expect("it is valid")) {
                 Ok(inbox) => entry.short_lived.push_back(inbox),
                 Err(why) => return self.complain(now, process, format!("a further name: {why}")),
@@ -244,3 +245,6 @@ impl World<'_> {
         Some(format!("still knows {}'s flow {}", origin.node, flow.0))
     }
 }
+
+/// What a short-lived name adds to a session when it is taken up and when it is dropped.
+const NAME_BYTES: usize = 2 * 80;

@@ -18,7 +18,7 @@ pub(crate) struct Sessions {
     pub(crate) bytes_max: Option<usize>,
     /// The bytes of all multicasts that any sender ever sent to each node.
     multicasts: BTreeMap<NodeId, usize>,
-    /// The bytes of all calls and answers, to any node.
+    /// The bytes of all calls, answers and changes of records, to any node.
     calls: usize,
     /// Members that were left out before anything of a flow was sent to them, with the last message before.
     left_out: BTreeMap<FlowName, Vec<Early>>,
@@ -38,6 +38,11 @@ impl Flows {
     /// Counts a call or an answer of this many bytes as in flight.
     pub(crate) fn note_call(&mut self, bytes: usize) {
         self.sessions.calls += bytes + WORDS_BYTES;
+    }
+
+    /// Counts a change of a record, which travels in the sessions too.
+    pub(crate) fn note_record_change(&mut self, bytes: usize) {
+        self.sessions.calls += bytes;
     }
 
     /// A batch goes to these members.
