@@ -290,8 +290,9 @@ impl Channel {
     /// let receipt = node.channel("films").multicast_reader(file).length(bytes).await?;
     ///
     /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("a stream is large") };
-    /// assert_eq!(film.into_bytes().await?.len() as u64, bytes);
+    /// let reading = tokio::spawn(film.into_bytes());
     /// assert_eq!(receipt.acked().await?.acknowledged, 1);
+    /// assert_eq!(reading.await??.len() as u64, bytes);
     /// # Ok(())
     /// # }
     /// ```

@@ -62,8 +62,9 @@ impl From<PayloadError> for io::Error {
 /// It comes at its place in the order of its sender's messages, while its payload is still arriving.
 /// Read it as it comes ([`LargeMessage::into_reader`]), or gather it ([`LargeMessage::into_bytes`]); meanwhile other messages go on.
 /// A program that does not read the payload stalls it after a few megabytes, and stalls nothing else.
-/// If several nodes send such payloads to several holders, read each in a task of its own.
-/// Otherwise two holders may wait for each other, because a payload goes on only as fast as its slowest holder reads.
+/// **Read each payload in a task of its own, and keep reading the inbox meanwhile.**
+/// A payload advances only as fast as its slowest holder reads, so two holders that each finish a different payload first wait for each other forever.
+/// The node logs a warning when that happens. A [subscription](crate::Node::subscribe) yields whole messages in order, and needs no such care.
 /// A payload that is dropped unread counts as taken.
 ///
 /// ```
@@ -79,12 +80,9 @@ impl From<PayloadError> for io::Error {
 ///     other => panic!("it is large: {other:?}"),
 /// };
 /// assert_eq!(film.length(), Some(1 << 20));
-/// let mut reader = film.into_reader();
-/// let mut bytes = 0;
-/// while let Some(chunk) = reader.chunk().await? {
-///     bytes += chunk.len();
-/// }
-/// assert_eq!(bytes, 1 << 20);
+/// let reading = tokio::spawn(film.into_bytes());
+/// // The program goes on with `inbox.next()` here.
+/// assert_eq!(reading.await??.len(), 1 << 20);
 /// # Ok(())
 /// # }
 /// ```
@@ -249,7 +247,8 @@ impl fmt::Debug for LargeMessage {
 /// let mut inbox = node.register("films").await?;
 /// node.channel("films").multicast([&b"Jaws"[..], &[0; 1 << 20]].concat()).await?;
 /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-/// assert_eq!(&title(&mut film.into_reader()).await?, b"Jaws");
+/// let reading = tokio::spawn(async move { title(&mut film.into_reader()).await });
+/// assert_eq!(&reading.await??, b"Jaws");
 /// # Ok(())
 /// # }
 /// ```
@@ -266,6 +265,7 @@ pub struct PayloadReader {
 
 impl PayloadReader {
     pub(crate) fn new(source: Arc<Source>, download: Arc<Download>) -> Self {
+        download.lock().role = Some(source.role().clone());
         let rest = Bytes::new();
         PayloadReader {
             source,
@@ -410,6 +410,17 @@ struct DownloadState {
     reader: Option<Waker>,
     /// Whether the reader has gone.
     abandoned: bool,
+    /// The payload's role, once the program has taken its announcement.
+    role: Option<RoleName>,
+}
+
+/// What a download waits for, and after how many bytes. It stands still for as long as this stays the same.
+#[derive(PartialEq, Eq)]
+pub(crate) enum DownloadWait {
+    /// The program has read all that has arrived, and waits for more.
+    Sender { role: RoleName, bytes: u64 },
+    /// The program has yet to read these chunks.
+    Program { chunks: usize, bytes: u64 },
 }
 
 impl Download {
@@ -476,6 +487,21 @@ impl Download {
         drop(state);
         self.gather(shared);
         Poll::Pending
+    }
+
+    /// What the download waits for, unless it is gathered or discarded, which needs nothing of the program.
+    pub(crate) fn waits_for(&self) -> Option<DownloadWait> {
+        let state = self.lock();
+        if state.gathers || state.abandoned {
+            return None;
+        }
+        let bytes = state.bytes;
+        let chunks = state.chunks.len();
+        if chunks > 0 {
+            return Some(DownloadWait::Program { chunks, bytes });
+        }
+        let role = state.role.clone().filter(|_| state.reader.is_some())?;
+        Some(DownloadWait::Sender { role, bytes })
     }
 
     /// Records how the payload ended; only the first call has an effect.

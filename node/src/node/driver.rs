@@ -372,6 +372,7 @@ impl Driver {
             }
         }
         if ready.due {
+            self.downloads.report_deadlock(self.now);
             self.engine.handle(self.now, Input::Timeout);
             self.review_stuck();
         }

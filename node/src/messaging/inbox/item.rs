@@ -18,13 +18,11 @@ use crate::messaging::large::LargeMessage;
 /// use rolecast::InboxItem;
 ///
 /// /// Whether the copy that a program keeps is still good.
-/// async fn apply(item: InboxItem, copy: &mut Vec<String>) -> bool {
+/// fn apply(item: InboxItem, copy: &mut Vec<String>) -> bool {
 ///     let message = match item {
 ///         InboxItem::Message(message) => message,
-///         InboxItem::Large(large) => match large.into_message().await {
-///             Ok(message) => message,
-///             Err(_) => return false,
-///         },
+///         // This program expects only short updates. One that needs all sizes in order subscribes instead.
+///         InboxItem::Large(_) => return false,
 ///         // Something is missing from here on: ask for all of it again.
 ///         InboxItem::Gap(_) | InboxItem::Lagged(_) | InboxItem::Missed(_) => return false,
 ///         _ => return true,
@@ -36,7 +34,7 @@ use crate::messaging::large::LargeMessage;
 /// let mut inbox = node.register("user-list:listener").await?;
 /// node.channel("user-list:listener").multicast("user 17").await?;
 /// let mut copy = Vec::new();
-/// assert!(apply(inbox.next().await.expect("it was sent"), &mut copy).await);
+/// assert!(apply(inbox.next().await.expect("it was sent"), &mut copy));
 /// assert_eq!(copy, ["user 17"]);
 /// # Ok(())
 /// # }
@@ -49,7 +47,7 @@ pub enum InboxItem {
     /// A message of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min) of its sender), to be read as it comes, or gathered.
     ///
     /// If the program drops it, the sender's receipt counts it as acknowledged.
-    /// To treat messages of all sizes alike, use [`LargeMessage::into_message`].
+    /// Read it [in a task of its own](LargeMessage). To treat messages of all sizes alike, use [`Node::subscribe`](crate::Node::subscribe).
     Large(LargeMessage),
     /// Messages that were addressed to this inbox and will never arrive.
     ///

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::NodeId;
+use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{ChunkError, FlowId, InboxId, LargeEnd, Origin, Ticket};
 
 use super::Driver;
 use crate::error::ClosedReason;
 use crate::messaging::large::upload::{Upload, UploadItem};
-use crate::messaging::large::{Download, PayloadError};
+use crate::messaging::large::{Download, DownloadWait, PayloadError};
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::node::simulation::Sight;
 
@@ -145,7 +146,18 @@ struct Entry {
     download: Arc<Download>,
     announced: bool,
     ended: bool,
+    standstill: Option<Standstill>,
 }
+
+/// A wait of a download that has not changed since an earlier review.
+struct Standstill {
+    wait: DownloadWait,
+    since: Time,
+    is_logged: bool,
+}
+
+/// Downloads that stand still for this long may be deadlocked. This is a guess.
+const DEADLOCKED_AFTER: Duration = Duration::from_secs(4);
 
 /// The most payloads to remember that ended before their announcement arrived. A dead sender's announcement may never arrive.
 const UNANNOUNCED_MAX: usize = 1_024;
@@ -186,6 +198,44 @@ impl Downloads {
         let first = self.0.iter().find(|(_, entry)| early(entry));
         let key = first.map(|(&key, _)| key)?;
         self.0.remove(&key).map(|entry| entry.download)
+    }
+
+    /// Warns if the program waits for one payload while it leaves another unread, and neither moves.
+    ///
+    /// That is this node's part in a deadlock between holders. The engine's ticks wake the driver for as long as a payload is incomplete.
+    pub(super) fn report_deadlock(&mut self, now: Time) {
+        let mut awaited = None;
+        let mut unread_from = None;
+        for (key, entry) in self.0.iter_mut().filter(|(_, entry)| entry.announced) {
+            let earlier = entry.standstill.take();
+            let Some(wait) = entry.download.waits_for() else {
+                continue;
+            };
+            let earlier = earlier.filter(|earlier| earlier.wait == wait);
+            let standstill = entry.standstill.insert(earlier.unwrap_or(Standstill {
+                wait,
+                since: now,
+                is_logged: false,
+            }));
+            if standstill.is_logged || now.since(standstill.since) < DEADLOCKED_AFTER {
+                continue;
+            }
+            match &standstill.wait {
+                DownloadWait::Sender { role, .. } => {
+                    awaited = Some((role.clone(), key.origin.node, standstill))
+                }
+                DownloadWait::Program { .. } => unread_from = Some(key.origin.node),
+            }
+        }
+        if let Some(((role, awaited_from, standstill), unread_from)) = awaited.zip(unread_from) {
+            standstill.is_logged = true;
+            tracing::warn!(
+                %role,
+                %awaited_from,
+                %unread_from,
+                "large payloads may be deadlocked: this program waits for one while it leaves another unread; read each in a task of its own, or use `subscribe`"
+            );
+        }
     }
 
     /// Ends the incomplete downloads of a closed inbox.
