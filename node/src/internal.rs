@@ -21,11 +21,13 @@ pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelli
 pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 pub use crate::node::state_dir::check_directory;
+pub use crate::runtime::timeout::Timeout;
 use crate::{
-    Bytes, Inbox, InboxItem, Job, KeptError, KeptInfo, KeptMulticast, KeptSubmit, LargeMessage,
-    Lock, LockGuard, MemberInfo, Message, MessageId, Node, NodeBuilder, NodeId, PayloadError,
-    QueueInfo, RegisterError, ReplyError, RoleName, Schedule, ScheduleInfo, SetSchedule,
-    StartError, Subscribe, VisitorToken, VisitorTokenError, Worker,
+    Anycast, Bytes, Inbox, InboxItem, Job, KeptError, KeptInfo, KeptMulticast, KeptSubmit,
+    LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId, Multicast, MulticastStream,
+    Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError, QueueInfo, Receipt,
+    RegisterError, ReplyError, Request, RequestAll, RoleName, Schedule, ScheduleInfo, SendError,
+    SetSchedule, StartError, Subscribe, Unknown, VisitorToken, VisitorTokenError, Worker,
 };
 
 /// Declares extension traits, and implements each method by calling the type's own method of the same name.
@@ -107,6 +109,46 @@ export! {
     }
 }
 
+// Sending with other default timeouts than the library's.
+export! {
+    trait RequestExt for Request<'_> {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
+    }
+
+    trait RequestAllExt for RequestAll<'_> {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
+    }
+
+    trait AnycastExt for Anycast<'_> {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
+    }
+
+    trait MulticastStreamExt for MulticastStream<'_> {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
+    }
+
+    trait OrderedMulticastExt for OrderedMulticast<'_> {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
+    }
+
+    trait MulticastExt for Multicast<'_> {
+        /// Sends the message with a timeout of either kind.
+        /// Dropped before it resolved, a small message is not sent, and a large payload is cut short.
+        fn send_within(self: Self, timeout: Timeout) -> impl Future<Output = Result<Receipt, SendError>> + Send;
+    }
+
+    trait ReceiptExt for Receipt {
+        /// Waits for the outcome at every holder, with a timeout of either kind.
+        /// Cancel safe.
+        fn acked_within(self: &Self, timeout: Timeout) -> impl Future<Output = Result<Outcome, Unknown>> + Send;
+    }
+}
+
 // Receiving messages and holding locks for another process.
 export! {
     trait InboxExt for Inbox {
@@ -181,6 +223,8 @@ export! {
 // Storing messages, jobs and schedules whose options come from flags or query parameters.
 export! {
     trait KeptMulticastExt for KeptMulticast<'_> {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
         /// Sets all options except the time to live.
         fn options(self: Self, options: KeepOptions) -> Self;
         /// Checks the payload and the headers, without sending anything.
@@ -188,6 +232,8 @@ export! {
     }
 
     trait KeptSubmitExt for KeptSubmit {
+        /// Sets a timeout of either kind.
+        fn within(self: Self, timeout: Timeout) -> Self;
         /// Sets all options except the time to live.
         fn options(self: Self, options: KeepOptions) -> Self;
         /// Sets how long the job may take once it is due, apart from the timeout for storing it.

@@ -12,6 +12,7 @@
 //! | `headers.rs` | the methods that set and read headers |
 //! | `holders.rs` | the API that lists, follows and awaits the holders of a channel |
 //! | `role.rs` | the holders of one role, which the driver keeps up to date for the handles |
+//! | `stall.rs` | giving up a multicast that does not advance |
 //! | `on_demand.rs` | asking a daemon to start a holder |
 
 pub(crate) mod calls;
@@ -23,3 +24,4 @@ pub(crate) mod large;
 pub(crate) mod multicast;
 pub(crate) mod on_demand;
 pub(crate) mod role;
+pub(crate) mod stall;

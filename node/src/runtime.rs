@@ -5,6 +5,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `clock.rs` | the only clock reads of this crate, and timeouts |
+//! | `timeout.rs` | the difference between a timeout that was set and a default |
 //! | `entropy.rs` | the only source of entropy of this crate |
 //! | `queue.rs` | a queue from the driver to one consumer |
 //! | `line.rs` | a line in which sends wait for their turn |
@@ -16,6 +17,7 @@ pub(crate) mod entropy;
 pub(crate) mod future_set;
 pub(crate) mod line;
 pub(crate) mod queue;
+pub(crate) mod timeout;
 pub(crate) mod watch;
 
 use bytes::Bytes;

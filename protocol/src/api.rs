@@ -5,6 +5,7 @@ pub(crate) mod error;
 pub(crate) mod headers;
 pub(crate) mod mode;
 pub mod snapshot;
+pub(crate) mod transfer;
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -483,6 +484,8 @@ pub struct CallOptions {
     pub is_idempotent: bool,
     /// Set if this node passes on a message that it has received, and so is not to get it again.
     pub forwarded: Option<Forwarded>,
+    /// How its deadline moves while its transfer advances.
+    pub renewal: transfer::Renewal,
 }
 
 /// What a forwarded message keeps of its first call.

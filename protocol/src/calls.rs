@@ -3,6 +3,7 @@
 //! `Calls` has this node's outstanding calls. `PendingRequests` has the requests that this node received and has not answered.
 //! `call.rs` has what happens to the former, and `holder.rs` to the latter.
 //! `window.rs` and `sticky.rs` decide which of them wait at this node.
+//! `transfers.rs` moves their deadlines while their payloads travel.
 //!
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
@@ -14,6 +15,7 @@ mod shared;
 mod snapshot;
 mod sticky;
 pub(crate) mod table;
+mod transfers;
 mod window;
 
 use std::cmp::Reverse;
@@ -24,11 +26,13 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
+use crate::api::transfer::Renewal;
 use crate::api::{CallId, CallKind, InboxId, Origin, Payload, Pick, ReplyTo, Target};
 use crate::calls::failover::Copies;
 use crate::calls::shared::{PARTIAL_ANSWERS_MAX, SharedRequests};
 use crate::calls::sticky::{StickyKey, StickyKeys};
 use crate::calls::table::CallTable;
+use crate::calls::transfers::Transfers;
 use crate::calls::window::{WindowKey, Windows};
 use crate::link::session::Recipient;
 
@@ -46,6 +50,7 @@ pub(crate) struct Calls {
     sticky_keys: StickyKeys,
     /// The outstanding requests that may run at several holders.
     idempotent: BTreeMap<CallId, Copies>,
+    pub(crate) transfers: Transfers,
     /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
     /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
     unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
@@ -79,6 +84,7 @@ pub(crate) enum Kind {
         waiting: BTreeMap<NodeId, Epoch>,
         /// How many partial answers each has given; `None` unless the sender wants them.
         partial: Option<BTreeMap<NodeId, usize>>,
+        renewal: Renewal,
     },
 }
 
@@ -88,6 +94,7 @@ pub(crate) struct SingleCall {
     pub(crate) target: Target,
     pub(crate) kind: CallKind,
     pub(crate) is_urgent: bool,
+    renewal: Renewal,
     /// The hash of its sticky key; 0 if it has none.
     sticky_key: u32,
     /// Whether it keeps its order among the calls with that key. One that a busy holder has refused does not.
@@ -191,7 +198,11 @@ impl Calls {
         }
         self.by_deadline.push(Reverse((deadline, id)));
         let partial = wants_each.then(BTreeMap::new);
-        let kind = Kind::All { waiting, partial };
+        let kind = Kind::All {
+            waiting,
+            partial,
+            renewal: Renewal::NONE,
+        };
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
     }
 
@@ -287,6 +298,7 @@ impl Calls {
         let Some(Kind::All {
             waiting,
             partial: Some(partial),
+            ..
         }) = kind
         else {
             return false;
@@ -358,6 +370,7 @@ impl Calls {
     fn pop_expired(&mut self, now: Time) -> Option<(CallId, Box<Call>)> {
         let first = self.by_deadline.peek();
         let &Reverse((_, id)) = first.filter(|Reverse((deadline, _))| *deadline <= now)?;
+        self.transfers.on_given_up(id);
         self.remove(id).map(|call| (id, call))
     }
 

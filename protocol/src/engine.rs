@@ -273,6 +273,7 @@ impl Engine {
             || self.calls.pending.has_unconfirmed_callers()
             || self.calls.may_be_stalled()
             || self.calls.has_idempotent()
+            || self.calls.transfers.needs_review
     }
 
     /// Runs the periodic work that has no deadline of its own.
@@ -281,6 +282,7 @@ impl Engine {
         self.cx.link_layer().trim_packing();
         self.route_notices(now);
         self.release_known(now);
+        self.calls.renew_deadlines(&self.cx, now);
         self.calls.expire_unawaited(&mut self.cx, now);
         self.calls.leave_stalled_holders(&mut self.cx);
         self.calls.watch_idempotent(&mut self.cx);

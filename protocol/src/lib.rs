@@ -39,6 +39,7 @@ pub use crate::api::headers::{
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 #[doc(hidden)]
 pub use crate::api::snapshot;
+pub use crate::api::transfer::{FlowProgress, Renewal, TRANSFER_BYTES_MIN};
 pub use crate::api::{
     Answer, CallId, CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, Forwarded, Gap,
     InboxId, Input, LagReason, Lagged, LargeEnd, LastTaken, LinkId, Origin, Output, Payload, Pick,

@@ -16,6 +16,7 @@ pub(crate) mod session;
 mod silence;
 mod stand_in;
 pub(crate) mod stream;
+mod transit;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};

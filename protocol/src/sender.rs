@@ -14,6 +14,7 @@ pub(crate) mod send;
 pub(crate) mod slow;
 mod snapshot;
 pub(crate) mod stability;
+mod transit;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -73,6 +73,12 @@ pub(crate) enum Control<'a> {
     /// The copy of an urgent frame of a session.
     #[serde(borrow)]
     Express(Express<'a>),
+    /// The sender has queued a long reply, which may take a while to arrive.
+    Replying {
+        /// The sender's incarnation.
+        from: Epoch,
+        call: u64,
+    },
     /// A kind of frame from a later version.
     #[serde(skip)]
     Later,
@@ -538,7 +544,7 @@ pub(crate) const WHOLE_PAYLOAD: Span = Span {
 /// The most spans in [`Skips`].
 pub(crate) const SKIPS_MAX: usize = 256;
 /// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 9;
+const CONTROL_TAG_MAX: u32 = 10;
 /// The tag of a [`Control::Digest`].
 const DIGEST_TAG: u32 = 3;
 /// The tag of a [`Control::Pull`].
@@ -682,7 +688,7 @@ mod tests {
         );
         let unknown = Bytes::from_static(&[2, 24, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
-        assert_eq!(decode_control(&[10, 1, 2, 3]), Some(Control::Later));
+        assert_eq!(decode_control(&[11, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);
     }
 }

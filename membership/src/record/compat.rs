@@ -9,7 +9,7 @@ use super::patterns::Subscriptions;
 use super::{Extent, LENGTHS_BYTES, RECORD_BYTES_MAX, Record};
 
 /// The [revision](Record::revision) of this version.
-pub const REVISION: u8 = 2;
+pub const REVISION: u8 = 3;
 
 /// The most roles in a record that a node of [revision](Record::revision) 0 reads.
 pub const OLD_ROLES_MAX: usize = 4_096;
@@ -35,6 +35,8 @@ pub enum Capability {
     ExpressFrames,
     /// The node sends and reads reports that multicasts have passed over a holder.
     PassedOverReports,
+    /// The node reads the notice that a long reply is on its way.
+    ReplyNotices,
 }
 
 impl Capability {
@@ -49,6 +51,7 @@ impl Capability {
             | Self::PackedFrames
             | Self::SideWeights => 1,
             Self::CallTerms | Self::ExpressFrames | Self::PassedOverReports => 2,
+            Self::ReplyNotices => 3,
         }
     }
 

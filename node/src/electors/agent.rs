@@ -25,6 +25,7 @@ use crate::error::{LEASE_REFUSED, RegisterError};
 use crate::node::layer::{Access, Core};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
+use crate::runtime::timeout::Timeout;
 use crate::runtime::{decode, encode, watch};
 use crate::{Filter, Inbox};
 
@@ -393,10 +394,15 @@ pub(crate) async fn ask(
 ) -> Option<QueryReply> {
     let channel = core.channel(Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
+    let limit = if request.query.is_long() {
+        Timeout::Stall(within)
+    } else {
+        Timeout::Total(within)
+    };
     let is_renewal = matches!(request.query, rolecast_quorum::Query::Renew(_));
     // A renewal overtakes queued data, so that a busy link does not make the lease expire.
     let request = channel.request(encode(&request)).urgent(is_renewal);
-    let reply = request.timeout(within).await;
+    let reply = request.within(limit).await;
     decode(&reply.ok()?.payload)
 }
 

@@ -19,6 +19,7 @@ use crate::error::{NotSent, SendError, Unknown};
 use crate::node::layer::{Core, Draft, header_setters};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::line::{Line, Turn};
+use crate::runtime::timeout::Timeout;
 use crate::{Channel, Envelope, Headers, Outgoing};
 
 impl Channel {
@@ -113,7 +114,7 @@ pub struct OrderedMulticast<'a> {
     channel: &'a TotalOrder,
     payload: Bytes,
     headers: Draft,
-    timeout: Option<Duration>,
+    timeout: Option<Timeout>,
 }
 
 impl<'a> OrderedMulticast<'a> {
@@ -121,6 +122,11 @@ impl<'a> OrderedMulticast<'a> {
 
     /// Gives up after this time; without it, the multicast waits until a majority of the electors is in reach.
     pub fn timeout(self, timeout: Duration) -> Self {
+        self.within(Timeout::Total(timeout))
+    }
+
+    /// Sets a timeout of either kind.
+    pub(crate) fn within(self, timeout: Timeout) -> Self {
         OrderedMulticast {
             timeout: Some(timeout),
             ..self
@@ -180,19 +186,21 @@ impl<'a> OrderedMulticast<'a> {
             let send = send_if_possible(core, role, self.payload, headers, &stage, turn);
             place.during(send).await
         };
-        let position = match self.timeout {
-            None => send.await,
-            Some(timeout) => {
-                let sent = core.timeout_at(deadline_in(timeout), send).await;
-                sent.unwrap_or_else(|| {
-                    if stage.withdraw() {
-                        Err(NotSent::TimedOut.into())
-                    } else {
-                        Err(Unknown::TimedOut.into())
-                    }
-                })
+        let send = pin!(send);
+        let sent = match self.timeout {
+            None => Some(send.await),
+            Some(Timeout::Total(timeout)) => core.timeout_at(deadline_in(timeout), send).await,
+            Some(Timeout::Stall(timeout)) => {
+                self.channel.plain.unless_order_stalls(timeout, send).await
             }
         };
+        let position = sent.unwrap_or_else(|| {
+            if stage.withdraw() {
+                Err(NotSent::TimedOut.into())
+            } else {
+                Err(Unknown::TimedOut.into())
+            }
+        });
         Ok(OrderedReceipt {
             position: position?,
         })

@@ -133,6 +133,7 @@ impl BackupStore {
     async fn fetch(&mut self, query: &Query) -> Result<Bytes, KeptError> {
         let mut attempts = Attempts::new();
         attempts.wait = PART_WITHIN / 6;
+        attempts.awaits_transfer = true;
         match attempts
             .until(&self.core, query, deadline_in(PART_WITHIN))
             .await

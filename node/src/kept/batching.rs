@@ -2,14 +2,19 @@
 //!
 //! One numbered batch is in flight, and the messages that come meanwhile form the next one. So they are stored in the order in which they were sent.
 //! A batch whose outcome is unknown is repeated unchanged, and the keepers store it once.
+//!
+//! A default timeout starts again whenever a batch is stored, and does not run while a long batch is on its way.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_kept::{BatchBuilder, Limit, Message, Query, Reply, StoreOptions, Stored, sender_id};
 use rolecast_membership::RoleName;
+use rolecast_protocol::TRANSFER_BYTES_MIN;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -21,6 +26,7 @@ use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 use crate::runtime::line::{Line, Turn};
+use crate::runtime::timeout::Timeout;
 
 /// The bytes of messages that may wait, and the overhead of each.
 const WAITING_BYTES: usize = 16 << 20;
@@ -36,6 +42,8 @@ pub(super) struct Unsent {
     room: Arc<Semaphore>,
     /// The senders that wait for room. A later message must not overtake them.
     line: Line,
+    /// Rises whenever a batch is stored, and while a long batch is in flight for the first time.
+    progress: AtomicU64,
 }
 
 /// Where a message is stored.
@@ -51,6 +59,7 @@ struct Outgoing {
     message: Message,
     options: StoreOptions,
     began: Instant,
+    timeout: Timeout,
     deadline: Instant,
     /// `None` once its sender has an answer.
     done: Option<oneshot::Sender<Result<Placed, KeptError>>>,
@@ -63,6 +72,7 @@ impl Default for Unsent {
             task: OnceLock::new(),
             room: Arc::new(Semaphore::new(WAITING_BYTES)),
             line: Line::default(),
+            progress: AtomicU64::new(0),
         }
     }
 }
@@ -73,18 +83,20 @@ pub(super) async fn store(
     role: RoleName,
     message: Message,
     options: StoreOptions,
-    deadline: Instant,
+    timeout: Timeout,
 ) -> Result<Placed, KeptError> {
     let unsent = &core.keepers().unsent;
     let began = Instant::now();
+    let mut deadline = deadline_in(timeout.duration());
     let cost = (message.as_bytes().len() + MESSAGE_BYTES) as u32;
     let closed = || KeptError::from(NotSent::Closed(core.closed_reason()));
     let at_once = Arc::clone(&unsent.room).try_acquire_many_owned(cost);
     let (room, turn) = match at_once.ok().filter(|_| unsent.line.is_empty()) {
         Some(room) => (room, None),
         None => {
-            let waited = core.timeout_at(deadline, unsent.wait_for_room(core, cost));
-            let (room, turn) = Box::pin(waited).await.flatten().ok_or_else(backlog_error)?;
+            let waited = unsent.wait_for_room_within(core, cost, timeout);
+            let (room, turn) = Box::pin(waited).await.ok_or_else(backlog_error)?;
+            deadline = deadline_in(timeout.after(began.elapsed()).duration());
             (room, Some(turn))
         }
     };
@@ -99,6 +111,7 @@ pub(super) async fn store(
         message,
         options,
         began,
+        timeout,
         deadline,
         done: Some(done),
         _room: room,
@@ -111,6 +124,29 @@ pub(super) async fn store(
 }
 
 impl Unsent {
+    async fn wait_for_room_within(
+        &self,
+        core: &Core,
+        cost: u32,
+        timeout: Timeout,
+    ) -> Option<(OwnedSemaphorePermit, Turn<'_>)> {
+        let mut room = pin!(self.wait_for_room(core, cost));
+        loop {
+            let before = self.progress.load(Ordering::Relaxed);
+            if let Some(room) = core
+                .timeout_at(deadline_in(timeout.duration()), &mut room)
+                .await
+            {
+                return room;
+            }
+            if matches!(timeout, Timeout::Total(_))
+                || self.progress.load(Ordering::Relaxed) == before
+            {
+                return None;
+            }
+        }
+    }
+
     async fn wait_for_room(
         &self,
         core: &Core,
@@ -134,6 +170,7 @@ async fn run(core: Core, receiver: mpsc::UnboundedReceiver<Outgoing>) {
         number: 0,
         receiver,
         waiting: VecDeque::new(),
+        stored_at: Instant::now(),
         refused_at: None,
         eviction_logged_at: None,
     };
@@ -150,6 +187,8 @@ struct Batcher {
     number: u64,
     receiver: mpsc::UnboundedReceiver<Outgoing>,
     waiting: VecDeque<Outgoing>,
+    /// When the last batch was stored.
+    stored_at: Instant,
     /// When a message last failed because the store was full.
     refused_at: Option<Instant>,
     eviction_logged_at: Option<Instant>,
@@ -192,6 +231,7 @@ impl Batcher {
                 self.waiting.push_front(next);
                 break;
             }
+            next.renew(self.stored_at);
             batch.push(next);
         }
         batch
@@ -229,7 +269,14 @@ impl Batcher {
             let Some(deadline) = awaited.map(|message| message.deadline).min() else {
                 return;
             };
-            error = match attempts.next(&self.core, &query, deadline).await {
+            attempts.awaits_transfer = query.len() >= TRANSFER_BYTES_MIN;
+            let reply = if attempts.awaits_transfer {
+                self.transfer(&mut attempts, &query, deadline, &mut batch)
+                    .await
+            } else {
+                attempts.next(&self.core, &query, deadline).await
+            };
+            error = match reply {
                 Ok(Reply::Stored(outcomes)) => return self.answer(batch, outcomes),
                 Ok(Reply::FullWithRepeats(known)) => {
                     answer_repeats(&mut batch, known);
@@ -264,6 +311,45 @@ impl Batcher {
         }
     }
 
+    /// Makes one try with a long batch, which may outlast `deadline`. Meanwhile, only the timeouts that users have set expire.
+    async fn transfer(
+        &mut self,
+        attempts: &mut Attempts,
+        query: &Bytes,
+        deadline: Instant,
+        batch: &mut [Outgoing],
+    ) -> Result<Reply, KeptError> {
+        let core = self.core.clone();
+        let is_first = !attempts.is_unknown;
+        let mut trying = Box::pin(attempts.next(&core, query, deadline));
+        let reply = loop {
+            if let Some(reply) = core.timeout_at(deadline_in(2 * PAUSE), &mut trying).await {
+                break reply;
+            }
+            if is_first {
+                core.keepers()
+                    .unsent
+                    .progress
+                    .fetch_add(1, Ordering::Relaxed);
+            }
+            self.receive();
+            let reason = "the keepers have not answered in time".to_owned();
+            expire_total_timeouts(batch.iter_mut(), &KeptError::Unknown { reason });
+            expire_total_timeouts(self.waiting.iter_mut(), &backlog_error());
+        };
+        drop(trying);
+        let overtime = std::mem::take(&mut attempts.overtime);
+        if reply.is_err() {
+            for message in batch.iter_mut().chain(&mut self.waiting) {
+                if let Timeout::Stall(timeout) = message.timeout {
+                    message.renew(self.stored_at);
+                    message.deadline = deadline_in(timeout).min(message.deadline + overtime);
+                }
+            }
+        }
+        reply
+    }
+
     /// Fails the queued messages that would time out before the next try.
     fn fail_waiting(&mut self, error: &KeptError) {
         self.receive();
@@ -276,6 +362,7 @@ impl Batcher {
             _ => return,
         };
         for message in &mut self.waiting {
+            message.renew(self.stored_at);
             message.fail_if_overdue(until, &error);
         }
         self.waiting.retain(Outgoing::is_awaited);
@@ -309,6 +396,9 @@ impl Batcher {
     }
 
     fn answer(&mut self, batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
+        self.stored_at = Instant::now();
+        let unsent = &self.core.keepers().unsent;
+        unsent.progress.fetch_add(1, Ordering::Relaxed);
         // The errors by role and group. The group is `None` if the whole role is refused.
         let mut refusals = BTreeMap::new();
         for (outgoing, outcome) in batch
@@ -370,6 +460,13 @@ impl Batcher {
 }
 
 impl Outgoing {
+    /// Counts a default timeout from this moment of progress, unless it counts from a later one.
+    fn renew(&mut self, advanced_at: Instant) {
+        if let Timeout::Stall(timeout) = self.timeout {
+            self.deadline = self.deadline.max(advanced_at + timeout);
+        }
+    }
+
     /// Fails the message if its deadline is at or before `time`, or if its sender has stopped waiting.
     fn fail_if_overdue(&mut self, time: Instant, error: &KeptError) {
         let is_over = self.deadline <= time;
@@ -385,6 +482,16 @@ impl Outgoing {
 
     fn is_awaited(&self) -> bool {
         self.done.is_some()
+    }
+}
+
+fn expire_total_timeouts<'a>(messages: impl Iterator<Item = &'a mut Outgoing>, error: &KeptError) {
+    // A try that ends at the deadline by itself knows the reason better.
+    let Some(overdue_at) = Instant::now().checked_sub(PAUSE) else {
+        return;
+    };
+    for message in messages.filter(|message| matches!(message.timeout, Timeout::Total(_))) {
+        message.fail_if_overdue(overdue_at, error);
     }
 }
 

@@ -15,6 +15,7 @@ use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
+use crate::runtime::timeout::Timeout;
 
 /// The timeout of a query's first try. It doubles after each try without a reply, to allow for slow links and disks.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_500);
@@ -33,6 +34,10 @@ pub(super) struct Attempts {
     pub(super) needs_upgrade: bool,
     /// Whether a short query overtakes queued data.
     pub(super) is_urgent: bool,
+    /// Whether a try outlasts its timeout and the deadline while a long query or reply is on its way.
+    pub(super) awaits_transfer: bool,
+    /// By how much the last try has outlasted its timeout.
+    pub(super) overtime: Duration,
     /// Set if the query is for a particular store.
     pub(super) leader: Option<Arc<KnownLeader>>,
 }
@@ -74,7 +79,9 @@ pub(super) fn check_operator(core: &Core, action: &str) -> Result<(), KeptError>
 
 /// Makes a query that changes nothing.
 pub(super) async fn read(core: &Core, query: &Query) -> Result<Reply, KeptError> {
-    let reply = Attempts::new()
+    let mut attempts = Attempts::new();
+    attempts.awaits_transfer = true;
+    let reply = attempts
         .until(core, query, deadline_in(DEFAULT_TIMEOUT))
         .await;
     reply.map_err(|error| match error {
@@ -109,6 +116,8 @@ impl Attempts {
             wait: Duration::ZERO,
             needs_upgrade: false,
             is_urgent: false,
+            awaits_transfer: false,
+            overtime: Duration::ZERO,
             leader: None,
         }
     }
@@ -147,7 +156,14 @@ impl Attempts {
             within + delay + self.wait + core.electors().timing.slack,
         ));
         let late_at = deadline_in(ANSWERED_WITHIN);
-        let reply = request(core, address, query.clone(), within, self.is_urgent).await;
+        let left = within.saturating_duration_since(Instant::now());
+        let timeout = if self.awaits_transfer {
+            Timeout::Stall(left)
+        } else {
+            Timeout::Total(left)
+        };
+        let reply = request(core, address, query.clone(), timeout, self.is_urgent).await;
+        self.overtime = within.elapsed();
         if !delay.is_zero() && Instant::now() < late_at {
             leader.on_quick_answer();
         }
@@ -199,23 +215,23 @@ pub(super) async fn ask(
     query: Bytes,
     deadline: Instant,
 ) -> Result<Reply, KeptError> {
-    request(core, address, query, deadline, false).await
+    let left = deadline.saturating_duration_since(Instant::now());
+    request(core, address, query, Timeout::Total(left), false).await
 }
 
 async fn request(
     core: &Core,
     address: Address,
     query: Bytes,
-    deadline: Instant,
+    timeout: Timeout,
     is_urgent: bool,
 ) -> Result<Reply, KeptError> {
-    let within = deadline.saturating_duration_since(Instant::now());
     let node = address.node;
     match keeper_channel(core, address.seat)
         .request(query)
         .to(node)
         .urgent(is_urgent)
-        .timeout(within)
+        .within(timeout)
         .await
     {
         Ok(reply) => Reply::decode(&reply.payload).ok_or_else(KeptError::unexpected),

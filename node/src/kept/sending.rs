@@ -15,7 +15,7 @@ use super::options::{JobOptions, KeepOptions, Spelling};
 use super::{KeptError, KeptReceipt, KeptTicket};
 use crate::error::NotSent;
 use crate::node::layer::{BoxFuture, Core, Draft, header_setters};
-use crate::runtime::clock::deadline_in;
+use crate::runtime::timeout::Timeout;
 use crate::{Channel, DEFAULT_TIMEOUT, Envelope, Headers, JobResult, Outgoing, Submit};
 
 /// The longest payload of a kept message, and the longest result of a kept job: 1 MiB.
@@ -103,7 +103,7 @@ struct MessageDraft {
     payload: Bytes,
     headers: Draft,
     options: KeepOptions,
-    timeout: Duration,
+    timeout: Timeout,
     /// How long a job may take, from when it is due.
     done_within: Option<Duration>,
 }
@@ -159,7 +159,12 @@ macro_rules! draft_setters {
         }
 
         /// Sets how long storing it may take, in place of [`DEFAULT_TIMEOUT`]. Until then it is repeated, also while there are no keepers.
-        pub fn timeout(mut self, timeout: Duration) -> Self {
+        pub fn timeout(self, timeout: Duration) -> Self {
+            self.within(Timeout::Total(timeout))
+        }
+
+        /// Sets a timeout of either kind.
+        pub(crate) fn within(mut self, timeout: Timeout) -> Self {
             self.draft.timeout = timeout;
             self
         }
@@ -251,7 +256,7 @@ impl Submit {
     /// ```
     pub fn keep(self, time_to_live: Duration) -> KeptSubmit {
         let mut draft = MessageDraft::new(self.payload, self.headers, time_to_live);
-        draft.timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        draft.timeout = Timeout::new(self.timeout, DEFAULT_TIMEOUT);
         draft.done_within = self.timeout;
         KeptSubmit {
             core: self.queue.core,
@@ -366,21 +371,21 @@ impl MessageDraft {
                 time_to_live: Some(time_to_live),
                 ..KeepOptions::default()
             },
-            timeout: DEFAULT_TIMEOUT,
+            timeout: Timeout::Stall(DEFAULT_TIMEOUT),
             done_within: None,
         }
     }
 
     async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
         let message = self.encode(core, kind)?;
-        let deadline = deadline_in(self.timeout);
+        let timeout = self.timeout;
         let options = StoreOptions {
             replaces: self.options.replaces,
             reschedules: self.options.reschedules,
         };
         // The message has its own copy of the payload, and storing it may take long.
         drop(self);
-        let stored = store(core, role, message, options, deadline).await;
+        let stored = store(core, role, message, options, timeout).await;
         stored.inspect_err(|error| {
             if !matches!(error, KeptError::NotSent(_) | KeptError::Invalid { .. }) {
                 let node = core.id().to_string();

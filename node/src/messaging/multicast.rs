@@ -42,9 +42,11 @@ use crate::messaging::large::stream::MulticastStream;
 use crate::messaging::multicast::receipt::Receipt;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::on_demand::start_holder;
+use crate::messaging::stall::{Transfer, unless_stalled};
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::line::Turn;
+use crate::runtime::timeout::Timeout;
 
 pub(crate) use outbox::{Content, Outbox, OutboxEntry, QueuedRequestAll};
 
@@ -175,6 +177,40 @@ impl<'a> Multicast<'a> {
             .get()
             .map_or(0, |headers| headers.encoded().len());
         self.payload.as_ref().map_or(0, Bytes::len) + self.key.len() + headers
+    }
+}
+
+impl Multicast<'_> {
+    /// Sends the message with a timeout of either kind.
+    pub(crate) async fn send_within(self, timeout: Timeout) -> Result<Receipt, SendError> {
+        let channel = self.channel;
+        let shared = &channel.shared;
+        let (Timeout::Stall(duration), Ok(outbox)) = (timeout, &channel.outbox) else {
+            return self.timeout(timeout.duration()).await;
+        };
+        let has_chunks = !outbox.role.is_pattern && outbox.policy != SlowMembers::KeepLast;
+        if has_chunks && self.payload()?.len() > shared.whole_bytes_max() {
+            let stream = MulticastStream::from_bytes(channel, self.payload()?.clone(), None);
+            let stream = stream.headers(self.checked_headers()?).within(timeout);
+            let sent = Box::pin(stream.run(!self.needs_receiver)).await;
+            return sent.or_else(|error| self.on_failure(error));
+        }
+        let mut sending = self.into_future();
+        let transfer = || Transfer::of_outbox(outbox);
+        let sent = unless_stalled(shared, Some(duration), transfer, &mut sending).await;
+        sent.unwrap_or_else(|| {
+            sending
+                .multicast
+                .on_failure(why_stalled(shared, outbox).into())
+        })
+    }
+}
+
+/// Why a send has found no room. It may have waited for a holder to start.
+pub(crate) fn why_stalled(shared: &Shared, outbox: &Outbox) -> NotSent {
+    match check_holders(shared, outbox) {
+        Err(why) if !outbox.role.is_pattern => why,
+        _ => NotSent::TimedOut,
     }
 }
 

@@ -31,6 +31,8 @@ pub(crate) struct Role {
     pub(crate) is_starting: AtomicBool,
     /// The messages in total order that could not be handed over at once.
     pub(crate) ordered_line: Line,
+    /// When a message in total order with a default timeout last got its position.
+    pub(crate) ordered_at_us: AtomicU64,
     list: watch::Sender<Option<HolderList>>,
 }
 
@@ -91,6 +93,7 @@ impl Role {
             was_only_observed: AtomicBool::new(false),
             noted_until_us: AtomicU64::new(0),
             is_starting: AtomicBool::new(false),
+            ordered_at_us: AtomicU64::new(0),
             ordered_line: Line::default(),
             list: watch::Sender::new(None),
         }

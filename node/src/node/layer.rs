@@ -7,12 +7,12 @@ use std::any::Any;
 use std::borrow::Cow;
 use std::ops::Range;
 use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rolecast_membership::{CONSUMER_PREFIX, Epoch, May, NodeId, RoleName, RoleNameError};
+use rolecast_membership::{CONSUMER_PREFIX, Epoch, May, NodeId, RoleName, RoleNameError, Time};
 use rolecast_protocol::{Filter, InboxId, Limits};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -166,6 +166,32 @@ impl Channel {
     pub(crate) fn ordered_line(&self) -> Result<&Line, RoleNameError> {
         let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
         Ok(&outbox.role.ordered_line)
+    }
+
+    /// Awaits a send in total order; `None` if none of these sends to the role has succeeded for this long.
+    pub(crate) async fn unless_order_stalls<T, E>(
+        &self,
+        timeout: Duration,
+        send: impl Future<Output = Result<T, E>>,
+    ) -> Option<Result<T, E>> {
+        let ordered_at_us = &self.outbox.as_ref().ok()?.role.ordered_at_us;
+        let clock = &self.shared.clock;
+        let mut send = pin!(send);
+        let mut since = clock.now();
+        loop {
+            let deadline = clock.instant(since + timeout);
+            if let Some(sent) = self.shared.timeout_at(deadline, &mut send).await {
+                if sent.is_ok() {
+                    ordered_at_us.store(clock.now().as_micros(), Ordering::Relaxed);
+                }
+                return Some(sent);
+            }
+            let ordered_at = Time::from_micros(ordered_at_us.load(Ordering::Relaxed));
+            if ordered_at <= since {
+                return None;
+            }
+            since = ordered_at;
+        }
     }
 
     /// The channel's role, or why its name is invalid.

@@ -13,6 +13,8 @@ use crate::timing::Timing;
 
 /// For how long queries are forwarded after an elector was silent.
 const FORWARD_FOR: Duration = Duration::from_secs(5);
+/// The driver reports the timeout of a long query, since a copy would only queue up behind it. This is a last resort.
+const LONG_QUERY_WITHIN: Duration = Duration::from_secs(60);
 
 /// The back-off after a query has failed with this reply.
 pub(crate) fn pause_after(reply: Option<&QueryReply>) -> Duration {
@@ -100,6 +102,12 @@ impl ElectorPicker {
         let id = self.last_id;
         let seat = self.seat;
         let forward = now < self.forward_until;
+        let due = now
+            + if query.is_long() {
+                LONG_QUERY_WITHIN
+            } else {
+                within
+            };
         self.outgoing.push_back(OutgoingQuery {
             id,
             seat,
@@ -110,7 +118,7 @@ impl ElectorPicker {
             id,
             seat,
             sent: now,
-            due: now + within,
+            due,
         }
     }
 

@@ -10,6 +10,7 @@ use rolecast_membership::{Capability, Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::CallError;
 use crate::api::headers::Headers;
+use crate::api::transfer::{Renewal, TRANSFER_BYTES_MIN};
 use crate::api::{
     Answer, CallId, CallKind, CallOptions, Event, Origin, Payload, Pick, Refusal, ReplyTo, Target,
 };
@@ -62,6 +63,9 @@ impl Calls {
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max && !is_urgent {
             return Err(CallError::Full);
         }
+        if waiting + bytes >= TRANSFER_BYTES_MIN || kind == CallKind::OneWay && self.len() > 0 {
+            self.transfers.needs_review |= options.renewal != Renewal::NONE;
+        }
         let call = options.number.unwrap_or_else(|| self.next_id());
         let sticky_key = match &target {
             Target::Any(_, Pick::Sticky(key))
@@ -85,6 +89,7 @@ impl Calls {
             target,
             kind,
             is_urgent,
+            renewal: options.renewal,
             payload,
             at,
             frame: None,
@@ -439,6 +444,7 @@ impl Calls {
     }
 
     pub(crate) fn cancel_call(&mut self, cx: &mut Context, call: CallId) {
+        self.transfers.on_given_up(call);
         match self.remove(call).map(|call| call.kind) {
             Some(Kind::SingleCall(one)) => {
                 let is_withdrawn = withdraw(cx, &one);

@@ -12,6 +12,7 @@ use crate::api::{
 };
 use crate::calls::call::express_hops;
 use crate::calls::shared::Combined;
+use crate::calls::transfers::{NOTICE_BYTES_MIN, send_reply_notice};
 use crate::calls::{Calls, RequestLocation, Watch};
 use crate::compat::sticky_key_in;
 use crate::context::Context;
@@ -270,6 +271,9 @@ impl Calls {
             Combined::Last(answer) => {
                 self.pending.remove(&to);
                 let (answer, payload) = on_wire(answer);
+                if payload.bytes.len() >= NOTICE_BYTES_MIN {
+                    send_reply_notice(cx, to);
+                }
                 self.send_answer(cx, to.origin, to.call, answer, payload)
             }
         };

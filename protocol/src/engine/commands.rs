@@ -9,6 +9,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use crate::api::error::{CallError, ChunkError, MulticastError, OpenFlowError, ReplyError};
 use crate::api::headers::Headers;
 use crate::api::mode::{Mode, SlowMembers};
+use crate::api::transfer::{FlowProgress, Renewal};
 use crate::api::{
     Accepted, CallId, CallKind, CallOptions, FlowId, Origin, Payload, Refusal, ReplyTo, Seq, Target,
 };
@@ -97,6 +98,17 @@ impl Engine {
     #[must_use]
     pub fn slowest(&self, flow: FlowId) -> Option<NodeId> {
         self.sender.slowest_member(&self.cx, flow)
+    }
+
+    /// The progress of a flow, unless the flow has ended.
+    #[must_use]
+    pub fn flow_progress(&self, flow: FlowId) -> Option<FlowProgress> {
+        self.sender.flow_progress(&self.cx, flow)
+    }
+
+    /// The large payloads in flight that a flow has announced.
+    pub fn larges_of(&self, flow: FlowId) -> impl Iterator<Item = FlowId> {
+        self.sender.larges_of(flow)
     }
 
     /// The nodes that are evicted from a flow because they were too slow; lagging members are not included.
@@ -206,6 +218,11 @@ impl Engine {
         let asked = self.send_request_all(now, flow, payload, deadline, wants_each);
         self.finish_step(now);
         asked
+    }
+
+    /// Sets how the deadline of a request to all moves while its transfer advances. Call it directly after the request was sent.
+    pub fn renew_request_all(&mut self, call: CallId, renewal: Renewal, payload_bytes: usize) {
+        (self.calls).renew_request_all(&self.cx, call, renewal, payload_bytes);
     }
 
     /// Sends a call to one holder; its outcome comes as `Event::Answered`.

@@ -173,6 +173,10 @@ impl Engine {
             Control::Skips(skips) if skips.to == cx.me.epoch => {
                 sender.on_skips(cx, node, skips.flow, &skips.spans);
             }
+            Control::Replying { from, call } => {
+                let holder = Recipient { node, epoch: from };
+                self.calls.on_reply_notice(now, CallId(call), holder);
+            }
             Control::Express(express) if matches!(carrier, Carrier::Link(_)) => {
                 self.on_express(now, node, express)?;
             }

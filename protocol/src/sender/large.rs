@@ -89,7 +89,7 @@ impl Sender {
     }
 
     /// The large payloads in flight that `parent` announced.
-    pub(super) fn larges_of(&self, parent: FlowId) -> impl Iterator<Item = FlowId> + '_ {
+    pub(crate) fn larges_of(&self, parent: FlowId) -> impl Iterator<Item = FlowId> + '_ {
         let of = move |id: &FlowId| {
             let large = self.flows[id].large.as_ref();
             large.is_some_and(|large| large.parent == parent)

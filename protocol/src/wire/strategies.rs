@@ -330,6 +330,7 @@ fn forwarded_claims() -> impl Strategy<Value = Vec<ForwardedClaim>> {
 pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     prop_oneof![
         10 => released_control().boxed(),
+        1 => (epoch(), number()).prop_map(|(from, call)| Control::Replying { from, call }),
         1 => (proptest::collection::vec(node(), 0..4), epoch(), epoch(), number()).prop_map(|(hops, from, to, number)| {
             Control::Express(crate::wire::Express { hops, from, to, number, frame: &[5, 4, 1, 1, b'r', 1] })
         }),

@@ -16,6 +16,7 @@ mod seeds;
 mod silence;
 mod stop;
 mod tasks;
+mod transfers;
 mod usage;
 
 use rolecast_sim::{Check, Sim, Verdict};

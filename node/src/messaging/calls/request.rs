@@ -11,7 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
 use rolecast_protocol::{
-    Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Target,
+    Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Renewal,
+    Target,
 };
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -27,8 +28,12 @@ use crate::node::driver::command::Command;
 use crate::node::layer::Core;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::timeout::Timeout;
 
 /// The timeout of a request, or of a message to one holder, that sets none.
+///
+/// It does not run while a long payload is on its way to the holder or back, and it starts again for a message whenever the holder takes an earlier one.
+/// A timeout that you set limits the whole call.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Defines the constructor and the options that [`Request`] and [`Anycast`] share. The argument is further documentation for `sticky`.
@@ -75,8 +80,15 @@ macro_rules! call_options {
         }
 
         /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
-        pub fn timeout(mut self, timeout: Duration) -> Self {
-            self.call.timeout = timeout;
+        pub fn timeout(self, timeout: Duration) -> Self {
+            self.within(Timeout::Total(timeout))
+        }
+
+        /// Sets a timeout of either kind.
+        #[inline]
+        pub(crate) fn within(mut self, timeout: Timeout) -> Self {
+            self.call.timeout = timeout.duration();
+            self.call.renewal = timeout.renewal();
             self
         }
     };
@@ -311,6 +323,7 @@ struct OneCall {
     pick: Option<Pick>,
     node: Option<NodeId>,
     timeout: Duration,
+    renewal: Renewal,
     /// Whether the call may be repeated at another holder after the first one died.
     idempotent: bool,
     is_urgent: bool,
@@ -328,6 +341,7 @@ impl Channel {
         let mut call = OneCall::new(self, Ok(payload));
         call.node = Some(node);
         call.timeout = timeout;
+        call.renewal = Renewal::NONE;
         call.headers.set_all(headers);
         match call.run(self, CallKind::Request).await?.answer {
             EngineAnswer::Reply(payload) => Ok(payload),
@@ -345,6 +359,7 @@ impl OneCall {
             pick: None,
             node: None,
             timeout: DEFAULT_TIMEOUT,
+            renewal: Renewal::of(DEFAULT_TIMEOUT),
             idempotent: false,
             is_urgent: false,
         }
@@ -506,6 +521,7 @@ impl Call<'_> {
             id: self.options.number,
             is_urgent: self.options.is_urgent,
             is_idempotent: self.options.idempotent,
+            renewal: self.options.renewal,
             target: self.options.target(self.channel, self.role.name.clone())?,
             kind: self.kind,
             payload: Payload {

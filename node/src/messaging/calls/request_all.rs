@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::NodeId;
-use rolecast_protocol::{Headers, Payload};
+use rolecast_protocol::{Headers, Payload, Renewal};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -22,6 +22,7 @@ use crate::messaging::headers::{Draft, Envelope, Outgoing, header_getters, heade
 use crate::messaging::multicast::{Outbox, pattern, reserve, take_turn};
 use crate::node::shared::{CallPermit, Shared};
 use crate::runtime::queue::Queue;
+use crate::runtime::timeout::Timeout;
 
 /// A request to every holder, to be awaited; see [`Channel::request_all`].
 /// Dropped before it resolved, the request is cancelled: holders that already have it are told.
@@ -57,7 +58,7 @@ pub struct RequestAll<'a> {
     /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
     headers: Draft,
-    timeout: Duration,
+    timeout: Timeout,
     wants_each: bool,
 }
 
@@ -67,7 +68,7 @@ impl<'a> RequestAll<'a> {
             channel,
             payload,
             headers: Draft::EMPTY,
-            timeout: DEFAULT_TIMEOUT,
+            timeout: Timeout::Stall(DEFAULT_TIMEOUT),
             wants_each: false,
         }
     }
@@ -76,6 +77,11 @@ impl<'a> RequestAll<'a> {
 
     /// Ends the stream of answers after this long instead of [`DEFAULT_TIMEOUT`].
     pub fn timeout(self, timeout: Duration) -> Self {
+        self.within(Timeout::Total(timeout))
+    }
+
+    /// Sets a timeout of either kind.
+    pub(crate) fn within(self, timeout: Timeout) -> Self {
         RequestAll { timeout, ..self }
     }
 
@@ -102,12 +108,13 @@ impl<'a> RequestAll<'a> {
             bytes: self.payload?,
             headers: self.headers.get().map_err(NotSent::from)?.clone(),
         };
-        let (turn, deadline) = take_turn(shared, outbox, Some(self.timeout)).await?;
+        let (turn, deadline) = take_turn(shared, outbox, Some(self.timeout.duration())).await?;
         let deadline = deadline.expect("`take_turn` returns a deadline when given a timeout");
         let bytes = payload.bytes.len();
         let question = Question {
             payload,
             deadline,
+            renewal: self.timeout.renewal(),
             wants_each: self.wants_each,
         };
         if outbox.role.name.is_pattern() {
@@ -131,6 +138,7 @@ impl<'a> RequestAll<'a> {
 pub(crate) struct Question {
     pub(crate) payload: Payload,
     pub(crate) deadline: Instant,
+    pub(crate) renewal: Renewal,
     pub(crate) wants_each: bool,
 }
 

@@ -19,8 +19,10 @@ use crate::error::{CutShort, NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::{Draft, Envelope, Outgoing, header_setters};
 use crate::messaging::multicast::receipt::Receipt;
-use crate::messaging::multicast::{Outbox, reserve_for, take_turn};
+use crate::messaging::multicast::{Outbox, reserve_for, take_turn, why_stalled};
+use crate::messaging::stall::{Transfer, unless_stalled};
 use crate::runtime::clock::deadline_in;
+use crate::runtime::timeout::Timeout;
 
 /// A multicast whose payload is read while it is sent, to be awaited; see [`Channel::multicast_reader`] and [`Channel::multicast_stream`].
 /// Dropped before it resolved, the payload is cut short unless its last chunk has left, and every holder that has begun to read is told.
@@ -53,6 +55,8 @@ pub struct MulticastStream<'a> {
     length: Option<u64>,
     headers: Draft,
     timeout: Option<Duration>,
+    /// For how long the transfer may stand still.
+    stall_timeout: Option<Duration>,
     needs_receiver: bool,
 }
 
@@ -107,6 +111,7 @@ impl<'a> MulticastStream<'a> {
             length: None,
             headers: Draft::EMPTY,
             timeout: None,
+            stall_timeout: None,
             needs_receiver: true,
         }
     }
@@ -137,6 +142,15 @@ impl<'a> MulticastStream<'a> {
         MulticastStream { timeout, ..self }
     }
 
+    /// Sets a timeout of either kind.
+    pub(crate) fn within(mut self, timeout: Timeout) -> Self {
+        match timeout {
+            Timeout::Total(duration) => self.timeout = Some(duration),
+            Timeout::Stall(duration) => self.stall_timeout = Some(duration),
+        }
+        self
+    }
+
     pub(crate) async fn run(self, is_published: bool) -> Result<Receipt, SendError> {
         let outbox = match &self.channel.outbox {
             Ok(outbox) => Arc::clone(outbox),
@@ -144,7 +158,12 @@ impl<'a> MulticastStream<'a> {
         };
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
         let timeout = self.timeout.or(self.channel.slow.deadline());
-        let (turn, reserve_deadline) = take_turn(&self.channel.shared, &outbox, timeout).await?;
+        let shared = &self.channel.shared;
+        let earlier = || Transfer::of_outbox(&outbox);
+        let stalled = || why_stalled(shared, &outbox);
+        let turn = take_turn(shared, &outbox, timeout);
+        let turn = unless_stalled(shared, self.stall_timeout, earlier, turn).await;
+        let (turn, reserve_deadline) = turn.ok_or_else(stalled)??;
         let deadline = reserve_deadline.filter(|_| self.timeout.is_some());
         let begin = begin(
             self.channel,
@@ -154,8 +173,11 @@ impl<'a> MulticastStream<'a> {
             reserve_deadline,
             is_published,
         );
-        let (upload, receipt) = within(self.channel, reserve_deadline, turn.place().during(begin))
+        let place = turn.place();
+        let begin = Box::pin(within(self.channel, reserve_deadline, place.during(begin)));
+        let (upload, receipt) = unless_stalled(shared, self.stall_timeout, earlier, begin)
             .await
+            .ok_or_else(stalled)?
             .unwrap_or(Err(NotSent::TimedOut))?;
         drop(turn);
         let chunk_timeout = self.channel.slow.deadline();
@@ -165,13 +187,18 @@ impl<'a> MulticastStream<'a> {
             // A timeout for the whole payload replaces the timeout for each chunk.
             chunk_timeout: chunk_timeout.filter(|_| deadline.is_none()),
         };
-        let sent = match self.source {
-            Source::Memory(payload) => sending.send_in_task(payload, deadline).await,
-            Source::Stream(mut stream) => {
-                within(self.channel, deadline, sending.send(&mut stream)).await
+        let source = self.source;
+        let send = Box::pin(async {
+            match source {
+                Source::Memory(payload) => sending.send_in_task(payload, deadline).await,
+                Source::Stream(mut stream) => {
+                    within(self.channel, deadline, sending.send(&mut stream)).await
+                }
             }
-        };
-        match sent {
+        });
+        let transfer = || sending.upload.flow().map(Transfer::Flow).or_else(earlier);
+        let sent = unless_stalled(shared, self.stall_timeout, transfer, send).await;
+        match sent.flatten() {
             Some(Ok(())) => Ok(receipt),
             Some(Err(UploadError::NotSent(NotSent::Closed(_)))) => {
                 Err(NotSent::Closed(self.channel.shared.closed_reason()).into())

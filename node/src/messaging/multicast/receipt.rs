@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_protocol::Seq;
+use rolecast_protocol::{FlowId, Seq};
 
 use super::sequence::Sequence;
 use super::settlement::{KnownOutcomes, WaitOutcome};
@@ -18,7 +18,10 @@ use crate::error::{NotStable, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::inbox::message::MessageId;
 use crate::messaging::large::upload::Upload;
+use crate::messaging::stall::{Transfer, unless_stalled};
 use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::timeout::Timeout;
 
 /// Confirms that a multicast is in flight to every holder.
 ///
@@ -148,6 +151,33 @@ impl Receipt {
             outcome.add(other.acked_in_role().await?);
         }
         Ok(outcome)
+    }
+
+    /// As [`Receipt::acked`], but fails with [`Unknown::TimedOut`] after a timeout of either kind.
+    pub(crate) async fn acked_within(&self, timeout: Timeout) -> Result<Outcome, Unknown> {
+        let Some(shared) = self.sequence.node.upgrade() else {
+            return self.acked().await;
+        };
+        if let Timeout::Total(duration) = timeout {
+            let acked = shared.timeout_at(deadline_in(duration), self.acked()).await;
+            return acked.unwrap_or(Err(Unknown::TimedOut));
+        }
+        let mut outcome = Outcome::default();
+        for receipt in self.each() {
+            let transfer = || receipt.flow().map(Transfer::Flow);
+            let acked = receipt.acked_in_role();
+            let acked = unless_stalled(&shared, Some(timeout.duration()), transfer, acked).await;
+            outcome.add(acked.ok_or(Unknown::TimedOut)??);
+        }
+        Ok(outcome)
+    }
+
+    /// The flow that carries the payload, once that flow is open.
+    fn flow(&self) -> Option<FlowId> {
+        match &self.upload {
+            Some(upload) => upload.flow(),
+            None => self.sequence.flow.get().copied(),
+        }
     }
 
     async fn acked_in_role(&self) -> Result<Outcome, Unknown> {

@@ -18,7 +18,7 @@ pub(crate) struct Sequence {
     /// Set when the driver opens the flow.
     pub(crate) flow: OnceLock<FlowId>,
     closed: OnceLock<ClosedReason>,
-    node: Weak<Shared>,
+    pub(super) node: Weak<Shared>,
 }
 
 impl Sequence {

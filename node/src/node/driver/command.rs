@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
 use rolecast_protocol::{
-    CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, ReplyTo, Target,
-    Ticket,
+    CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, Renewal, ReplyTo,
+    Target, Ticket,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 use crate::messaging::multicast::Outbox;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::role::Role;
+use crate::messaging::stall::{Sample, Transfer};
 use crate::node::describe::DescriptionChange;
 use crate::node::layer::Access;
 use crate::node::members::{MemberInfo, RoleFilter, WatchQueue, send_closed};
@@ -91,12 +92,18 @@ pub(crate) enum Command {
     FollowAcknowledgements { sequence: Arc<Sequence> },
     /// A sender waits until this outbox may have one more large payload in flight.
     AwaitLarge { outbox: Arc<Outbox> },
+    /// Report how far a transfer has come.
+    Sample {
+        transfer: Transfer,
+        done: oneshot::Sender<Sample>,
+    },
     /// Send to one holder.
     Call {
         /// Its number, which no other call of this node has.
         id: CallId,
         is_urgent: bool,
         is_idempotent: bool,
+        renewal: Renewal,
         target: Target,
         kind: CallKind,
         payload: Payload,
@@ -202,6 +209,7 @@ impl Driver {
                 id,
                 is_urgent,
                 is_idempotent,
+                renewal,
                 target,
                 kind,
                 payload,
@@ -213,6 +221,7 @@ impl Driver {
                     number: Some(id),
                     is_urgent,
                     is_idempotent,
+                    renewal,
                     forwarded: None,
                 };
                 self.call(options, target, kind, payload, deadline, slot);
@@ -273,6 +282,7 @@ impl Driver {
                     }
                 }
             }
+            Command::Sample { transfer, done } => drop(done.send(self.sample(transfer))),
             Command::FollowAcknowledgements { sequence } => self.flows.follow(sequence),
             Command::Seeds { addrs } => {
                 self.forget_dials();
@@ -320,6 +330,16 @@ impl Driver {
                 }
             }
         }
+    }
+
+    fn sample(&self, transfer: Transfer) -> Sample {
+        let flows = match transfer {
+            Transfer::Flow(flow) => vec![flow],
+            Transfer::WithLarges(flow) => self.engine.larges_of(flow).chain([flow]).collect(),
+            Transfer::Matching(pattern) => self.flows.full_matching(&pattern),
+        };
+        let progress = |flow| Some((flow, self.engine.flow_progress(flow)?));
+        flows.into_iter().filter_map(progress).collect()
     }
 
     fn describe(&mut self, change: DescriptionChange) -> Result<(), RecordError> {

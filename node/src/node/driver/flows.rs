@@ -191,6 +191,12 @@ impl Flows {
         Some((*id, self.flows.get(id)?.outbox.role.name.base(), *since))
     }
 
+    /// The flows without room whose roles match a pattern.
+    pub(super) fn full_matching(&self, pattern: &RoleName) -> Vec<FlowId> {
+        let matches = |id: &FlowId| pattern.matches(&self.flows[id].outbox.role.name);
+        self.full.iter().copied().filter(matches).collect()
+    }
+
     /// Requeues an entry for which the engine has no room.
     fn requeue(&mut self, id: FlowId, entry: OutboxEntry) {
         if let Some(flow) = self.flows.get_mut(&id) {
@@ -472,6 +478,8 @@ impl Driver {
             .request_all_with(self.now, id, payload, until, question.wants_each)
         {
             Ok((call, accepted)) => {
+                let bytes = question.payload.bytes.len();
+                self.engine.renew_request_all(call, question.renewal, bytes);
                 flow.taken(id, cost, &accepted, &self.engine);
                 if self.witnessed.is_watched() {
                     let gathers = || Sight::Gathers {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    Answer, CallKind, CallOptions, Delivery, Forwarded, InboxId, Pick, Refusal, Target,
+    Answer, CallKind, CallOptions, Delivery, Forwarded, InboxId, Pick, Refusal, Renewal, Target,
 };
 use tokio::sync::oneshot;
 
@@ -252,6 +252,7 @@ impl Driver {
             is_urgent: false,
             is_idempotent: false,
             forwarded: Some(Forwarded { sticky_key }),
+            renewal: Renewal::of(FORWARDED_WITHIN),
         };
         let slot = CallSlot {
             end: ResultSender::One(end),

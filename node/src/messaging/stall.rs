@@ -1,0 +1,78 @@
+//! Gives up the wait for a multicast when its transfer has stalled.
+//!
+//! The waiting task asks the driver for samples, so a send that does not wait costs nothing.
+
+use std::time::Duration;
+
+use rolecast_membership::RoleName;
+use rolecast_protocol::{FlowId, FlowProgress};
+use tokio::sync::oneshot;
+
+use crate::messaging::multicast::Outbox;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
+
+/// The flows on which a wait depends.
+pub(crate) enum Transfer {
+    /// One flow, which may be that of a large payload.
+    Flow(FlowId),
+    /// A flow, and the large payloads that it has announced.
+    WithLarges(FlowId),
+    /// The flows without room whose roles match this pattern.
+    Matching(RoleName),
+}
+
+/// The progress of each flow of a transfer.
+pub(crate) type Sample = Vec<(FlowId, FlowProgress)>;
+
+impl Transfer {
+    /// The transfer that makes room in an outbox, once there is one.
+    pub(crate) fn of_outbox(outbox: &Outbox) -> Option<Self> {
+        if outbox.role.is_pattern {
+            Some(Transfer::Matching(outbox.role.name.clone()))
+        } else {
+            outbox.flow().map(Transfer::WithLarges)
+        }
+    }
+}
+
+/// Awaits `work`; `None` if there is a timeout, and the transfer has not advanced for that long.
+pub(crate) async fn unless_stalled<T>(
+    shared: &Shared,
+    timeout: Option<Duration>,
+    transfer: impl Fn() -> Option<Transfer>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let stall = async { Box::pin(await_stall(shared, timeout?, transfer)).await };
+    tokio::select! {
+        biased;
+        done = work => Some(done),
+        Some(()) = stall => None,
+    }
+}
+
+/// Waits until a transfer has stalled; `None` if the node closes first.
+async fn await_stall(
+    shared: &Shared,
+    timeout: Duration,
+    transfer: impl Fn() -> Option<Transfer>,
+) -> Option<()> {
+    let mut last = Sample::new();
+    let mut unchanged = 0;
+    while unchanged < SAMPLES_PER_TIMEOUT {
+        shared.pause(timeout / SAMPLES_PER_TIMEOUT).await;
+        unchanged += 1;
+        let Some(transfer) = transfer() else { continue };
+        let (done, sampled) = oneshot::channel();
+        shared.submit(Command::Sample { transfer, done }).ok()?;
+        let sample = sampled.await.ok()?;
+        if sample != last || sample.iter().any(|(_, flow)| flow.is_in_transit) {
+            unchanged = 0;
+        }
+        last = sample;
+    }
+    Some(())
+}
+
+/// A stall is noticed late by at most one interval between samples.
+const SAMPLES_PER_TIMEOUT: u32 = 20;

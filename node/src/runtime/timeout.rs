@@ -1,0 +1,49 @@
+//! The difference between a timeout that a user has set and a default.
+
+use std::time::Duration;
+
+use rolecast_protocol::Renewal;
+
+/// When a send gives up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timeout {
+    /// This long after it began. This is the meaning of a timeout that a user has set.
+    Total(Duration),
+    /// When its transfer has not advanced for this long. This is the meaning of a default.
+    Stall(Duration),
+}
+
+impl Timeout {
+    /// The timeout that a user has set, or else the default.
+    #[must_use]
+    #[inline]
+    pub fn new(set: Option<Duration>, default: Duration) -> Self {
+        set.map_or(Timeout::Stall(default), Timeout::Total)
+    }
+
+    /// How long a send may take that does not advance at all.
+    #[must_use]
+    #[inline]
+    pub fn duration(self) -> Duration {
+        let (Timeout::Total(duration) | Timeout::Stall(duration)) = self;
+        duration
+    }
+
+    /// The timeout for the next step of an operation whose earlier steps have succeeded in this time.
+    #[must_use]
+    #[inline]
+    pub fn after(self, elapsed: Duration) -> Self {
+        match self {
+            Timeout::Total(total) => Timeout::Total(total.saturating_sub(elapsed)),
+            Timeout::Stall(_) => self,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn renewal(self) -> Renewal {
+        match self {
+            Timeout::Total(_) => Renewal::NONE,
+            Timeout::Stall(duration) => Renewal::of(duration),
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! A default timeout ends a transfer that stands still, and not one that advances.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rolecast::internal::{MulticastExt as _, OrderedMulticastExt as _, ReceiptExt as _, Timeout};
+use rolecast::{Channel, CutShort, DEFAULT_TIMEOUT, Limits, Node, NotSent, Unknown};
+use rolecast_sim::{Check, Sim, secs};
+use rolecast_test_support::effort;
+
+/// This takes eight seconds on the slow link.
+const LONG_BYTES: usize = 160_000;
+
+#[track_caller]
+fn check<Ending: Future<Output = ()>>(test: impl Fn(Sim) -> Ending) {
+    Check::new().seeds(0..effort(1, 16)).run(test);
+}
+
+fn slow_down(sim: &Sim) {
+    sim.lengthen(Duration::from_millis(10), 20_000, 4_000);
+}
+
+fn long() -> Vec<u8> {
+    vec![7; LONG_BYTES]
+}
+
+/// A channel of the first node to a subscription of the second, which pauses after each message, and gives an empty request a long reply.
+async fn served(nodes: &[Node], pause: Duration) -> Channel {
+    let mut subscription = nodes[1].subscribe("files").await.unwrap();
+    tokio::spawn(async move {
+        while let Some(Ok(message)) = subscription.next().await {
+            let bytes = if message.payload().is_empty() {
+                LONG_BYTES
+            } else {
+                0
+            };
+            let _ = message.reply(vec![7; bytes]).await;
+            tokio::time::sleep(pause).await;
+        }
+    });
+    let files = nodes[0].channel("files");
+    files.wait_for_holders(1).await.unwrap();
+    files
+}
+
+async fn start_with_narrow_windows(sim: &Sim) -> Vec<Node> {
+    let limits = Limits {
+        flow_window_bytes: 64 << 10,
+        ..Limits::default()
+    };
+    let mut nodes = Vec::new();
+    for _ in 0..2 {
+        nodes.push(sim.builder().limits(limits.clone()).start().await.unwrap());
+    }
+    sim.meet(&nodes).await;
+    nodes
+}
+
+#[test]
+fn long_requests_and_replies_outlast_only_the_default_timeout() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let files = served(&nodes, Duration::ZERO).await;
+        slow_down(&sim);
+        files.request(long()).await.unwrap();
+        files.request("").await.unwrap();
+        let mut answers = files.request_all(long()).await.unwrap();
+        answers.next().await.unwrap().result.unwrap();
+        let limited = files.request(long()).timeout(DEFAULT_TIMEOUT).await;
+        assert_eq!(limited, Err(Unknown::TimedOut.into()));
+    });
+}
+
+#[test]
+fn messages_wait_for_a_holder_that_takes_the_earlier_ones() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let files = served(&nodes, secs(2)).await;
+        for sent in join_all((0..6).map(|_| files.anycast("x").into_future())).await {
+            sent.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_multicast_that_advances_outlasts_only_the_default_timeout() {
+    check(|sim| async move {
+        let nodes = start_with_narrow_windows(&sim).await;
+        let files = served(&nodes, Duration::ZERO).await;
+        slow_down(&sim);
+        let default = Timeout::new(None, secs(2));
+        let receipt = files.multicast(long()).send_within(default).await.unwrap();
+        let set = Timeout::new(Some(secs(2)), secs(2));
+        let (limited, acked) =
+            tokio::join!(receipt.acked_within(set), receipt.acked_within(default));
+        assert_eq!(limited, Err(Unknown::TimedOut));
+        assert!(acked.unwrap().is_complete());
+    });
+}
+
+#[test]
+fn other_traffic_does_not_hide_a_holder_that_hangs() {
+    check(|sim| async move {
+        let nodes = start_with_narrow_windows(&sim).await;
+        let files = served(&nodes, Duration::ZERO).await;
+        let _unread = nodes[1].subscribe("calls").await.unwrap();
+        let _unread_inbox = nodes[1].register("films").await.unwrap();
+        let calls = nodes[0].channel("calls");
+        let films = nodes[0].channel("films");
+        films.wait_for_holders(1).await.unwrap();
+        let default = Timeout::Stall(secs(2));
+        let receipt = films.multicast("x").await.unwrap();
+        let film = films.multicast(long()).send_within(default).await;
+        assert_eq!(film.unwrap_err(), CutShort::TimedOut.into());
+        let full = loop {
+            if let Err(error) = films.multicast(vec![7; 60_000]).send_within(default).await {
+                break error;
+            }
+        };
+        assert_eq!(full, NotSent::TimedOut.into());
+
+        let began = sim.now();
+        let mut hanging = Vec::new();
+        for _ in 0..3 {
+            hanging.push(tokio::spawn(calls.anycast("x").into_future()));
+            sim.sleep(secs(1)).await;
+        }
+        slow_down(&sim);
+        tokio::spawn(files.anycast(long()).into_future());
+        assert_eq!(receipt.acked_within(default).await, Err(Unknown::TimedOut));
+        for sent in join_all(hanging).await {
+            assert_eq!(sent.unwrap(), Err(Unknown::TimedOut.into()));
+        }
+        assert!(sim.now() < began + secs(8));
+    });
+}
+
+#[test]
+fn kept_and_ordered_messages_wait_behind_those_that_advance() {
+    check(|sim| async move {
+        let keeper = sim.builder().elector(1, 1).store("store");
+        let _keeper = keeper.start().await.unwrap();
+        let client = sim.start(1).await.remove(0);
+        let orders = client.channel("orders").keep(secs(3_600));
+        orders.multicast("x").timeout(secs(60)).await.unwrap();
+        let ledger = client.channel("ledger").total_order();
+        ledger.multicast("x").await.unwrap();
+        slow_down(&sim);
+        let (first, limited, last) = tokio::join!(
+            orders.multicast(long()),
+            async {
+                sim.sleep(secs(1)).await;
+                orders.multicast("x").timeout(DEFAULT_TIMEOUT).await
+            },
+            async {
+                sim.sleep(secs(1)).await;
+                orders.multicast("x").await
+            }
+        );
+        assert_eq!(first.unwrap().position(), 2);
+        assert!(!limited.unwrap_err().may_be_stored());
+        assert_eq!(last.unwrap().position(), 3);
+
+        // A copy that is sent again would only queue up behind the first.
+        ledger
+            .multicast(vec![7; 60_000])
+            .timeout(secs(6))
+            .await
+            .unwrap();
+
+        // A batch has one role, so each of these messages takes a round trip.
+        let ledgers = [ledger, client.channel("journal").total_order()];
+        let sends = ledgers.iter().cycle().take(10).map(|ledger| {
+            let send = ledger.multicast(vec![7; 6_000]);
+            send.within(Timeout::new(None, secs(2))).into_future()
+        });
+        for sent in join_all(sends).await {
+            sent.unwrap();
+        }
+    });
+}
+
+#[test]
+fn holders_that_wait_for_each_other_are_reported_and_separate_tasks_free_them() {
+    check(|sim| async move {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        // With a single dispatcher, another test's thread could switch the warning off for all threads.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+        let _default = tracing::subscriber::set_default(subscriber.finish());
+        let warnings = || {
+            let text = std::fs::read_to_string(log.path()).unwrap();
+            text.matches("may be deadlocked").count()
+        };
+        let nodes = start_with_narrow_windows(&sim).await;
+        let mut inboxes = Vec::new();
+        for node in &nodes {
+            inboxes.push(node.register("snapshots").await.unwrap());
+        }
+        for node in &nodes {
+            node.wait_for("snapshots", 2).await.unwrap();
+        }
+        for node in &nodes {
+            let snapshots = node.channel("snapshots");
+            tokio::spawn(async move { snapshots.multicast(long()).await });
+        }
+        let mut readers = Vec::new();
+        // Each node begins with its own snapshot, and gets to the other one in the second round.
+        for _ in 0..2 {
+            for inbox in &mut inboxes {
+                let Some(rolecast::InboxItem::Large(snapshot)) = inbox.next().await else {
+                    panic!("a snapshot is large");
+                };
+                readers.push(tokio::spawn(snapshot.into_bytes()));
+            }
+            sim.sleep(secs(5)).await;
+            assert_eq!(warnings(), 2);
+        }
+        for read in join_all(readers).await {
+            assert_eq!(read.unwrap().unwrap().len(), LONG_BYTES);
+        }
+    });
+}
