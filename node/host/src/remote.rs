@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
+use rolecast::internal::{RequestExt as _, Timeout};
 use rolecast::{Channel, Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::fs::File;
@@ -218,7 +219,7 @@ impl Remote {
             .channel
             .request(payload)
             .to(self.daemon)
-            .timeout(within)
+            .within(Timeout::Stall(within))
             .await;
         let reply = reply.map_err(|error| format!("the daemon has not answered: {error}"))?;
         serde_json::from_slice(&reply.payload).map_err(|_| OTHER_VERSION.to_owned())?

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
-use rolecast::internal::{KeepOptions, KeptMulticastExt as _, Spelling};
+use rolecast::internal::{KeepOptions, KeptMulticastExt as _, Spelling, Timeout};
 use rolecast::{Bytes, Headers, KEPT_BYTES_MAX, KeptError, KeptReceipt, Node, RoleName};
 use serde_json::json;
 use tokio::time::sleep;
@@ -76,7 +76,7 @@ pub(crate) struct KeptSend {
     pub(crate) headers: Headers,
     /// How long to wait for some keeper, and for each message to be stored.
     pub(crate) wait: Duration,
-    pub(crate) timeout: Duration,
+    pub(crate) timeout: Timeout,
 }
 
 /// What has been confirmed.
@@ -182,7 +182,7 @@ impl KeptSend {
             if let Some(id) = &common.id {
                 send = send.id(id_of_line(id, begun.get()));
             }
-            let send = send.timeout(self.timeout);
+            let send = send.within(self.timeout);
             let count =
                 |error: &KeptError| unknown.set(unknown.get() + u64::from(error.may_be_stored()));
             IntoFuture::into_future(send).inspect_err(count)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use rolecast::internal::KeptSubmitExt as _;
+use rolecast::internal::{KeptSubmitExt as _, Timeout};
 use rolecast::{JobResult, JobStatus, KeptError, KeptSubmit, KeptTicket};
 use rolecast_gateway::describe::{add_job_status, add_payload};
 use serde_json::json;
@@ -61,7 +61,8 @@ pub(crate) async fn submit(
 ) -> Result<(), Failure> {
     job = job.done_within(patience.filter(|_| !waits));
     // The patience for a result may be hours, and an outage of the keepers is to be reported sooner.
-    job = job.timeout(patience.map_or(STORED_WITHIN, |patience| patience.min(STORED_WITHIN)));
+    let limit = patience.map(|patience| patience.min(STORED_WITHIN));
+    job = job.within(Timeout::new(limit, STORED_WITHIN));
     let stored = tokio::select! {
         biased;
         stored = job.later() => stored,

@@ -6,6 +6,7 @@ use std::io::Read as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use rolecast::internal::{RequestAllExt as _, RequestExt as _, Timeout};
 use rolecast::{
     Answer, Bytes, Channel, Headers, Limits, NoAnswer, NodeId, Refusal, RoleName, SendError,
     Unknown,
@@ -37,9 +38,9 @@ pub(crate) struct RequestArgs {
     role: String,
     /// The request [default: all of stdin]
     message: Option<String>,
-    /// How long to wait for the reply
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration)]
-    timeout: Duration,
+    /// How long to wait for the reply [default: 2s, plus the time that a long request or reply travels]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
     /// Send the request to every holder instead of any one
     #[arg(long)]
     all: bool,
@@ -85,7 +86,7 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
                 channel,
                 payload,
                 headers,
-                timeout: args.timeout,
+                timeout: Timeout::new(args.timeout, DEFAULT_TIMEOUT),
                 start: Instant::now(),
                 own: node.id(),
                 output,
@@ -136,7 +137,7 @@ struct PendingRequest<'a> {
     role: RoleName,
     payload: Bytes,
     headers: Headers,
-    timeout: Duration,
+    timeout: Timeout,
     start: Instant,
     /// This command's node, which holds the role of everyone too.
     own: NodeId,
@@ -152,7 +153,7 @@ impl PendingRequest<'_> {
             .headers(&self.headers);
         let answer = tokio::select! {
             biased;
-            answer = request.timeout(self.timeout).into_future() => answer,
+            answer = request.within(self.timeout).into_future() => answer,
             () = self.interrupt.wait() => return Err(self.left()?),
         };
         match answer {
@@ -205,7 +206,7 @@ impl PendingRequest<'_> {
         match error {
             SendError::Unknown(Unknown::TimedOut) => format!(
                 "no answer came within {}, and the holder may have acted on the request; raise --timeout to wait longer",
-                show_duration(self.timeout)
+                show_duration(self.timeout.duration())
             ),
             SendError::Refused { .. } => match self.address.listener() {
                 Some(listener) => format!(
@@ -255,7 +256,7 @@ impl PendingRequest<'_> {
             .channel
             .request_all(self.payload.clone())
             .headers(&self.headers);
-        let mut answers = match request.timeout(self.timeout).await {
+        let mut answers = match request.within(self.timeout).await {
             Ok(answers) => answers,
             Err(error) => return Err(self.failure(&error)?),
         };
@@ -282,10 +283,10 @@ impl PendingRequest<'_> {
         }
         if answered < asked {
             // Who refused or went down did not need all the time.
-            let in_time = if self.start.elapsed() < self.timeout {
+            let in_time = if self.start.elapsed() < self.timeout.duration() {
                 String::new()
             } else {
-                format!(" within {}", show_duration(self.timeout))
+                format!(" within {}", show_duration(self.timeout.duration()))
             };
             return Err(Failure::failed(format!(
                 "{} of {} of {} did not answer{in_time}",
@@ -330,6 +331,9 @@ impl PendingRequest<'_> {
         }
     }
 }
+
+/// How long a holder has for its reply without `--timeout`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "Examples:
   # Ask any one holder, and write its reply to stdout

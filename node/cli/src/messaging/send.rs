@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use rolecast::internal::{AnycastExt as _, MulticastExt as _, Timeout};
 use rolecast::{
     Bytes, Channel, Headers, MemberInfo, NodeId, NotSent, Order, Receipt, SendError, SlowReceivers,
 };
@@ -91,9 +92,9 @@ pub(crate) struct PublishArgs {
     /// How long to wait for the mesh
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
-    /// How long to wait for buffer space, and for the final acknowledgements
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
-    timeout: Duration,
+    /// How long to wait for buffer space, and for the final acknowledgements [default: 10s without progress]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -118,9 +119,15 @@ pub(crate) struct SendPatience {
     /// How long to wait for a holder, at the start and whenever the last one leaves. With --keep, how long to wait for a keeper
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
-    /// How long to wait for buffer space, and for the final acknowledgements. With --keep, how long to wait for each message to be stored
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
-    timeout: Duration,
+    /// How long to wait for buffer space, and for the final acknowledgements. With --keep, how long to wait for each message to be stored [default: 10s without progress]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+}
+
+impl SendPatience {
+    fn timeout(self) -> Timeout {
+        Timeout::new(self.timeout, DEFAULT_TIMEOUT)
+    }
 }
 
 /// What is sent, and how.
@@ -174,7 +181,7 @@ pub(crate) fn run(args: SendArgs, output: &Output) -> Result<(), Failure> {
             options: args.kept,
             headers: args.headers.parse()?,
             wait: args.patience.wait,
-            timeout: args.patience.timeout,
+            timeout: args.patience.timeout(),
         };
         return send.run(args.message, args.file.as_deref(), &args.node, output);
     }
@@ -285,7 +292,7 @@ impl Sending {
                     found = find => found?,
                     refusal = refusal(node, seeds.len()) => return Err(refusal),
                 };
-                let timeout = self.patience.timeout;
+                let timeout = self.patience.timeout();
                 let channel = self.address.channel(node);
                 let role = channel.role().expect("`Address` checks its name").clone();
                 if let Mode::InOneOrder = self.mode {
@@ -330,7 +337,7 @@ impl Sending {
                     }
                     Mode::Anycast => {
                         let send =
-                            |payload| channel.anycast(payload).headers(headers).timeout(timeout);
+                            |payload| channel.anycast(payload).headers(headers).within(timeout);
                         send_singles(messages, send, output).await
                     }
                     Mode::To(prefix) => {
@@ -339,7 +346,7 @@ impl Sending {
                             channel
                                 .unicast(to, payload)
                                 .headers(headers)
-                                .timeout(timeout)
+                                .within(timeout)
                         };
                         send_singles(messages, send, output).await
                     }
@@ -392,7 +399,7 @@ async fn send_file(
     headers: &Headers,
     acknowledgements: Acknowledgements,
     mut interrupt: Interrupt,
-    patience: Duration,
+    patience: Timeout,
     output: &Output,
 ) -> Result<(), Failure> {
     let unreadable = |error: std::io::Error| unreadable(path, error);
@@ -421,7 +428,7 @@ async fn send_file(
     acknowledgements.expect(receipt, patience).await?;
     let tally = acknowledgements.finish(patience, interrupt).await;
     tally.report(start.elapsed(), output)?;
-    tally.verdict(patience)
+    tally.verdict(patience.duration())
 }
 
 /// Sends every message to every holder, and reports who acknowledged them.
@@ -432,7 +439,7 @@ async fn multicast(
     mut messages: Messages,
     acknowledgements: Acknowledgements,
     wait: Option<Duration>,
-    patience: Duration,
+    patience: Timeout,
     output: &Output,
 ) -> Result<(), Failure> {
     if wait.is_none() {
@@ -444,7 +451,7 @@ async fn multicast(
     let tally = acknowledgements.finish(patience, interrupt).await;
     tally.report(start.elapsed(), output)?;
     sent?;
-    tally.verdict(patience)?;
+    tally.verdict(patience.duration())?;
     end_of(&messages)
 }
 
@@ -461,7 +468,7 @@ async fn multicast_all(
     channel: &Channel,
     messages: &mut Messages,
     wait: Option<Duration>,
-    patience: Duration,
+    patience: Timeout,
     acknowledgements: &Acknowledgements,
 ) -> Result<(), Failure> {
     let mut interrupt = messages.interrupt();
@@ -471,7 +478,7 @@ async fn multicast_all(
                 Some(_) => channel.multicast(payload.clone()),
                 None => channel.publish(payload.clone()),
             };
-            multicast.headers(messages.headers()).timeout(patience)
+            multicast.headers(messages.headers()).send_within(patience)
         };
         let receipt = tokio::select! {
             biased;
@@ -518,7 +525,7 @@ async fn keep_last(
     mut messages: Messages,
     acknowledgements: Acknowledgements,
     wait: Duration,
-    patience: Duration,
+    patience: Timeout,
     output: &Output,
 ) -> Result<(), Failure> {
     let start = Instant::now();
@@ -535,7 +542,7 @@ async fn keep_last(
             let multicast = channel
                 .multicast(payload.clone())
                 .headers(messages.headers());
-            multicast.key(key.clone()).timeout(patience)
+            multicast.key(key.clone()).send_within(patience)
         };
         let receipt = tokio::select! {
             biased;
@@ -560,7 +567,7 @@ async fn keep_last(
     let tally = acknowledgements.finish(patience, interrupt).await;
     tally.report(start.elapsed(), output)?;
     problem.map_or(Ok(()), Err)?;
-    tally.verdict(patience)?;
+    tally.verdict(patience.duration())?;
     end_of(&messages)
 }
 
@@ -613,6 +620,9 @@ const NOT_KEPT: [&str; 7] = [
     "keep_last",
     "total_order",
 ];
+
+/// For how long a transfer may stand still without `--timeout`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Of so many keys the last receipts are kept apart.
 const KEYS_MAX: usize = 16_384;

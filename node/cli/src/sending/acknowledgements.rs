@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, join_all};
+use rolecast::internal::{ReceiptExt as _, Timeout};
 use rolecast::{Node, NodeId, Receipt, RoleName, Unknown};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -84,16 +85,21 @@ impl Acknowledgements {
     }
 
     /// Counts a message as sent, and waits for it later.
-    pub(crate) async fn expect(&self, receipt: Receipt, patience: Duration) -> Result<(), Failure> {
+    pub(crate) async fn expect(&self, receipt: Receipt, patience: Timeout) -> Result<(), Failure> {
         lock(&self.tally).add_sent(&receipt);
         // There is room for more receipts than a window holds messages of usual size.
-        match self.receipts.send_timeout(receipt, patience).await {
-            Ok(()) => Ok(()),
-            Err(_) => Err(Failure::failed(format!(
-                "a holder has acknowledged nothing for {}; does its program still read?",
-                show_duration(patience)
-            ))),
+        let has_room = tokio::select! {
+            biased;
+            sent = self.receipts.send(receipt) => sent.is_ok(),
+            () = expiry(&self.awaited, patience) => false,
+        };
+        if has_room {
+            return Ok(());
         }
+        Err(Failure::failed(format!(
+            "a holder has acknowledged nothing for {}; does its program still read?",
+            show_duration(patience.duration())
+        )))
     }
 
     /// Counts as sent a message that a later one with its key replaces, and awaits its receipt later if there is room: it never holds up the sender.
@@ -108,14 +114,17 @@ impl Acknowledgements {
     }
 
     /// Waits for what is outstanding, up to `patience`, and only for a moment after an interrupt.
-    pub(crate) async fn finish(self, patience: Duration, mut interrupt: Interrupt) -> Tally {
+    pub(crate) async fn finish(self, patience: Timeout, mut interrupt: Interrupt) -> Tally {
         drop(self.receipts);
         let mut task = self.task;
+        let is_published = lock(&self.tally).is_published();
         tokio::select! {
             biased;
-            _ = timeout(patience, &mut task) => {}
+            _ = &mut task => {}
+            () = expiry(&self.awaited, patience) => {}
             () = interrupt.grace() => {}
-            () = publishing_stalls(&self.tally) => {}
+            // Acknowledgements stop when the reader of a role has just left.
+            () = expiry(&self.awaited, Timeout::Stall(STALLED_AFTER)), if is_published => {}
         }
         task.abort();
         let mut tally = lock(&self.tally).clone();
@@ -130,13 +139,20 @@ impl Acknowledgements {
     }
 }
 
-/// Resolves when the messages are published and acknowledgements have stopped, as they do for a role whose reader has just left.
-async fn publishing_stalls(tally: &Mutex<Tally>) {
+/// Resolves when the wait for acknowledgements times out.
+async fn expiry(awaited: &watch::Receiver<Option<Receipt>>, patience: Timeout) {
+    if let Timeout::Total(duration) = patience {
+        return sleep(duration).await;
+    }
+    let mut awaited = awaited.clone();
     loop {
-        let before = lock(tally).settled();
-        sleep(STALLED_AFTER).await;
-        let tally = lock(tally);
-        if tally.is_published() && tally.settled() == before {
+        let oldest = awaited.borrow_and_update().clone();
+        if let Some(oldest) = oldest
+            && Box::pin(oldest.acked_within(patience)).await == Err(Unknown::TimedOut)
+        {
+            return;
+        }
+        if awaited.changed().await.is_err() {
             return;
         }
     }

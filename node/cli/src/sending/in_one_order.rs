@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use rolecast::internal::{OrderedMulticastExt as _, Timeout};
 use rolecast::{NotSent, RoleName, SendError, TotalOrder, Unknown};
 use serde_json::json;
 
@@ -18,7 +19,7 @@ use crate::terminal::style::{GOOD, NAME};
 pub(crate) async fn send_in_order(
     channel: &TotalOrder,
     mut messages: Messages,
-    patience: Duration,
+    patience: Timeout,
     output: &Output,
 ) -> Result<(), Failure> {
     let wording = Wording {
@@ -33,7 +34,7 @@ pub(crate) async fn send_in_order(
         channel
             .multicast(payload)
             .headers(&headers)
-            .timeout(patience)
+            .within(patience)
     };
     let role = messages.role().clone();
     let has_lines = messages.are_lines();

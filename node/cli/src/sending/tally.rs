@@ -84,11 +84,6 @@ impl Tally {
         self.dropped.is_some()
     }
 
-    /// Of how many messages it is known who has taken them.
-    pub(crate) fn settled(&self) -> u64 {
-        self.settled
-    }
-
     /// Whether it is known of every message who has taken it.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled >= self.sent

@@ -9,8 +9,8 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_util::future::{join_all, maybe_done};
 use hyper::header::CONTENT_TYPE;
-use rolecast::internal::{KeepOptions, MessageIdExt as _, Spelling};
-use rolecast::{Channel, Headers, MessageId, Receipt, RoleName};
+use rolecast::internal::{KeepOptions, MessageIdExt as _, MulticastExt as _, Spelling};
+use rolecast::{Channel, Headers, MessageId, Receipt, RoleName, SendError, Unknown};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -317,7 +317,7 @@ async fn multicast_all(
     turn: Turn,
     has_runs: bool,
 ) -> Vec<SendResult> {
-    let until = Instant::now().checked_add(options.limit);
+    let began = Instant::now();
     // Any send may wait for room, so the turn is kept until the last one, and no later call gets in between.
     turn.is_first().await;
     let count = messages.len();
@@ -332,8 +332,8 @@ async fn multicast_all(
         } else {
             channel.multicast(payload)
         };
-        let left = until.map_or(options.limit, |until| until - Instant::now());
-        match sending.headers(&headers).timeout(left).await {
+        let left = options.limit.after(began.elapsed());
+        match sending.headers(&headers).send_within(left).await {
             Ok(receipt) => receipts.push(receipt),
             Err(error) => {
                 failure = Some(Problem::from(error));
@@ -343,7 +343,7 @@ async fn multicast_all(
     }
     // Later calls need not wait for the ids and acknowledgements.
     drop(turn);
-    let deadlines = Deadlines::new(until);
+    let mut deadlines = Deadlines::new(options.limit, began);
     let mut results = Vec::new();
     for receipt in &receipts {
         if let Some(SendResult::Run(run)) = results.last_mut()
@@ -361,7 +361,12 @@ async fn multicast_all(
                     .and_then(MessageId::successor),
             }),
             Ok(sent) => SendResult::Sent(sent),
-            Err(error) => SendResult::Failed(Problem::from(error).object().into()),
+            Err(error) => {
+                if error == SendError::Unknown(Unknown::TimedOut) {
+                    deadlines.expire();
+                }
+                SendResult::Failed(Problem::from(error).object().into())
+            }
         });
     }
     with_failure(results, failure, count - receipts.len())

@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use hyper::{HeaderMap, StatusCode};
-use rolecast::internal::NodeExt as _;
-use rolecast::{
-    Channel, Headers, MessageId, NodeId, NotSent, Pick, Receipt, RoleName, SendError, Unknown,
+use rolecast::internal::{
+    AnycastExt as _, MulticastExt as _, MulticastStreamExt as _, NodeExt as _,
+    OrderedMulticastExt as _, ReceiptExt as _, RequestAllExt as _, RequestExt as _, Timeout,
 };
+use rolecast::{Channel, Headers, MessageId, NodeId, NotSent, Pick, Receipt, RoleName, SendError};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::submitting::set;
@@ -26,7 +27,7 @@ use crate::http::query::Query;
 /// A longer multicast is streamed.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// The timeout of a message or a request that does not set one.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a multicast's id before responding without it.
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -42,28 +43,34 @@ pub(super) struct Multicasting {
     pub(super) wants_ack: bool,
     /// Whether a message without a receiver is dropped.
     pub(super) publishes: bool,
-    pub(super) limit: Duration,
+    pub(super) limit: Timeout,
 }
 
 /// Until when the outcomes of a request's multicasts are awaited.
 #[derive(Clone, Copy)]
 pub(super) struct Deadlines {
-    for_id: Instant,
-    for_acks: Option<Instant>,
+    sent_at: Instant,
+    for_acks: Timeout,
 }
 
 impl Deadlines {
-    /// For multicasts that have just been sent. Without `for_acks`, the timeout is too long to matter.
-    pub(super) fn new(for_acks: Option<Instant>) -> Self {
-        let for_id = Instant::now() + ID_TIMEOUT;
-        Deadlines { for_id, for_acks }
+    /// For multicasts that have just been sent, with the timeout of their request and the time at which it began.
+    pub(super) fn new(limit: Timeout, began: Instant) -> Self {
+        let sent_at = Instant::now();
+        let for_acks = limit.after(sent_at - began);
+        Deadlines { sent_at, for_acks }
+    }
+
+    /// Waits for no further acknowledgement, so that a batch does not notice the same stall once for each message.
+    pub(super) fn expire(&mut self) {
+        self.for_acks = Timeout::Total(Duration::ZERO);
     }
 
     pub(super) async fn id_of(self, receipt: &Receipt) -> Option<MessageId> {
         // A multicast that waits behind a slow holder has no id yet. Only then is a timer needed.
         match receipt.id().now_or_never() {
             Some(id) => id,
-            None => (timeout_at(self.for_id, receipt.id()).await).unwrap_or(None),
+            None => (timeout_at(self.sent_at + ID_TIMEOUT, receipt.id()).await).unwrap_or(None),
         }
     }
 }
@@ -127,9 +134,9 @@ impl Api {
         check_choice(query, to == Some("one"))?;
         let refusal = match (query.text("order"), to) {
             (None, None) => {
-                let until = Instant::now().checked_add(limit);
+                let began = Instant::now();
                 let receipt = multicast(&channel, limit, headers, body, options.publishes).await?;
-                let outcome = options.outcome(&receipt, Deadlines::new(until));
+                let outcome = options.outcome(&receipt, Deadlines::new(limit, began));
                 return Ok(object(&outcome.await?));
             }
             _ if options.wants_ack => {
@@ -143,7 +150,7 @@ impl Api {
                 let (payload, _permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let ordered = channel.total_order();
-                let sending = ordered.multicast(payload).headers(headers).timeout(limit);
+                let sending = ordered.multicast(payload).headers(headers).within(limit);
                 let position = sending.await.map_err(not_ordered)?.position();
                 return Ok(object(&SentInOrder { position }));
             }
@@ -159,7 +166,7 @@ impl Api {
         &self,
         channel: &Channel,
         to: &str,
-        limit: Duration,
+        limit: Timeout,
         headers: &Headers,
         body: Incoming,
     ) -> ApiResult {
@@ -169,7 +176,7 @@ impl Api {
             Some(node) => channel.unicast(node, payload),
             None => channel.anycast(payload),
         };
-        let sending = sending.headers(headers).timeout(limit);
+        let sending = sending.headers(headers).within(limit);
         let id = sending.id().to_string();
         let node = Hex(sending.await?.node);
         Ok(object(&SentToOne { id, node }))
@@ -188,7 +195,7 @@ impl Api {
             parts, query, body, ..
         } = call;
         let channel = self.channel(role, &query)?;
-        let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
+        let limit = Timeout::new(query.duration("timeout")?, DEFAULT_TIMEOUT);
         let to = query.text("to").filter(|to| *to != "one");
         check_choice(&query, to.is_none())?;
         let is_to_all = to == Some("all");
@@ -199,7 +206,7 @@ impl Api {
         if is_to_all {
             return Box::pin(self.request_all(&channel, payload, &headers, limit)).await;
         }
-        let mut request = channel.request(payload).headers(&headers).timeout(limit);
+        let mut request = channel.request(payload).headers(&headers).within(limit);
         if let Some(node) = to {
             request = request.to(node);
         }
@@ -245,12 +252,12 @@ impl Api {
         channel: &Channel,
         payload: Bytes,
         headers: &Headers,
-        limit: Duration,
+        limit: Timeout,
     ) -> ApiResult {
         let mut answers = channel
             .request_all(payload)
             .headers(headers)
-            .timeout(limit)
+            .within(limit)
             .await?;
         let mut all = Vec::new();
         let mut held = self.budget.reserve(0)?;
@@ -270,7 +277,7 @@ impl Multicasting {
             is_pattern: role.is_pattern(),
             wants_ack: query.flag("ack")?,
             publishes: query.parsed("if_nobody", drops_if_nobody)? == Some(true),
-            limit: query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT),
+            limit: Timeout::new(query.duration("timeout")?, DEFAULT_TIMEOUT),
         })
     }
 
@@ -292,11 +299,8 @@ impl Multicasting {
         let id = deadlines.id_of(receipt).await;
         let mut acks = None;
         if self.wants_ack {
-            let outcome = match deadlines.for_acks {
-                Some(until) => timeout_at(until, receipt.acked()).await,
-                None => Ok(receipt.acked().await),
-            };
-            let outcome = outcome.unwrap_or(Err(Unknown::TimedOut))?;
+            let left = deadlines.for_acks.after(deadlines.sent_at.elapsed());
+            let outcome = Box::pin(receipt.acked_within(left)).await?;
             acks = Some(Acks {
                 acknowledged: outcome.acknowledged,
                 lost: Hex::all(&outcome.lost),
@@ -333,7 +337,7 @@ fn check_choice(query: &Query, is_chosen: bool) -> Result<(), Problem> {
 /// Sends a short body as one message, and streams a longer one.
 async fn multicast(
     channel: &Channel,
-    limit: Duration,
+    limit: Timeout,
     headers: &Headers,
     mut body: Incoming,
     publishes: bool,
@@ -353,7 +357,7 @@ async fn multicast(
                 } else {
                     channel.multicast(start)
                 };
-                return Ok(sending.headers(headers).timeout(limit).await?);
+                return Ok(sending.headers(headers).send_within(limit).await?);
             }
         }
     }
@@ -366,7 +370,7 @@ async fn multicast(
     let mut sending = channel
         .multicast_stream(pieces.as_mut())
         .headers(headers)
-        .timeout(limit);
+        .within(limit);
     if let Some(length) = length {
         sending = sending.length(length);
     }

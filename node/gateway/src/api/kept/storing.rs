@@ -6,15 +6,17 @@ use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use rolecast::internal::{KeepOptions, KeptMulticastExt as _, KeptSubmitExt as _, Spelling};
+use rolecast::internal::{
+    KeepOptions, KeptMulticastExt as _, KeptSubmitExt as _, Spelling, Timeout,
+};
 use rolecast::{
-    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeptChannel, KeptError,
-    KeptMulticast, KeptTicket, RoleName,
+    Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeptChannel, KeptError, KeptMulticast,
+    KeptTicket, RoleName,
 };
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
-use crate::api::sending::{CHOICE, PLACE};
+use crate::api::sending::{CHOICE, DEFAULT_TIMEOUT, PLACE};
 use crate::api::submitting::{Submission, cancelled, result, set};
 use crate::api::{Api, accepted, object};
 use crate::describe::jobs::{Ticket, TicketId};
@@ -102,7 +104,7 @@ pub(crate) struct Storing {
     channel: KeptChannel,
     wants_ack: bool,
     began: Instant,
-    limit: Duration,
+    limit: Timeout,
 }
 
 impl Storing {
@@ -125,9 +127,9 @@ impl Storing {
             channel,
             wants_ack: query.flag("ack")?,
             began: Instant::now(),
-            limit: query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT),
+            limit: Timeout::new(query.duration("timeout")?, DEFAULT_TIMEOUT),
         };
-        api.reach_keepers_to_send(&api.node.kept(role.as_str()), storing.limit)
+        api.reach_keepers_to_send(&api.node.kept(role.as_str()), storing.limit.duration())
             .await?;
         Ok(storing)
     }
@@ -151,10 +153,10 @@ impl Storing {
         options: KeepOptions,
         permit: impl Send,
     ) -> Result<SentToKeepers, Problem> {
-        let left = || self.limit.saturating_sub(self.began.elapsed());
+        let left = || self.limit.after(self.began.elapsed());
         let message = self.channel.multicast(payload).headers(headers);
         let id = options.id.clone();
-        let receipt = message.options(options).timeout(left()).await?;
+        let receipt = message.options(options).within(left()).await?;
         drop(permit);
         let position = receipt.position();
         let mut stored = SentToKeepers {
@@ -170,7 +172,7 @@ impl Storing {
             return Ok(stored);
         }
         // The message is stored, so the request succeeds whatever the outcome.
-        stored.outcome = Some(match timeout(left(), receipt.taken()).await {
+        stored.outcome = Some(match timeout(left().duration(), receipt.taken()).await {
             Err(_) => WAITING,
             Ok(Ok(())) => "taken",
             Ok(Err(KeptError::Expired)) => "expired",
@@ -223,8 +225,8 @@ impl Api {
         let _caller = self.admit_caller()?;
         let began = Instant::now();
         let options = &submission.options;
-        let limit = options.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        self.reach_keepers_to_send(&self.node.kept(queue.as_str()), limit)
+        let limit = Timeout::new(options.timeout, DEFAULT_TIMEOUT);
+        self.reach_keepers_to_send(&self.node.kept(queue.as_str()), limit.duration())
             .await?;
         turn.take().await;
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
@@ -232,7 +234,7 @@ impl Api {
         // With `wait`, the timeout limits the job itself. Without it, it limits only how long this request waits.
         let ticket = job
             .done_within(options.timeout.filter(|_| submission.wait.is_some()))
-            .timeout(limit.saturating_sub(began.elapsed()))
+            .within(limit.after(began.elapsed()))
             .later()
             .await?;
         drop(permit);

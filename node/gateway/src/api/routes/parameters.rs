@@ -73,7 +73,7 @@ pub(super) const CLAIM: Parameter = path(
 pub(super) const TIMEOUT: Parameter = query(
     "timeout",
     Kind::Duration,
-    "How long the node tries before it gives up, 30 s by default",
+    "How long the node tries before it gives up. By default, it gives up after 30 s without progress",
 )
 .example("5");
 /// What selects a page of a list that is sorted by names.
