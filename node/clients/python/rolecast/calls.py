@@ -42,6 +42,9 @@ CallKind: TypeAlias = Literal["short", "request", "result"]
 _GRACE_S = 10.0
 
 _PATIENCE_S = 2.0
+_TIMEOUT_S = 30.0
+# A shorter body does not explain a timeout.
+_TRANSFER_BYTES_MIN = 32 << 10
 
 _VISITOR_TOKEN_PREFIX = "rcv1."
 _PROGRAM_CHARS_MAX = 128
@@ -71,6 +74,8 @@ class Call:
     fields: Mapping[str, str] = field(default_factory=dict)
     timeout: float | None = None
     """How many seconds the node may take; None is as long as it lives."""
+    has_default_timeout: bool = False
+    """Whether it goes to a role, and the program has set no timeout."""
     patience: float | None = None
     """For how many seconds it is tried again at most; None is as long as the endpoint says."""
     is_repeatable: bool = False
@@ -122,6 +127,14 @@ class Call:
         limits = (self.timeout, self.queue_within)
         return min((limit for limit in limits if limit is not None), default=inf)
 
+    def for_body(self, body: Body) -> Call:
+        """Leave the default timeout of a long body to the node, which sees whether it advances."""
+        is_short = body.length is not None and body.length < _TRANSFER_BYTES_MIN
+        # Nodes up to 0.1.4 have a shorter default for kept messages.
+        if is_short or self.query.get("keep") is not None:
+            return self
+        return replace(self, query=self.query | {"timeout": None}, timeout=None)
+
     def after_waiting(self, seconds: float) -> Call:
         """Give this call with the time that is left of its limits."""
         left: Query = {
@@ -158,7 +171,7 @@ class Endpoint:
         self,
         url: str | Sequence[str] | None,
         token: str | None,
-        timeout: float,
+        timeout: float | None,
         patience: float | None,
         tls: ssl.SSLContext | None,
         program: str | None = None,
@@ -174,7 +187,8 @@ class Endpoint:
         self.url = ",".join(map(str, self.addresses))
         has_https = any(address.is_https for address in self.addresses)
         self.tls = (tls or ssl.create_default_context()) if has_https else None
-        self.timeout = timeout
+        self.timeout = _TIMEOUT_S if timeout is None else timeout
+        self.has_default_timeout = timeout is None
         self.patience = _PATIENCE_S if patience is None else patience
         self.is_supervised = url == own_url and "ROLECAST_RUN" in os.environ
         """Whether a daemon has given this program the address, which is then known to be right."""

@@ -19,7 +19,7 @@ class BaseMesh:
         url: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
-        timeout: float = 30.0,
+        timeout: float | None = None,
         patience: float | None = None,
         tls: ssl.SSLContext | None = None,
         program: str | None = None,
@@ -41,4 +41,7 @@ class BaseMesh:
         self._workers.drain()
 
     def _role_call(self, role: str, resource: str, to: str | None, timeout: float | None) -> Call:
-        return role_call(role, resource, to, self._endpoint.timeout if timeout is None else timeout)
+        if timeout is not None:
+            return role_call(role, resource, to, timeout, False)
+        endpoint = self._endpoint
+        return role_call(role, resource, to, endpoint.timeout, endpoint.has_default_timeout)

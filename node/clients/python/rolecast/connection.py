@@ -74,6 +74,8 @@ class Exchange:
     """What it reports if it gets no further attempt."""
 
     def __init__(self, call: Call, body: Body | None, on_done: Callable[[Outcome], object]) -> None:
+        if call.has_default_timeout and body is not None:
+            call = call.for_body(body)
         self.call = call
         self.body = body
         self.on_done = on_done

@@ -79,6 +79,7 @@ class Mesh(BaseMesh):
       With several addresses, in a list or with commas, it moves on when its node stops or dies.
     - `token`: the token in the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
     - `timeout`: how many seconds a message or a request may take, unless it has a time of its own.
+      By default that is 30, and a long payload may take as long as its transfer advances.
     - `patience`: for how many seconds something is tried again if nothing has arrived, because the
       node does not answer, is busy, or knows no holder; 2 by default, and 0 tries once. Without it, a
       worker waits for ever for a node that it has never reached.

@@ -548,7 +548,7 @@ def reply_of(answer: Answer) -> Reply:
 
 
 @lru_cache(maxsize=1024)
-def role_call(role: str, resource: str, to: str | None, timeout: float) -> Call:
+def role_call(role: str, resource: str, to: str | None, timeout: float, is_default: bool) -> Call:
     """Describe a call to the `messages` or `requests` of a role. It is shared: do not change it."""
     path = f"/v1/roles/{segment(role)}/{resource}"
     warn_of_foreign_wildcard(role)
@@ -559,6 +559,7 @@ def role_call(role: str, resource: str, to: str | None, timeout: float) -> Call:
         path,
         query,
         timeout=timeout,
+        has_default_timeout=is_default,
         patience=timeout,
         kind=kind,
         is_ordered=kind == "short",

@@ -52,6 +52,16 @@ class Transfers(ClientCase):
         self.addCleanup(self.node.close)
         self.mesh = self.connect(self.node.url, timeout=PATIENCE_S)
 
+    def test_the_default_timeout_of_a_long_payload_is_left_to_the_node(self):
+        self.node.on(ASK, *[Respond()] * 4)
+        by_default, long = self.connect(self.node.url), bytes(40_000)
+        by_default.request("db", long)
+        by_default.request("db", "short")
+        by_default.request("db", long, timeout=30)
+        self.mesh.request("db", long)
+        has_timeout = ["timeout" in request.query for request in self.node.of(ASK)]
+        self.assertEqual(has_timeout, [False, True, True, True])
+
     def test_every_framing_of_an_answer_is_read(self):
         self.node.upgrades = False
         self.node.on("POST /v1/connection", problem_page(404, "gone"))

@@ -30,6 +30,8 @@ export interface Call {
   headers?: Record<string, string>;
   /** How long the node may take; by default the client's timeout. */
   timeoutMs?: number;
+  /** Whether it goes to a role, and the program has set no timeout. */
+  hasDefaultTimeout?: boolean;
   /** For how long it is retried, if that is less than the client's patience. */
   patienceMs?: number;
   /** Whether it may arrive twice without harm. */
@@ -67,6 +69,16 @@ export interface Batch {
 /** The part of its timeout that a call may wait without telling the node. */
 const NEGLIGIBLE_WAIT = 1 / 100;
 
+/** A shorter body does not explain a timeout. */
+const TRANSFER_BYTES_MIN = 32 * 1024;
+
+/** Says whether the timeout is left to the node, which sees whether a long body advances. */
+export function isTimedByNode({ hasDefaultTimeout, body, query }: Call, link: Link): boolean {
+  if (!hasDefaultTimeout || body === undefined || !link.hasHeartbeats) return false;
+  // Nodes up to 0.1.4 have a shorter default for kept messages.
+  return (body.length ?? Infinity) >= TRANSFER_BYTES_MIN && query?.keep === undefined;
+}
+
 /** Writes a call that the program made `waitedMs` ago. */
 export function requestOf(call: Call, link: Link, waitedMs: number): Request {
   // A visitor holds nothing, so the node refuses its program's name.
@@ -75,7 +87,9 @@ export function requestOf(call: Call, link: Link, waitedMs: number): Request {
   }
   const { method, body } = call;
   const isPrompt = waitedMs < (call.timeoutMs ?? 0) * NEGLIGIBLE_WAIT;
-  const target = (isPrompt && call.target) || targetOf(call, Math.floor(waitedMs));
+  const target = isTimedByNode(call, link)
+    ? targetOf({ ...call, limits: {} }, 0)
+    : (isPrompt && call.target) || targetOf(call, Math.floor(waitedMs));
   const headers = body?.headers.length
     ? { ...call.headers, "rolecast-headers": new URLSearchParams(body.headers).toString() }
     : call.headers;

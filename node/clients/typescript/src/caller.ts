@@ -25,7 +25,10 @@ export interface MeshOptions {
    * only to a listener with the same name. By default it is `ROLECAST_PROGRAM`, or the script's.
    */
   program?: string | undefined;
-  /** The timeout of messages and requests that do not set their own; 30 s by default. */
+  /**
+   * The timeout of messages and requests that do not set their own. By default it is 30 s, and a
+   * long payload may take as long as its transfer advances.
+   */
   timeout?: Duration | undefined;
   /** For how long a call that delivered nothing is retried; 2 s by default. */
   patience?: Duration | undefined;
@@ -57,6 +60,7 @@ const ANSWER_AGAIN_AFTER_MS = 200;
 /** Makes the calls of one client. */
 export class Caller {
   readonly timeoutMs: number;
+  readonly hasDefaultTimeout: boolean;
   readonly patienceMs: number;
   /** How long a stream waits for a node that it has never reached. */
   readonly streamPatienceMs: number;
@@ -82,6 +86,7 @@ export class Caller {
     const ownEnv = urls.every((url) => ownUrls.includes(url)) ? env : {};
     this.program = options.program;
     this.timeoutMs = toMs(options.timeout ?? "30s");
+    this.hasDefaultTimeout = options.timeout === undefined;
     this.patienceMs = toMs(options.patience ?? "2s");
     // An address that a daemon has given this program is known to be right.
     const isSupervised = ownEnv.ROLECAST_RUN !== undefined;

@@ -98,6 +98,7 @@ const spares = new Set<Connection>();
 export class Connection implements Link {
   readonly url: string;
   readonly isOrdered = true;
+  readonly hasHeartbeats = true;
   readonly isVisitor: boolean;
   readonly isHttp: boolean;
   isOpen = true;

@@ -58,6 +58,8 @@ export interface Link {
   readonly isOpen: boolean;
   /** Whether requests arrive in the order in which they were started. */
   readonly isOrdered: boolean;
+  /** Whether its calls fail by themselves if the node falls silent. */
+  readonly hasHeartbeats: boolean;
   /** What its node has said of itself. One that is not `ready` is a last resort. */
   readonly state: NodeState;
   /** Unless its node is known to respond: when it was last heard before its silence. */
@@ -91,6 +93,7 @@ const SINGLE_REQUESTS_FOR_MS = 60_000;
 export class SingleRequests implements Link {
   readonly url: string;
   readonly isOrdered = false;
+  readonly hasHeartbeats = false;
   readonly state = "ready";
   readonly #route: Route;
   #until = now() + SINGLE_REQUESTS_FOR_MS;

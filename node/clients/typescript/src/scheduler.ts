@@ -10,7 +10,7 @@
  */
 
 import { textOf } from "./bytes.js";
-import { type Call, type CallKind, canResend, requestOf } from "./call.js";
+import { type Call, type CallKind, canResend, isTimedByNode, requestOf } from "./call.js";
 import type { Dialer } from "./dialer.js";
 import { cutOff, errorOfResponse, NotSent, type RolecastError } from "./errors.js";
 import { Fifo } from "./fifo.js";
@@ -291,6 +291,7 @@ class PendingCall implements Receiver {
   }
 
   #silenceMs(): number {
+    if (this.#attempt && isTimedByNode(this.call, this.#attempt.link)) return Infinity;
     return this.#timeoutMs + Math.max(GRACE_MS.min, Math.min(this.#timeoutMs, GRACE_MS.max));
   }
 }

@@ -361,6 +361,7 @@ function fromTemplate(
   }
   const call = { ...template };
   call.signal = options.signal;
+  call.hasDefaultTimeout = caller.hasDefaultTimeout && options.timeout === undefined;
   return call;
 }
 
@@ -381,6 +382,7 @@ function roleCall(
     query: Object.assign(query, place, { to, exact, sticky, prefer_site: options.preferSite }),
     limits: { timeout: timeoutMs },
     timeoutMs,
+    hasDefaultTimeout: caller.hasDefaultTimeout && options.timeout === undefined,
     patienceMs: timeoutMs,
     kind: query.ack || resource === "requests" ? "request" : "short",
     // A node that has gone must not hold back the calls to other holders.

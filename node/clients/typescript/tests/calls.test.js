@@ -30,6 +30,19 @@ test("a wait for a job outlasts the client's timeout", async (t) => {
   assert.equal((await new Mesh({ url, timeout: 10 }).submit("slow")).json(), 17);
 });
 
+test("the default timeout of a long payload is left to the node", async (t) => {
+  const calls = [];
+  const url = await mockNode(t, simpleNode({ calls }));
+  const mesh = new Mesh(url);
+  const long = new Uint8Array(40_000);
+  await mesh.send("films", long);
+  await mesh.send("films", "short");
+  await mesh.send("films", long, { timeout: "30s" });
+  await new Mesh({ url, timeout: "30s" }).send("films", long);
+  const hasTimeout = calls.map((call) => call.includes("timeout="));
+  assert.deepEqual(hasTimeout, [false, true, true, true]);
+});
+
 test("a name that a URL would resolve is refused instead of reaching another resource", async (t) => {
   const calls = [];
   const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
