@@ -7,15 +7,16 @@ use rolecast_membership::Capability;
 
 use crate::context::Context;
 use crate::link::Links;
+use crate::link::send::is_message;
 use crate::link::session::Recipient;
 use crate::link::stream::{Stream, StreamName};
 use crate::wire::DataHead;
 use crate::wire::bundle::Entry;
 
 impl Context {
-    /// Puts a call or an answer into a bundle, and returns the bundle's frame number; `None` if it needs a frame of its own.
+    /// Adds a call or an answer to the open bundle, unless changes of the record have to precede it. Returns the bundle's frame number.
     #[inline]
-    pub(super) fn gather(
+    pub(super) fn extend_bundle(
         &mut self,
         to: Recipient,
         head: &DataHead,
@@ -24,11 +25,28 @@ impl Context {
         if !self.is_gathering() || !entry.is_short() {
             return None;
         }
-        let stream = self.links.data_stream(to)?;
-        if let Some(number) = stream.extend_bundle(head, entry) {
-            return Some(number);
+        let session = self.links.get_mut(to.node)?.session.as_mut()?;
+        let lacks_changes = session.version_sent < self.group.membership.record().version;
+        if session.peer_epoch != to.epoch || lacks_changes && is_message(head) {
+            return None;
         }
-        if stream.has_open_bundle() {
+        session
+            .stream_mut(StreamName::Data)
+            .extend_bundle(head, entry)
+    }
+
+    /// Opens a bundle with a call or an answer, and returns the bundle's frame number; `None` if it needs a frame of its own.
+    #[inline]
+    pub(super) fn open_bundle(
+        &mut self,
+        to: Recipient,
+        head: &DataHead,
+        entry: Entry<'_>,
+    ) -> Option<u64> {
+        if !self.is_gathering() || !entry.is_short() {
+            return None;
+        }
+        if self.links.data_stream(to)?.has_open_bundle() {
             self.links.pump(self.me.epoch, to.node, &mut self.out);
         }
         if !self.group.supports(to.node, to.epoch, Capability::Bundles) {

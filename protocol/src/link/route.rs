@@ -560,7 +560,10 @@ impl Links {
 
     /// Adds bytes that were sent over a route to this node's own queued bytes on the route's first link.
     pub(super) fn count_relayed(&mut self, first: LinkId, bytes: [usize; 2]) {
-        let relay = self.node_of(first).filter(|_| bytes != [0; 2]);
+        if bytes == [0; 2] {
+            return;
+        }
+        let relay = self.node_of(first);
         if let Some(link) = relay.and_then(|node| self.get_mut(node)?.link.as_mut()) {
             for (stream, bytes) in link.send_state().streams.iter_mut().zip(bytes) {
                 stream.waiting.add_own(bytes);

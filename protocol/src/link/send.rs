@@ -41,23 +41,29 @@ impl Context {
         body: &Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
-        if is_message(head) {
-            self.send_changes(to);
-        }
         let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
+        let mut entry = None;
         if let DataHead::Call { call, .. } | DataHead::Answer { call, .. } = *head {
             self.links.on_small_traffic(self.links.now);
-            let entry = Entry {
+            entry = (!terms.is_urgent).then_some(Entry {
                 call,
                 terms: Some(terms),
                 headers: headers.as_bytes(),
                 payload: body,
-            };
-            if !terms.is_urgent
-                && let number @ Some(_) = self.gather(to, head, entry)
-            {
-                return number;
-            }
+            });
+        }
+        if let Some(entry) = entry
+            && let number @ Some(_) = self.extend_bundle(to, head, entry)
+        {
+            return number;
+        }
+        if is_message(head) {
+            self.send_changes(to);
+        }
+        if let Some(entry) = entry
+            && let number @ Some(_) = self.open_bundle(to, head, entry)
+        {
+            return number;
         }
         let frame = OutFrame {
             head: self.links.heads.encode_with(head, headers, terms),
@@ -306,7 +312,7 @@ impl Context {
 }
 
 /// Whether a frame is a call, or a program's reply to one.
-fn is_message(head: &DataHead) -> bool {
+pub(super) fn is_message(head: &DataHead) -> bool {
     match head {
         DataHead::Answer { answer, .. } | DataHead::PartialAnswer { answer, .. } => {
             *answer == WireAnswer::Reply
