@@ -336,15 +336,15 @@ impl Calls {
             .select(|call| call.awaited_from(node).is_some_and(|from| from < epoch))
     }
 
-    /// Marks the calls that a stopping holder refuses, because they follow the `frames` that it has received.
-    pub(crate) fn mark_too_late(&mut self, at: Recipient, frames: u64) {
+    /// Marks the calls that a stopping holder refuses, because their frames arrive too late.
+    pub(crate) fn mark_too_late(&mut self, at: Recipient, is_late: impl Fn(u64) -> bool) {
         if self.outstanding_at(at.node) == 0 {
             return;
         }
         let is_at_holder = |call: &Call| call.awaited_from(at.node) == Some(at.epoch);
         for call in self.by_id.select(|call| is_at_holder(call)) {
             if let Some(one) = self.single_mut(call) {
-                one.is_too_late |= one.frame.is_some_and(|frame| frame > frames);
+                one.is_too_late |= one.frame.is_some_and(&is_late);
             }
         }
     }

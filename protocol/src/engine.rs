@@ -14,7 +14,7 @@
 //! A part's signatures name the parts that it borrows.
 //! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `route_notices` passes on.
 //!
-//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `absent` the reports to members that sends have passed over, `announcing` the wait until members know a registration, `may` the checks of restricted peers, `stop` the shutdown, and `view` the queries.
+//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `absent` the reports to members that sends have passed over, `announcing` the wait until members know a registration, `may` the checks of restricted peers, `rounds` the copies that overtake a backlog, `stop` the shutdown, and `view` the queries.
 
 pub(crate) mod absent;
 mod announcing;
@@ -23,6 +23,7 @@ mod frames;
 mod inboxes;
 mod may;
 mod mesh;
+mod rounds;
 mod snapshot;
 mod stop;
 pub(crate) mod view;
@@ -190,6 +191,7 @@ impl Engine {
             self.calls.next_deadline(),
             self.cx.fan_out.review_at,
             self.cx.links.silence_timers.at,
+            self.cx.links.backlogs.reviews.at(),
             self.cx.links.next_dial(),
         ])
     }
@@ -251,6 +253,7 @@ impl Engine {
         sender.evict_slow(cx, now);
         self.route_notices(now);
         self.review_informed();
+        self.send_due_rounds();
         if self.cx.lifecycle.tick_at <= now && self.needs_tick() {
             self.cx.lifecycle.tick_at = now + TICK;
             self.tick(now);

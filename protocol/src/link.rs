@@ -1,6 +1,7 @@
 //! The engine's state for each peer: a link or a route over other nodes, a session with the peer's current incarnation, and the dialling that keeps links up.
 
 pub(crate) mod attached;
+pub(crate) mod backlog;
 pub(crate) mod bulk;
 pub(crate) mod connection;
 pub(crate) mod dialling;
@@ -32,6 +33,7 @@ use crate::api::{Event, FlowId, LinkId, Origin, Output, StreamKind};
 use crate::canary::planted;
 use crate::context::{Lifecycle, Notice};
 use crate::link::attached::{Indirect, Pairing};
+use crate::link::backlog::Backlogs;
 use crate::link::bulk::SmallTraffic;
 use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;
@@ -74,6 +76,7 @@ pub(crate) struct Links {
     avoided: Avoided,
     indirect: Indirect,
     pub(crate) packing: Packing,
+    pub(crate) backlogs: Backlogs,
     /// The source of a relayed datagram and the route back to it, if the source is not a member.
     /// Set only while that datagram is handled.
     pub(crate) non_member_source: Option<(NodeId, Vec<NodeId>)>,
@@ -234,6 +237,7 @@ impl Links {
             avoided: Avoided::default(),
             indirect: Indirect::default(),
             packing: Packing::default(),
+            backlogs: Backlogs::default(),
             non_member_source: None,
             heads: Heads::default(),
             gathering: Vec::new(),
@@ -496,6 +500,7 @@ impl Links {
             }
             relayed[name as usize] = bytes;
         }
+        self.backlogs.watch(now, node, session);
         self.count_relayed(first.id, relayed);
     }
 

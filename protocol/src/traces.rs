@@ -4,6 +4,7 @@
 //! `UPDATE_GOLDENS=1 cargo test -p rolecast-protocol` rewrites the files; read the difference before you commit it.
 //! Membership runs for real but is not shown: its packets have tests of their own.
 
+mod backlog;
 pub(crate) mod net;
 pub(crate) mod script;
 pub(crate) mod show;

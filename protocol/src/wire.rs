@@ -73,6 +73,11 @@ pub(crate) enum Control<'a> {
     /// The copy of an urgent frame of a session.
     #[serde(borrow)]
     Express(Express<'a>),
+    /// Copies of frames that overtake the session's backlog.
+    #[serde(borrow)]
+    Round(Round<'a>),
+    /// The sender has all frames of this [`Round`].
+    RoundAck { id: u64 },
     /// The sender has queued a long reply, which may take a while to arrive.
     Replying {
         /// The sender's incarnation.
@@ -117,7 +122,28 @@ pub(crate) struct Express<'a> {
     pub(crate) frame: &'a [u8],
 }
 
-/// What a stopping node has received of a session. It refuses every call in a later frame.
+/// Copies of data frames, which overtake a session's [backlog](crate::link::backlog).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Round<'a> {
+    pub(crate) id: u64,
+    /// The sender's incarnation.
+    pub(crate) from: Epoch,
+    /// The receiver's incarnation.
+    pub(crate) to: Epoch,
+    #[serde(borrow, deserialize_with = "bounded_vec::<ROUND_COPIES_MAX, _, _>")]
+    pub(crate) copies: Vec<FrameCopy<'a>>,
+}
+
+/// One frame of a [`Round`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FrameCopy<'a> {
+    /// The number of the original in the session's data stream.
+    pub(crate) number: u64,
+    #[serde(borrow, serialize_with = "serialize_bytes")]
+    pub(crate) frame: &'a [u8],
+}
+
+/// What a stopping node has received of a session. It refuses every call in a later frame, unless a copy has come before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BeforeStop {
     /// The receiver's incarnation.
@@ -543,8 +569,14 @@ pub(crate) const WHOLE_PAYLOAD: Span = Span {
 };
 /// The most spans in [`Skips`].
 pub(crate) const SKIPS_MAX: usize = 256;
+/// The most copies in a [`Round`].
+pub(crate) const ROUND_COPIES_MAX: usize = 512;
+/// The most bytes of these copies together. They delay other control frames by a quarter of a second on a link of 1 Mbit/s.
+pub(crate) const ROUND_BYTES_MAX: usize = 32 << 10;
+/// The tag of a [`Control::Round`].
+const ROUND_TAG: u32 = 10;
 /// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 10;
+const CONTROL_TAG_MAX: u32 = 12;
 /// The tag of a [`Control::Digest`].
 const DIGEST_TAG: u32 = 3;
 /// The tag of a [`Control::Pull`].
@@ -688,7 +720,7 @@ mod tests {
         );
         let unknown = Bytes::from_static(&[2, 24, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
-        assert_eq!(decode_control(&[11, 1, 2, 3]), Some(Control::Later));
+        assert_eq!(decode_control(&[13, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);
     }
 }

@@ -37,6 +37,8 @@ pub enum Capability {
     PassedOverReports,
     /// The node reads the notice that a long reply is on its way.
     ReplyNotices,
+    /// The node reads and acknowledges the rounds of copies that overtake a backlog.
+    Rounds,
 }
 
 impl Capability {
@@ -51,7 +53,7 @@ impl Capability {
             | Self::PackedFrames
             | Self::SideWeights => 1,
             Self::CallTerms | Self::ExpressFrames | Self::PassedOverReports => 2,
-            Self::ReplyNotices => 3,
+            Self::ReplyNotices | Self::Rounds => 3,
         }
     }
 

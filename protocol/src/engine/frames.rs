@@ -158,18 +158,7 @@ impl Engine {
             Control::Gone(gone) => {
                 repair::fetch::on_gone(cx, sender, receiver, ordering, now, node, &gone);
             }
-            Control::Stopping { epoch } => {
-                let peer = cx
-                    .links
-                    .get_mut(node)
-                    .expect("only known peers send frames");
-                peer.stopping = Some(epoch);
-                let before = decode_before_stop(frame).filter(|before| before.to == cx.me.epoch);
-                if let Some(before) = before {
-                    self.calls
-                        .mark_too_late(Recipient { node, epoch }, before.frames);
-                }
-            }
+            Control::Stopping { epoch } => self.on_stopping(Recipient { node, epoch }, frame),
             Control::Skips(skips) if skips.to == cx.me.epoch => {
                 sender.on_skips(cx, node, skips.flow, &skips.spans);
             }
@@ -180,9 +169,30 @@ impl Engine {
             Control::Express(express) if matches!(carrier, Carrier::Link(_)) => {
                 self.on_express(now, node, express)?;
             }
+            Control::Round(round) => {
+                if let Carrier::Link(link) = carrier {
+                    self.on_round(now, node, link, &round)?;
+                }
+            }
+            Control::RoundAck { id } => {
+                if let Carrier::Link(link) = carrier {
+                    cx.links.on_round_ack(node, link, id);
+                }
+            }
             Control::Express(_) | Control::Skips(_) | Control::Idle { .. } | Control::Later => {}
         }
         Ok(())
+    }
+
+    /// Records that a peer refuses further calls, and which calls it cannot have begun.
+    fn on_stopping(&mut self, at: Recipient, frame: &[u8]) {
+        let Engine { cx, calls, .. } = self;
+        let peer = cx.links.get_mut(at.node);
+        peer.expect("only known peers send frames").stopping = Some(at.epoch);
+        if let Some(before) = decode_before_stop(frame).filter(|before| before.to == cx.me.epoch) {
+            let is_late = |number| number > before.frames && cx.links.keeps_its_turn(at, number);
+            calls.mark_too_late(at, is_late);
+        }
     }
 
     /// Handles the copy of an urgent call or answer, or passes it on.
@@ -316,7 +326,7 @@ impl Engine {
         Ok(())
     }
 
-    fn on_head(
+    pub(super) fn on_head(
         &mut self,
         now: Time,
         from: Origin,

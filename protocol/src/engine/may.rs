@@ -7,6 +7,8 @@ use rolecast_membership::{May, Membership, NodeId, Revocation, Right, RoleName, 
 
 use crate::api::Event;
 use crate::engine::Engine;
+use crate::receiver::Receiver;
+use crate::sender::Sender;
 use crate::wire::{DataHead, FlowKey};
 
 impl Engine {
@@ -141,10 +143,20 @@ impl Engine {
     }
 
     fn role_of(&self, key: FlowKey) -> Option<&RoleName> {
-        if key.origin == self.cx.me.id {
-            self.sender.flows.get(&key.flow).map(|flow| &flow.role)
-        } else {
-            Some(&self.receiver.flows.get(&key)?.newest_dest_set()?.set.role)
-        }
+        role_of_flow(self.cx.me.id, &self.sender, &self.receiver, key)
+    }
+}
+
+/// The role of a flow that node `me` sends or receives.
+pub(super) fn role_of_flow<'a>(
+    me: NodeId,
+    sender: &'a Sender,
+    receiver: &'a Receiver,
+    key: FlowKey,
+) -> Option<&'a RoleName> {
+    if key.origin == me {
+        sender.flows.get(&key.flow).map(|flow| &flow.role)
+    } else {
+        Some(&receiver.flows.get(&key)?.newest_dest_set()?.set.role)
     }
 }

@@ -110,12 +110,15 @@ impl Context {
             node: source,
             epoch: express.from,
         };
-        if express.to != self.me.epoch || self.group.live_epoch(source) != Some(from.epoch) {
+        if express.to != self.me.epoch {
             return Ok(None);
         }
-        let session = self.links.session(source, from.epoch);
-        let is_ahead = session.is_some_and(|session| session.on_overtaking(express.number));
-        Ok(is_ahead.then(|| (from, Bytes::copy_from_slice(express.frame))))
+        let session = self.session_for_copy(from);
+        let Some(session) = session.filter(|session| !session.has_handled(express.number)) else {
+            return Ok(None);
+        };
+        session.on_copy_handled(express.number);
+        Ok(Some((from, Bytes::copy_from_slice(express.frame))))
     }
 }
 
@@ -123,7 +126,7 @@ impl Context {
 pub const EXPRESS_PAYLOAD_MAX: usize = 4 << 10;
 const EXPRESS_FRAME_MAX: usize = 2 * EXPRESS_PAYLOAD_MAX;
 /// Less than this delays a frame by a quarter of a second at most, on a link of 1 Mbit/s.
-const QUEUED_BYTES_MIN: usize = 32 << 10;
+pub(super) const QUEUED_BYTES_MIN: usize = 32 << 10;
 /// A guess: a hundred times what the renewals of one process need.
 const RESTRICTED_BYTES_PER_SECOND: usize = 64 << 10;
 /// The route of a copy, and the rest of its envelope.

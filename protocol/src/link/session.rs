@@ -14,6 +14,7 @@ use rolecast_membership::{Audit, Epoch, NodeId, Time};
 
 use crate::api::{CloseReason, FlowId, Origin, Output};
 use crate::context::Notice;
+use crate::link::backlog::Backlog;
 use crate::link::route::Carrier;
 use crate::link::silence::AckWatch;
 use crate::link::stream::{Cargo, OutFrame, Stream, StreamName};
@@ -37,11 +38,12 @@ pub(crate) struct Session {
     /// The version that the peer has acknowledged.
     pub(crate) version_arrived: u64,
     /// The numbers of the peer's data frames whose [copies](crate::link::express) were handled, and that are still to come.
-    overtaken: Vec<u64>,
+    overtaken: BTreeSet<u64>,
+    backlog: Option<Box<Backlog>>,
 }
 
-/// The most copies that may be ahead of their originals: a minute of an elector's packets.
-const OVERTAKEN_MAX: usize = 2_048;
+/// The most copies that may be ahead of their originals: those of a [backlog](crate::link::backlog), and a minute of an elector's packets.
+const OVERTAKEN_MAX: usize = 20_000;
 
 /// A stream that has carried nothing.
 static UNUSED: Stream = Stream::new();
@@ -55,28 +57,46 @@ impl Session {
             ack_watch: AckWatch::default(),
             version_sent: 0,
             version_arrived: 0,
-            overtaken: Vec::new(),
+            overtaken: BTreeSet::new(),
+            backlog: None,
         }
     }
 
-    /// Records that the copy of a data frame has come. Returns whether to handle it.
-    pub(super) fn on_overtaking(&mut self, number: u64) -> bool {
-        let received = self.stream(StreamName::Data).received();
-        self.overtaken.retain(|earlier| *earlier > received);
-        let is_first = number > received
-            && self.overtaken.len() < OVERTAKEN_MAX
-            && !self.overtaken.contains(&number);
-        self.overtaken.extend(is_first.then_some(number));
-        is_first
+    pub(super) fn has_room_for_copy(&self) -> bool {
+        self.overtaken.len() < OVERTAKEN_MAX
     }
 
-    /// Whether the copy of the data frame that has just come was handled.
-    #[inline]
-    fn was_overtaken(&self) -> bool {
-        !self.overtaken.is_empty()
-            && self
-                .overtaken
-                .contains(&self.stream(StreamName::Data).received())
+    /// Whether one of the peer's data frames, or a copy of it, was handled.
+    pub(crate) fn has_handled(&self, number: u64) -> bool {
+        number <= self.stream(StreamName::Data).received() || self.overtaken.contains(&number)
+    }
+
+    /// Records that the copy of a data frame was handled ahead of its original.
+    pub(crate) fn on_copy_handled(&mut self, number: u64) {
+        self.overtaken.insert(number);
+    }
+
+    /// Forgets the copies whose originals have come. Returns whether the frame that has just come is one of these originals.
+    #[cold]
+    fn take_overtaken(&mut self, head: &DataHead) -> bool {
+        let received = self.stream(StreamName::Data).received();
+        let mut last = None;
+        while self
+            .overtaken
+            .first()
+            .is_some_and(|first| *first <= received)
+        {
+            last = self.overtaken.pop_first();
+        }
+        // A report of skipped frames has taken the original's place, and covers other frames too.
+        last == Some(received) && !matches!(head, DataHead::Skipped { .. })
+    }
+
+    /// The data stream, and the state of its backlog.
+    pub(super) fn data_with_backlog(&mut self) -> (&mut Stream, &mut Option<Box<Backlog>>) {
+        let stream = &mut self.streams[StreamName::Data as usize];
+        let stream = stream.get_or_insert_with(|| Box::new(Stream::new()));
+        (stream, &mut self.backlog)
     }
 
     /// One of the session's streams.
@@ -266,7 +286,7 @@ pub(crate) struct Admitted {
     pub(crate) count: u64,
     /// Whether so much is unacknowledged that the acknowledgement must not wait.
     pub(crate) ack_now: bool,
-    /// Whether its express copy came first.
+    /// Whether its copy came first.
     pub(crate) is_handled: bool,
 }
 
@@ -323,7 +343,9 @@ impl Links {
             from: Origin { node, epoch },
             count,
             ack_now: received.unacknowledged_bytes() >= enough,
-            is_handled: stream == StreamName::Data && session.was_overtaken(),
+            is_handled: stream == StreamName::Data
+                && !session.overtaken.is_empty()
+                && session.take_overtaken(head),
         }))
     }
 

@@ -104,6 +104,8 @@ struct Queued {
     frame: OutFrame,
     /// For a run of skipped frames, the last affected message of each flow.
     skipped: BTreeMap<FlowKey, u64>,
+    /// Whether a copy was sent to overtake a [backlog](crate::link::backlog). The frame then counts as handed to a link.
+    is_copied: bool,
 }
 
 /// An outbound frame.
@@ -222,6 +224,7 @@ impl Stream {
             count: 1,
             frame,
             skipped,
+            is_copied: false,
         });
         number
     }
@@ -378,18 +381,49 @@ impl Stream {
         self.needs_resume
     }
 
+    /// The complete frames after this number, each with the last number that it covers.
+    pub(super) fn frames_after(&self, number: u64) -> impl Iterator<Item = (u64, &OutFrame)> {
+        let last_of = |queued: &Queued| queued.number + queued.count - 1;
+        let end = self.queue.len() - usize::from(self.has_open_bundle());
+        let start = self
+            .queue
+            .partition_point(|queued| last_of(queued) <= number);
+        let frames = self.queue.range(start.min(end)..end);
+        frames.map(move |queued| (last_of(queued), &queued.frame))
+    }
+
+    /// Copies a frame in order to send it out of turn; `None` if it was dropped.
+    pub(super) fn copy(&mut self, number: u64) -> Option<Vec<u8>> {
+        let place = self.place_of(number)?;
+        let queued = &mut self.queue[place];
+        if queued.frame.cargo == Cargo::Skipped {
+            return None;
+        }
+        queued.is_copied = true;
+        Some([&queued.frame.head[..], &queued.frame.body].concat())
+    }
+
+    /// Whether a frame is unacknowledged and was never copied.
+    pub(super) fn keeps_its_turn(&self, number: u64) -> bool {
+        self.place_of(number)
+            .is_some_and(|place| !self.queue[place].is_copied)
+    }
+
+    fn place_of(&self, number: u64) -> Option<usize> {
+        self.queue
+            .binary_search_by_key(&number, |queued| queued.number)
+            .ok()
+    }
+
     /// Replaces a frame with a no-op if it was never handed to a link. Returns whether it did.
     pub(crate) fn withdraw(&mut self, number: u64) -> bool {
         if number < self.handed {
             return false;
         }
-        let found = self
-            .queue
-            .binary_search_by_key(&number, |queued| queued.number);
-        let Ok(place) = found else {
+        let Some(place) = self.place_of(number) else {
             return false;
         };
-        if self.queue[place].frame.cargo == Cargo::Calls {
+        if self.queue[place].frame.cargo == Cargo::Calls || self.queue[place].is_copied {
             return false;
         }
         // The frame keeps its number.
@@ -478,9 +512,12 @@ impl Stream {
     /// All unacknowledged frames, each with whether it was ever handed to a link.
     pub(super) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
         let handed = self.handed;
-        self.queue
-            .into_iter()
-            .map(move |queued| (queued.frame.cargo, queued.number < handed))
+        self.queue.into_iter().map(move |queued| {
+            (
+                queued.frame.cargo,
+                queued.number < handed || queued.is_copied,
+            )
+        })
     }
 
     /// Handles the peer's `Resume` at frame `first`, and returns how many duplicate frames will follow.
@@ -622,6 +659,7 @@ impl Runs {
             count,
             frame,
             skipped,
+            ..
         } = queued;
         let run = self.open.get_or_insert(Run {
             number,
@@ -665,6 +703,7 @@ impl Runs {
             count,
             frame,
             skipped: flows,
+            is_copied: false,
         });
     }
 }

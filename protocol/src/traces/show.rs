@@ -199,6 +199,8 @@ impl Net {
                 Some(Control::Pull(pull)) => format!("pull of {}", pull_text(&pull)),
                 Some(Control::Stopping { epoch }) => format!("stopping @{epoch}"),
                 Some(Control::Replying { call, .. }) => format!("replying to {call}"),
+                Some(Control::Round(round)) => format!("round {}", round.id),
+                Some(Control::RoundAck { id }) => format!("has round {id}"),
                 Some(Control::Skips(skips)) => format!("skipped {:?}", skips.spans),
                 Some(Control::Idle { from, to }) => format!("may rest @{from} @{to}"),
                 Some(Control::Gone(gone)) => format!(

@@ -7,8 +7,8 @@ use crate::api::{FlowId, Origin, Seq, StreamKind};
 use crate::wire::packed::PackedContent;
 use crate::wire::relay::{RelayHead, Relayed, RouteStream};
 use crate::wire::{
-    BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PACKED_TAG, PULL_TAG, RELAY_TAG, TRIM_TAG,
-    control_tag, data_tag, decode_control, decode_data,
+    BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PACKED_TAG, PULL_TAG, RELAY_TAG,
+    ROUND_TAG, TRIM_TAG, control_tag, data_tag, decode_control, decode_data,
 };
 
 /// Describes a frame in its `Debug` form, for traces and diagrams; the text is not for parsing.
@@ -17,6 +17,10 @@ pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
     let explained = match stream_kind {
         StreamKind::Control => decode_control(frame).map(|control| match control {
             Control::Membership(bytes) => format!("Membership({} bytes)", bytes.len()),
+            Control::Round(round) => {
+                let numbers = Vec::from_iter(round.copies.iter().map(|copy| copy.number));
+                format!("Round({} with the frames {numbers:?})", round.id)
+            }
             other => format!("{other:?}"),
         }),
         StreamKind::Data | StreamKind::Bulk => {
@@ -97,11 +101,29 @@ fn relayed_data(head: &Bytes, body: &Bytes) -> Option<Bytes> {
     (stream_kind != RouteStream::Control).then(|| [&inner[..], body].concat().into())
 }
 
-/// The messages that a frame brings to node `me`, directly or over a route: their origin, their flow, and the first and last of them.
+/// The batches that a frame brings to node `me`, directly or over a route, each with its origin, its flow, and its first and last message.
 ///
 /// An observer of a whole run can use this to track which nodes may hold which messages.
 #[must_use]
 pub fn messages_for(
+    me: NodeId,
+    stream_kind: StreamKind,
+    frame: &Bytes,
+) -> Vec<(Origin, FlowId, (Seq, Seq))> {
+    if stream_kind == StreamKind::Control
+        && control_tag(frame) == Some(ROUND_TAG)
+        && let Some(Control::Round(round)) = decode_control(frame)
+    {
+        let copies = round.copies.iter().map(|copy| frame.slice_ref(copy.frame));
+        return copies
+            .filter_map(|copy| batch_for(me, StreamKind::Data, &copy))
+            .collect();
+    }
+    Vec::from_iter(batch_for(me, stream_kind, frame))
+}
+
+/// The batch that a data or bulk frame brings to node `me`.
+fn batch_for(
     me: NodeId,
     stream_kind: StreamKind,
     frame: &Bytes,
@@ -125,7 +147,7 @@ pub fn messages_for(
             Relayed::Frame(frame) => match decode_data(&inner)? {
                 // A relayed frame inside a relayed frame is refused.
                 (DataHead::Relay(_), _) => None,
-                _ => messages_for(me, frame.stream_kind.stream_kind(), &inner),
+                _ => batch_for(me, frame.stream_kind.stream_kind(), &inner),
             },
             Relayed::Datagram | Relayed::Failed(_) => None,
         },
@@ -192,7 +214,7 @@ mod tests {
         };
         let brings = Some((origin, FlowId(5), (Seq(11), Seq(13))));
         let explained = |me, stream_kind, frame: &Bytes| {
-            messages_for(NodeId::from_bytes([me; 32]), stream_kind, frame)
+            messages_for(NodeId::from_bytes([me; 32]), stream_kind, frame).pop()
         };
         assert_eq!(explained(2, StreamKind::Data, &batch), brings);
         assert_eq!(explained(2, StreamKind::Control, &batch), None);

@@ -15,8 +15,8 @@ use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, P
 use crate::wire::packed::{PackedContent, PackedHead, PackedRoute, RouteName};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
-    Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, Skips, WireAnswer, encode_control,
-    encode_head,
+    Acks, Control, DataHead, Dep, FlowAck, FlowKey, FrameCopy, Hello, Round, Skips, WireAnswer,
+    encode_control, encode_head,
 };
 
 /// The node with this number.
@@ -334,6 +334,11 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
         1 => (proptest::collection::vec(node(), 0..4), epoch(), epoch(), number()).prop_map(|(hops, from, to, number)| {
             Control::Express(crate::wire::Express { hops, from, to, number, frame: &[5, 4, 1, 1, b'r', 1] })
         }),
+        1 => (number(), epoch(), epoch(), proptest::collection::vec(number(), 0..4)).prop_map(|(id, from, to, numbers)| {
+            let copies = numbers.into_iter().map(|number| FrameCopy { number, frame: &[5, 4, 1, 1, b'r', 1] });
+            Control::Round(Round { id, from, to, copies: copies.collect() })
+        }),
+        1 => number().prop_map(|id| Control::RoundAck { id }),
         1 => (epoch(), 0..4_u32, 0..8_u64, any::<u64>()).prop_map(|(to, flow, first, last)| {
             let spans = vec![Span { first, last }];
             Control::Skips(Skips { to, flow: FlowId(flow), spans })

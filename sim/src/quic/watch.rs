@@ -336,10 +336,10 @@ impl Watch {
         frame: &Bytes,
     ) {
         let model = &mut self.seen().model;
-        if model.wants_arrivals()
-            && let Some((origin, flow, messages)) = messages_for(me, stream_kind, frame)
-        {
-            model.arrived(process, (origin, flow), messages);
+        if model.wants_arrivals() {
+            for (origin, flow, messages) in messages_for(me, stream_kind, frame) {
+                model.arrived(process, (origin, flow), messages);
+            }
         }
     }
 

@@ -56,16 +56,17 @@ impl World<'_> {
         };
         let entry = &self.processes[process.0 as usize];
         let arrived = messages_for(entry.node, *stream_kind, bytes);
-        let Some((origin, flow, _)) = arrived.filter(|_| entry.name.slot == slot) else {
-            return Ok(());
-        };
-        let of_node = self.by_node.get(&origin.node).into_iter().flatten();
-        let sender = of_node
-            .map(|id| &self.processes[id.0 as usize])
-            .rfind(|sender| sender.first_epoch <= origin.epoch);
-        let sending = sender.and_then(|sender| sender.app.senders.get(&flow));
-        let sent_to = sending.map(|sending| sending.role.base());
-        if sent_to.is_none() || sent_to.as_ref() != self.roles.get(usize::from(role)) {
+        let is_barred = entry.name.slot == slot
+            && arrived.into_iter().any(|(origin, flow, _)| {
+                let of_node = self.by_node.get(&origin.node).into_iter().flatten();
+                let sender = of_node
+                    .map(|id| &self.processes[id.0 as usize])
+                    .rfind(|sender| sender.first_epoch <= origin.epoch);
+                let sending = sender.and_then(|sender| sender.app.senders.get(&flow));
+                let sent_to = sending.map(|sending| sending.role.base());
+                sent_to.is_some() && sent_to.as_ref() == self.roles.get(usize::from(role))
+            });
+        if !is_barred {
             return Ok(());
         }
         let broken = Broken::Bound {

@@ -32,10 +32,10 @@ impl World<'_> {
             return;
         };
         let me = self.processes[process.0 as usize].node;
-        if self.model.wants_arrivals()
-            && let Some((origin, flow, messages)) = messages_for(me, *stream_kind, bytes)
-        {
-            self.model.arrived(process, (origin, flow), messages);
+        if self.model.wants_arrivals() {
+            for (origin, flow, messages) in messages_for(me, *stream_kind, bytes) {
+                self.model.arrived(process, (origin, flow), messages);
+            }
         }
     }
 

@@ -1,6 +1,7 @@
 //! The product under simulated faults, and the simulator's own checks.
 
 mod attached;
+mod backlog;
 mod checker;
 mod credentials;
 mod goldens;
