@@ -556,6 +556,7 @@ pub enum Event {
     /// A flow that refused a batch for lack of room accepts batches again.
     Writable(FlowId),
     /// These flows have ended, in ascending order. A later multicast to one of their roles needs another flow.
+    /// A flow that was refused may have room, also if the list is empty.
     FlowsClosed(Vec<FlowId>),
     /// The members that are alive and reachable have this version of this node's record; see [`Engine::announce`](crate::Engine::announce).
     Announced(u64),

@@ -302,10 +302,12 @@ impl Engine {
         ordering.tick(cx, sender, receiver, now);
         repair::missing::tick(cx, sender, receiver, ordering, now);
         sender.end_leaving(cx, now);
-        sender.closing.on_tick();
+        sender.tick_closing(now);
+        sender.review_stuck(cx, now);
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);
         self.route_notices(now);
+        self.report_to_evicted(now);
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.finish_step(now);

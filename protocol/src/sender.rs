@@ -15,6 +15,7 @@ pub(crate) mod slow;
 mod snapshot;
 pub(crate) mod stability;
 mod transit;
+mod stuck;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,6 +40,7 @@ use crate::sender::large::{EvictionNotices, Outgoing};
 use crate::sender::progress::{LostMember, Members, Progress, State};
 use crate::sender::slow::Eviction;
 use crate::sender::stability::Advertised;
+use crate::sender::stuck::Stuck;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::DestSet;
@@ -50,6 +52,7 @@ pub(crate) struct Sender {
     by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
     ids: FlowIds,
     pub(crate) closing: Closing,
+    pub(crate) stuck: Stuck,
     /// How often any flow was used.
     uses: u64,
     /// The flows that refused a batch for lack of room since they were last writable.
@@ -122,6 +125,8 @@ pub(crate) struct FlowOut {
     pub(crate) noted_until: Time,
     /// The policy for slow members, and its timers.
     eviction: Eviction,
+    /// The holders without which the flow was opened, because they had too many unread flows.
+    pub(crate) passed_over: Vec<Holder>,
     /// Recent messages, kept for replay to members that join later.
     history: History,
     /// The last message that was delivered to this node itself, or reported to it as missed.
@@ -196,6 +201,7 @@ impl FlowOut {
             owing_since: None,
             noted_until: Time::ZERO,
             eviction: Eviction::default(),
+            passed_over: Vec::new(),
             history: History::default(),
             delivered_own: 0,
             large: None,
@@ -205,6 +211,7 @@ impl FlowOut {
     /// Updates the destination set to `holders`.
     /// Returns the members that left the set with unacknowledged messages.
     fn set_holders(&mut self, holders: &[Holder]) -> Vec<LostMember> {
+        self.retain_passed_over(|holder| holders.contains(holder));
         let forgotten = self.forget_evicted(holders);
         let holders = holders.iter().filter(|holder| !self.is_evicted(holder));
         let mut holders = Vec::from_iter(holders.copied());

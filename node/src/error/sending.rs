@@ -213,7 +213,7 @@ pub enum NotSent {
     /// A header is invalid, or there are too many.
     #[error(transparent)]
     Header(#[from] HeaderError),
-    /// A holder has unread messages of this node in 4,096 other roles, and the channel's [`SlowReceivers`](crate::SlowReceivers) does not wait for it.
+    /// A holder has unread messages of this node in up to 4,096 other roles, and the channel's [`SlowReceivers`](crate::SlowReceivers) neither waits for it nor can evict it.
     #[error(
         "node {node} does not read its messages, and has unread ones in too many other roles: try again later, or restart that node"
     )]

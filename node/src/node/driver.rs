@@ -22,6 +22,7 @@
 //! | `join.rs` | whether a join is in progress, for which sends wait |
 //! | `mesh.rs` | membership events |
 //! | `observers.rs` | metrics, and the simulator's witness |
+//! | `stuck.rs` | reports of holders that do not read |
 //! | `vitals.rs` | what this node's record tells operators |
 //! | `work.rs` | how much work the program has, for its daemon |
 //! | `shutdown.rs` | the phases of a shutdown |
@@ -42,6 +43,7 @@ mod observers;
 mod opening;
 mod shared_calls;
 mod shutdown;
+mod stuck;
 pub(crate) mod vitals;
 pub(crate) mod work;
 
@@ -74,6 +76,7 @@ use crate::node::driver::mesh::IncarnationWatches;
 use crate::node::driver::observers::Counters;
 use crate::node::driver::opening::Blocked;
 use crate::node::driver::shutdown::Phase;
+use crate::node::driver::stuck::StuckReports;
 use crate::node::driver::work::WorkCount;
 use crate::node::members::WatchQueue;
 use crate::node::shared::{Shared, Work};
@@ -112,8 +115,7 @@ pub(crate) struct Driver {
     incarnations: IncarnationWatches,
     dials: Dials,
     access: Access,
-    /// While a window is full: when the driver next looks whether it has moved.
-    stuck_review_at: Option<Time>,
+    stuck: StuckReports,
     losses: vitals::Losses,
     limit_unlogged_until: Time,
     watchers: Vec<Arc<WatchQueue>>,
@@ -190,7 +192,7 @@ impl Driver {
             incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
             access: Access::default(),
-            stuck_review_at: None,
+            stuck: StuckReports::default(),
             losses: vitals::Losses::default(),
             limit_unlogged_until: Time::ZERO,
             watchers: Vec::new(),
@@ -288,7 +290,6 @@ impl Driver {
             .chain(self.incarnations.due())
             .chain(self.access.review_at)
             .chain(self.blocked.review_at)
-            .chain(self.stuck_review_at)
             .chain(self.join.stalls_at())
             .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
@@ -374,7 +375,7 @@ impl Driver {
         if ready.due {
             self.downloads.report_deadlock(self.now);
             self.engine.handle(self.now, Input::Timeout);
-            self.review_stuck();
+            self.report_stuck();
         }
         self.check_round_trips();
         if ready.transport_ended {
@@ -405,7 +406,6 @@ impl Driver {
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();
-        self.plan_stuck_review();
         self.note_acknowledged();
         self.invite_replies();
         if !self.awaits_first_message {

@@ -7,7 +7,7 @@ use rolecast::{
     Channel, Inbox, MeshEvent, MeshSecret, Node, NotSent, SendError, SlowReceivers, TrySendError,
 };
 use rolecast_test_support::within;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::mesh::{answer, builder, mesh, mesh_of, message};
 
@@ -95,6 +95,15 @@ async fn a_holder_that_does_not_read_delays_only_the_senders_to_its_own_roles() 
             error,
             SendError::NotSent(NotSent::StuckHolder { node: stuck })
         );
+
+        let named = loop {
+            let mut members = mesh[1].members().await.into_iter();
+            if let Some(named) = members.find_map(|member| member.waits_for) {
+                break named;
+            }
+            sleep(Duration::from_millis(100)).await;
+        };
+        assert_eq!((named.role.as_str(), named.node), ("user:4096", stuck));
 
         mesh[0].channel("orders").multicast("shoes").await.unwrap();
         assert_eq!(message(&mut orders).await.payload(), "shoes");

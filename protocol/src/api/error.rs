@@ -22,6 +22,7 @@ pub enum TakeUpError {
 #[non_exhaustive]
 pub enum OpenFlowError {
     /// A receiver has not taken the messages of too many flows: [`crate::api::Event::FlowsClosed`] says when to try again.
+    /// A flow with `Evict` is opened without that receiver once its delay has passed.
     #[error("node {node} has not yet taken what was sent to too many other roles")]
     Full {
         /// The receiver.

@@ -771,7 +771,7 @@ pub(super) fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
     }
 }
 
-/// Half of the flows with unread messages that an origin allows, after which it fails its sends.
+/// Half of the flows with unread messages that an origin allows, after which it evicts this node or fails its sends.
 const FLOWS_PRESSING: usize = 2_048;
 /// So many ends of large payloads are remembered; a guess at how many can overtake one announcement.
 const ENDED_MAX: usize = 256;

@@ -159,6 +159,25 @@ impl Engine {
         self.finish_step(now);
     }
 
+    /// Tells the holders that flows have passed over because they had too many unread ones, if that is due.
+    pub(super) fn report_to_evicted(&mut self, now: Time) {
+        // The margin covers the rounding of a report's age.
+        for report in self
+            .sender
+            .take_loss_reports(now, JOINS_WITHIN + SEND_NOTED_FOR)
+        {
+            let sends = report.sends.into_iter();
+            if report.node == self.cx.me.id {
+                for (role, at) in sends {
+                    self.on_passed_over(report.node, Some(&role), now.since(at));
+                }
+            } else if self.cx.group.live_epoch(report.node).is_some() {
+                let missed = sends.map(|(role, at)| (Some(role), at));
+                self.add_missed(now, report.node, missed.collect());
+            }
+        }
+    }
+
     /// Tells a live member of further sends that it has missed.
     fn add_missed(&mut self, now: Time, node: NodeId, missed: Missed) {
         if missed.is_empty() || node == self.cx.me.id {

@@ -75,6 +75,7 @@ impl Engine {
         if self.sender.is_closing_due(kept) {
             self.cx.links.now = now;
             self.sender.close_idle(&mut self.cx, now, kept, may_close);
+            self.report_to_evicted(now);
             self.finish_step(now);
         }
     }
@@ -109,6 +110,14 @@ impl Engine {
     /// The large payloads in flight that a flow has announced.
     pub fn larges_of(&self, flow: FlowId) -> impl Iterator<Item = FlowId> {
         self.sender.larges_of(flow)
+    }
+
+    /// The nodes for which multicasts have waited for seconds, each with the role of such a multicast. The longest wait comes first.
+    ///
+    /// The list changes only with [`Input::Timeout`](crate::Input::Timeout).
+    pub fn stuck_holders(&self) -> impl Iterator<Item = (RoleName, NodeId)> {
+        let waits = self.sender.stuck.waits.iter();
+        waits.map(|wait| (wait.role.clone(), wait.node))
     }
 
     /// The nodes that are evicted from a flow because they were too slow; lagging members are not included.
@@ -362,6 +371,9 @@ impl Engine {
         {
             flow.noted_until = now + SEND_NOTED_FOR;
             absent.note(now, &flow.role);
+            if !flow.passed_over.is_empty() {
+                sender.note_passed_over(cx, now, id);
+            }
         }
         let deps = causal::next_dependencies(cx, sender, receiver, id);
         let sent = sender.number_and_queue(cx, now, id, batch, deps);

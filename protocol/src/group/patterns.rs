@@ -67,6 +67,15 @@ impl Group {
         holders
     }
 
+    /// The narrowest role or pattern under which a node receives a role's multicasts.
+    pub(crate) fn narrowest_name(&self, node: NodeId, role: &RoleName) -> RoleName {
+        let base = role.base();
+        let names = self.record_of(node).map(|record| &record.roles);
+        let names = names.filter(|names| !names.contains_key(&base));
+        let pattern = names.and_then(|names| role.patterns_in(names).last());
+        pattern.map_or(base, |(pattern, _)| pattern.clone())
+    }
+
     /// Where this node's deliveries for a role go, if it receives the role's multicasts.
     pub(crate) fn outlet(&self, role: &RoleName) -> Option<Outlet> {
         let inbox = if self.fans_out {

@@ -6,9 +6,11 @@
 //! Flows are closed hundreds at a time. Each node that may know one of them is then sent the whole set of closed ids, in its session.
 //! If the sender dies before that, its flows are forgotten with its incarnation.
 //!
-//! A flow counts against every node that has been a member of it. So a node that takes nothing holds up further flows to its own roles only.
+//! A holder that takes nothing keeps its flows open; `shares` limits how many.
 
 mod compat;
+mod passed_over;
+mod shares;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,20 +22,23 @@ use crate::api::error::OpenFlowError;
 use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{Event, FlowId};
 use crate::canary::planted;
-use crate::context::Context;
+use crate::context::{Context, TICK};
 use crate::flow::dissemination;
 use crate::group::Holder;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
+use crate::sender::closing::passed_over::Missed;
+use crate::sender::closing::shares::Shares;
+use crate::sender::evict::STALL_THRESHOLD;
 use crate::sender::ids::RETELL_AFTER;
+use crate::sender::stuck::Wait;
 use crate::sender::{FlowOut, Sender};
 use crate::vec_map::VecMap;
-use crate::wire::closed::OPEN_FLOWS_MAX;
 use crate::wire::{DataHead, encode_head};
 
 /// How many of the flows that a node used last always stay open. It may have a third more.
 pub const FLOWS_KEPT: usize = 1_536;
-/// The most flows of one sender that a node has to know, besides as many that old nodes keep open. This is also all that an old node accepts.
+/// The most flows of one sender in which a holder may have unread messages before it is refused further ones. This is also all that an old node accepts.
 pub const FLOWS_PER_RECEIVER_MAX: usize = 4_096;
 
 /// What the sender keeps in order to close flows.
@@ -42,8 +47,11 @@ pub(crate) struct Closing {
     receivers: BTreeMap<NodeId, KnownFlows>,
     /// How many flows were opened since the last search for idle ones.
     opened: usize,
-    /// Whether a flow was refused for lack of room since flows last closed.
-    is_awaited: bool,
+    shares: Shares,
+    missed: BTreeMap<NodeId, Missed>,
+    /// The last tick, and the value of `Sender::uses` at that time.
+    ticked_at: Option<Time>,
+    uses_at_tick: u64,
     /// Whether the next search is due however few flows were opened.
     is_due: bool,
     /// The count of ids when all receivers were last told, if they ever were.
@@ -59,12 +67,10 @@ struct KnownFlows {
     has_closed: bool,
     /// Its incarnation that was last told which flows are closed.
     told: Option<Epoch>,
-    /// Since when further flows are refused because of it.
-    full_since: Option<Time>,
 }
 
 impl Closing {
-    /// Counts a flow against these nodes.
+    /// Notes that these nodes may know a flow.
     pub(super) fn on_addressed(&mut self, id: FlowId, holders: &[Holder]) {
         for holder in holders.iter().filter(|_| !id.is_large()) {
             let known = self.receivers.entry(holder.node).or_default();
@@ -73,12 +79,15 @@ impl Closing {
     }
 
     /// A member has made progress, so a flow that is waited for may be closable.
-    pub(super) fn on_progress(&mut self) {
-        self.is_due |= self.is_awaited;
+    pub(super) fn on_progress(&mut self, flow: &FlowOut) {
+        if self.shares.on_progress(flow) {
+            self.is_due = true;
+        }
     }
 
-    pub(crate) fn on_tick(&mut self) {
-        self.is_due = true;
+    /// The holders because of which flows are refused.
+    pub(super) fn waits(&self) -> impl Iterator<Item = Wait> {
+        self.shares.waits()
     }
 
     fn count(&self, node: NodeId) -> usize {
@@ -126,10 +135,11 @@ impl Sender {
             return Ok(id);
         }
         let holders = cx.group.receivers_of(&key.0);
-        self.check_room_for_flow(cx, now, &holders)?;
+        let passed_over = self.admit_flow(cx, now, &key.0, slow, &holders)?;
         let id = self.ids.take(|id| self.flows.contains_key(&id));
         let mut flow = FlowOut::new(id, key.0.clone(), mode, cx.me.id, cx.me.epoch);
         flow.set_slow_policy(slow);
+        flow.passed_over = passed_over;
         self.flows.insert(id, flow);
         self.by_role.insert(key, id);
         self.closing.opened += 1;
@@ -146,30 +156,15 @@ impl Sender {
             .used = self.uses;
     }
 
-    fn check_room_for_flow(
-        &mut self,
-        cx: &Context,
-        now: Time,
-        holders: &[Holder],
-    ) -> Result<(), OpenFlowError> {
-        let mut blocker = None;
-        for &Holder { node, .. } in holders {
-            if self.closing.count(node) >= FLOWS_PER_RECEIVER_MAX
-                && !self.closing.has_room_beside_pinned(cx, node)?
-            {
-                blocker = Some(node);
-            }
+    /// Makes a search for idle flows due.
+    pub(crate) fn tick_closing(&mut self, now: Time) {
+        let closing = &mut self.closing;
+        closing.is_due = true;
+        closing.uses_at_tick = self.uses;
+        let before = closing.ticked_at.replace(now);
+        if before.is_some_and(|before| now.since(before) > TICK + STALL_THRESHOLD) {
+            closing.shares.restart_refusals(now);
         }
-        if blocker.is_none() && self.by_role.len() >= OPEN_FLOWS_MAX {
-            let receivers = self.closing.receivers.iter();
-            let fullest = receivers.max_by_key(|(_, known)| known.open.len());
-            blocker = Some(fullest.map_or(cx.me.id, |(&node, _)| node));
-        }
-        let Some(node) = blocker else { return Ok(()) };
-        self.closing.is_due |= !std::mem::replace(&mut self.closing.is_awaited, true);
-        let known = self.closing.receivers.entry(node).or_default();
-        let since = *known.full_since.get_or_insert(now);
-        Err(OpenFlowError::Full { node, since })
     }
 
     /// Whether this incarnation has closed a flow with this id, or will not use the id for long.
@@ -195,11 +190,20 @@ impl Sender {
         self.closing.is_due = false;
         let mut closed = self.closable(cx, now, kept);
         closed.retain(|&id| may_close(id));
-        if closed.is_empty() {
-            return;
-        }
         closed.sort_unstable();
-        for id in &closed {
+        let has_closed = !closed.is_empty();
+        if has_closed {
+            self.close_flows(cx, &closed);
+        }
+        let has_freed = self.review_shares(cx, has_closed);
+        if has_closed || has_freed {
+            cx.event(Event::FlowsClosed(closed));
+        }
+    }
+
+    /// Closes these flows, whose ids are sorted.
+    fn close_flows(&mut self, cx: &mut Context, closed: &[FlowId]) {
+        for id in closed {
             let flow = self
                 .flows
                 .remove(id)
@@ -211,8 +215,6 @@ impl Sender {
         let is_closed = |id: FlowId| closed.binary_search(&id).is_ok();
         cx.links.forget_flows(cx.origin(), is_closed);
         self.tell_of_closed(cx, is_closed);
-        self.closing.is_awaited = false;
-        cx.event(Event::FlowsClosed(closed));
     }
 
     fn closable(&mut self, cx: &Context, now: Time, kept: usize) -> Vec<FlowId> {
@@ -264,7 +266,6 @@ impl Sender {
             let closed = known.open.remove_if(|&id, ()| is_closed(id));
             if !closed.is_empty() {
                 known.has_closed = true;
-                known.full_since = None;
             }
             if !closed.is_empty() || retells {
                 known.told = None;

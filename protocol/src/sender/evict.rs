@@ -389,7 +389,7 @@ impl Sender {
 }
 
 /// If an eviction deadline is handled this much too late, this node itself was stalled and does not know what its members did meanwhile.
-const STALL_THRESHOLD: Duration = Duration::from_millis(250);
+pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long members have to acknowledge after this node was stalled.
 const GRACE: Duration = Duration::from_secs(1);
 

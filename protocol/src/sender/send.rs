@@ -547,7 +547,7 @@ impl Sender {
             return;
         };
         if let Some(upto) = flow.settle() {
-            self.closing.on_progress();
+            self.closing.on_progress(flow);
             cx.event(Event::Settled {
                 flow: id,
                 upto: Seq(upto),

@@ -43,10 +43,7 @@ impl FlowOut {
 
     /// How long the window may stay full before members are evicted; `None` if there is no such deadline.
     pub(super) fn eviction_delay(&self) -> Option<Duration> {
-        match self.eviction.slow {
-            SlowMembers::Evict { after } => Some(after.max(EVICTION_DELAY_MIN)),
-            SlowMembers::Wait | SlowMembers::KeepLast => None,
-        }
+        self.eviction.slow.eviction_delay()
     }
 
     /// Where the flow's messages go in this node, if it receives them.
@@ -172,11 +169,12 @@ impl FlowOut {
         Some(upto)
     }
 
-    /// The evicted members that do not lag.
+    /// The evicted members that do not lag, and the holders that the flow passes over.
     pub(crate) fn left_out(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.members.iter();
         let evicted = members.filter(|(_, member)| matches!(member.state, State::Evicted { .. }));
-        evicted.map(|(holder, _)| holder.node)
+        let all = evicted.map(|(holder, _)| holder).chain(&self.passed_over);
+        all.map(|holder| holder.node)
     }
 
     /// The last message that was sent to a node before it was evicted.
@@ -185,10 +183,10 @@ impl FlowOut {
         member.evicted_upto()
     }
 
-    /// Whether this registration is evicted.
+    /// Whether this registration is evicted or passed over.
     pub(crate) fn is_evicted(&self, holder: &Holder) -> bool {
         let member = self.members.get(holder);
-        member.and_then(Progress::evicted_upto).is_some()
+        member.and_then(Progress::evicted_upto).is_some() || self.passed_over.contains(holder)
     }
 
     /// Forgets the evicted members that are not among `holders`; returns `None` if there are none.
@@ -241,6 +239,17 @@ pub(crate) struct CatchUp {
     pub(crate) runs: Vec<Run>,
     /// Whether these runs bring the member up to date.
     pub(crate) complete: bool,
+}
+
+impl SlowMembers {
+    /// How long a member may keep a sender waiting before it is evicted; `None` if there is no such deadline.
+    #[must_use]
+    pub fn eviction_delay(self) -> Option<Duration> {
+        match self {
+            SlowMembers::Evict { after } => Some(after.max(EVICTION_DELAY_MIN)),
+            SlowMembers::Wait | SlowMembers::KeepLast => None,
+        }
+    }
 }
 
 impl Eviction {

@@ -1,7 +1,10 @@
 //! A sender that uses a role for each user.
 
-use rolecast::{NotSent, SendError, SlowReceivers, TrySendError};
-use rolecast_sim::{Check, secs};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use rolecast::{Loss, Node, NotSent, SendError, SlowReceivers, Subscription, TrySendError};
+use rolecast_sim::{Check, Sim, secs};
 
 use crate::check;
 
@@ -86,5 +89,113 @@ fn what_try_send_accepts_for_a_stuck_holder_arrives_late_and_the_next_is_refused
         drop(stuck);
         let message = healthy.next().await.unwrap().into_message().unwrap();
         assert_eq!(message.payload(), "second");
+    });
+}
+
+/// Node 0 sends. Nodes 1 and 2 subscribe to `user:*` and to `billing`, and only node 1 reads its pattern.
+struct Audit {
+    nodes: Vec<Node>,
+    read: Arc<AtomicU32>,
+    unread: Subscription,
+    billing: [Subscription; 2],
+}
+
+impl Audit {
+    async fn start(sim: &Sim) -> Self {
+        sim.fix_latency(secs(1) / 2_000);
+        let nodes = sim.start(3).await;
+        let subscribe = async |place: usize, role: &str| {
+            let subscription = nodes[place].subscribe(role).await.unwrap();
+            subscription.announced().await.unwrap();
+            subscription
+        };
+        let mut users = subscribe(1, "user:*").await;
+        let unread = subscribe(2, "user:*").await;
+        let billing = [subscribe(1, "billing").await, subscribe(2, "billing").await];
+        let read = Arc::new(AtomicU32::new(0));
+        let count = Arc::clone(&read);
+        sim.spawn(1, async move {
+            while let Some(message) = users.next().await {
+                message.unwrap();
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        Audit {
+            nodes,
+            read,
+            unread,
+            billing,
+        }
+    }
+}
+
+#[test]
+fn a_dead_pattern_subscriber_is_named_and_delays_no_other_role() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let mut audit = Audit::start(&sim).await;
+        let sender = &audit.nodes[0];
+        let user = |number: u32| sender.channel(format!("user:{number}"));
+        sim.crash(2);
+        for number in 0..4_096 {
+            user(number).multicast("").await.unwrap();
+        }
+        sim.sleep(secs(1) / 2).await;
+        let further = user(4_096);
+        let waiting = tokio::time::timeout(secs(1) / 100, further.multicast(""));
+        assert!(waiting.await.is_err());
+        assert_eq!(further.slowest(), Some(audit.nodes[2].id()));
+
+        let before = sim.now();
+        for slow in [SlowReceivers::default(), SlowReceivers::KeepLast] {
+            let billing = sender.channel("billing").slow_receivers(slow);
+            billing.multicast("").await.unwrap();
+            audit.billing[0].next().await.unwrap().unwrap();
+        }
+        assert!(sim.now() < before + secs(1) / 10);
+        further.multicast("").await.unwrap();
+    });
+}
+
+#[test]
+fn a_stuck_pattern_subscriber_is_evicted_from_further_roles_until_it_reads() {
+    const USERS: u32 = 4_200;
+    Check::new().seeds(0..1).run(|sim| async move {
+        let mut audit = Audit::start(&sim).await;
+        let [origin, healthy, stuck] = [0, 1, 2].map(|place| audit.nodes[place].id());
+        let evict = SlowReceivers::Evict { after: secs(1) / 5 };
+        let channel = |role: &str| audit.nodes[0].channel(role).slow_receivers(evict);
+        let before = sim.now();
+        for number in 0..USERS {
+            channel(&format!("user:{number}"))
+                .multicast("")
+                .await
+                .unwrap();
+        }
+        assert!(sim.now() < before + secs(1) / 2);
+        let last = channel("user:last");
+        let receipt = last.multicast(vec![0; 70_000]).await.unwrap();
+        let outcome = receipt.acked().await.unwrap();
+        assert_eq!(outcome.acknowledged_by, [healthy]);
+        assert_eq!(outcome.evicted, [stuck]);
+        sim.sleep(secs(3)).await;
+        assert_eq!(audit.read.load(Ordering::Relaxed), USERS + 1);
+
+        // The stuck node's other subscription misses nothing, and is told of no loss.
+        channel("billing").multicast("").await.unwrap();
+        for billing in &mut audit.billing {
+            billing.next().await.unwrap().unwrap();
+        }
+
+        for _ in 0..4_096 {
+            audit.unread.next().await.unwrap().unwrap();
+        }
+        let loss = audit.unread.next().await.unwrap().unwrap_err();
+        assert_eq!(loss, Loss::PassedOver { origin });
+        sim.sleep(secs(1) / 5).await;
+        last.multicast("back").await.unwrap();
+        assert_eq!(
+            audit.unread.next().await.unwrap().unwrap().payload(),
+            "back"
+        );
     });
 }

@@ -208,7 +208,7 @@ pub enum Loss {
     /// Messages were skipped because this subscription was slow; see [`SlowReceivers`](crate::SlowReceivers) and [`StartSubscription::skip_when_behind`].
     #[error("the messages {} to {} of node {} were skipped, because this subscription was too slow", .0.first.0, .0.last.0, .0.origin.node)]
     Lagged(Lagged),
-    /// A sender has sent messages to the role without this subscription: it could not reach this node, or had no room for an observer.
+    /// A sender has sent messages to the role without this subscription: it could not reach this node, had no room for an observer, or had evicted it for unread messages in too many roles.
     #[error("node {origin} sent messages that could not reach this subscription")]
     PassedOver {
         /// The sender.

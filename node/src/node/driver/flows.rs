@@ -1,9 +1,9 @@
 //! From the outboxes of the application into the engine.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_membership::NodeId;
 use rolecast_protocol::{Accepted, Batch, Engine, FlowId, FlowTable, MulticastError, Seq};
 
 use super::Driver;
@@ -21,8 +21,6 @@ pub(super) struct Flows {
     flows: FlowTable<Flow>,
     /// Flows for which the engine has no room.
     full: BTreeSet<FlowId>,
-    /// When each of these was first seen full by [`Flows::full_for_longest`].
-    full_since: BTreeMap<FlowId, Time>,
     /// Flows that take batches again.
     writable: BTreeSet<FlowId>,
     /// Sequences for which the program follows each holder's acknowledgements.
@@ -168,7 +166,6 @@ impl Flows {
     fn next_entry(&mut self, id: FlowId) -> Option<OutboxEntry> {
         let flow = self.flows.get_mut(&id)?;
         if self.full.remove(&id) {
-            self.full_since.remove(&id);
             flow.outbox.set_slowest(None);
         }
         let entry = flow.entries.pop_front();
@@ -176,19 +173,6 @@ impl Flows {
             self.spare = std::mem::take(&mut flow.entries);
         }
         entry
-    }
-
-    pub(super) fn has_full(&self) -> bool {
-        !self.full.is_empty()
-    }
-
-    /// The flow whose window has not moved for longest, with its role, and since when this method has seen it full.
-    pub(super) fn full_for_longest(&mut self, now: Time) -> Option<(FlowId, RoleName, Time)> {
-        for id in &self.full {
-            self.full_since.entry(*id).or_insert(now);
-        }
-        let (id, since) = self.full_since.iter().min_by_key(|(_, since)| **since)?;
-        Some((*id, self.flows.get(id)?.outbox.role.name.base(), *since))
     }
 
     /// The flows without room whose roles match a pattern.

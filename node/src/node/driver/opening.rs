@@ -1,6 +1,6 @@
 //! Opening flows for outboxes, and closing the idle ones.
 //!
-//! A receiver that takes nothing keeps its flows open, until it has as many as it may. Further outboxes for its roles then wait here.
+//! A receiver that takes nothing keeps its flows open, until it has as many as it may. Further outboxes for its roles then wait here, under `Evict` until the engine goes on without it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,8 +25,6 @@ pub(super) struct Blocked {
     pub(super) review_at: Option<Time>,
     /// Whether flows have closed since the first ones were tried.
     pub(super) has_room: bool,
-    /// When the log may next name a receiver that blocks flows.
-    warns_at: Time,
 }
 
 struct Waiter {
@@ -52,6 +50,17 @@ impl Waiter {
     fn is_wanted(&self) -> bool {
         let is_awaited = self.done.as_ref().is_some_and(|done| !done.is_closed());
         is_awaited || self.outbox.has_messages()
+    }
+
+    /// When to try again at the latest, if the flow is refused for this reason.
+    fn retry_at(&self, now: Time, why: &OpenFlowError) -> Time {
+        let review_at = now + REVIEW_EVERY;
+        match (why, self.outbox.policy.eviction_delay()) {
+            (&OpenFlowError::Full { since, .. }, Some(delay)) if now < since + delay => {
+                review_at.min(since + delay)
+            }
+            _ => review_at,
+        }
     }
 
     /// Whether a sender still waits at this time, if its flow is refused for this reason.
@@ -125,6 +134,9 @@ impl Driver {
         self.witnessed
             .saw(&self.engine, || Sight::Opened { flow, role, slow });
         outbox.set_stage(Stage::Open(flow));
+        if slow != SlowMembers::Wait {
+            self.report_passed_over(flow, role);
+        }
         Ok(flow)
     }
 
@@ -133,11 +145,12 @@ impl Driver {
             waiter.answer(Err(NotSent::from_opening(&why)));
         }
         let node = receiver_of(&why).expect("senders have checked the settings of the flow");
+        let retry_at = waiter.retry_at(self.now, &why);
         waiter.outbox.set_stage(Stage::Blocked(why));
         self.counters.full.increment(1);
         let blocked = &mut self.blocked;
         blocked.waiting.entry(node).or_default().push_back(waiter);
-        blocked.review_at.get_or_insert(self.now + REVIEW_EVERY);
+        blocked.review_at = Time::first_of([blocked.review_at, Some(retry_at)]);
     }
 
     /// Closes idle flows, and gives their room to blocked outboxes; returns whether the engine may have further outputs.
@@ -181,16 +194,6 @@ impl Driver {
 
     fn review_blocked(&mut self) {
         let waiting = std::mem::take(&mut self.blocked.waiting);
-        for (node, waiters) in &waiting {
-            let stage = waiters.front().map(|waiter| waiter.outbox.stage());
-            if let Some(Stage::Blocked(OpenFlowError::Full { since, .. })) = stage
-                && self.now.since(since) >= REVIEW_EVERY
-                && self.now >= self.blocked.warns_at
-            {
-                self.blocked.warns_at = self.now + WARN_EVERY;
-                tracing::warn!(%node, "a node does not read its messages in thousands of roles, so multicasts to its further roles wait");
-            }
-        }
         for waiter in waiting.into_values().flatten() {
             if waiter.is_wanted() {
                 self.open_or_block(waiter);
@@ -209,4 +212,3 @@ fn receiver_of(why: &OpenFlowError) -> Option<NodeId> {
 }
 
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
-const WARN_EVERY: Duration = Duration::from_secs(60);

@@ -11,9 +11,6 @@ use rolecast_transport::Trust;
 
 use super::Driver;
 
-/// A holder is stuck if a full window has not moved for this long. This is a guess.
-const STUCK_AFTER: Duration = Duration::from_secs(5);
-const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// An idle link sends a few packets in this time.
 const LOSS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -75,32 +72,5 @@ impl Driver {
                 vitals.lossy = peer;
             });
         }
-    }
-
-    /// Makes sure that full windows are looked at again.
-    pub(super) fn plan_stuck_review(&mut self) {
-        if self.flows.has_full() && !self.engine.record().later_fields.is_empty() {
-            (self.stuck_review_at).get_or_insert(self.now + REVIEW_INTERVAL);
-        }
-    }
-
-    /// Publishes the holder that is stuck, if that is due.
-    pub(super) fn review_stuck(&mut self) {
-        let now = self.now;
-        if self.stuck_review_at.take_if(|at| *at <= now).is_none() {
-            return;
-        }
-        let is_stuck = |(_, _, since): &(_, _, Time)| now.since(*since) >= STUCK_AFTER;
-        let longest = self.flows.full_for_longest(now).filter(is_stuck);
-        let stuck = longest.and_then(|(flow, role, _)| Some((role, self.engine.slowest(flow)?)));
-        if stuck.is_some() {
-            self.stuck_review_at = Some(now + REVIEW_INTERVAL);
-        }
-        self.change_vitals(|vitals| {
-            if let Some((role, holder)) = stuck.as_ref().filter(|_| vitals.stuck != stuck) {
-                tracing::warn!(%role, %holder, "multicasts wait for a holder that does not read them");
-            }
-            vitals.stuck = stuck;
-        });
     }
 }

@@ -7,26 +7,19 @@ use crate::api::error::OpenFlowError;
 use crate::context::Context;
 
 impl Closing {
-    /// Whether a receiver at its limit may get another flow. Pinned flows have room of their own, or they would block the receiver for good.
-    ///
-    /// Fails if waiting for flows to close cannot help, because of an old receiver.
-    pub(super) fn has_room_beside_pinned(
-        &self,
-        cx: &Context,
-        node: NodeId,
-    ) -> Result<bool, OpenFlowError> {
+    /// Fails if a receiver cannot get another flow however long the sender waits, because of an old receiver.
+    pub(super) fn check_pinned(&self, cx: &Context, node: NodeId) -> Result<(), OpenFlowError> {
         let max = FLOWS_PER_RECEIVER_MAX;
-        if cx.group.lacks(node, Capability::ClosedFlows) {
+        if self.count(node) >= max && cx.group.lacks(node, Capability::ClosedFlows) {
             return Err(OpenFlowError::OldReceiver { node, max });
         }
-        let (pinned, by) = self.pinned(cx, node);
-        if self.count(node) < max + pinned.min(max) {
-            return Ok(true);
-        }
-        if let Some(node) = by.filter(|_| pinned > max) {
+        if self.count(node) >= 2 * max
+            && let (pinned, Some(node)) = self.pinned(cx, node)
+            && pinned > max
+        {
             return Err(OpenFlowError::OldReceiver { node, max });
         }
-        Ok(false)
+        Ok(())
     }
 
     pub(super) fn old_receivers(&self, cx: &Context) -> Vec<(NodeId, &KnownFlows)> {
