@@ -355,7 +355,9 @@ fn help(name: &str) -> &'static str {
         "keeper_commit_index" => "How many entries of the log the keeper has applied.",
         "build_info" => "Always 1. The label gives this node's version.",
         "members_by_version" => "Members that run this version of Rolecast.",
-        "stuck_holder" => "1 while some member's multicasts wait for a holder that does not read.",
+        "stuck_holder" => {
+            "1 while some member's multicasts wait for a holder that does not read. Stop the holder, or let the sender evict it."
+        }
         "expiry_seconds" => "Time until a member's credential or certificate expires.",
         "keeper_missing" => "Messages of which the keeper has no intact copy yet.",
         "kept_messages" => "Stored messages, with history and dead letters.",
