@@ -87,6 +87,11 @@ pub enum Output {
         /// The address, as it stood in [`Config::seeds`].
         addr: SocketAddr,
     },
+    /// Try briefly to open a link to this address, even if a link to it seems to be up. A failure is not reported.
+    Knock {
+        /// The address of a seed that does not answer.
+        addr: SocketAddr,
+    },
     /// This guest has another daemon, and keeps a link to that one.
     Moved {
         /// The former daemon.

@@ -124,7 +124,7 @@ fn heard(from: u8, output: Output) -> Option<Input> {
         Output::Moved { .. } | Output::Refused(..) => unreachable!("no node is restricted"),
         Output::Datagram { bytes, .. } => Some(Input::Datagram { from, bytes }),
         Output::Frame { bytes, .. } => Some(Input::Frame { from, bytes }),
-        Output::DialSeed { .. } | Output::Event(_) => None,
+        Output::DialSeed { .. } | Output::Knock { .. } | Output::Event(_) => None,
     }
 }
 

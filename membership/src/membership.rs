@@ -7,6 +7,7 @@ mod guests;
 mod inbound;
 mod incarnations;
 mod join;
+mod lookout;
 mod newcomers;
 mod orphans;
 pub(crate) mod own;
@@ -34,6 +35,7 @@ use self::daemon::Downstream;
 use self::guests::Guest;
 use self::incarnations::KnownIncarnations;
 use self::join::Join;
+use self::lookout::Lookout;
 use self::newcomers::Newcomers;
 use self::orphans::Handshakes;
 use self::probing::Probes;
@@ -98,6 +100,7 @@ pub struct Membership {
     /// The sender of the last packet or frame.
     pub(crate) heard: Option<NodeId>,
     pub(crate) seeds: Seeds,
+    pub(crate) lookout: Lookout,
     pub(crate) tombs: Tombs,
     pub(crate) newcomers: Newcomers,
     pub(crate) wants: Wants,
@@ -164,6 +167,7 @@ impl Membership {
             downstream: Downstream::default(),
             handshakes: Handshakes::default(),
             seeds: Seeds::new(now, seeds, record.identity.addr),
+            lookout: Lookout::default(),
             registry: Registry::new(record),
             gossip: Gossip::new(tempo.gossip_period),
             passed_down: None,
@@ -242,6 +246,7 @@ impl Membership {
         }
         self.heard = Some(from);
         self.on_heard_as_guest(from);
+        self.on_heard_as_lookout(from);
     }
 
     /// What is to be done next; drain to `None` after every call that takes `now`.
@@ -274,6 +279,7 @@ impl Membership {
 
     /// Recomputes the cached deadline.
     pub(crate) fn find_deadline(&mut self) {
+        self.review_lookout();
         self.deadline = self.next_deadline();
     }
 
@@ -287,6 +293,7 @@ impl Membership {
             self.downstream.deadline(),
             self.peers.deadline(),
             self.seeds.deadline(),
+            self.lookout.deadline(),
             self.wants.deadline(),
             (!self.is_watched).then_some(self.next_exchange),
             (!self.tombs.is_empty() && !self.is_watched).then_some(self.next_reach),
@@ -311,6 +318,7 @@ impl Membership {
     pub fn set_seeds(&mut self, now: Time, seeds: Vec<SocketAddr>) {
         if self.begin(now) {
             self.seeds.replace(self.now, seeds);
+            self.lookout.retain(|addr| self.seeds.contains(addr));
             self.dial_seeds();
             self.find_deadline();
         }
@@ -413,6 +421,7 @@ impl Membership {
         self.fetch();
         self.exchange();
         self.dial_seeds();
+        self.look_out();
         self.settle();
         self.spread();
         self.flush_downstream();
@@ -450,6 +459,9 @@ impl Membership {
 
     /// Emits an event for the layer above.
     pub(crate) fn tell(&mut self, event: Event) {
+        if !matches!(event, Event::Updated(_)) {
+            self.lookout.on_members_changed();
+        }
         self.outputs.push_back(Output::Event(Box::new(event)));
     }
 

@@ -104,6 +104,11 @@ pub enum Output {
         /// The node expected there, if it is known.
         peer: Option<NodeId>,
     },
+    /// Try briefly to open a link to this address, even if a link to it seems to be up. A failure is not reported.
+    Knock {
+        /// The address of a seed that does not answer.
+        addr: SocketAddr,
+    },
     /// Close a link.
     Close {
         /// The link to close.

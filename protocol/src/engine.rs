@@ -116,6 +116,7 @@ impl Engine {
         self.cx.links.now = now;
         match input {
             Input::LinkUp { link, peer, addr } => {
+                self.note_node_at(addr, peer);
                 self.cx.link_layer().on_link_up(now, link, addr, peer);
             }
             Input::LinkDown { link } => self.cx.link_layer().on_link_down(now, link),
@@ -356,6 +357,7 @@ impl Engine {
                 MembershipOutput::DialSeed { addr } => {
                     self.cx.out.push_back(Output::Dial { addr, peer: None });
                 }
+                MembershipOutput::Knock { addr } => self.cx.out.push_back(Output::Knock { addr }),
                 MembershipOutput::Moved { before, daemon } => self.on_moved(now, before, daemon),
                 MembershipOutput::Refused(peer, role) => {
                     let right = Right::Hold;

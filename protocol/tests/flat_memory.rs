@@ -95,7 +95,10 @@ impl Pair {
                 self.inputs.push_back((place, Input::Consumed { ticket }));
             }
             Output::Close { reason, .. } => panic!("both keep to the protocol: {reason:?}"),
-            Output::Dial { .. } | Output::DeliverMatch { .. } | Output::Event(_) => {}
+            Output::Dial { .. }
+            | Output::Knock { .. }
+            | Output::DeliverMatch { .. }
+            | Output::Event(_) => {}
         }
     }
 

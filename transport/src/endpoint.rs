@@ -21,6 +21,7 @@ use crate::config::{BindError, Socket, TransportConfig};
 use crate::counters::Counters;
 use crate::dials::{Dials, FreshPorts};
 use crate::event::{DialError, Events, TransportEvent};
+use crate::knock::Knocks;
 use crate::problem::{Problem, code};
 use crate::quic::{Settings, enlarge_buffers};
 use crate::receive_first::ReceiveFirst;
@@ -64,6 +65,7 @@ pub struct Transport {
     shared: Arc<Shared>,
     endpoint: Endpoint,
     fresh_ports: FreshPorts,
+    knocks: Arc<Knocks>,
     settings: Arc<Settings>,
     local_addr: SocketAddr,
 }
@@ -104,6 +106,7 @@ impl Transport {
             shared,
             endpoint,
             fresh_ports,
+            knocks: Arc::default(),
             settings,
             local_addr,
         };
@@ -149,6 +152,21 @@ impl Transport {
         };
         let dial = dial(self.shared.clone(), connecting, to);
         self.shared.tasks.spawn(dial.in_current_span());
+    }
+
+    /// Tries for half a second to reach any node at this address, even while a dial to it is in progress.
+    ///
+    /// The outcome is a `LinkUp` or a `KnockAnswered` event. A failure is neither reported nor counted.
+    pub fn knock(&self, addr: SocketAddr) {
+        let Some(knock) = self.knocks.begin(addr) else {
+            return;
+        };
+        let config = self.settings.knocking(addr);
+        let name = self.shared.trust.server_name();
+        if let Ok(connecting) = self.endpoint.connect_with(config, addr, &name) {
+            let knock = knock.run(self.shared.clone(), connecting);
+            self.shared.tasks.spawn(knock.in_current_span());
+        }
     }
 
     /// Closes a link if its credential is revoked or has expired, or if its CA is not trusted any more.

@@ -63,6 +63,13 @@ pub enum TransportEvent {
         /// Why.
         why: DialError,
     },
+    /// A [knock](crate::Transport::knock) has reached a node to which there is a link already.
+    KnockAnswered {
+        /// The address of the knock.
+        addr: SocketAddr,
+        /// The node, authenticated by its certificate.
+        peer: NodeId,
+    },
     /// One whole frame arrived.
     Frame {
         /// Over which link.

@@ -23,6 +23,7 @@ mod frames;
 #[cfg(test)]
 mod fuzz;
 mod key;
+mod knock;
 mod link;
 mod log_lines;
 mod packet_sizes;

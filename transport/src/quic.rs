@@ -13,7 +13,7 @@ use socket2::{Domain, Protocol, SockRef, Type};
 
 use crate::config::TransportConfig;
 use crate::entropy;
-use crate::timing::{IDLE, KEEP_ALIVE, KEEP_ALIVE_ANSWERING};
+use crate::timing::{IDLE, KEEP_ALIVE, KEEP_ALIVE_ANSWERING, KNOCK_RTT};
 use crate::tls;
 
 /// Everything that a QUIC endpoint starts with.
@@ -98,6 +98,16 @@ impl Settings {
         config
     }
 
+    /// The settings to knock at this address.
+    pub(crate) fn knocking(&self, peer: SocketAddr) -> quinn::ClientConfig {
+        let usual = || transport_config(End::Dials, packet_bytes_initial(peer.ip()), None);
+        let mut transport = self.special(End::Dials, peer, None).unwrap_or_else(usual);
+        transport.initial_rtt(KNOCK_RTT);
+        let mut config = self.client.towards(peer.ip()).clone();
+        config.transport_config(Arc::new(transport));
+        config
+    }
+
     /// The settings to accept a connection from this address.
     pub(crate) fn answering(&self, peer: SocketAddr, known: Option<u16>) -> Arc<ServerConfig> {
         let mut config = self.server.towards(peer.ip()).clone();
@@ -131,7 +141,6 @@ impl Settings {
 }
 
 /// How large the first packets to a peer at this address may be.
-#[cfg(feature = "qlog")]
 fn packet_bytes_initial(peer: IpAddr) -> u16 {
     let sizes = Sides {
         loopback: PACKET_BYTES_MAX,

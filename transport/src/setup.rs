@@ -196,7 +196,7 @@ impl Setup {
     }
 
     /// The peer's id and its restriction, from its certificates.
-    fn identify(&self) -> Result<(NodeId, May), Problem> {
+    pub(crate) fn identify(&self) -> Result<(NodeId, May), Problem> {
         let chain = chain_of(&self.connection);
         let trust = &self.shared.trust;
         let none = || Problem::Violation("it shows no certificate".to_owned());

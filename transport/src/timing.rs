@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// From the first packet of a connection until the other end has answered.
 pub(crate) const ANSWER: Duration = Duration::from_secs(5);
+/// From the first packet of a knock until the other end has answered. Slower paths are left to dials.
+pub(crate) const KNOCK_ANSWER: Duration = Duration::from_millis(500);
+/// The round trip that a knock assumes. QUIC keeps an abandoned connection for nine of them, and a closing transport waits for that.
+pub(crate) const KNOCK_RTT: Duration = Duration::from_millis(60);
 /// From the first packet of a connection until it is a link, at either end.
 ///
 /// A peer that has answered exists: if it is slow, it is busy, and starting over would cost both ends the same again.

@@ -28,6 +28,7 @@ struct Seed {
 pub(crate) struct Seeds {
     seeds: Vec<Seed>,
     own: SocketAddr,
+    are_shared: bool,
     /// When the next one is due.
     next: Option<Time>,
 }
@@ -37,6 +38,7 @@ impl Seeds {
         let mut seeds = Seeds {
             seeds: Vec::new(),
             own,
+            are_shared: false,
             next: None,
         };
         seeds.replace(now, addrs);
@@ -49,6 +51,7 @@ impl Seeds {
             .into_iter()
             .map(|seed| (seed.addr, seed))
             .collect();
+        self.are_shared = addrs.contains(&self.own);
         let others = addrs.into_iter().filter(|addr| *addr != self.own);
         let addrs: BTreeSet<SocketAddr> = others.take(SEEDS_MAX).collect();
         let seed = |addr| Seed {
@@ -61,6 +64,15 @@ impl Seeds {
             .map(|addr| kept.remove(&addr).unwrap_or_else(|| seed(addr)))
             .collect();
         self.find_next();
+    }
+
+    pub(crate) fn contains(&self, addr: SocketAddr) -> bool {
+        self.seeds.iter().any(|seed| seed.addr == addr)
+    }
+
+    /// Whether the list names this node too, which suggests that the other seeds have the same list.
+    pub(crate) fn are_shared(&self) -> bool {
+        self.are_shared
     }
 
     /// Resets the backoff, because the mesh was lost.

@@ -30,6 +30,7 @@ impl Membership {
             self.downstream.deadline(),
             self.peers.deadline(),
             self.seeds.deadline(),
+            self.lookout.deadline(),
             self.wants.deadline(),
         ];
         for due in timers.into_iter().flatten() {

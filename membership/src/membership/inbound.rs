@@ -39,6 +39,7 @@ impl Membership {
         self.peers
             .connect(identity, stranger.then_some(self.now + patience));
         self.join.on_connected(self.now);
+        self.note_node_at(identity.addr, id);
         self.on_connected_as_guest(id);
         self.greet_with_revocations(id);
         if self.swim.suspects(id) {

@@ -51,6 +51,7 @@ impl Membership {
                     Event::AliveAgain(id)
                 };
                 self.outputs.push_back(Output::Event(Box::new(event)));
+                self.lookout.on_members_changed();
                 changed.push(state.clone());
             }
         }

@@ -529,7 +529,7 @@ impl Net {
                     self.crash(from);
                 }
             }
-            Output::DialSeed { addr } => self.dial(from, addr),
+            Output::DialSeed { addr } | Output::Knock { addr } => self.dial(from, addr),
             Output::Datagram { to, bytes } => {
                 assert!(bytes.len() <= 1_100);
                 assert_ne!(to.id, self.id_at(from), "no node sends to itself");

@@ -440,6 +440,7 @@ impl Driver {
                 delivery,
             } => self.deliver(inbox, Some(role), *delivery),
             Output::Dial { addr, peer } => self.dial(addr, peer),
+            Output::Knock { addr } => self.knock(addr),
             Output::Close { link, reason } => self.close_link(link, &reason),
             Output::Event(event) => self.on_event(event),
         }

@@ -310,6 +310,7 @@ impl Liar {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Dial { addr, peer } => self.transport.dial(addr, peer),
+            Output::Knock { addr } => self.transport.knock(addr),
             Output::Datagram { link, bytes } => self.links[&link.0].send_datagram(bytes),
             Output::Frame {
                 link,

@@ -346,6 +346,12 @@ impl Engine {
         self.finish_step(now);
     }
 
+    /// Records which node has answered at an address, whether or not that connection has become a link.
+    #[cold]
+    pub fn note_node_at(&mut self, addr: SocketAddr, node: NodeId) {
+        self.cx.group.membership.note_node_at(addr, node);
+    }
+
     /// Checks that the flow can take a batch, then numbers it and queues it in the members' sessions.
     fn send_batch(
         &mut self,

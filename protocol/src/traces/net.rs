@@ -247,7 +247,7 @@ impl Net {
             .and_then(|engine| engine.poll_output())
         {
             match output {
-                Output::Dial { addr, .. } => {
+                Output::Dial { addr, .. } | Output::Knock { addr } => {
                     let SocketAddr::V4(v4) = addr else {
                         continue;
                     };

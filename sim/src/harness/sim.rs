@@ -203,6 +203,14 @@ impl Sim {
         self.state().omits_seeds = true;
     }
 
+    /// The next process at this place has another key, as a node without a state directory has.
+    ///
+    /// For this crate's tests; not part of the interface for programs.
+    #[doc(hidden)]
+    pub fn change_key(&self, place: usize) {
+        self.state().places[place].place.change_key();
+    }
+
     /// A number below `bound` that follows from the seed, for the test's own choices.
     ///
     /// # Panics

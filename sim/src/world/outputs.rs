@@ -43,6 +43,7 @@ impl World<'_> {
         match output {
             Output::DeliverMatch { .. } => unreachable!("only a run with patterns has any"),
             Output::Dial { addr, peer } => self.dial(now, process, addr, peer),
+            Output::Knock { addr } => self.dial(now, process, addr, None),
             Output::Close { link, reason } => {
                 sometimes!(self.reached, LinkRested, if reason == CloseReason::Idle);
                 if let Some(end) = self.processes[process.0 as usize].links.get(link) {
@@ -415,7 +416,9 @@ impl World<'_> {
     fn note_output(&mut self, now: Time, process: ProcessId, output: &Output) {
         let name = self.name(process);
         let (kind, number, bytes) = match output {
-            Output::Dial { addr, .. } => (30, u64::from(addr.port()), &[][..]),
+            Output::Dial { addr, .. } | Output::Knock { addr } => {
+                (30, u64::from(addr.port()), &[][..])
+            }
             Output::Close { link, .. } => (31, link.0, &[][..]),
             Output::Datagram { link, bytes } => (32, link.0, &bytes[..]),
             Output::Frame {

@@ -188,6 +188,7 @@ fn drain(engine: &mut Engine, now: Time) -> Drained {
             Output::Close { reason, .. } => panic!("the link is closed: {reason:?}"),
             // There is one link, and no consumer of events.
             Output::Dial { .. }
+            | Output::Knock { .. }
             | Output::Deliver { .. }
             | Output::DeliverMatch { .. }
             | Output::Event(_) => {}

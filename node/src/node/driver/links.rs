@@ -74,6 +74,9 @@ impl Driver {
             TransportEvent::LinkDown { id, .. } if !self.links.contains_key(&LinkId(id)) => return,
             TransportEvent::LinkDown { id, peer, why } => self.on_link_down(id, peer, &why),
             TransportEvent::DialFailed { addr, why } => self.on_dial_failed(addr, why),
+            TransportEvent::KnockAnswered { addr, peer } => {
+                return self.engine.note_node_at(addr, peer);
+            }
             // Two processes share this node's key. As when they meet through gossip, the one that started later continues.
             TransportEvent::Twin { instance } => {
                 if instance > self.shared.epoch().0 {
@@ -199,6 +202,13 @@ impl Driver {
     pub(super) fn dial(&self, addr: SocketAddr, peer: Option<NodeId>) {
         if let Some(transport) = &self.transport {
             transport.dial(addr, peer);
+        }
+    }
+
+    #[cold]
+    pub(super) fn knock(&self, addr: SocketAddr) {
+        if let Some(transport) = &self.transport {
+            transport.knock(addr);
         }
     }
 

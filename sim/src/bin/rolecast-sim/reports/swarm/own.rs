@@ -101,7 +101,9 @@ impl<P: Profiled> Detector for Own<P> {
                     to: place_of(to),
                     bytes,
                 },
-                Output::DialSeed { addr } => Act::Dial { to: place_at(addr) },
+                Output::DialSeed { addr } | Output::Knock { addr } => {
+                    Act::Dial { to: place_at(addr) }
+                }
                 Output::Event(event) => match tell(*event) {
                     Some(act) => act,
                     None => continue,
