@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -72,6 +73,8 @@ struct State {
     places: BTreeMap<String, u64>,
     /// The next position of each copy, once it has one.
     copies: BTreeMap<ProcessId, Option<u64>>,
+    /// The positions that a copy has passed without a report, as it does after a generation without messages.
+    jumps: Vec<Range<u64>>,
     /// The positions of which senders were told, and when.
     promised: Vec<(Time, u64)>,
     /// The positions in `promised`, each with the time at which its message was sent.
@@ -338,7 +341,11 @@ impl State {
     /// A copy gets the message at a position.
     fn receive(&mut self, id: ProcessId, position: u64, text: String) -> Result<(), String> {
         let next = self.copies.insert(id, Some(position + 1)).flatten();
-        if next.is_some_and(|next| next != position) {
+        let next = next.unwrap_or(position);
+        if next < position {
+            self.jumps.push(next..position);
+        }
+        if next > position || self.ledger.range(next..position).next().is_some() {
             return Err(format!(
                 "{id:?} is at {next:?}, and gets what is at {position}"
             ));
@@ -348,6 +355,11 @@ impl State {
 
     /// Records the message that a copy or a sender reports at a position.
     fn place(&mut self, position: u64, text: String) -> Result<(), String> {
+        if let Some(jump) = self.jumps.iter().find(|jump| jump.contains(&position)) {
+            return Err(format!(
+                "{text:?} is in {jump:?}, which a copy has passed in silence"
+            ));
+        }
         let known = self.ledger.entry(position).or_insert_with(|| text.clone());
         if *known != text {
             return Err(format!("{known:?} and {text:?} are both at {position}"));

@@ -2,6 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use rolecast_quorum::{AppendOutcome, Delivery};
 
@@ -26,6 +27,8 @@ pub(crate) struct Ledger {
     places: BTreeMap<u64, u64>,
     /// The next position of each receiver.
     next: BTreeMap<Process, u64>,
+    /// The positions that a receiver has passed without a report, as it does after a generation without messages.
+    jumps: Vec<Range<u64>>,
     /// The positions of messages that senders were told of.
     promised: BTreeSet<u64>,
     /// When each message was sent, and the highest position that had been promised by then.
@@ -80,6 +83,11 @@ impl Ledger {
         {
             return Err(format!("the position fell from {before} to {position}"));
         }
+        if let Some(jump) = self.jumps.iter().find(|jump| jump.contains(&position)) {
+            return Err(format!(
+                "{text} is in {jump:?}, which a receiver has passed in silence"
+            ));
+        }
         let known = *self.known.entry(position).or_insert(text);
         if known != text {
             return Err(format!("{known} and {text} are both at {position}"));
@@ -89,6 +97,17 @@ impl Ledger {
             return Err(format!("{text} is at {place} and at {position}"));
         }
         Ok(())
+    }
+
+    /// Whether a receiver may continue at a position. What it jumps over must never have a message.
+    fn continue_at(&mut self, next: Option<u64>, position: u64) -> bool {
+        match next {
+            Some(next) if next < position => {
+                self.jumps.push(next..position);
+                self.known.range(next..position).next().is_none()
+            }
+            _ => next == Some(position),
+        }
     }
 
     pub(crate) fn received(&mut self, process: Process, delivery: Delivery) -> Result<(), String> {
@@ -106,7 +125,7 @@ impl Ledger {
                 self.holders.entry(process).or_default().1 = Some(position);
             }
             Delivery::Missed(_, positions) => {
-                if next != Some(positions.start) || positions.end <= positions.start {
+                if !self.continue_at(next, positions.start) || positions.end <= positions.start {
                     return Err(format!(
                         "{process:?} is at {next:?} and misses {positions:?}"
                     ));
@@ -123,7 +142,7 @@ impl Ledger {
             }
             Delivery::Messages(ordered, known) => {
                 let first = ordered.first + u64::from(known);
-                if next != Some(first) {
+                if !self.continue_at(next, first) {
                     return Err(format!("{process:?} is at {next:?} and gets {first}"));
                 }
                 let messages = ordered.batch.messages().skip(known as usize);
