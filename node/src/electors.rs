@@ -43,6 +43,7 @@ mod state;
 mod store;
 pub(crate) mod total_order;
 pub(crate) mod unique;
+mod usage_file;
 mod voting;
 
 use rolecast_membership::RoleName;

@@ -13,7 +13,7 @@
 //! A `group` line has the number of its generation, its step, and seat, number and nonce of each member.
 //! `proposed` lines of the same form follow for later groups that may exist.
 //!
-//! A single elector also has the file `elector-channels`. It is empty, or has the number of a generation, a line for each channel used in that generation, and `end`.
+//! The file `elector-channels` is described in `usage_file.rs`.
 //!
 //! The file `elector-stopped` is not empty if the elector was stopped while its group worked, and has not voted since.
 //!
@@ -25,11 +25,10 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rolecast_quorum::{
-    Configuration, Directory, DirectoryId, DurableState, LeaseLength, UsedChannels, Voter,
-};
+use rolecast_quorum::{Configuration, Directory, DirectoryId, DurableState, LeaseLength, Voter};
 
 use super::size::Size;
+use super::usage_file;
 use crate::error::StartError;
 use crate::node::layer::{StateDir, beside_the_runtime, read};
 
@@ -122,7 +121,9 @@ impl Store {
     }
 
     fn with_used(mut self, text: Option<&str>) -> Self {
-        self.directory.stored.used = text.and_then(parse_used);
+        let stored = &mut self.directory.stored;
+        let used = text.and_then(|text| usage_file::parse(text, &stored.roster));
+        stored.used = used.unwrap_or_default();
         self
     }
 
@@ -173,15 +174,14 @@ impl Store {
     pub(super) async fn write(mut self, durable: DurableState) -> io::Result<Store> {
         let before = self.directory.clone();
         self.directory.stored = durable;
+        // The channels are written first, because a stored roster vouches for the channels of the groups before it.
+        let used = &self.directory.stored.used;
+        if *used != before.stored.used {
+            self.write_file(USED_FILE, usage_file::render(used)).await?;
+        }
         let text = render(&self.directory);
         if text != render(&before) {
             self.write_file(FILE, text).await?;
-        }
-        // The channels are written after the roster, so that their file never names a generation that may be bootstrapped again.
-        let used = &self.directory.stored.used;
-        if *used != before.stored.used {
-            let text = used.as_ref().map(render_used).unwrap_or_default();
-            self.write_file(USED_FILE, text).await?;
         }
         Ok(self)
     }
@@ -287,19 +287,6 @@ fn parse(text: &str) -> Option<Directory> {
         }
     }
     stored.is_valid().then_some(Directory { id, stored })
-}
-
-fn render_used(used: &UsedChannels) -> String {
-    let channels = used.channels.iter().map(|channel| format!("{channel}\n"));
-    format!("{}\n{}end\n", used.generation, String::from_iter(channels))
-}
-
-fn parse_used(text: &str) -> Option<UsedChannels> {
-    let mut lines = text.strip_suffix("\nend\n")?.lines();
-    Some(UsedChannels {
-        generation: lines.next()?.parse().ok()?,
-        channels: lines.map(|line| line.parse().ok()).collect::<Option<_>>()?,
-    })
 }
 
 fn parse_config(text: &str) -> Option<Configuration> {

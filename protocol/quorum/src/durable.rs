@@ -4,19 +4,18 @@
 //!
 //! - the **roster**: the members of the last group, and every change of them that may have taken effect;
 //! - a **ceiling** above all fences and positions that were handed out;
-//! - the longest **lease** that may be running.
+//! - the longest **lease** that may be running;
+//! - the channels that were **used**.
 //!
 //! A majority stores each fact before it matters.
 //! The *founders* of the next group, the voters that bootstrap it, are a majority of the roster. So at least one of them knows each fact.
 //! Founders that have lost everything start from the wall clock's milliseconds, so the ceiling stays at or below those wherever it can.
 
-use std::collections::BTreeSet;
-
-use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
 
 use crate::leases::LeaseLength;
 use crate::machine::StateMachine;
+use crate::usage::Usage;
 use crate::voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Voter};
 
 /// How far the stored ceiling is ahead: 65,536 fences, or 134 million positions in a channel.
@@ -27,8 +26,6 @@ const RESERVE_MIN: u64 = 1 << 10;
 const CLOCK_LEAD_MAX: u64 = 8 * RESERVE_MIN;
 /// No generation has a larger number.
 pub(crate) const NUMBER_MAX: u64 = 1 << 54;
-/// The most channels that are remembered as used. Each costs a write before its first message.
-const USED_MAX: usize = 64;
 /// The most proposed configurations in a roster. Each further one requires another replaced directory.
 const PROPOSED_MAX: usize = 16;
 
@@ -192,66 +189,12 @@ pub struct DurableState {
     pub lease: LeaseLength,
     /// `lease` accounts for the clients up to this ordinal.
     pub long_client: u64,
-    /// The channels used by a generation in which this elector was the only member. This is not sent to other electors.
+    /// The channels that the last generations have used. They are sent and merged separately.
     #[serde(skip)]
-    pub used: Option<UsedChannels>,
-}
-
-/// All channels in which a generation may have ordered a message. The holders of other roles lose nothing when it ends.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsedChannels {
-    /// The number of the generation.
-    pub generation: u64,
-    /// The channels.
-    pub channels: BTreeSet<RoleName>,
-}
-
-impl UsedChannels {
-    /// Whether this record is of `generation`, and that generation ordered no message for a role or a pattern.
-    pub(crate) fn had_no_message_for(&self, generation: u64, name: &RoleName) -> bool {
-        let mut channels = self.channels.iter();
-        self.generation == generation && !channels.any(|channel| receives(name, channel))
-    }
-
-    /// The part that concerns the holder of these roles and patterns.
-    pub(crate) fn for_names(&self, names: &[&RoleName]) -> Self {
-        let mut used = self.clone();
-        used.channels
-            .retain(|channel| names.iter().any(|name| receives(name, channel)));
-        used
-    }
-}
-
-fn receives(name: &RoleName, channel: &RoleName) -> bool {
-    name == channel || name.subscribes_to(channel)
+    pub used: Usage,
 }
 
 impl DurableState {
-    /// The channels that the last generation has used, if they are known.
-    ///
-    /// They are unknown if the roster shows that the group had other members, or that an earlier release has bootstrapped another group since.
-    pub(crate) fn used_in_past(&self) -> Option<UsedChannels> {
-        let last = self.roster.group.as_ref()?;
-        let was_alone =
-            last.step == 0 && last.members.len() == 1 && self.roster.proposed.is_empty();
-        let used = self.used.clone();
-        used.filter(|used| was_alone && used.generation == last.generation)
-    }
-
-    /// Notes that a channel is about to get a message.
-    pub(crate) fn use_channel(&mut self, channel: &RoleName) {
-        if let Some(used) = &mut self.used {
-            used.channels.insert(channel.clone());
-        }
-        self.used.take_if(|used| used.channels.len() > USED_MAX);
-    }
-
-    /// Whether this state allows for a message in a channel.
-    pub(crate) fn allows(&self, channel: &RoleName) -> bool {
-        let used = self.used.as_ref();
-        used.is_none_or(|used| used.channels.contains(channel))
-    }
-
     /// Whether its lists and numbers are within the limits. A peer or a file may hold anything.
     pub fn is_valid(&self) -> bool {
         self.roster.proposed.len() <= PROPOSED_MAX

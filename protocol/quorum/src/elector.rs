@@ -14,21 +14,21 @@ use std::mem;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::batch::BATCH_MESSAGES_MAX;
 use crate::catch_up::CatchUp;
 use crate::compat::or_default;
-use crate::durable::{DurableState, UsedChannels};
+use crate::durable::DurableState;
 use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
 use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
 use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
-use crate::seat::{Directory, Envelope, Rival, Seat};
+use crate::seat::{Directory, Envelope, Rival, Seat, UsageReport};
 use crate::state::{
     Action, ActionResult, CLIENTS_MAX, Client, Command, Effect, Grant, Ordered, State,
     number_of_position,
@@ -42,6 +42,9 @@ const QUERIES_MAX: usize = 32_768;
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
 /// The size that a forwarded query is charged in addition to its messages.
 const QUERY_BYTES: usize = 1 << 10;
+/// The most appends that wait until their channels are stored, and for how many ticks they do. The clients of the others retry.
+const FIRST_APPENDS_MAX: usize = 16;
+const FIRST_APPEND_TICKS: u32 = 2;
 /// The most owners in one answer.
 const OWNERS_MAX: usize = 1_000;
 
@@ -69,22 +72,35 @@ pub struct Packet {
     /// An outdated elector neither sends nor reads this field.
     #[serde(deserialize_with = "or_default")]
     is_current: bool,
+    /// The usage that goes with each status, by the index of its message. Releases up to 0.1.4 neither send nor read this field.
+    #[serde(deserialize_with = "or_default")]
+    usages: BTreeMap<usize, UsageReport>,
 }
 
 impl Packet {
     /// A packet that every release reads.
-    pub fn new(messages: Vec<PeerMessage>) -> Self {
+    pub fn new(mut messages: Vec<PeerMessage>) -> Self {
+        let mut usages = BTreeMap::new();
+        for (index, message) in messages.iter_mut().enumerate() {
+            if let PeerMessage::Consensus(envelope) = message
+                && let Some(usage) = envelope.usage.take()
+            {
+                usages.insert(index, usage);
+            }
+        }
         Packet {
             messages,
             is_current: true,
+            usages,
         }
     }
 
     /// The messages, for [`Elector::handle_message`].
     pub fn into_messages(mut self) -> Vec<PeerMessage> {
-        for message in &mut self.messages {
+        for (index, message) in self.messages.iter_mut().enumerate() {
             if let PeerMessage::Consensus(envelope) = message {
                 envelope.is_outdated = !self.is_current;
+                envelope.usage = self.usages.remove(&index);
             }
         }
         self.messages
@@ -171,6 +187,13 @@ struct PendingRead {
     query: Query,
 }
 
+/// An append that waits until a majority has stored its channel as used.
+struct FirstAppend {
+    until: Time,
+    id: QueryId,
+    query: Query,
+}
+
 /// A query that a follower has forwarded.
 struct Forwarded {
     /// The seat to which it was sent.
@@ -191,12 +214,11 @@ pub struct Elector {
     now: Time,
     /// The elector's group when it was last called.
     group: Option<GroupId>,
-    /// The channels that the generation before this process has used, if they are known.
-    used_in_past: Option<UsedChannels>,
     /// Since when this process has been in no group.
     free_since: Time,
     leases: Leases,
     pending_reads: VecDeque<PendingRead>,
+    first_appends: Vec<FirstAppend>,
     /// Queries whose commands are not committed yet.
     proposals: BTreeMap<ProposalId, QueryId>,
     /// Queries that were forwarded to the leader.
@@ -219,7 +241,6 @@ impl Elector {
         if let Some(directory) = config.directory {
             seat.use_directory(directory);
         }
-        let used_in_past = seat.durable().used_in_past();
         if config.only_joins {
             seat.only_join();
         }
@@ -231,10 +252,10 @@ impl Elector {
             last_tick_at: None,
             now,
             group: None,
-            used_in_past,
             free_since: Time::ZERO,
             leases: Leases::default(),
             pending_reads: VecDeque::new(),
+            first_appends: Vec::new(),
             proposals: BTreeMap::new(),
             forwarded: BTreeMap::new(),
             status_queries: Vec::new(),
@@ -275,7 +296,12 @@ impl Elector {
             Some(QueryReply::NotLeader { leader }) if forward => self.forward(id, leader, query),
             Some(reply) => self.reply(id, reply),
             None if self.must_throttle(now, &query) => self.reply(id, QueryReply::RetryLater),
-            None => self.serve(now, id, query),
+            None if self.use_channel_of(&query) => self.serve(now, id, query),
+            None if self.first_appends.len() < FIRST_APPENDS_MAX => {
+                let until = now + self.timing.tick * FIRST_APPEND_TICKS;
+                self.first_appends.push(FirstAppend { until, id, query });
+            }
+            None => self.reply(id, QueryReply::RetryLater),
         }
         self.advance(now);
     }
@@ -363,6 +389,32 @@ impl Elector {
         }
     }
 
+    /// Notes the channel of an append as used; returns whether the query may be served already.
+    fn use_channel_of(&mut self, query: &Query) -> bool {
+        match query {
+            Query::Execute {
+                action: Action::Append { channel, .. },
+                ..
+            } => self.seat.use_channel(channel),
+            _ => true,
+        }
+    }
+
+    fn resume_first_appends(&mut self, now: Time) {
+        for append in mem::take(&mut self.first_appends) {
+            if append.until <= now
+                || self.redirect().is_some()
+                || self.must_throttle(now, &append.query)
+            {
+                self.reply(append.id, QueryReply::RetryLater);
+            } else if self.use_channel_of(&append.query) {
+                self.serve(now, append.id, append.query);
+            } else {
+                self.first_appends.push(append);
+            }
+        }
+    }
+
     fn propose(&mut self, id: QueryId, proposal: ProposalId, command: Command) {
         // Record the proposal first: a single elector commits it at once.
         if let Some(earlier) = self.proposals.insert(proposal, id) {
@@ -391,9 +443,8 @@ impl Elector {
     /// Processes what the seat has produced: effects of committed commands, messages and writes.
     fn advance(&mut self, now: Time) {
         self.now = now;
-        let running_ms = now.since(Time::ZERO).as_millis() as u64;
-        self.seat
-            .set_clock(self.started_ms.saturating_add(running_ms));
+        self.seat.set_clock(self.wall_clock_ms(now));
+        self.resume_first_appends(now);
         let effects = self.seat.take_effects();
         self.detect_group_change(now);
         let mut awaited = BTreeSet::new();
@@ -424,6 +475,11 @@ impl Elector {
             let reply = self.redirect().unwrap_or(QueryReply::RetryLater);
             self.abort_queries(&reply);
         }
+    }
+
+    fn wall_clock_ms(&self, now: Time) -> u64 {
+        let running_ms = now.since(Time::ZERO).as_millis() as u64;
+        self.started_ms.saturating_add(running_ms)
     }
 
     fn send_envelopes(&mut self, now: Time) {
@@ -497,12 +553,18 @@ impl Elector {
     /// The ordered messages and the grants that a listener has not seen; `None` if this elector is still catching up on those messages.
     fn updates_for(&self, now: Time, state: &State, listen: &Listen) -> Option<Updates> {
         let origin = self.origin_for(listen);
-        let mut updates = self.feed.ordered_messages(now, state, origin, listen)?;
+        let used = &self.seat.durable().used;
+        let current = state.generation();
+        let has_earlier_loss = |name: &RoleName, since: Moment| {
+            let since_ms = self.wall_clock_ms(now).saturating_sub(since.age_ms(now));
+            Some(since) <= origin && used.is_used_after(since_ms, current, name)
+        };
+        let mut updates = self
+            .feed
+            .ordered_messages(now, state, &has_earlier_loss, listen)?;
         updates.fence = state.last_fence();
-        if self.is_of_another_generation(listen) {
-            let names = Vec::from_iter(listen.names());
-            let used = self.used_in_past.as_ref();
-            updates.used_in_past = used.map(|used| used.for_names(&names));
+        if let Some(since) = listen.other_generation(current) {
+            updates.used_in_past = used.used_since(since, current, listen.names());
         }
         if let Some(client) = listen.client
             && updates.fence > listen.fence
@@ -683,17 +745,13 @@ impl Elector {
         is_acceptable && waiting < QUERIES_MAX
     }
 
-    /// Whether an append or a registration has to be retried later: listeners lag too far behind, or the directory or the state has no room yet for the channel or the client.
+    /// Whether an append or a registration has to be retried later: listeners lag too far behind, or the state has no room yet for the channel or the client.
     fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
             Query::Execute {
                 action: Action::Append { channel, .. },
                 ..
-            } => {
-                !self.seat.use_channel(channel)
-                    || self.feed.is_behind(now, channel)
-                    || self.awaits_room_for(channel)
-            }
+            } => self.feed.is_behind(now, channel) || self.awaits_room_for(channel),
             Query::Register { .. } => self.seat.replica().is_some_and(|replica| {
                 let state = replica.state();
                 state.registered() >= self.seat.reserved().ceiling
@@ -715,7 +773,7 @@ impl Elector {
             .seat
             .replica()
             .map(|replica| replica.state().generation());
-        generation.is_some_and(|generation| !listen.is_of(generation))
+        generation.is_some_and(|generation| listen.other_generation(generation).is_some())
     }
 
     /// The time by which the earlier generations had ended, if a listener may have missed them. A generation that ended before this process started had no message for a holder in this process.

@@ -26,6 +26,9 @@ const BEGIN_BYTES: usize = 12;
 /// An answer of this many bytes takes no further messages.
 const UPDATES_BYTES_FULL: usize = 4 << 20;
 
+/// Tells whether an earlier generation may have ordered a message for a role or pattern after a moment.
+type EarlierLoss<'a> = &'a dyn Fn(&RoleName, Moment) -> bool;
+
 /// One elector's listeners, and the history from which it serves them.
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
@@ -192,7 +195,7 @@ impl Feed {
         &self,
         now: Time,
         state: &State,
-        origin: Option<Moment>,
+        has_earlier_loss: EarlierLoss<'_>,
         listen: &Listen,
     ) -> Option<Updates> {
         let mut updates = Updates {
@@ -238,7 +241,7 @@ impl Feed {
             if *since != known {
                 updates.begins.push((channel.clone(), begin));
             }
-            let lost_from = self.lost_from(state, origin, held_since);
+            let lost_from = self.lost_from(state, has_earlier_loss, channel, held_since);
             let lost_from = lost_from.filter(|from| *from < begin);
             updates
                 .missed
@@ -261,7 +264,8 @@ impl Feed {
             if bytes >= bytes_max {
                 break;
             }
-            let mut matches = self.resume_pattern(now, state, origin, pattern, *cursor)?;
+            let mut matches =
+                self.resume_pattern(now, state, has_earlier_loss, pattern, *cursor)?;
             let begins = matches.begins.iter().flatten();
             bytes += begins
                 .map(|(name, _)| name.as_str().len() + BEGIN_BYTES)
@@ -285,7 +289,7 @@ impl Feed {
         &self,
         now: Time,
         state: &State,
-        origin: Option<Moment>,
+        has_earlier_loss: EarlierLoss<'_>,
         pattern: &Pattern,
         cursor: Cursor,
     ) -> Option<Matches> {
@@ -330,7 +334,7 @@ impl Feed {
             )
         });
         matches.begins = Some(begins.collect());
-        matches.lost_from = self.lost_from(state, origin, held_since);
+        matches.lost_from = self.lost_from(state, has_earlier_loss, &pattern.0, held_since);
         Some(matches)
     }
 
@@ -338,12 +342,13 @@ impl Feed {
     fn lost_from(
         &self,
         state: &State,
-        origin: Option<Moment>,
+        has_earlier_loss: EarlierLoss<'_>,
+        name: &RoleName,
         held_since: Option<Moment>,
     ) -> Option<u64> {
         let since = held_since?;
         let first = first_position(state.generation());
-        if Some(since) <= origin {
+        if has_earlier_loss(name, since) {
             Some(0)
         } else {
             self.history.lacks_any_since(since).then_some(first)

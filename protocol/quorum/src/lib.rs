@@ -25,6 +25,7 @@
 //! | `state.rs`, `machine.rs` | the replicated state machine, and its trait |
 //! | `seat.rs`, `voter.rs` | bootstrap and reconfiguration, and the ids of voters and groups |
 //! | `durable.rs` | what an elector stores across a restart |
+//! | `usage.rs` | which channels the last generations have used |
 //! | `replica.rs` | votes, log replication, commits and snapshots |
 //! | `election.rs` | heartbeats and the election timeout |
 //! | `compat.rs` | what only *legacy* and *outdated* electors, of releases 0.1.1 and 0.1.2, need |
@@ -55,6 +56,7 @@ mod seat;
 mod state;
 mod subscriber;
 mod timing;
+mod usage;
 mod voter;
 mod wait_reason;
 
@@ -62,7 +64,7 @@ pub use ages::Ages;
 pub use batch::{Batch, BatchBuilder, MESSAGE_BYTES_MAX, Messages};
 pub use catch_up::CatchUp;
 pub use claimant::{AppendOutcome, BatchId, Claimant, ClientEvent};
-pub use durable::{Configuration, DurableState, Roster, UsedChannels, Watermarks};
+pub use durable::{Configuration, DurableState, Roster, Watermarks};
 pub use election::{Heartbeat, Term};
 pub use elector::{Elector, ElectorConfig, Output, Packet, PeerMessage, QueryId};
 pub use leases::LeaseLength;
@@ -75,5 +77,6 @@ pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};
 pub use state::{Action, ActionResult, Client, Command, Counts, Effect, Grant, Ordered, State};
 pub use timing::Timing;
+pub use usage::{GenerationUsage, Predecessor, Usage, UsedChannels};
 pub use voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Seats, Voter};
 pub use wait_reason::WaitReason;

@@ -11,9 +11,9 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::compat::or_default;
-use crate::durable::UsedChannels;
 use crate::elector::QueryId;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
+use crate::usage::UsedChannels;
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
@@ -144,14 +144,20 @@ impl Listen {
             || cursors.any(|cursor| matches!(cursor, Cursor::Start { .. }))
     }
 
-    /// Whether this generation gave all positions that the client names.
-    pub(crate) fn is_of(&self, current: u64) -> bool {
-        let mut since = self.channels.iter().map(|(_, since)| since);
-        since.all(
-            |since| !matches!(since, Since::Position { generation, .. } if *generation != current),
-        ) && self.patterns.iter().all(
-            |(_, cursor)| !matches!(cursor, Cursor::At { generation, .. } if *generation != current),
-        )
+    /// The latest generation other than the current one from which the client has a position.
+    pub(crate) fn other_generation(&self, current: u64) -> Option<u64> {
+        let of_channels = self.channels.iter().filter_map(|(_, since)| match since {
+            Since::Position { generation, .. } => Some(*generation),
+            Since::Back(_) => None,
+        });
+        let of_patterns = self.patterns.iter().filter_map(|(_, cursor)| match cursor {
+            Cursor::At { generation, .. } => Some(*generation),
+            Cursor::Start { .. } => None,
+        });
+        of_channels
+            .chain(of_patterns)
+            .filter(|generation| *generation != current)
+            .max()
     }
 
     /// Whether the client names a position that neither its channel nor a generation that starts at this time has reached.
@@ -221,7 +227,7 @@ pub struct Updates {
     /// The updates for the patterns. Patterns for which the reply has no room are omitted.
     #[serde(deserialize_with = "or_default")]
     pub matches: Vec<Matches>,
-    /// Which of the listener's channels the previous generation has used, if that is known.
+    /// Which of the listener's channels the earlier generations have used, if that is known.
     #[serde(deserialize_with = "or_default")]
     pub used_in_past: Option<UsedChannels>,
     /// A channel that the electors have forgotten continues at this position or below, so a jump up to here skips no message.

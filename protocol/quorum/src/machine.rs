@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 use crate::durable::Watermarks;
+use crate::usage::GenerationUsage;
 use crate::voter::Voter;
 
 /// A deterministic state machine, to which every voter applies the same commands in the same order.
@@ -29,6 +30,11 @@ pub trait StateMachine: Clone + Debug {
     /// The high-water marks that the next generation has to respect.
     fn watermarks(&self) -> Watermarks {
         Watermarks::default()
+    }
+
+    /// The channels in which this generation may have ordered a message.
+    fn usage(&self) -> GenerationUsage {
+        GenerationUsage::of([])
     }
 
     /// Whether the leases of earlier generations have run out.

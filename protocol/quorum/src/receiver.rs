@@ -61,6 +61,8 @@ struct Progress {
     held_from: Time,
     /// When its last messages came, if it is busy.
     last_message_at: Option<Time>,
+    /// The generation of its last message, which electors with restored directories may not know of.
+    last_message_in: Option<u64>,
     /// The process has no room for more.
     is_full: bool,
 }
@@ -115,6 +117,7 @@ impl Receiver {
             complete_below: None,
             held_from,
             last_message_at: None,
+            last_message_in: None,
             is_full: false,
         };
         self.channels.insert(channel.clone(), progress);
@@ -270,7 +273,9 @@ impl Receiver {
                 Since::Position {
                     generation: own,
                     position: next,
-                } if used.is_some_and(|used| used.had_no_message_for(own, channel)) => {
+                } if progress.last_message_in != Some(own)
+                    && used.is_some_and(|used| used.had_no_message_for(own, channel)) =>
+                {
                     next.max(first_position(generation))
                 }
                 // The channel has continued at the floor, and none of its batches was evicted unread.
@@ -338,6 +343,7 @@ impl Receiver {
                 generation,
                 position: ordered.next(),
             };
+            progress.last_message_in = Some(generation);
             if progress.last_message_at.replace(now).is_none() {
                 self.polls.place(now, ordered.channel.clone(), BUSY);
             }

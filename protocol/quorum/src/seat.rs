@@ -13,6 +13,7 @@
 //! | `bootstrap.rs` | who may bootstrap a group |
 //! | `reconfiguration.rs` | the members of the next group |
 //! | `storage.rs` | what waits for the state directory |
+//! | `usage.rs` | how the electors learn which channels a generation has used |
 //! | `compat.rs` | what a group can do while it has members of earlier releases |
 
 mod bootstrap;
@@ -20,6 +21,7 @@ mod compat;
 mod peers;
 mod reconfiguration;
 mod storage;
+mod usage;
 
 use std::mem;
 
@@ -30,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use self::bootstrap::Recovery;
 use self::peers::{Affiliation, PeerStatus, Peers, Presence};
 pub use self::storage::Directory;
+pub(crate) use self::usage::UsageReport;
 use crate::durable::{Configuration, DurableState, PastGeneration, Roster};
 use crate::machine::{Entry, StateMachine};
 use crate::replica::{LogIndex, Message, Replica};
@@ -59,6 +62,9 @@ pub struct Envelope<M: StateMachine> {
     /// Whether the sender is outdated, which the packet around the envelope tells.
     #[serde(skip)]
     pub(crate) is_outdated: bool,
+    /// The usage that goes with a status. It travels at the end of the packet, where earlier releases skip it.
+    #[serde(skip)]
+    pub(crate) usage: Option<UsageReport>,
 }
 
 impl<M: StateMachine> Envelope<M> {
@@ -196,6 +202,7 @@ impl<M: StateMachine> Seat<M> {
     /// Gives the process its state directory, before its first tick.
     pub(crate) fn use_directory(&mut self, directory: Directory) {
         self.durable = directory.stored.clone();
+        self.complete_stored_usage();
         self.past = self.durable.past();
         self.directory = Some(directory);
         self.renew_identity();
@@ -460,6 +467,7 @@ impl<M: StateMachine> Seat<M> {
             from,
             body,
             is_outdated,
+            usage,
         } = envelope;
         if from.seat == self.me.seat || !(1..=SEATS_MAX).contains(&from.seat) {
             return;
@@ -475,7 +483,18 @@ impl<M: StateMachine> Seat<M> {
         match body {
             Body::Hello(presence) => self.on_hello(from, is_occupant, &presence, None),
             Body::HelloWithStatus(presence, status) if status.durable.is_valid() => {
-                self.on_hello(from, is_occupant, &presence, Some(&status));
+                let is_complete = if let Some(report) = &usage {
+                    self.on_usage_report(from, report)
+                } else {
+                    self.on_untracked_peer(from, status.durable.past().map(|past| past.generation));
+                    true
+                };
+                self.on_hello(
+                    from,
+                    is_occupant,
+                    &presence,
+                    is_complete.then_some(&*status),
+                );
             }
             Body::Replica(id, message) if is_occupant => self.on_replica_message(from, id, message),
             Body::Join {
@@ -635,6 +654,7 @@ impl<M: StateMachine> Seat<M> {
 
     /// Enters a group that continues from this state, or leaves if the group does not name this voter.
     fn enter(&mut self, id: GroupId, members: Vec<Voter>, commit_index: LogIndex, state: M) {
+        self.remember_usage(id.generation.number, &members, &state);
         self.may_have_predecessor = self.durable.roster.group.is_some();
         self.durable.roster = Roster::of(Configuration::of(id, &members));
         let has_directory = self.directory.is_some();
@@ -739,10 +759,12 @@ impl<M: StateMachine> Seat<M> {
     }
 
     fn send(&mut self, seat: u8, body: Body<M>) {
+        let has_status = matches!(body, Body::HelloWithStatus(..));
         let envelope = Envelope {
             from: self.me,
             body,
             is_outdated: false,
+            usage: has_status.then(|| self.usage_report_for(seat)),
         };
         self.envelopes.push((seat, envelope));
     }

@@ -11,6 +11,7 @@ use crate::batch::Batch;
 use crate::durable::{NUMBER_MAX, Watermarks};
 use crate::leases::LeaseLength;
 use crate::machine::StateMachine;
+use crate::usage::GenerationUsage;
 
 /// The most clients at one time.
 pub(crate) const CLIENTS_MAX: usize = 16_384;
@@ -319,6 +320,14 @@ impl StateMachine for State {
             number: number.max(self.last_fence()).min(NUMBER_MAX),
             lease: (long.clone().next()).map_or(LeaseLength::DEFAULT, |client| client.lease()),
             long_client: long.map(|client| client.ordinal()).max().unwrap_or(0),
+        }
+    }
+
+    fn usage(&self) -> GenerationUsage {
+        if self.has_forgotten() {
+            GenerationUsage::everything()
+        } else {
+            GenerationUsage::of(self.channels.keys().map(RoleName::as_str))
         }
     }
 

@@ -4,6 +4,7 @@ mod attached;
 mod backlog;
 mod checker;
 mod credentials;
+mod elector_restarts;
 mod first_node;
 mod goldens;
 mod incarnations;

@@ -173,13 +173,6 @@ impl Elector {
         self.last_tick_at = None;
         // A single elector knows when its former group ended. With several electors, any of them may have been the last to stop.
         let is_alone = self.seat.members().len() == 1 && self.seat.seats() == 1;
-        let is_founder = is_alone && group.step == 0;
-        self.seat
-            .track_channels(is_founder.then_some(group.generation.number));
-        // A generation in between may have ordered messages.
-        if !is_founder || self.free_since > Time::ZERO || before.is_some() {
-            self.used_in_past = None;
-        }
         let ended_by = Moment::of(if is_alone { self.free_since } else { now });
         let origin = self.seat.may_have_predecessor().then_some(ended_by);
         self.timestamps

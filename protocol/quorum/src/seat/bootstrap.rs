@@ -266,7 +266,11 @@ impl<M: StateMachine> Seat<M> {
     }
 
     /// Checks that these voters have replaced a majority of every group that may exist.
-    fn check_roster(&self, voters: &[Voter], trusts_seats: bool) -> Result<(), WaitReason> {
+    pub(super) fn check_roster(
+        &self,
+        voters: &[Voter],
+        trusts_seats: bool,
+    ) -> Result<(), WaitReason> {
         for config in self.durable.roster.configs() {
             let back = config.succeeded_by(voters, trusts_seats);
             let of = config.members.len();

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::usage::PeerUsage;
 use crate::durable::{DurableState, PastGeneration, Reserved};
 use crate::election::SILENT_TICKS;
 use crate::voter::{GroupId, SEATS_MAX, Seats, Voter};
@@ -63,6 +64,7 @@ pub(super) struct Peer {
     pub(super) presence: Presence,
     /// The peer's last status; `None` for a legacy voter, and until the peer has received a hello from this seat.
     pub(super) status: Option<PeerStatus>,
+    pub(super) usage: PeerUsage,
     /// Whether the peer is of release 0.1.2 or earlier.
     pub(super) is_outdated: bool,
     /// Ticks since the last hello.
@@ -117,6 +119,12 @@ impl Peers {
     /// The last known state of a voter, unless another process has its seat.
     pub(super) fn get(&self, voter: Voter) -> Option<&Peer> {
         self.last_in(voter.seat).filter(|peer| peer.voter == voter)
+    }
+
+    /// What is known of a voter's usage, unless another process has its seat.
+    pub(super) fn usage_mut(&mut self, voter: Voter) -> Option<&mut PeerUsage> {
+        let peer = self.seats.get_mut(usize::from(voter.seat))?.as_mut()?;
+        (peer.voter == voter).then_some(&mut peer.usage)
     }
 
     /// The process in a seat, if it is reachable.
@@ -205,6 +213,7 @@ impl Peers {
                     voter: from,
                     presence,
                     status: None,
+                    usage: PeerUsage::default(),
                     is_outdated,
                     silent_ticks: SILENT_TICKS,
                     known_ticks: 0,

@@ -3,12 +3,8 @@
 //! A voter sends nothing while its directory lacks a change of members that it has agreed to.
 //! Fences, positions and long leases wait until a majority of the members has reserved them.
 
-use std::collections::BTreeSet;
-
-use rolecast_membership::RoleName;
-
 use super::{Phase, Seat};
-use crate::durable::{Configuration, DurableState, Reserved, UsedChannels};
+use crate::durable::{Configuration, DurableState, Reserved};
 use crate::machine::StateMachine;
 use crate::voter::{DirectoryId, GroupId, Voter};
 
@@ -35,8 +31,12 @@ impl<M: StateMachine> Seat<M> {
     /// Reports that the last write is synced.
     pub(crate) fn handle_stored(&mut self) {
         if let Some((directory, stored)) = self.directory.as_mut().zip(self.storing.take()) {
+            let has_usage_grown = directory.stored.used != stored.used;
             directory.stored = stored;
             self.wake();
+            if has_usage_grown {
+                self.announce_usage();
+            }
         }
     }
 
@@ -44,23 +44,6 @@ impl<M: StateMachine> Seat<M> {
     pub(crate) fn is_roster_unsynced(&self) -> bool {
         let lacks = |directory: &Directory| !directory.stored.roster.covers(&self.durable.roster);
         self.directory.as_ref().is_some_and(lacks)
-    }
-
-    /// Begins to track the channels of a generation that this voter has bootstrapped alone, or stops tracking.
-    pub(crate) fn track_channels(&mut self, generation: Option<u64>) {
-        let generation = generation.filter(|_| self.directory.is_some());
-        self.durable.used = generation.map(|generation| UsedChannels {
-            generation,
-            channels: BTreeSet::new(),
-        });
-    }
-
-    /// Notes that a channel is about to get a message; returns whether the directory allows for that already.
-    pub(crate) fn use_channel(&mut self, channel: &RoleName) -> bool {
-        self.durable.use_channel(channel);
-        let stored = self.directory.as_ref().map(|directory| &directory.stored);
-        let mut states = stored.into_iter().chain(&self.storing);
-        states.all(|state| state.allows(channel))
     }
 
     /// The numbers that this voter's stored ceiling has reserved.

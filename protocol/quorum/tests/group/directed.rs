@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Action, ActionResult, BatchBuilder, Client, Directory, DirectoryId, DurableState, Elector,
-    ElectorConfig, LeaseLength, Output, PeerMessage, Query, QueryId, QueryReply, WaitReason,
+    Action, ActionResult, BatchBuilder, Client, Delivery, Directory, DirectoryId, DurableState,
+    Elector, ElectorConfig, LeaseLength, Output, Packet, PeerMessage, Query, QueryId, QueryReply,
+    Receiver, Timing, WaitReason,
 };
 
 struct Trio {
     now: Time,
     electors: Vec<Elector>,
-    has_write: [bool; 3],
+    directories: [Option<Directory>; 3],
+    writes: [Option<DurableState>; 3],
+    /// The packets of these electors end where those of release 0.1.4 do.
+    is_old: [bool; 3],
     /// The disks of these electors write nothing.
     is_stalled: [bool; 3],
     loses_catch_ups: bool,
@@ -24,7 +28,9 @@ impl Trio {
         let mut trio = Trio {
             now: Time::from_millis(1),
             electors: Vec::new(),
-            has_write: [false; 3],
+            directories: [None, None, None],
+            writes: [None, None, None],
+            is_old: [false; 3],
             is_stalled: [false; 3],
             loses_catch_ups: false,
             started: 0,
@@ -40,10 +46,17 @@ impl Trio {
 
     fn with_empty_directory(&mut self, seat: u8) -> Elector {
         self.started += 1;
-        let directory = Some(Directory {
+        self.directories[usize::from(seat) - 1] = Some(Directory {
             id: DirectoryId::from_random(self.started),
             stored: DurableState::default(),
         });
+        self.with_same_directory(seat)
+    }
+
+    fn with_same_directory(&mut self, seat: u8) -> Elector {
+        let index = usize::from(seat) - 1;
+        self.writes[index] = None;
+        let directory = self.directories[index].clone();
         let config = ElectorConfig::new(seat, 3, self.now.as_micros(), self.started);
         Elector::new(
             self.now,
@@ -61,7 +74,10 @@ impl Trio {
             self.now = self.now + Duration::from_millis(10);
             for index in 0..3 {
                 self.electors[index].handle_timeout(self.now);
-                if !self.is_stalled[index] && std::mem::take(&mut self.has_write[index]) {
+                if !self.is_stalled[index]
+                    && let Some(stored) = self.writes[index].take()
+                {
+                    self.directories[index].as_mut().unwrap().stored = stored;
                     self.electors[index].handle_stored(self.now);
                 }
                 while let Some(output) = self.electors[index].poll_output() {
@@ -69,10 +85,11 @@ impl Trio {
                         Output::Send(_, PeerMessage::CatchUpWithAges(..))
                             if self.loses_catch_ups => {}
                         Output::Send(seat, message) => {
+                            let message = over_the_wire(message, self.is_old[index]);
                             self.electors[usize::from(seat) - 1].handle_message(self.now, message);
                         }
                         Output::Reply(_, reply) => replies.push(reply),
-                        Output::Store(_) => self.has_write[index] = true,
+                        Output::Store(durable) => self.writes[index] = Some(durable),
                         Output::Forward(..) | Output::Rival(_) => panic!("{output:?}"),
                     }
                 }
@@ -120,12 +137,74 @@ impl Trio {
         );
     }
 
+    /// Sends a client's first message, and returns whether it was ordered.
+    fn append_to_ledger(&mut self, client: Client) -> bool {
+        let mut batch = BatchBuilder::default();
+        batch.push(b"kept");
+        let channel = name("ledger");
+        let batch = batch.finish(Epoch(1));
+        let query = Query::Execute {
+            client,
+            number: 1,
+            action: Action::Append { channel, batch },
+        };
+        matches!(
+            self.ask(query),
+            QueryReply::Executed(ActionResult::Appended { .. })
+        )
+    }
+
+    /// Kills all electors, and starts them with what they had stored.
+    fn restart(&mut self) {
+        self.started += 1;
+        self.electors = (1..=3).map(|seat| self.with_same_directory(seat)).collect();
+        self.pass(1_000);
+    }
+
+    /// A holder of all [`NAMES`] that has not reached an elector yet.
+    fn holder(&self) -> Receiver {
+        let mut holder = Receiver::new(NodeId::from_bytes([2; 32]), u32::MAX, Timing::NEAR);
+        for name in NAMES {
+            holder.begin(self.now, RoleName::address(name).unwrap(), 0, self.now);
+        }
+        holder
+    }
+
+    /// Answers a holder's polls once, and returns the names for which it reports a loss.
+    fn losses_of(&mut self, holder: &mut Receiver) -> Vec<String> {
+        let now = self.now;
+        holder.set_seats(now, &[1]);
+        for query in Vec::from_iter(std::iter::from_fn(|| holder.poll_query())) {
+            let reply = self.ask(query.request.query);
+            assert!(matches!(reply, QueryReply::Updates(_)), "{reply:?}");
+            holder.handle_reply(now, query.id, Some(reply));
+        }
+        let losses =
+            std::iter::from_fn(|| holder.poll_delivery()).filter_map(|delivery| match delivery {
+                Delivery::Missed(name, _) | Delivery::Match(name, _) => Some(name.to_string()),
+                Delivery::Begins(..) | Delivery::Messages(..) => None,
+            });
+        losses.collect()
+    }
+
     fn owned_by(&mut self, client: Client) -> usize {
         match self.ask(Query::Renew(client)) {
             QueryReply::Renewed { owned, .. } => owned.len(),
             reply => panic!("{reply:?}"),
         }
     }
+}
+
+const NAMES: [&str; 4] = ["chat", "ledger", "ch*", "led*"];
+
+fn over_the_wire(message: PeerMessage, is_old: bool) -> PeerMessage {
+    let bytes = if is_old {
+        postcard::to_stdvec(&(vec![message], true))
+    } else {
+        postcard::to_stdvec(&Packet::new(vec![message]))
+    };
+    let packet: Packet = postcard::from_bytes(&bytes.unwrap()).unwrap();
+    packet.into_messages().remove(0)
 }
 
 fn name(role: &str) -> RoleName {
@@ -164,11 +243,7 @@ fn stalled_disks_end_no_lease_and_hold_back_fences_beyond_the_ceiling() {
 fn a_newcomer_is_not_ready_before_it_has_the_history_however_long_that_takes() {
     let mut trio = Trio::new();
     let client = trio.client();
-    let mut batch = BatchBuilder::default();
-    batch.push(b"kept");
-    let channel = name("ledger");
-    let batch = batch.finish(Epoch(1));
-    trio.act(client, 1, Action::Append { channel, batch });
+    assert!(trio.append_to_ledger(client));
     trio.loses_catch_ups = true;
     trio.electors[2] = trio.with_empty_directory(3);
     trio.pass(10_000);
@@ -177,4 +252,57 @@ fn a_newcomer_is_not_ready_before_it_has_the_history_however_long_that_takes() {
     trio.loses_catch_ups = false;
     trio.pass(10_000);
     assert!(trio.electors[2].is_ready());
+}
+
+#[test]
+fn restarts_report_a_loss_only_for_the_roles_that_had_messages() {
+    let mut trio = Trio::new();
+    let mut holder = trio.holder();
+    assert!(trio.losses_of(&mut holder).is_empty());
+    let mut late_holder = trio.holder();
+    trio.restart();
+    assert!(trio.losses_of(&mut holder).is_empty());
+    assert!(trio.losses_of(&mut late_holder).is_empty());
+
+    // The holders never hear of the generation that has the message.
+    let mut late_holder = trio.holder();
+    trio.restart();
+    let client = trio.client();
+    assert!(trio.append_to_ledger(client));
+    trio.restart();
+    for holder in [&mut holder, &mut late_holder] {
+        let mut losses = trio.losses_of(holder);
+        losses.sort_unstable();
+        assert_eq!(losses, ["led*", "ledger"]);
+    }
+    trio.restart();
+    assert!(trio.losses_of(&mut holder).is_empty());
+}
+
+#[test]
+fn a_first_message_waits_until_any_majority_would_report_its_loss() {
+    let mut trio = Trio::new();
+    let mut holder = trio.holder();
+    trio.losses_of(&mut holder);
+    let client = trio.client();
+    trio.is_stalled = [true, true, false];
+    assert!(!trio.append_to_ledger(client));
+    trio.is_stalled = [true, false, false];
+    assert!(trio.append_to_ledger(client));
+    trio.is_stalled = [false; 3];
+    trio.with_empty_directory(3);
+    trio.restart();
+    assert_eq!(trio.losses_of(&mut holder), ["ledger", "led*"]);
+}
+
+#[test]
+fn a_group_with_an_elector_of_an_earlier_release_may_have_used_every_role() {
+    let mut trio = Trio::new();
+    let mut holder = trio.holder();
+    trio.losses_of(&mut holder);
+    trio.is_old[2] = true;
+    trio.pass(2_000);
+    trio.is_old[2] = false;
+    trio.restart();
+    assert_eq!(trio.losses_of(&mut holder).len(), NAMES.len());
 }
