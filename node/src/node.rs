@@ -285,7 +285,7 @@ impl Node {
     /// Leaves the mesh gracefully, and stops.
     ///
     /// The node takes no new work.
-    /// Other tasks that are reading subscriptions and inboxes get what has arrived, and can still send their results.
+    /// Other tasks that are reading subscriptions and inboxes get what has arrived, and can still send, take locks and submit jobs.
     /// It waits up to [`SHUTDOWN_PATIENCE`] until the program has answered the requests that it has taken, and every live peer has acknowledged what was sent.
     /// Then it tells the mesh that it leaves, and closes every link.
     /// Requests that the program has not taken out of its inboxes go to other holders.

@@ -506,7 +506,9 @@ struct Watch {
 pub(crate) enum RequestLocation {
     /// The request waits in this inbox.
     Inbox(InboxId),
-    /// The application has taken the request, or may have.
+    /// The application has taken the request out of this inbox.
+    TakenFrom(InboxId),
+    /// The request went to all holders, and the application may have taken it.
     Application,
 }
 
@@ -544,13 +546,14 @@ impl PendingRequests {
         self.open.get_mut(&to.origin)?.get_mut(to.call)
     }
 
-    /// The calls that wait in their inboxes.
-    pub(crate) fn waiting(&self) -> impl Iterator<Item = ReplyTo> {
-        self.open.iter().flat_map(|(&origin, calls)| {
-            let waiting = calls.select(|location| *location != RequestLocation::Application);
-            waiting
-                .into_iter()
-                .map(move |call| ReplyTo { origin, call })
+    /// The requests whose location is wanted.
+    pub(crate) fn select(
+        &self,
+        is_wanted: impl Fn(&RequestLocation) -> bool,
+    ) -> impl Iterator<Item = ReplyTo> {
+        self.open.iter().flat_map(move |(&origin, calls)| {
+            let wanted = calls.select(&is_wanted).into_iter();
+            wanted.map(move |call| ReplyTo { origin, call })
         })
     }
 
@@ -821,9 +824,10 @@ mod pending_requests_tests {
             questions.insert(to, RequestLocation::Inbox(InboxId(1)));
         }
         let two = NodeId::from_bytes([2; 32]);
-        assert!(questions.waiting().eq(all));
+        let waits = |location: &RequestLocation| matches!(location, RequestLocation::Inbox(_));
+        assert!(questions.select(waits).eq(all));
         *questions.location_mut(&all[1]).expect("it is pending") = RequestLocation::Application;
-        assert!(questions.waiting().eq([all[0], all[2], all[3], all[4]]));
+        assert!(questions.select(waits).eq([all[0], all[2], all[3], all[4]]));
         assert_eq!(questions.take_before(two, Epoch(1)), []);
         assert_eq!(questions.take_before(two, Epoch(2)), all[1..3]);
         assert_eq!(questions.take_before(two, Epoch(2)), []);

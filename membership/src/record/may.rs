@@ -191,6 +191,18 @@ impl fmt::Display for May {
     }
 }
 
+impl RoleName {
+    /// Whether this is the role of an elector or a dispatcher, which keep answering while their node's program finishes its work.
+    ///
+    /// A caller may take a call to a stopping node for not sent. The queries to these roles are safe to repeat.
+    #[cold]
+    #[must_use]
+    pub fn is_served_while_stopping(&self) -> bool {
+        let name = self.as_str();
+        name.starts_with(ELECTOR_PREFIX) || name.starts_with(DISPATCHER_PREFIX)
+    }
+}
+
 pub(crate) static UNRESTRICTED: May = May::ALL;
 /// The list is in a certificate and in a record.
 const ENTRIES_MAX: usize = 64;

@@ -15,7 +15,7 @@ use rolecast_quorum::{
     QueryReply, Receiver, Request,
 };
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::elector_role;
 use super::feeds::{AtLimit, Feed, Feeds, PendingRole, register_role};
@@ -26,10 +26,11 @@ use crate::node::layer::{Access, Core};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 use crate::runtime::timeout::Timeout;
+use crate::runtime::watch::becomes_true;
 use crate::runtime::{decode, encode, watch};
 use crate::{Filter, Inbox};
 
-/// How long a closing node keeps its roles to answer open requests. It then waits as long again for the electors to confirm the releases.
+/// How long a closing node keeps its unique roles to answer open requests, and how long it waits for the electors to confirm the releases.
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when it has no deadline.
 const IDLE: Duration = Duration::from_secs(3_600);
@@ -103,7 +104,7 @@ pub(crate) struct Agent {
     releasing: Vec<oneshot::Sender<()>>,
     /// Callers that wait until no granted role is being registered.
     settling: Vec<oneshot::Sender<()>>,
-    is_stopping: bool,
+    refuses_claims: bool,
     limit_unlogged_until: Time,
 }
 
@@ -120,7 +121,7 @@ impl Agent {
             queries: FutureSet::new(),
             releasing: Vec::new(),
             settling: Vec::new(),
-            is_stopping: false,
+            refuses_claims: false,
             limit_unlogged_until: Time::ZERO,
         }
     }
@@ -135,23 +136,33 @@ impl Agent {
         }
     }
 
-    /// Serves until the node stops. Then releases all roles, once the program has answered its open requests or after [`RELEASED_WITHIN`].
+    /// Serves until the node stops and its program has finished, and then releases all claims.
+    ///
+    /// Unique roles go earlier, because their callers wait for the next owner: once the program has answered its open requests, or after [`RELEASED_WITHIN`].
     async fn serve_and_stop(&mut self) -> Option<()> {
         let core = self.core.clone();
         // Taken in advance: a node that holds no role would close before this task sees it stop.
-        let shutdown_guard = core.delay_shutdown();
+        let service = core.begin_service();
         let mut stopping = core.watch_stopping();
+        let mut answered = core.watch_answered();
+        let mut finished = core.watch_finished();
         let mut electors = core.electors().watch_seats();
-        let stops = async { drop(stopping.wait_for(|stopping| *stopping).await) };
-        self.serve_until(&mut electors, stops).await?;
-        self.is_stopping = true;
+        self.serve_until(&mut electors, becomes_true(&mut stopping))
+            .await?;
+
+        let roles = self.claims.roles_that_refuse_calls();
         let within = RELEASED_WITHIN + core.electors().timing.slack;
-        let is_due = async { drop(timeout(within, requests_answered(&core)).await) };
+        let is_due = async { drop(timeout(within, becomes_true(&mut answered)).await) };
         self.serve_until(&mut electors, is_due).await?;
+        self.close_claims(roles);
+
+        self.serve_until(&mut electors, becomes_true(&mut finished))
+            .await?;
+        self.refuses_claims = true;
         drop(timeout(within, self.release_all()).await);
-        drop(shutdown_guard);
-        // The program may send in total order for as long as it answers requests.
-        self.serve_until(&mut electors, requests_answered(&core))
+        drop(service);
+        // A program that has run out of time may still send in total order while it answers requests.
+        self.serve_until(&mut electors, becomes_true(&mut answered))
             .await
     }
 
@@ -262,7 +273,7 @@ impl Agent {
     fn on_command(&mut self, now: Time, command: AgentCommand) {
         match command {
             // Dropping the reply channel tells the caller that the node is closed.
-            AgentCommand::Claim { .. } if self.is_stopping => {}
+            AgentCommand::Claim { .. } if self.refuses_claims => {}
             AgentCommand::Claim {
                 role,
                 claim,
@@ -356,11 +367,17 @@ impl Agent {
         });
     }
 
+    fn close_claims(&mut self, roles: Vec<RoleName>) {
+        let now = self.handle_timeouts();
+        for role in roles {
+            self.claims.close(now, &role);
+        }
+        self.carry_out();
+    }
+
     /// Releases all roles, and waits until the electors confirm that.
     async fn release_all(&mut self) {
-        let now = self.handle_timeouts();
-        self.claims.release_all(now);
-        self.carry_out();
+        self.close_claims(self.claims.claims.keys().cloned().collect());
         while !self.claims.are_done() && !self.core.electors().seats().is_empty() {
             let wake = self.claims.poll_timeout();
             let wake = wake.map_or_else(Instant::now, |time| {
@@ -375,13 +392,6 @@ impl Agent {
             }
             self.carry_out();
         }
-    }
-}
-
-/// Resolves when the program has answered all requests that it has taken.
-async fn requests_answered(core: &Core) {
-    while core.has_requests_to_answer() {
-        sleep(Duration::from_millis(5)).await;
     }
 }
 
@@ -602,9 +612,17 @@ impl Claims {
         self.client(now, lease).lease_waiters.clear();
     }
 
-    /// Releases all roles, because the node shuts down.
-    fn release_all(&mut self, now: Time) {
-        for (role, mut claim) in std::mem::take(&mut self.claims) {
+    /// The claimed roles for which a stopping node takes no calls.
+    fn roles_that_refuse_calls(&self) -> Vec<RoleName> {
+        let refusing = self.claims.iter().filter(|(role, claim)| {
+            matches!(claim.kind, ClaimKind::Role { .. }) && !role.is_served_while_stopping()
+        });
+        refusing.map(|(role, _)| role.clone()).collect()
+    }
+
+    /// Ends a claim, because the node shuts down.
+    fn close(&mut self, now: Time, role: &RoleName) {
+        if let Some(mut claim) = self.claims.remove(role) {
             let owned = claim.owned.take();
             let (ClaimKind::Role { outlasts_node } | ClaimKind::Lock { outlasts_node }) =
                 claim.kind;
@@ -612,7 +630,7 @@ impl Claims {
             let runs_out = outlasts_node && owned.is_some();
             self.end(owned, LostReason::Closed);
             if !runs_out {
-                self.claimant(now, claim.lease).release(now, &role);
+                self.claimant(now, claim.lease).release(now, role);
             }
         }
     }

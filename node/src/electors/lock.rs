@@ -112,12 +112,12 @@ impl Lock {
         // The task joins the line before it waits for anything else,
         // which keeps the order of calls.
         let mut place = PlaceInLine::new(core, name.clone());
-        let mut stopping = core.watch_stopping();
+        let mut finished = core.watch_finished();
         let mut closed = core.watch_closed();
         tokio::select! {
             biased;
             () = place.wait(&tell) => {}
-            _ = stopping.wait_for(|stopping| *stopping) => return Err(core.closed_reason().into()),
+            _ = finished.wait_for(|finished| *finished) => return Err(core.closed_reason().into()),
             _ = closed.wait_for(|closed| *closed) => return Err(core.closed_reason().into()),
         }
         if !may_have_electors(core).await {

@@ -27,7 +27,8 @@ use super::{Store, elector_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
-use crate::runtime::{decode, encode, watch};
+use crate::runtime::watch::becomes_true;
+use crate::runtime::{decode, encode};
 use crate::{Channel, Inbox, InboxItem, Responder};
 
 /// The timeout of a packet of peer messages, after which it is useless.
@@ -48,11 +49,6 @@ const COMPARE_AFTER: Duration = Duration::from_millis(100);
 const RESIZED_WITHIN: Duration = Duration::from_secs(2);
 /// The longest delay of a shutdown, while the group shrinks or a write ends.
 const LEAVES_WITHIN: Duration = Duration::from_millis(1_500);
-
-async fn becomes_true(watch: &mut watch::Receiver<bool>) {
-    // If the node is gone, it has stopped.
-    let _ = watch.wait_for(|is_true| *is_true).await;
-}
 
 /// Why an elector stops voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,7 +160,7 @@ impl<'a> ElectorTask<'a> {
 
     /// Votes until the node is closed, another node has the seat, or `retired` resolves.
     pub(super) async fn run(mut self, inbox: Inbox, retired: impl Future<Output = ()>) -> End {
-        let _shutdown_guard = self.core.delay_shutdown();
+        let _service = self.core.begin_service();
         let end = self.vote(inbox, retired).await;
         let is_working = end == End::Closed && self.elector.status().has_quorum;
         self.responders.clear();
@@ -191,7 +187,7 @@ impl<'a> ElectorTask<'a> {
         let Ok(mut holders) = self.own.holder_changes() else {
             return End::Closed;
         };
-        let mut stopping = self.core.watch_stopping();
+        let mut program_finished = self.core.watch_finished();
         let mut taken = self.core.electors().watch_seats();
         let mut own_seat = self.core.electors().watch_own_seat();
         let mut items = Vec::new();
@@ -199,7 +195,7 @@ impl<'a> ElectorTask<'a> {
             let due = (self.core.clock()).instant_with_sleep(self.elector.poll_timeout());
             tokio::select! {
                 biased;
-                () = becomes_true(&mut stopping) => return End::Closed,
+                () = becomes_true(&mut program_finished) => return End::Closed,
                 () = &mut retired => return End::Retired,
                 deferred = self.leaving.deferred() => self.begin_leaving(deferred),
                 written = self.writing.next() => {

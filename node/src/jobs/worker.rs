@@ -451,6 +451,7 @@ async fn run(member: Member) {
             () = &mut stops, if !is_stopping => {
                 is_stopping = true;
                 worker.stop();
+                worker.lose_stranded();
             }
             replies = in_flight.next() => {
                 reporter.is_in_flight = false;

@@ -18,10 +18,11 @@ use super::delivering;
 use super::finding::keepers_in_mesh;
 use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
 use super::{compat, keeper_channel, keeper_role};
-use crate::node::layer::Core;
+use crate::node::layer::{Core, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 use crate::runtime::future_set::FutureSet;
+use crate::runtime::watch::becomes_true;
 use crate::{Channel, HolderChanges, Inbox, InboxItem, Responder};
 
 /// The header that tells a request with a packet from a query.
@@ -33,8 +34,6 @@ const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
 const PACKET_BYTES: usize = 128 << 10;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
-/// How long a stopping keeper waits for this node's workers. A whole shutdown has five seconds by default.
-const WORKERS_WITHIN: Duration = Duration::from_secs(3);
 /// How long a shutdown waits for the disk, and then for its last packets.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 const SENT_WITHIN: Duration = Duration::from_millis(200);
@@ -42,12 +41,14 @@ const SENT_WITHIN: Duration = Duration::from_millis(200);
 /// Runs a keeper until its node stops.
 pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
     let shutdown_guard = core.delay_shutdown();
+    let service = core.begin_service();
     let seat = store.config.seat;
     super::notices::count_skips(core.id(), rolecast_kept::ScheduleSkips::default());
     let (sender, events) = mpsc::unbounded_channel();
     let inputs = thread::spawn(&core, store, sender);
     async move {
-        let _shutdown_guard = shutdown_guard;
+        let _service = service;
+        let mut shutdown_guard = Some(shutdown_guard);
         let inputs = match inputs {
             Ok(inputs) => inputs,
             Err(error) => return tracing::error!(%error, "the keeper's thread cannot start"),
@@ -66,7 +67,8 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             status_query: encode(&Query::Status),
             is_hang_logged: false,
         };
-        task.run().await;
+        task.run(stopping(task.core.clone(), &mut shutdown_guard))
+            .await;
         task.stop().await;
     }
 }
@@ -105,7 +107,7 @@ struct SentPacket {
 }
 
 impl KeeperTask {
-    async fn run(&mut self) -> Option<()> {
+    async fn run(&mut self, stops: impl Future<Output = ()>) -> Option<()> {
         let mut inbox = self.hold(None).await?;
         // As futures of this task, all of these would be polled for every packet.
         let mut changes = JoinSet::new();
@@ -118,7 +120,7 @@ impl KeeperTask {
         let mut own_seat = self.core.electors().watch_own_seat();
         // The seat may have changed since the thread was started with it.
         own_seat.mark_changed();
-        let mut stops = std::pin::pin!(stopping(self.core.clone()));
+        let mut stops = std::pin::pin!(stops);
         let mut items = Vec::new();
         let mut seat_items = Vec::new();
         loop {
@@ -359,16 +361,14 @@ impl KeeperTask {
     }
 }
 
-/// Resolves when the keeper has to stop. A single keeper first waits for its node's workers, because no other keeper could store their outcomes.
-async fn stopping(core: Core) {
-    drop(core.watch_stopping().wait_for(|stopping| *stopping).await);
+/// Resolves when the keeper has to stop. One of several keepers hands over at once, and a single keeper serves its node's program to the end.
+async fn stopping(core: Core, shutdown_guard: &mut Option<ShutdownGuard>) {
+    becomes_true(&mut core.watch_stopping()).await;
     let is_single = core.electors().watch_own_seat().borrow().seats == 1;
-    let settled = async {
-        while is_single && !core.leases().is_idle() {
-            core.pause(Duration::from_millis(10)).await;
-        }
-    };
-    drop(timeout(WORKERS_WITHIN, settled).await);
+    if is_single {
+        *shutdown_guard = None;
+        becomes_true(&mut core.watch_finished()).await;
+    }
 }
 
 /// Returns the stream after its next change; `None` if the node is closed.

@@ -707,6 +707,7 @@ impl Inbox {
         if let Some(responder) = &mut responder
             && from.origin.node != self.shared.id
             && self.shared.is_stopping()
+            && !self.role().is_served_while_stopping()
         {
             responder.refuse(Refusal::NotHolder);
             return None;

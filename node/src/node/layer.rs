@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::Node;
 use super::driver::command::Command;
 use super::shared::Shared;
-pub(crate) use super::shared::ShutdownGuard;
+pub(crate) use super::shared::{ServiceGuard, ShutdownGuard};
 #[cfg(feature = "simulation")]
 pub(crate) use super::simulation::Disk;
 pub(crate) use super::state_dir::{StateDir, beside_the_runtime, check_directory, read};
@@ -354,9 +354,19 @@ impl Core {
         self.0.delay_shutdown()
     }
 
-    /// Whether the program has taken requests that it has not answered.
-    pub(crate) fn has_requests_to_answer(&self) -> bool {
-        self.0.has_requests_to_answer()
+    /// Becomes true when the program of a stopping node has answered the requests that it had taken.
+    pub(crate) fn watch_answered(&self) -> watch::Receiver<bool> {
+        self.0.watch_answered()
+    }
+
+    /// Becomes true when the program of a stopping node has finished all its work, or has run out of time.
+    pub(crate) fn watch_finished(&self) -> watch::Receiver<bool> {
+        self.0.watch_finished()
+    }
+
+    /// Makes a shutdown wait for a task that stops once the program has [finished](Self::watch_finished).
+    pub(crate) fn begin_service(&self) -> ServiceGuard {
+        self.0.begin_service()
     }
 
     /// Resumes a shutdown that was [deferred](Consensus::defers_shutdown).

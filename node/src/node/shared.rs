@@ -81,6 +81,12 @@ struct Lifecycle {
     stopping: watch::Sender<bool>,
     /// A copy of `stopping` that inboxes read for every request, without a lock.
     is_stopping: AtomicBool,
+    /// Whether the program of a stopping node has answered the requests that it had taken.
+    answered: watch::Sender<bool>,
+    /// Whether the program of a stopping node has finished its work, or has run out of time.
+    finished: watch::Sender<bool>,
+    /// How many [`ServiceGuard`]s there are.
+    services: AtomicUsize,
     /// The [task](current_task) that has asked for the shutdown.
     stopping_task: AtomicU64,
     /// How many requests the program has taken and not answered.
@@ -421,6 +427,36 @@ impl Shared {
         self.lifecycle.stopping.subscribe()
     }
 
+    pub(crate) fn note_answered(&self) {
+        self.lifecycle
+            .answered
+            .send_if_modified(|answered| !std::mem::replace(answered, true));
+    }
+
+    pub(crate) fn watch_answered(&self) -> watch::Receiver<bool> {
+        self.lifecycle.answered.subscribe()
+    }
+
+    /// Tells the tasks that serve the program to stop.
+    pub(crate) fn note_finished(&self) {
+        self.lifecycle
+            .finished
+            .send_if_modified(|finished| !std::mem::replace(finished, true));
+    }
+
+    pub(crate) fn watch_finished(&self) -> watch::Receiver<bool> {
+        self.lifecycle.finished.subscribe()
+    }
+
+    pub(crate) fn begin_service(self: &Arc<Self>) -> ServiceGuard {
+        self.lifecycle.services.fetch_add(1, Ordering::AcqRel);
+        ServiceGuard(Arc::clone(self))
+    }
+
+    pub(crate) fn have_services_ended(&self) -> bool {
+        self.lifecycle.services.load(Ordering::Acquire) == 0
+    }
+
     /// Delays the node's shutdown until the guard is dropped or the shutdown times out.
     pub(crate) fn delay_shutdown(self: &Arc<Self>) -> ShutdownGuard {
         self.lifecycle
@@ -614,6 +650,17 @@ impl Registry {
     /// The size of the larger map.
     fn len(&self) -> usize {
         self.roles.len().max(self.outboxes.len())
+    }
+}
+
+/// The guard of a task that serves the program, and so stops after it. A shutdown lets the task make calls until this is dropped.
+pub(crate) struct ServiceGuard(Arc<Shared>);
+
+impl Drop for ServiceGuard {
+    fn drop(&mut self) {
+        self.0.lifecycle.services.fetch_sub(1, Ordering::AcqRel);
+        // A closed node waits for nothing.
+        let _ = self.0.submit(Command::Review);
     }
 }
 

@@ -266,6 +266,11 @@ impl<T: fmt::Debug> fmt::Debug for Receiver<T> {
     }
 }
 
+/// Resolves when a flag is set, or its sender is gone. Cancel safe.
+pub(crate) async fn becomes_true(flag: &mut Receiver<bool>) {
+    let _ = flag.wait_for(|is_true| *is_true).await;
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Mutex;

@@ -49,7 +49,9 @@ impl Calls {
         let registration = cx.group.own_role(role);
         // A stopping node leaves calls to other holders, since it might not finish them.
         // It still accepts its own calls, which it may need in order to answer a request.
-        let refuses = cx.lifecycle.stopping && from.node != cx.me.id;
+        let refuses = cx.lifecycle.stopping
+            && from.node != cx.me.id
+            && (cx.lifecycle.draining || !role.is_served_while_stopping());
         let Some(registration) = registration.filter(|_| !refuses) else {
             self.refuse(cx, from, call, Refusal::NotHolder);
             return;
@@ -124,8 +126,10 @@ impl Calls {
 
     /// Records that the application has taken a call out of its inbox.
     pub(crate) fn on_taken(&mut self, cx: &mut Context, to: ReplyTo) {
-        if let Some(location) = self.pending.location_mut(&to) {
-            *location = RequestLocation::Application;
+        if let Some(location) = self.pending.location_mut(&to)
+            && let RequestLocation::Inbox(inbox) = *location
+        {
+            *location = RequestLocation::TakenFrom(inbox);
         }
         if !self.pending.watched.is_empty()
             && let Some(watch) = self.pending.watched.remove(&to)

@@ -6,9 +6,10 @@
 //! Other nodes keep sending to it meanwhile, and under steady traffic something is always in flight.
 //! So it waits only for what it had retained or forwarded when it began to stop.
 
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::{KEEPER_PREFIX, NodeId, RoleName, Time};
 
 use crate::api::{Event, Refusal, ReplyTo};
+use crate::calls::RequestLocation;
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::session::Session;
@@ -18,7 +19,7 @@ use crate::wire::FlowKey;
 impl Engine {
     /// Refuses all calls from here on, which then go to other holders, and tells the linked peers, so that they send none.
     ///
-    /// Calls that arrived earlier may still be answered.
+    /// Calls that arrived earlier may still be answered, and [some of the library's roles](RoleName::is_served_while_stopping) take calls until the node drains.
     pub fn stop_taking_calls(&mut self, now: Time) {
         self.cx.links.now = now;
         if !std::mem::replace(&mut self.cx.lifecycle.stopping, true) && self.may_be_called() {
@@ -47,10 +48,19 @@ impl Engine {
         self.cx.group.last_inbox > 1 || self.calls.called_ever
     }
 
-    /// Whether this node has pending requests to answer.
+    /// Whether the program has pending requests to answer. The long polls at an elector, a dispatcher or a keeper do not count.
     #[must_use]
     pub fn is_asked(&self) -> bool {
-        self.calls.pending.len() > 0
+        let is_service = |role: &RoleName| {
+            role.is_served_while_stopping() || role.as_str().starts_with(KEEPER_PREFIX)
+        };
+        let mut asked = self.calls.pending.select(|location| match *location {
+            RequestLocation::Inbox(inbox) | RequestLocation::TakenFrom(inbox) => {
+                !self.role_of_inbox(inbox).is_some_and(is_service)
+            }
+            RequestLocation::Application => true,
+        });
+        asked.next().is_some()
     }
 
     /// Refuses the calls that no application has taken out of its inbox, for which [`Input::Consumed`](crate::api::Input::Consumed) has not come; they go to other holders.
@@ -58,7 +68,12 @@ impl Engine {
     /// Returns the refused calls.
     pub fn refuse_waiting_calls(&mut self, now: Time) -> Vec<ReplyTo> {
         self.cx.links.now = now;
-        let waiting = self.calls.pending.waiting();
+        let waiting = self.calls.pending.select(|location| match *location {
+            RequestLocation::Inbox(inbox) => !self
+                .role_of_inbox(inbox)
+                .is_some_and(RoleName::is_served_while_stopping),
+            RequestLocation::TakenFrom(_) | RequestLocation::Application => false,
+        });
         let others = waiting.filter(|to| to.origin.node != self.cx.me.id);
         let refused: Vec<ReplyTo> = others.collect();
         for &to in &refused {

@@ -9,6 +9,7 @@ mod first_node;
 mod goldens;
 mod incarnations;
 mod joining;
+mod last_work;
 mod names;
 mod overload;
 mod partitions;

@@ -655,6 +655,21 @@ impl Assembly {
         }
     }
 
+    /// Whether the job needs a further request from a client on another node: a part, a chunk or a confirmation.
+    pub(super) fn needs_other_node_than(&self, own: NodeId) -> bool {
+        let state = self.state();
+        let lacks_parts = state
+            .expected
+            .is_some_and(|expected| state.begun < expected);
+        let is_needed = |(submission, participant): (&SubmissionId, &Participant)| {
+            let is_unconfirmed = participant.contribution == Contribution::ConditionalParts
+                && (!state.is_confirming || state.absent.contains(submission));
+            submission.client != own
+                && (lacks_parts || participant.part.is_some() || is_unconfirmed)
+        };
+        !state.is_ending && state.participants.iter().any(is_needed)
+    }
+
     /// Whether parts have come, and the program has taken none.
     pub(super) fn is_unread(&self) -> bool {
         let state = self.state();

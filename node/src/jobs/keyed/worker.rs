@@ -207,6 +207,17 @@ impl WorkerState {
         }
     }
 
+    /// Abandons the keyed jobs that cannot end because this node is stopping, so that their clients go to another worker at once.
+    pub(in crate::jobs) fn lose_stranded(&self) {
+        let open = Vec::from_iter(self.assemblies().by_key.values().cloned());
+        for assembly in open {
+            if assembly.needs_other_node_than(self.core.id()) {
+                assembly.lose();
+                self.forget(&assembly);
+            }
+        }
+    }
+
     /// The keyed jobs that have not ended here.
     pub(in crate::jobs) fn keys(&self) -> Vec<(JobKey, RunId)> {
         let assemblies = self.assemblies();

@@ -2,7 +2,7 @@
 //!
 //! 1. The program answers the requests that it has taken, while other requests go to other holders.
 //! 2. The program works off the multicasts in its inboxes.
-//! 3. The contents of the outboxes are handed to the engine.
+//! 3. The tasks that have served the program stop, which releases its locks. The contents of the outboxes are handed to the engine.
 //! 4. The engine waits for their acknowledgements.
 //! 5. The node announces that it leaves, and closes its links.
 //!
@@ -26,7 +26,7 @@ use crate::node::simulation::Sight;
 /// How long a shutdown waits for the epoch to be written to disk.
 const EPOCH_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How much of a shutdown's time its readers leave for the acknowledgements, unless that is more than half.
+/// How much of a shutdown's time the program leaves for the later steps, unless that is more than half.
 const DRAINS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Added to two round trips, because the announcement is not sent at once and peers may be busy.
@@ -43,6 +43,7 @@ pub(super) enum Phase {
     Answering {
         reason: ClosedReason,
         until: Time,
+        since: Time,
         /// By this time, peers know that this node takes no requests.
         known: Time,
         /// Whether the requests that the program had not taken are refused.
@@ -54,7 +55,7 @@ pub(super) enum Phase {
         until: Time,
         since: Time,
     },
-    /// The outboxes and the queued replies are handed to the engine, until this time at the latest.
+    /// The services stop, and the outboxes and the queued replies are handed to the engine, until this time at the latest.
     Emptying { reason: ClosedReason, until: Time },
     /// What was sent is being acknowledged, until this time at the latest.
     Draining { reason: ClosedReason, until: Time },
@@ -109,6 +110,7 @@ impl Driver {
         self.phase = Phase::Answering {
             reason,
             until,
+            since: self.now,
             known,
             // A node that cannot be called has no waiting requests, and any dial meanwhile would delay the shutdown.
             refused: !self.engine.may_be_called(),
@@ -160,7 +162,15 @@ impl Driver {
     /// When the shutdown may advance without any other event.
     pub(super) fn next_step(&self) -> Option<Time> {
         match self.phase {
-            Phase::Answering { until, known, .. } if known > self.now => Some(until.min(known)),
+            Phase::Answering {
+                until,
+                since,
+                known,
+                ..
+            } => {
+                let steps = [known, finishing_ends_at(since, until)].into_iter();
+                Some(steps.filter(|at| *at > self.now).fold(until, Time::min))
+            }
             Phase::Finishing { until, since, .. } => Some(finishing_ends_at(since, until)),
             _ => self.deadline(),
         }
@@ -168,13 +178,18 @@ impl Driver {
 
     /// Advances a shutdown; returns the reason when nothing is left to wait for.
     pub(super) fn finished(&mut self) -> Option<ClosedReason> {
+        if matches!(self.phase, Phase::Running) {
+            return None;
+        }
         // The callers of the program's unanswered requests may have stopped waiting.
         let answered = !self.shared.has_requests_to_answer() || !self.engine.is_asked();
+        self.report_progress(answered);
         if let Phase::Answering {
             reason,
             until,
             known,
             refused: true,
+            ..
         } = self.phase
             && known <= self.now
             && answered
@@ -196,6 +211,7 @@ impl Driver {
             && (self.have_readers_finished() || finishing_ends_at(since, until) <= self.now)
         {
             self.phase = Phase::Emptying { reason, until };
+            self.shared.note_finished();
             for outbox in self.shared.refuse_multicasts(reason) {
                 self.send_outbox(&outbox);
             }
@@ -205,6 +221,7 @@ impl Driver {
             self.give_up_withholding_roles();
         }
         if let Phase::Emptying { reason, until } = self.phase
+            && self.shared.have_services_ended()
             && self.flows.is_empty()
             && !self.blocked.has_messages()
             && self.uploads.are_taken()
@@ -227,6 +244,25 @@ impl Driver {
         match self.phase {
             Phase::Over(reason) => Some(reason),
             _ => None,
+        }
+    }
+
+    /// Tells the services how far the program has come with its requests.
+    fn report_progress(&self, answered: bool) {
+        if let Phase::Answering {
+            until,
+            since,
+            refused,
+            ..
+        } = self.phase
+        {
+            if refused && answered {
+                self.shared.note_answered();
+            }
+            // A request that is never answered must not keep the services from stopping in order.
+            if finishing_ends_at(since, until) <= self.now {
+                self.shared.note_finished();
+            }
         }
     }
 
