@@ -9,12 +9,14 @@
 //! `incarnations` tracks processes and their registrations, `flows` checks multicasts, and `calls` checks calls.
 //! `steady`, `views` and `bounds` check routing in quiet periods, convergence and queue limits.
 //! `inboxes` is a checker of its own, for the inboxes of one node that share flows.
+//! `kept` is the checker for kept messages.
 
 mod bounds;
 mod calls;
 mod flows;
 pub(crate) mod inboxes;
 mod incarnations;
+pub(crate) mod kept;
 mod observation;
 mod steady;
 mod views;

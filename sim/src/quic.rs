@@ -40,8 +40,6 @@ pub(crate) use panics::Listening;
 pub(crate) use place::{NodePlace, bytes as seeded_bytes};
 pub(crate) use process::Process;
 pub(crate) use rule::{Dice, Effect, Rule, RuleId};
-#[cfg(feature = "models")]
-pub(crate) use store::records::Records;
 
 /// Runs a scenario with whole nodes, to its end or to the first broken promise.
 pub(crate) fn run(

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `programs.rs` | the client, the operator and the workers |
 //! | `history.rs` | what they have seen |
-//! | `model.rs` | the promises, which share no code with the keepers |
+//! | `ledger.rs` | feeds that history to the checker of kept messages |
+//! | `model.rs` | the promises about running attempts, which share no code with the keepers |
 //! | `schedules.rs` | a year of recurring jobs, and their promises |
 
 mod history;
+mod ledger;
 mod model;
 mod programs;
 pub mod schedules;
@@ -63,7 +65,7 @@ pub(super) async fn run(sim: Sim) {
         world.inject_faults(&mut nodes)
     );
     world.collect_outcomes(&client).await;
-    model::check(&world.history());
+    model::check(&world.history(), world.sim.now());
 }
 
 impl World {

@@ -4,7 +4,6 @@
 
 mod guest;
 pub(super) mod ledger;
-pub(super) mod records;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -439,9 +438,10 @@ impl Store {
                 consumer,
                 position,
                 attempt: job.attempt(),
+                slot: member.name.slot,
             };
             self.check(member.name, |ledger| {
-                ledger.on_delivered(&run, job.payload(), member.name.slot)
+                ledger.on_delivered(&run, job.payload(), self.0.watch.now())
             });
             let number = ledger::number_in(job.payload()).unwrap_or(0);
             self.0.watch.line(format_args!(

@@ -1,4 +1,4 @@
-//! What the manual promises about kept jobs, as rules over a history.
+//! What the manual promises about running attempts, as rules over a history: leases, interruptions, overlap, attempt limits and cancelling.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use rolecast::JobPhase;
 
 use super::history::{Action, ActionKind, Consumer, End, History, Run, Send, Span, Victim};
-use crate::secs;
+use super::ledger;
 
 /// How long a change may take to reach every node while there is no fault.
-const PROPAGATION: Duration = Duration::from_secs(2);
+pub(super) const PROPAGATION: Duration = Duration::from_secs(2);
 /// An attempt in a group or of an in-order consumer survives an outage of the store that is shorter than this.
 const TOLERATED_OUTAGE: Duration = Duration::from_secs(10);
 const LEASE: Duration = Duration::from_secs(15);
@@ -23,24 +23,25 @@ struct Model<'a> {
     breaches: BTreeMap<&'static str, String>,
 }
 
-pub(super) fn check(history: &History) {
+pub(super) fn check(history: &History, now: Duration) {
     let mut model = Model {
         history,
         breaches: BTreeMap::new(),
     };
-    for (index, send) in history.sends.iter().enumerate() {
-        model.check_id(send, &history.sends[..index]);
+    if let Err(what) = ledger::check(history, now) {
+        model.breaches.insert("a rule of kept messages", what);
+    }
+    for send in &history.sends {
         if !send.is_duplicate {
             model.check_attempts(send, Consumer::Default);
             model.check_attempts(send, Consumer::Audit);
             model.check_ticket(send);
-            model.check_filter(send);
         }
     }
     for (index, run) in history.runs.iter().enumerate() {
         model.check_run(run);
         for earlier in &history.runs[..index] {
-            model.check_order(earlier, run);
+            model.check_overlap(earlier, run);
         }
     }
     let breaches = model
@@ -71,19 +72,11 @@ impl Model<'_> {
         let evidence = (job, &runs);
         for (index, later) in runs.iter().enumerate() {
             for earlier in &runs[..index] {
-                // A stalled worker may begin an old attempt of an unordered job after the retry has begun elsewhere.
-                let is_late = history.has_lost_worker(later) && !history.is_ordered(later);
-                let rises =
-                    later.attempt > earlier.attempt || is_late && later.attempt != earlier.attempt;
-                self.require(rises, "attempt numbers rise", evidence);
                 if history.is_rewound(consumer, &(earlier.span.start..later.span.start)) {
                     continue;
                 }
                 let may_repeat = job.options.attempts > 1 || earlier.end == End::GaveBack;
                 self.require(may_repeat, "a job with one attempt is begun once", evidence);
-                let has_cause =
-                    earlier.end != End::Done || history.has_lost_worker(earlier) || is_late;
-                self.require(has_cause, "a finished job does not run again", evidence);
             }
         }
         let failures = runs
@@ -101,11 +94,6 @@ impl Model<'_> {
         let history = self.history;
         let job = history.job_of(run);
         let began = run.span.start;
-        self.require(
-            began + PROPAGATION >= job.span.start + job.options.delay,
-            "a delay holds",
-            (job, run),
-        );
         let relied_until = run.interrupted_at.unwrap_or(run.span.end);
         let outlives_lease = history.cut_off.iter().any(|(place, span)| {
             *place == run.place
@@ -147,7 +135,7 @@ impl Model<'_> {
         );
     }
 
-    fn check_order(&mut self, earlier: &Run, later: &Run) {
+    fn check_overlap(&mut self, earlier: &Run, later: &Run) {
         let history = self.history;
         let group_of = |run| history.job_of(run).options.group;
         let is_one_group = group_of(later).is_some() && group_of(later) == group_of(earlier);
@@ -164,13 +152,6 @@ impl Model<'_> {
         });
         let is_apart = earlier.span.end <= later.span.start || outlived_lease;
         self.require(is_apart, "a group does not overlap", (earlier, later));
-        let is_rewound =
-            history.is_rewound(later.consumer, &(earlier.span.start..later.span.start));
-        self.require(
-            earlier.position <= later.position || is_rewound,
-            "a group keeps its order",
-            (earlier, later),
-        );
     }
 
     fn check_ticket(&mut self, job: &Send) {
@@ -178,18 +159,10 @@ impl Model<'_> {
         let runs = history.runs_of(job, Consumer::Default);
         let evidence = (job, &runs);
         let Some(status) = &job.status else {
-            return self.require(false, "a ticket answers", evidence);
+            return;
         };
         let done = || runs.iter().filter(|run| run.end == End::Done);
         let may_be_cancelled = history.cancellations(job).next().is_some();
-        let is_true = match status.phase {
-            JobPhase::Done => done().any(|run| [0, run.attempt].contains(&status.attempt)),
-            JobPhase::Cancelled => may_be_cancelled || history.replacements(job).next().is_some(),
-            JobPhase::Expired => job.is_short_lived(),
-            JobPhase::Failed => true,
-            _ => false,
-        };
-        self.require(is_true, "a ticket is true", evidence);
         let was_stopped = history.actions.iter().any(|action| action.has_stopped(job));
         self.require(
             !was_stopped || status.phase == JobPhase::Cancelled,
@@ -210,100 +183,22 @@ impl Model<'_> {
             "a result is stored",
             evidence,
         );
-        if status.phase == JobPhase::Failed {
-            let is_once = job.options.attempts == 1;
-            let counted = runs.iter().filter(|run| {
-                matches!(run.end, End::Failed | End::Overdue) || is_once && run.end == End::Stopped
-            });
-            let losses = history.faults.iter().filter(|fault| {
-                matches!(fault.victim, Victim::Worker(_)) && fault.span.end >= job.span.start
-            });
-            let is_used_up = counted.count() + losses.count() >= job.options.attempts as usize;
-            self.require(
-                is_used_up,
-                "only a run or a lost worker uses up an attempt",
-                evidence,
-            );
-        }
-    }
-
-    fn check_filter(&mut self, job: &Send) {
-        let history = self.history;
-        let has_run = !history.runs_of(job, Consumer::Audit).is_empty();
-        let may_be_missed = job.is_short_lived()
-            || history
-                .cancellations(job)
-                .chain(history.replacements(job))
-                .next()
-                .is_some()
-            || history.has_fault(&(job.span.start..Duration::MAX), |victim| {
-                matches!(victim, Victim::Worker(_))
-            });
-        let is_right = match job.options.tag {
-            "a1" => has_run || may_be_missed,
-            "b" => !has_run,
-            _ => true,
-        };
-        self.require(is_right, "a consumer gets what its filter matches", job);
-    }
-
-    fn check_id(&mut self, send: &Send, before: &[Send]) {
-        let history = self.history;
-        let id = send.options.id;
-        let Some(first) = before
-            .iter()
-            .rfind(|own| !own.is_duplicate && id.is_some() && own.options.id == id)
-        else {
-            return self.require(!send.is_duplicate, "a new id is stored", send);
-        };
-        if send.is_duplicate {
-            let has_run = history
-                .runs
-                .iter()
-                .any(|run| run.position == first.position);
-            let mut earlier = history
-                .actions
-                .iter()
-                .filter(|action| action.span.end <= send.span.start);
-            let is_free = !has_run
-                && earlier.any(|action| action.has_stopped(first))
-                && !history.has_fault(&(first.span.start..send.span.end), |_| true);
-            self.require(
-                send.position == first.position && !is_free,
-                "a duplicate has an original",
-                (first, send),
-            );
-        } else {
-            let is_free = history
-                .cancellations(first)
-                .any(|span| span.start <= send.span.start);
-            let is_done = first
-                .status
-                .as_ref()
-                .is_some_and(|status| status.phase == JobPhase::Done);
-            let has_run = history
-                .runs
-                .iter()
-                .any(|run| run.position == first.position);
-            let may_follow = !has_run || send.options.reschedules;
-            self.require(
-                is_free && !is_done && may_follow,
-                "an id is stored once",
-                (first, send),
-            );
-        }
     }
 }
 
 impl History {
-    fn job_of(&self, run: &Run) -> &Send {
+    pub(super) fn job_of(&self, run: &Run) -> &Send {
+        self.job_at(run.position)
+    }
+
+    pub(super) fn job_at(&self, position: u64) -> &Send {
         self.sends
             .iter()
-            .find(|send| send.position == run.position)
+            .find(|send| send.position == position)
             .expect("only what was stored runs")
     }
 
-    fn runs_of(&self, job: &Send, consumer: Consumer) -> Vec<&Run> {
+    pub(super) fn runs_of(&self, job: &Send, consumer: Consumer) -> Vec<&Run> {
         Vec::from_iter(
             self.runs
                 .iter()
@@ -315,18 +210,18 @@ impl History {
         consumer == Consumer::Audit && self.is_audit_in_order
     }
 
-    fn is_ordered(&self, run: &Run) -> bool {
+    pub(super) fn is_ordered(&self, run: &Run) -> bool {
         self.is_in_order(run.consumer) || self.job_of(run).options.group.is_some()
     }
 
-    fn has_fault(&self, span: &Span, matches_victim: impl Fn(Victim) -> bool) -> bool {
+    pub(super) fn has_fault(&self, span: &Span, matches_victim: impl Fn(Victim) -> bool) -> bool {
         self.faults
             .iter()
             .any(|fault| matches_victim(fault.victim) && are_close(&fault.span, span))
     }
 
     /// Whether the attempt's worker crashed, stalled or was cut off before the outcome could be stored.
-    fn has_lost_worker(&self, run: &Run) -> bool {
+    pub(super) fn has_lost_worker(&self, run: &Run) -> bool {
         let mut span = run.span.start..run.interrupted_at.unwrap_or_default().max(run.span.end);
         for fault in &self.faults {
             if matches!(fault.victim, Victim::Leader | Victim::Store)
@@ -348,7 +243,7 @@ impl History {
         })
     }
 
-    fn is_rewound(&self, consumer: Consumer, span: &Span) -> bool {
+    pub(super) fn is_rewound(&self, consumer: Consumer, span: &Span) -> bool {
         let mut rewinds = self
             .actions
             .iter()
@@ -365,7 +260,7 @@ impl History {
     }
 
     /// The calls that may have cancelled, purged or rescheduled a job.
-    fn cancellations<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Span> {
+    pub(super) fn cancellations<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Span> {
         let actions = self.actions.iter().filter(|action| match action.kind {
             ActionKind::Cancel { position, .. } => position == job.position,
             ActionKind::Purge { tag } => {
@@ -382,7 +277,7 @@ impl History {
             .chain(moves.map(|send| &send.span))
     }
 
-    fn replacements<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Span> {
+    pub(super) fn replacements<'a>(&'a self, job: &'a Send) -> impl Iterator<Item = &'a Span> {
         let replacing = self
             .stored_after(job)
             .filter(|send| send.options.replaces && send.options.key == job.options.key);
@@ -414,14 +309,8 @@ impl History {
     }
 }
 
-impl Send {
-    fn is_short_lived(&self) -> bool {
-        self.options.time_to_live < secs(3_000)
-    }
-}
-
 impl Action {
-    fn has_stopped(&self, job: &Send) -> bool {
+    pub(super) fn has_stopped(&self, job: &Send) -> bool {
         self.kind
             == ActionKind::Cancel {
                 position: job.position,

@@ -9,7 +9,7 @@ use super::World;
 use super::history::{Action, ActionKind, Consumer, End, Options, Run, Send};
 use crate::{millis, secs};
 
-const QUEUE: &str = "jobs";
+pub(super) const QUEUE: &str = "jobs";
 const TAGS: [&str; 3] = ["a1", "a2", "b"];
 /// Longer than any outage.
 const TIMEOUT: Duration = Duration::from_secs(300);

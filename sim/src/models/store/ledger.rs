@@ -1,7 +1,8 @@
-//! What clients and workers have seen, and the promises that all of it has to keep.
+//! Feeds what clients and workers see to the checker of kept messages, and says what the faults of the scenario `store` excuse.
 //!
 //! The ledger knows nothing of the keepers. Where it cannot know what has happened, such as a purge without a reply, it allows both.
-//! [`Records`] has the rules that it shares with the level `kept`.
+//! The ledger itself checks the last message of a key, the lists of dead letters, and retractions.
+//! An attempt's source is the number of the leader's feed that has delivered it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,7 +18,8 @@ use rolecast_queue::BackOff;
 
 use rolecast_queue::Outcome as Ended;
 
-use crate::quic::Records;
+use crate::check::kept::{Attempt, Checked, Excuses, Finish, Records, Reported, Submission};
+use crate::millis;
 
 pub(super) const JOBS: &str = "jobs";
 /// The last one has no consumer.
@@ -48,7 +50,7 @@ pub(super) struct Subscription {
     name: &'static str,
     region: Option<&'static str>,
     pub(super) is_in_order: bool,
-    pub(super) is_steady: bool,
+    is_steady: bool,
 }
 
 pub(super) struct Ledger {
@@ -61,8 +63,6 @@ pub(super) struct Ledger {
 
 #[derive(Default)]
 struct Role {
-    /// The last position of each id.
-    ids: BTreeMap<String, u64>,
     /// The positions of each purge, and whether it is only for one region.
     purges: Vec<(Range<u64>, bool)>,
     /// The positions of each requeue of dead letters.
@@ -76,20 +76,8 @@ struct Sent {
     position: Option<u64>,
     confirmed_ms: Option<u64>,
     is_not_stored: bool,
-    /// By the names of steady consumers.
-    work: BTreeMap<&'static str, Work>,
-}
-
-/// What one consumer's workers have done with one message.
-#[derive(Debug, Default)]
-struct Work {
-    /// The attempts that were not returned, with their feeds.
-    attempts: BTreeMap<u32, u64>,
-    done: BTreeSet<u32>,
-    /// The attempts whose failure makes a dead letter.
-    fatal: BTreeSet<u32>,
-    /// Whether the last list of dead letters had it.
-    is_dead: bool,
+    /// The consumers for which the last list of dead letters had the message.
+    dead_at: BTreeSet<String>,
 }
 
 impl Subscription {
@@ -140,21 +128,15 @@ impl Sent {
     fn was_confirmed_before(&self, ms: u64) -> bool {
         self.confirmed_ms.is_some_and(|confirmed| confirmed < ms)
     }
-
-    /// The steady consumers that have to get it.
-    fn consumers(&self) -> Vec<&'static str> {
-        let steady = SUBSCRIPTIONS[..STEADY].iter();
-        let matching = steady.filter(|subscription| subscription.matches(self));
-        matching.map(|subscription| subscription.name).collect()
-    }
 }
 
 /// What senders and workers report.
 impl Ledger {
     pub(super) fn new(clock_error_ms: u64) -> Self {
+        let in_order = SUBSCRIPTIONS.iter().find(|own| own.is_in_order);
         Ledger {
             sent: Vec::new(),
-            records: Records::default(),
+            records: Records::new(in_order.map(|own| own.name)),
             roles: ROLES.map(|name| (name, Role::default())).into(),
             clock_error_ms,
         }
@@ -178,16 +160,35 @@ impl Ledger {
         message: Message,
         sent_ms: u64,
     ) -> usize {
-        self.sent.push(Sent {
+        let sent = Sent {
             role,
             message,
             sent_ms,
             position: None,
             confirmed_ms: None,
             is_not_stored: false,
-            work: BTreeMap::new(),
+            dead_at: BTreeSet::new(),
+        };
+        let properties = sent.message.properties();
+        let due_ms = (sent_ms + properties.delay_ms).saturating_sub(self.clock_error_ms);
+        let owed_to = SUBSCRIPTIONS[..STEADY]
+            .iter()
+            .filter(|own| own.matches(&sent));
+        let hidden_from = SUBSCRIPTIONS.iter().filter(|own| !own.matches(&sent));
+        let serial = self.records.on_sent(Submission {
+            sender: sender as u64,
+            role,
+            id: Some(properties.id.to_owned()).filter(|id| !id.is_empty()),
+            group: None,
+            is_job: role == JOBS,
+            is_retained: properties.kind == Kind::History
+                || SUBSCRIPTIONS.iter().all(|own| own.role != role),
+            due_at: millis(due_ms),
+            owed_to: owed_to.map(|own| own.name).collect(),
+            hidden_from: hidden_from.map(|own| own.name).collect(),
         });
-        self.records.on_sent(sender as u64, role)
+        self.sent.push(sent);
+        serial
     }
 
     pub(super) fn on_not_stored(&mut self, serial: usize) {
@@ -201,7 +202,7 @@ impl Ledger {
     }
 
     pub(super) fn on_duplicate(&mut self, serial: usize, position: u64) {
-        assert_ne!(self.sent[serial].message.properties().id, "");
+        require(self.records.check_duplicate(serial, position, self));
         self.on_not_stored(serial);
         self.place_id(serial, position);
     }
@@ -213,63 +214,50 @@ impl Ledger {
         delivery: &Delivery,
         now_ms: u64,
     ) {
-        let position = delivery.attempt.position;
-        let attempt = delivery.attempt.number;
-        let serial = self.see(to.role, position, &delivery.message);
-        let sent = &self.sent[serial];
-        assert!(
-            to.matches(sent),
-            "{to:?} gets {position} despite its filter"
-        );
-        let due_ms = sent.sent_ms + delivery.message.properties().delay_ms;
-        assert!(
-            now_ms + self.clock_error_ms >= due_ms,
-            "{to:?} gets {position} at {now_ms} ms, and it is due at {due_ms}"
-        );
-        if !to.is_steady {
-            return;
+        self.see(to.role, delivery.attempt.position, &delivery.message);
+        let attempt = self.attempt(to, feed, delivery);
+        require(self.records.check_attempt(attempt, millis(now_ms), self));
+        // A consumer that comes and goes starts over each time.
+        if to.is_steady {
+            self.records.on_begun(attempt);
         }
-        let blocks: &dyn Fn(usize) -> bool = &|earlier| {
-            let work = self.sent[earlier].work.get(to.name);
-            work.is_none_or(|work| work.done.is_empty() && work.fatal.is_empty())
-                && !self.may_be_gone(earlier, now_ms)
-        };
-        let blocks = to.is_in_order.then_some(blocks);
-        require(
-            self.records
-                .check_delivery(serial, to.name, attempt, blocks),
-        );
-        let work = self.sent[serial].work.entry(to.name).or_default();
-        // A leader that was replaced may be late with an attempt that it has committed.
-        let mut later = work.attempts.range(attempt..);
-        assert!(
-            later.all(|(number, of)| *number > attempt && *of != feed),
-            "{to:?} gets attempt {attempt} of {position} after {work:?}"
-        );
-        work.attempts.insert(attempt, feed);
     }
 
-    pub(super) fn on_ended(&mut self, of: Subscription, delivery: &Delivery, outcome: &Ended) {
-        let serial = self
-            .serial_at(of.role, delivery.attempt.position)
-            .expect("it was delivered");
-        let Some(work) = self.sent[serial].work.get_mut(of.name) else {
-            return;
-        };
+    /// A leader takes over an attempt of a former leader.
+    pub(super) fn on_adopted(&self, of: Subscription, feed: u64, delivery: &Delivery) {
+        require(
+            self.records
+                .check_repeat(self.attempt(of, feed, delivery), self),
+        );
+    }
+
+    pub(super) fn on_ended(
+        &mut self,
+        of: Subscription,
+        feed: u64,
+        delivery: &Delivery,
+        outcome: &Ended,
+    ) {
+        let attempt = self.attempt(of, feed, delivery);
         match outcome {
-            Ended::Done(..) => drop(work.done.insert(delivery.attempt.number)),
-            Ended::Returned => drop(work.attempts.remove(&delivery.attempt.number)),
+            _ if !of.is_steady => {}
+            Ended::Done(result) => self
+                .records
+                .on_finished(attempt, Finish::Done(result.clone())),
+            Ended::Returned => self.records.on_returned(attempt),
             Ended::Failed(_) | Ended::Lost if !delivery.is_last => {}
-            _ => drop(work.fatal.insert(delivery.attempt.number)),
+            _ => self.records.on_finished(attempt, Finish::GivenUp),
         }
     }
 
     pub(super) fn on_retract(&self, of: Subscription, position: u64, now_ms: u64) {
-        let serial = self.serial_at(of.role, position).expect("it was delivered");
+        let serial = self
+            .records
+            .number_at(of.role, position)
+            .expect("it was delivered");
         let role = &self.roles[of.role];
         let may_be_revived = |(at, other): (u64, usize)| {
-            let work = self.sent[other].work.get(of.name);
-            work.is_some_and(|work| !work.fatal.is_empty())
+            !self.records.given_up(other, of.name).is_empty()
                 && role.revivals.iter().any(|range| range.contains(&at))
         };
         let gives_way = || {
@@ -280,23 +268,24 @@ impl Ledger {
                     .any(may_be_revived)
         };
         assert!(
-            !of.is_steady || self.may_be_gone(serial, now_ms) || gives_way(),
+            !of.is_steady || self.may_be_gone(serial, millis(now_ms)) || gives_way(),
             "{position} of {of:?} is retracted for no reason"
         );
     }
 
-    /// After the drain, each consumer has finished or given up each confirmed message.
+    /// After the drain, each consumer has finished each message, and the dead letters are listed.
     pub(super) fn audit(&self, now_ms: u64) {
+        require(self.records.check_finished(millis(now_ms), self));
         for (serial, sent) in self.sent.iter().enumerate() {
-            let (role, Some(position)) = (sent.role, sent.position) else {
-                continue;
-            };
-            for name in sent.consumers() {
-                let work = sent.work.get(name);
-                let has_ended = work.is_some_and(|work| !work.done.is_empty() || work.is_dead);
+            for Subscription { name, .. } in SUBSCRIPTIONS {
+                let is_dead = !self.records.given_up(serial, name).is_empty()
+                    && !self.records.is_done(serial, name);
                 assert!(
-                    has_ended || self.may_be_gone(serial, now_ms),
-                    "{name} has lost {position} of {role}: {work:?}"
+                    !is_dead
+                        || sent.dead_at.contains(name)
+                        || self.may_be_gone(serial, millis(now_ms)),
+                    "{name} has lost the dead letter at {:?}",
+                    sent.position
                 );
             }
         }
@@ -338,11 +327,11 @@ impl Ledger {
                 self.on_dead(role.as_str(), *from, page);
             }
             (Query::Outcome { role, position, .. }, Reply::Outcome(outcome)) => {
-                let serial = self.serial_at(role.as_str(), *position);
+                let serial = self.records.number_at(role.as_str(), *position);
                 let is_confirmed =
                     |serial: &usize| self.sent[*serial].was_confirmed_before(during.start);
                 if let Some(serial) = serial.filter(is_confirmed) {
-                    self.on_outcome(serial, *position, outcome, during.end);
+                    self.on_outcome(serial, outcome, during.end);
                 }
             }
             _ => {}
@@ -352,24 +341,13 @@ impl Ledger {
     fn on_page(&mut self, role: &str, from: u64, page: &Page<Found>, during: &Range<u64>) {
         let see = |found: &Found| self.see(role, found.position, &found.message);
         let found: BTreeSet<usize> = page.items.iter().map(see).collect();
-        for (position, serial) in self
+        for (_, serial) in self
             .records
             .between(role, from..page.next.unwrap_or(u64::MAX))
         {
-            let sent = &self.sent[serial];
-            let is_done = |name: &&str| {
-                sent.work
-                    .get(name)
-                    .is_some_and(|work| !work.done.is_empty())
-            };
-            let stays = sent.message.properties().kind == Kind::History
-                || SUBSCRIPTIONS.iter().all(|work| work.role != role)
-                || !sent.consumers().iter().all(is_done);
-            let is_expected = stays && sent.was_confirmed_before(during.start);
-            assert!(
-                !is_expected || found.contains(&serial) || self.may_be_gone(serial, during.end),
-                "{position} of {role} is lost"
-            );
+            if self.sent[serial].was_confirmed_before(during.start) && !found.contains(&serial) {
+                require(self.records.check_absence(serial, millis(during.end), self));
+            }
         }
     }
 
@@ -394,7 +372,7 @@ impl Ledger {
             Some(found) => Some(found.position) >= newest,
             None => {
                 newest.is_none()
-                    || candidates.any(|(serial, _)| self.may_be_gone(serial, during.end))
+                    || candidates.any(|(serial, _)| self.may_be_gone(serial, millis(during.end)))
             }
         };
         assert!(is_right, "the key {key} of {role} is not at {newest:?}");
@@ -405,64 +383,47 @@ impl Ledger {
             .records
             .between(role, from..page.next.unwrap_or(u64::MAX))
         {
-            (self.sent[serial].work.values_mut()).for_each(|work| work.is_dead = false);
+            self.sent[serial].dead_at.clear();
         }
         for dead in &page.items {
             let position = dead.found.position;
             let serial = self.see(role, position, &dead.found.message);
             if dead.consumer != SUBSCRIPTIONS[STEADY].name {
-                let work = self.sent[serial].work.get_mut(dead.consumer.as_str());
-                let work = work.filter(|work| work.fatal.contains(&dead.attempts));
-                let work = work.unwrap_or_else(|| panic!("{position} of {role} has not failed"));
-                work.is_dead = true;
+                let given_up = self.records.given_up(serial, &dead.consumer);
+                assert!(
+                    given_up.contains(&dead.attempts),
+                    "{position} of {role} has not failed"
+                );
+                self.sent[serial].dead_at.insert(dead.consumer.clone());
             }
         }
     }
 
-    fn on_outcome(&mut self, serial: usize, position: u64, outcome: &Outcome, now_ms: u64) {
-        let may_be_gone = self.may_be_gone(serial, now_ms);
-        let sent = &self.sent[serial];
-        let is_done = |name: &&str| {
-            sent.work
-                .get(name)
-                .is_some_and(|work| !work.done.is_empty())
-        };
-        let is_right = match outcome {
-            Outcome::Waiting => true,
-            Outcome::Dead { .. } => {
-                sent.role == ROLES[0] || sent.work.values().any(|work| !work.fatal.is_empty())
-            }
-            Outcome::Expired => self.may_be_expired(serial, now_ms),
-            Outcome::Purged => self.may_be_purged(serial),
-            Outcome::Unknown => false,
-            Outcome::Taken(None) => {
-                let consumers = sent.consumers();
-                let lacks_result = sent.role == JOBS && !may_be_gone;
-                !consumers.is_empty() && consumers.iter().all(is_done) && !lacks_result
-            }
+    fn on_outcome(&mut self, serial: usize, outcome: &Outcome, now_ms: u64) {
+        let reported = match outcome {
+            Outcome::Waiting => return,
+            Outcome::Dead { .. } => Reported::Dead,
+            Outcome::Expired => Reported::Expired,
+            Outcome::Purged => Reported::Removed,
+            Outcome::Unknown => Reported::Forgotten,
+            Outcome::Taken(None) => Reported::Taken,
             Outcome::Taken(Some(result)) => match result.properties().kind {
                 Kind::Result {
                     attempts,
                     is_dropped,
-                } => {
-                    sent.work.values().any(|work| work.done.contains(&attempts))
-                        && (is_dropped || result.payload() == result_of(position, attempts))
-                }
-                _ => false,
+                } => Reported::Done {
+                    attempt: Some(attempts),
+                    result: (!is_dropped).then(|| result.payload()),
+                },
+                other => panic!("a result has the kind {other:?}"),
             },
         };
-        let role = sent.role;
-        let work = &sent.work;
-        assert!(
-            is_right,
-            "{position} of {role} is not {outcome:?} at {now_ms} ms: {work:?}"
+        require(
+            self.records
+                .check_outcome(serial, &reported, millis(now_ms), self),
         );
         if matches!(outcome, Outcome::Taken(_)) {
-            for (name, work) in &self.sent[serial].work {
-                if let Some(last) = work.done.last() {
-                    self.records.on_acked(serial, name, *last);
-                }
-            }
+            self.records.on_acked(serial);
         }
     }
 }
@@ -478,51 +439,43 @@ impl Ledger {
         serial
     }
 
-    fn serial_at(&self, role: &str, position: u64) -> Option<usize> {
-        let mut found = self.records.between(role, position..position + 1);
-        found.next().map(|(_, serial)| serial)
+    fn attempt(&self, of: Subscription, feed: u64, delivery: &Delivery) -> Attempt {
+        let serial = self.records.number_at(of.role, delivery.attempt.position);
+        Attempt {
+            message: serial.expect("it was delivered"),
+            consumer: of.name,
+            number: delivery.attempt.number,
+            source: feed as usize,
+        }
     }
 
     fn place(&mut self, serial: usize, position: u64) {
-        require(self.records.place(serial, position, false));
+        require(self.records.place(serial, position));
         if self.sent[serial].position.replace(position).is_none() {
-            require(self.records.check_order(serial, position));
+            require(self.records.check_sender_order(serial, position));
         }
         self.place_id(serial, position);
     }
 
     fn place_id(&mut self, serial: usize, position: u64) {
-        let sent = &self.sent[serial];
-        let role = sent.role;
-        let id = sent.message.properties().id.to_owned();
-        if !id.is_empty() {
-            let own = self.role_mut(role);
-            let last = own.ids.entry(id).or_insert(position);
-            let earlier = position.min(*last);
-            *last = position.max(*last);
-            // A purge frees the id of a message that has not run.
-            let is_purged = own.purges.iter().any(|(all, _)| all.contains(&earlier));
-            assert!(
-                earlier == *last || is_purged,
-                "an id of {role} has two positions"
-            );
-        }
+        let purges = &self.roles[self.sent[serial].role].purges;
+        // A purge frees the id of a message that has not run.
+        let is_purged = |earlier| purges.iter().any(|(all, _)| all.contains(&earlier));
+        require(self.records.place_id(serial, position, is_purged));
     }
 
     fn role_mut(&mut self, name: &str) -> &mut Role {
         self.roles.get_mut(name).expect("no other role is used")
     }
+}
 
-    fn may_be_gone(&self, serial: usize, now_ms: u64) -> bool {
-        self.may_be_expired(serial, now_ms) || self.may_be_purged(serial)
-    }
-
-    fn may_be_expired(&self, serial: usize, now_ms: u64) -> bool {
+impl Excuses for Ledger {
+    fn may_have_expired(&self, serial: usize, now: Duration) -> bool {
         let sent = &self.sent[serial];
-        now_ms + self.clock_error_ms >= sent.sent_ms + sent.message.properties().ttl_ms
+        now + millis(self.clock_error_ms) >= millis(sent.sent_ms + sent.message.properties().ttl_ms)
     }
 
-    fn may_be_purged(&self, serial: usize) -> bool {
+    fn may_be_removed(&self, serial: usize) -> bool {
         let sent = &self.sent[serial];
         let mut purges = self.roles[sent.role].purges.iter();
         purges.any(|(positions, is_for_one)| {
@@ -530,10 +483,42 @@ impl Ledger {
                 && (!is_for_one || sent.is_in("us"))
         })
     }
+
+    /// A leader that was replaced may be late with an attempt that it has committed.
+    fn may_be_late(&self, earlier: Attempt, later: Attempt) -> bool {
+        earlier.source != later.source
+    }
+
+    /// A leader may fail before it commits an outcome, and the operator requeues dead letters.
+    fn may_repeat(&self, finished: Attempt, later: Attempt) -> bool {
+        finished.source != later.source
+            || self
+                .records
+                .given_up(later.message, later.consumer)
+                .contains(&finished.number)
+    }
+
+    fn may_go_back(&self, earlier: Attempt, later: Attempt) -> bool {
+        self.may_be_late(earlier, later)
+            || !self
+                .records
+                .given_up(later.message, later.consumer)
+                .is_empty()
+    }
+
+    /// The failures of the consumer that comes and goes are not recorded.
+    fn may_be_dead(&self, serial: usize) -> bool {
+        self.sent[serial].role == SUBSCRIPTIONS[STEADY].role
+    }
+
+    /// The confirmation of the original may have been lost.
+    fn may_be_duplicate(&self, _serial: usize, _original: Option<usize>) -> bool {
+        true
+    }
 }
 
 #[track_caller]
-fn require(checked: Result<(), String>) {
+fn require(checked: Checked) {
     if let Err(what) = checked {
         panic!("{what}");
     }

@@ -1,6 +1,6 @@
 //! The drivers' tasks for consumers, and their workers, which finish, fail, reject and return messages, and mostly outlive a leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rolecast_kept::simulated::cluster::{CLIENT, Input};
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
@@ -22,7 +22,6 @@ struct Feed {
     serial: u64,
     /// The attempts that workers have, by position.
     held: BTreeMap<u64, Delivery>,
-    done: BTreeSet<u64>,
 }
 
 pub(super) struct Attempt {
@@ -58,7 +57,9 @@ impl World {
             Order::Follow(attempt, _) => {
                 self.count("adopted attempts");
                 let delivery = self.feeds.orphans[&(consumer.clone(), attempt)].clone();
-                self.hold(node, consumer, delivery);
+                let feed = self.hold(node, consumer, delivery.clone());
+                self.ledger
+                    .on_adopted(Subscription::of(consumer), feed, &delivery);
             }
             Order::Retract(position) => self.on_retract(node, consumer, position),
             Order::Proceed(_) => self.count("recorded attempts"),
@@ -117,10 +118,6 @@ impl World {
         let was_held = feed.held.insert(position, delivery.clone()).is_some();
         assert!(!was_held, "{id:?} gets {position}, which it has");
         assert!(
-            !subscription.is_steady || !feed.done.contains(&position),
-            "{id:?} gets {position}, which it has finished"
-        );
-        assert!(
             !subscription.is_in_order || feed.held.len() == 1,
             "{id:?} has two messages at once"
         );
@@ -171,11 +168,12 @@ impl World {
             return;
         };
         feed.held.remove(&position);
-        if matches!(outcome, Outcome::Done(_)) {
-            feed.done.insert(position);
-        }
-        self.ledger
-            .on_ended(Subscription::of(&ended.consumer), &ended.delivery, &outcome);
+        self.ledger.on_ended(
+            Subscription::of(&ended.consumer),
+            ended.feed,
+            &ended.delivery,
+            &outcome,
+        );
         let event = AttemptEvent::Ended(outcome);
         self.cluster
             .give(ended.node, Input::Attempt(ended.consumer, attempt, event));

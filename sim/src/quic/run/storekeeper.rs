@@ -338,7 +338,7 @@ impl World<'_> {
             if !ledger.are_confirmed_from(first) {
                 return Err("a calm store does not confirm a message".to_owned());
             }
-            ledger.unfinished().map_or(Ok(()), Err)
+            ledger.check_finished(now)
         })
         .await
     }
@@ -379,10 +379,12 @@ impl World<'_> {
             if store.is_busy() {
                 return Err("a send does not end".to_owned());
             }
-            store.state().ledger.unfinished().map_or(Ok(()), Err)?;
+            store.state().ledger.check_finished(self.network.now())?;
             let read = self.read_role(store, VAULT).await;
             let read = read.map_err(|error| format!("the messages cannot be read: {error}"))?;
-            store.check(Name::default(), |ledger| ledger.check_vault(&read));
+            store.check(Name::default(), |ledger| {
+                ledger.check_vault(&read, self.network.now())
+            });
             Ok(())
         })
         .await?;

@@ -1,10 +1,8 @@
-//! What senders, workers and readers of kept messages have seen, and the promises that it has to fit.
+//! Feeds what senders, workers and readers see to the checker of kept messages, and says what the faults of the level `kept` excuse.
 //!
-//! The ledger checks that the store loses, moves, skips and revives no message through disk faults and an operator's actions.
-//! `records.rs` has the rules that it shares with the scenario `store`.
-//! The promises about running attempts, such as that those of a group never overlap, belong to `models/attempts/model.rs`.
+//! The ledger itself checks one promise: in a calm mesh, no worker is idle while a message could start.
 //!
-//! Each message has a number, which is the beginning of its payload.
+//! Each message has a number, which is the beginning of its payload. An attempt's source is the place of its worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,9 +11,9 @@ use bytes::Bytes;
 use rolecast::KeptError;
 use rolecast_membership::Time;
 
-use super::VAULT;
-use super::records::Records;
+use super::{AUDIT, JOBS, LASTING, VAULT};
 use crate::check::Name;
+use crate::check::kept::{Attempt, Checked, Excuses, Finish, Records, Reported, Submission};
 use crate::scenario::plan::Slot;
 
 /// In a calm mesh, a message that could start does so within this time, if a worker is idle.
@@ -41,6 +39,7 @@ pub(super) struct Run {
     pub(super) consumer: &'static str,
     pub(super) position: u64,
     pub(super) attempt: u32,
+    pub(super) slot: Slot,
 }
 
 /// A worker of one consumer.
@@ -93,23 +92,13 @@ struct Sent {
     is_confirmed: bool,
     /// Whether the store has shown it to a reader, which is as good as a confirmation.
     is_read: bool,
-    /// The consumers that existed when it was sent, and have not finished it.
-    owed_to: BTreeSet<&'static str>,
-    /// The last attempt with which each consumer has finished it.
-    finished: BTreeMap<&'static str, u32>,
-    /// The workers that have begun it.
-    begun_by: BTreeSet<Worker>,
-    /// Whether the store knew all of those consumers. Otherwise it may count as taken before one of them has it.
-    is_owed_knowingly: bool,
-    /// Whether a restore may have undone what became of it, and whether even that it was stored.
-    may_repeat: bool,
-    may_be_lost: bool,
 }
 
 impl Ledger {
     pub(super) fn new(jumps: Duration) -> Self {
         Ledger {
             jumps,
+            records: Records::new(Some(AUDIT)),
             ..Ledger::default()
         }
     }
@@ -124,6 +113,19 @@ impl Ledger {
             .consumers
             .iter()
             .filter(|(role, _)| *role == order.role);
+        // An id is not recorded, because only the same message repeats it, and a message has one position.
+        let number = self.records.on_sent(Submission {
+            sender: u64::from(sender.slot) << 32 | u64::from(sender.incarnation),
+            role: order.role,
+            group: group_of(self.messages.len()),
+            is_job: order.role == JOBS,
+            is_retained: order.role == VAULT,
+            owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
+            ..Submission::default()
+        });
+        if self.forgotten.iter().any(|(role, _)| *role == order.role) {
+            self.records.doubt_consumers(number);
+        }
         self.messages.push(Sent {
             order,
             sent_at: now,
@@ -131,15 +133,8 @@ impl Ledger {
             refusals: 0,
             is_confirmed: false,
             is_read: false,
-            owed_to: consumers.map(|(_, consumer)| *consumer).collect(),
-            finished: BTreeMap::new(),
-            begun_by: BTreeSet::new(),
-            is_owed_knowingly: self.forgotten.iter().all(|(role, _)| *role != order.role),
-            may_repeat: false,
-            may_be_lost: false,
         });
-        let sender = u64::from(sender.slot) << 32 | u64::from(sender.incarnation);
-        self.records.on_sent(sender, order.role)
+        number
     }
 
     pub(super) fn on_attempt(&mut self, number: usize) {
@@ -149,7 +144,7 @@ impl Ledger {
             .expect("only a refusal can fail");
     }
 
-    pub(super) fn on_error(&mut self, number: usize, error: &KeptError) -> Result<(), String> {
+    pub(super) fn on_error(&mut self, number: usize, error: &KeptError) -> Checked {
         let sent = &mut self.messages[number];
         sent.refusals += u32::from(!error.may_be_stored());
         let checked = self
@@ -158,15 +153,15 @@ impl Ledger {
         checked.map_err(|what| format!("{what}: {error}"))
     }
 
-    pub(super) fn on_confirmed(&mut self, number: usize, position: u64) -> Result<(), String> {
+    pub(super) fn on_confirmed(&mut self, number: usize, position: u64) -> Checked {
         let sent = &mut self.messages[number];
         sent.is_confirmed = true;
-        self.records.place(number, position, sent.may_be_lost)?;
+        self.records.place(number, position)?;
         // A message with an id is sent twice, and may be stored only the second time.
-        if sent.order.has_id || sent.may_be_lost {
+        if sent.order.has_id || self.records.may_be_lost(number) {
             return Ok(());
         }
-        self.records.check_order(number, position)
+        self.records.check_sender_order(number, position)
     }
 
     pub(in crate::quic) fn on_read(&mut self, numbers: &BTreeSet<usize>) {
@@ -190,46 +185,19 @@ impl Ledger {
         });
         let number =
             number.ok_or_else(|| format!("no sender has sent what is at {role}@{position}"))?;
-        self.records
-            .place(number, position, self.messages[number].may_be_lost)?;
+        self.records.place(number, position)?;
         Ok(number)
     }
 
-    pub(super) fn on_delivered(
-        &mut self,
-        run: &Run,
-        bytes: &[u8],
-        slot: Slot,
-    ) -> Result<(), String> {
+    pub(super) fn on_delivered(&mut self, run: &Run, bytes: &[u8], now: Time) -> Checked {
         let number = self.on_seen(run.role, run.position, bytes)?;
         self.forgotten.remove(&(run.role, run.consumer));
-        let sent = &mut self.messages[number];
-        if let Some(Unrepeated { first, stopped }) = self.unrepeated
-            && number >= first
-            && sent.finished.contains_key(run.consumer)
-            && sent.begun_by.iter().all(|own| Some(own.slot) != stopped)
-        {
-            return Err(format!("message {number} runs twice: {run:?}"));
-        }
-        sent.begun_by.insert(Worker {
-            role: run.role,
-            consumer: run.consumer,
-            slot,
-        });
-        let chain = Chain::of(run.role, run.consumer, number);
-        let blocks = |earlier| self.blocks(earlier, chain);
-        self.records
-            .check_delivery(number, run.consumer, run.attempt, Some(&blocks))
-    }
-
-    /// Whether the later messages of a chain have to wait for this message.
-    fn blocks(&self, number: usize, chain: Option<Chain>) -> bool {
-        let sent = &self.messages[number];
-        chain.is_some_and(|chain| {
-            Chain::of(sent.order.role, chain.consumer, number) == Some(chain)
-                && sent.must_stay()
-                && sent.is_open_for(chain.consumer)
-        })
+        let attempt = run.attempt_of(number);
+        let checked = self
+            .records
+            .check_attempt(attempt, now.since(Time::ZERO), self);
+        self.records.on_begun(attempt);
+        checked
     }
 
     /// Keepers crash. An end that was not committed yet leaves its attempt in doubt, and the next message of its chain has to wait for the grace period.
@@ -242,23 +210,22 @@ impl Ledger {
     }
 
     /// Checks that no message from this number on could start at a worker that is idle.
-    pub(in crate::quic) fn check_liveness(&self, first: usize, now: Time) -> Result<(), String> {
+    pub(in crate::quic) fn check_liveness(&self, first: usize, now: Time) -> Checked {
         for (worker, idle_since) in &self.idle_since {
             for (number, sent) in self.messages.iter().enumerate().skip(first) {
-                let is_own = |other: &Worker| other.consumer == worker.consumer;
+                let is_own = |other: &Attempt| other.consumer == worker.consumer;
                 // A retry may wait for another worker, and is checked by the time that the drain takes.
                 let waits = sent.order.role == worker.role
-                    && sent.is_open_for(worker.consumer)
-                    && !sent.begun_by.iter().any(is_own);
+                    && self.records.is_open(number, worker.consumer)
+                    && !self.records.attempts(number).iter().any(is_own);
                 if !waits || self.records.position(number).is_none() {
                     continue;
                 }
                 let chain = Chain::of(worker.role, worker.consumer, number);
-                if self
-                    .records
-                    .earlier(number)
-                    .any(|earlier| self.blocks(earlier, chain))
-                {
+                let blocker =
+                    self.records
+                        .blocker(number, worker.consumer, now.since(Time::ZERO), self);
+                if blocker.is_some() {
                     continue;
                 }
                 let freed_at = chain.and_then(|chain| self.ended_at.get(&chain).copied());
@@ -280,9 +247,13 @@ impl Ledger {
         if let Some(chain) = Chain::of(run.role, run.consumer, number) {
             self.ended_at.insert(chain, now);
         }
-        if let Some(sent) = self.messages.get_mut(number).filter(|_| is_finished) {
-            let last = sent.finished.entry(run.consumer).or_default();
-            *last = run.attempt.max(*last);
+        if is_finished && number < self.messages.len() {
+            let finish = if is_rejected(number) {
+                Finish::GivenUp
+            } else {
+                Finish::Done(number.to_string().into())
+            };
+            self.records.on_finished(run.attempt_of(number), finish);
         }
     }
 
@@ -292,38 +263,24 @@ impl Ledger {
         number: usize,
         end: &Result<Option<Bytes>, KeptError>,
         now: Time,
-    ) -> Result<(), String> {
-        let sent = &mut self.messages[number];
-        let age = now.since(sent.sent_at);
-        // Clocks drift, and a leader reads those of the others late.
-        let is_old = 2 * age + self.jumps >= sent.order.time_to_live;
-        let is_true = match end {
-            Ok(Some(result)) if *result != number.to_string() => false,
-            Ok(_) if !sent.is_owed_knowingly => !sent.finished.is_empty() || sent.may_be_lost,
-            Ok(_) => {
-                for (consumer, attempt) in &sent.finished {
-                    if !sent.may_repeat && sent.owed_to.contains(consumer) {
-                        self.records.on_acked(number, consumer, *attempt);
-                    }
-                }
-                sent.may_be_lost
-                    || sent
-                        .owed_to
-                        .iter()
-                        .all(|consumer| sent.finished.contains_key(consumer))
-            }
-            Err(KeptError::Dead { .. }) => is_rejected(number),
-            Err(KeptError::Expired) => is_old,
-            Err(KeptError::Forgotten) => is_old || sent.may_be_lost,
-            Err(KeptError::Purged) => sent.may_be_lost,
-            Err(_) => true,
+    ) -> Checked {
+        let outcome = match end {
+            Ok(None) => Reported::Taken,
+            Ok(result) => Reported::Done {
+                attempt: None,
+                result: result.clone(),
+            },
+            Err(KeptError::Dead { .. }) => Reported::Dead,
+            Err(KeptError::Expired) => Reported::Expired,
+            Err(KeptError::Forgotten) => Reported::Forgotten,
+            Err(KeptError::Purged) => Reported::Removed,
+            Err(_) => return Ok(()),
         };
-        if !is_true {
-            return Err(format!(
-                "message {number} ends with {end:?} after {age:?}: {sent:?}"
-            ));
+        if end.is_ok() {
+            self.records.on_acked(number);
         }
-        Ok(())
+        self.records
+            .check_outcome(number, &outcome, now.since(Time::ZERO), self)
     }
 
     /// Nothing goes wrong from here on, but the node at one place may be shut down.
@@ -362,41 +319,70 @@ impl Ledger {
     /// The store goes back to a copy that has these messages. A consumer that is missing there has no claim to them.
     pub(in crate::quic) fn on_restore(&mut self, kept: &BTreeSet<usize>) {
         self.forgotten = self.consumers.clone();
-        self.records.forget_acks();
-        for (number, sent) in self.messages.iter_mut().enumerate() {
-            sent.may_repeat = true;
-            sent.may_be_lost |= !kept.contains(&number);
-        }
+        self.records.on_restore(kept);
     }
 
-    /// A confirmed message that a consumer has yet to finish.
-    pub(in crate::quic) fn unfinished(&self) -> Option<String> {
-        self.messages.iter().enumerate().find_map(|(number, sent)| {
-            let mut owed_to = sent.owed_to.iter().filter(|_| sent.must_stay());
-            let consumer = owed_to.find(|consumer| sent.is_open_for(consumer))?;
-            Some(format!(
-                "{consumer} does not get message {number}: {sent:?}"
-            ))
-        })
+    /// Fails while a consumer has yet to finish a confirmed message.
+    pub(in crate::quic) fn check_finished(&self, now: Time) -> Checked {
+        self.records.check_finished(now.since(Time::ZERO), self)
     }
 
     /// Checks that these are all the messages of the role without consumers.
-    pub(in crate::quic) fn check_vault(&self, read: &BTreeSet<usize>) -> Result<(), String> {
-        for (number, sent) in self.messages.iter().enumerate() {
-            if sent.order.role == VAULT && sent.must_stay() && !read.contains(&number) {
-                return Err(format!(
-                    "message {number} was confirmed, and is gone: {sent:?}"
-                ));
-            }
-        }
-        Ok(())
+    pub(in crate::quic) fn check_vault(&self, read: &BTreeSet<usize>, now: Time) -> Checked {
+        self.records
+            .between(VAULT, 0..u64::MAX)
+            .filter(|(_, number)| !read.contains(number))
+            .try_for_each(|(_, number)| {
+                self.records
+                    .check_absence(number, now.since(Time::ZERO), self)
+            })
+    }
+}
+
+impl Excuses for Ledger {
+    /// Clocks drift, and a leader reads those of the others late.
+    fn may_have_expired(&self, message: usize, now: Duration) -> bool {
+        let sent = &self.messages[message];
+        let age = (Time::ZERO + now).since(sent.sent_at);
+        2 * age + self.jumps >= sent.order.time_to_live
+    }
+
+    fn may_be_removed(&self, message: usize) -> bool {
+        self.records.may_be_lost(message)
+    }
+
+    /// Any worker may have been paused with an attempt.
+    fn may_be_late(&self, _earlier: Attempt, _later: Attempt) -> bool {
+        true
+    }
+
+    fn may_repeat(&self, _finished: Attempt, later: Attempt) -> bool {
+        self.unrepeated.is_none_or(|Unrepeated { first, stopped }| {
+            let mut attempts = self.records.attempts(later.message).iter();
+            later.message < first
+                || attempts.any(|own| Some(own.source) == stopped.map(usize::from))
+        })
+    }
+
+    fn may_go_back(&self, earlier: Attempt, later: Attempt) -> bool {
+        self.may_be_late(earlier, later)
+    }
+
+    fn may_be_gone(&self, message: usize, _now: Duration) -> bool {
+        let sent = &self.messages[message];
+        let is_stored = sent.is_confirmed || sent.is_read;
+        !is_stored || self.may_be_removed(message) || sent.order.time_to_live != LASTING
+    }
+
+    fn may_forget_outcome(&self, message: usize, now: Duration) -> bool {
+        self.may_have_expired(message, now) || self.may_be_removed(message)
     }
 }
 
 impl Chain {
     /// `None` if the message waits for no other one.
     fn of(role: &'static str, consumer: &'static str, number: usize) -> Option<Self> {
-        let is_in_order = consumer == super::AUDIT;
+        let is_in_order = consumer == AUDIT;
         let group = group_of(number).filter(|_| !is_in_order);
         (is_in_order || group.is_some()).then_some(Chain {
             role,
@@ -406,16 +392,14 @@ impl Chain {
     }
 }
 
-impl Sent {
-    /// Whether only its consumers may make it go.
-    fn must_stay(&self) -> bool {
-        (self.is_confirmed || self.is_read)
-            && !self.may_be_lost
-            && self.order.time_to_live == super::LASTING
-    }
-
-    fn is_open_for(&self, consumer: &str) -> bool {
-        self.owed_to.contains(consumer) && !self.finished.contains_key(consumer)
+impl Run {
+    fn attempt_of(&self, message: usize) -> Attempt {
+        Attempt {
+            message,
+            consumer: self.consumer,
+            number: self.attempt,
+            source: self.slot.into(),
+        }
     }
 }
 
