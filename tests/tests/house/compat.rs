@@ -1,4 +1,7 @@
 //! Store formats and record revisions are each compared in one module. All other code asks for a capability.
+//! Each crate has one place at which a reader finds its code for earlier releases.
+
+use std::collections::BTreeMap;
 
 use crate::style::lines_where;
 use crate::workspace::root;
@@ -28,6 +31,24 @@ fn only_one_module_compares_revisions() {
         ["membership/src/record/compat.rs"],
         "ask for a `Capability`"
     );
+}
+
+#[test]
+fn a_crate_with_several_compat_modules_lists_them_at_its_top() {
+    let parents = files_where(&PRODUCT, |line| line.ends_with("mod compat;"));
+    let mut crates = BTreeMap::<&str, Vec<&str>>::new();
+    for parent in &parents {
+        let (folder, file) = parent.split_once("/src/").expect("it is a source file");
+        crates.entry(folder).or_default().push(file);
+    }
+    for (folder, files) in crates.into_iter().filter(|(_, files)| files.len() > 1) {
+        let top = format!("{folder}/src/compat.rs");
+        let index = std::fs::read_to_string(root().join(&top)).unwrap_or_default();
+        for file in files.into_iter().filter(|file| *file != "lib.rs") {
+            let module = file.replace(".rs", "/compat.rs");
+            assert!(index.contains(&module), "list `{module}` in {top}");
+        }
+    }
 }
 
 #[test]

@@ -27,7 +27,7 @@ const ENGINE: Layers = &[
 
 /// The layers of `node/src`.
 const LIBRARY: Layers = &[
-    &[&["error"], &["runtime"]],
+    &[&["compat"], &["error"], &["runtime"]],
     &[&["node", "messaging"]],
     &[&["electors"]],
     &[&["jobs"]],
