@@ -2,22 +2,26 @@
 //!
 //! A node without a gateway sends to them. All write what they see into a [`History`], which `model.rs` checks without any code of the product.
 //! Three runs in five are *calm*: they have no network faults, so the model can forbid delays and losses too.
+//! Most calm runs end with a rarer situation: `floods.rs`, `payloads.rs` or `suspects.rs`.
 
 pub mod client;
 pub mod connection;
+mod floods;
 mod history;
 mod locks;
 mod model;
 mod ordered;
+mod payloads;
 mod readers;
 mod senders;
+mod suspects;
 mod tickets;
 mod workers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast::Limits;
+use rolecast::{Limits, Node};
 use tokio::task::JoinSet;
 
 use super::aim::{Aim, Moment};
@@ -102,9 +106,24 @@ pub(super) async fn run(sim: Sim, uses_client_protocol: bool) {
     model::check(&world.history.lock());
     processes.shutdown().await;
     world.assert_nothing_is_left().await;
+    if is_calm {
+        Box::pin(world.run_rare_situation(&clients, &nodes, has_keeper)).await;
+    }
 }
 
 impl World {
+    async fn run_rare_situation(&self, clients: &[Client; 2], nodes: &[Node], has_keeper: bool) {
+        let client = &clients[0];
+        let sender = &nodes[SENDER];
+        match self.sim.below(4) {
+            0 => floods::flood(self, self.process_at(client), &nodes[client.place]).await,
+            1 => payloads::stream_to_readers(self, client, sender).await,
+            2 => suspects::crash_workers(self, clients, sender, has_keeper).await,
+            _ => return,
+        }
+        self.assert_nothing_is_left().await;
+    }
+
     fn start_programs(&self, client: &Client, processes: &mut JoinSet<()>) {
         // For each kind of work, the first gateway has one process that never fails.
         let is_steady = client.place == GATEWAYS[0];
