@@ -285,7 +285,7 @@ impl Store {
         }
         match std::mem::take(&mut self.cleaner.cycle) {
             Cycle::Idle if self.renew_tail()? => {}
-            Cycle::Idle => self.cleaner.cycle = self.plan(),
+            Cycle::Idle => self.cleaner.cycle = self.plan()?,
             Cycle::Copying(ids) if ids.is_empty() => {
                 let state = self.state.clone();
                 let marks = self.marks();
@@ -322,7 +322,7 @@ impl Store {
     }
 
     /// Starts a cycle if it is worthwhile.
-    fn plan(&mut self) -> Cycle {
+    fn plan(&mut self) -> io::Result<Cycle> {
         let size = self.cleaner.size;
         let length = self.anchor.segment_bytes;
         let is_short = self.room_bytes() < size.bytes / 2 + RESERVE_SEGMENTS * length;
@@ -337,8 +337,9 @@ impl Store {
         let is_needed = std::mem::take(&mut self.cleaner.is_requested)
             || self.cleaner.has_bad_frame
             || repaired > 0 && (size.missing == 0 || repaired > 4 * gain_min);
-        if is_needed && self.available_bytes() >= 2 * size.checkpoint_bytes + MARGIN_BYTES {
-            return Cycle::Copying(VecDeque::new());
+        // A store that had room for a repair has room to save it, even if the store is beyond its limit.
+        if is_needed && self.make_room(size.checkpoint_bytes)? {
+            return Ok(Cycle::Copying(VecDeque::new()));
         }
         let spare = self.journal.segments.end().saturating_sub(self.journal.end);
         let live = size.bytes - size.missing_bytes;
@@ -350,16 +351,16 @@ impl Store {
         let has_changed = changed > 0 || self.cleaner.planned_index != self.commit_index;
         let is_due = changed >= changed_min || has_changed && self.cleaner.plan_ticks == 0;
         if garbage < gain_min || !is_due || self.cleaner.hold_ticks > 0 && !is_short {
-            return Cycle::Idle;
+            return Ok(Cycle::Idle);
         }
         self.cleaner.planned_at = (self.journal.end, size.bytes);
         self.cleaner.planned_index = self.commit_index;
         self.cleaner.plan_ticks = PLAN_TICKS;
         let (sparse, gain) = self.choose_segments(is_short);
         if gain >= gain_min {
-            Cycle::Copying(self.messages_in(&sparse))
+            Ok(Cycle::Copying(self.messages_in(&sparse)))
         } else {
-            Cycle::Idle
+            Ok(Cycle::Idle)
         }
     }
 

@@ -140,6 +140,50 @@ fn a_keeper_that_remains_alone_first_repairs_damage_that_nobody_has_read() {
     });
 }
 
+/// Three keepers with 600 KB of messages.
+fn well_filled() -> Cluster {
+    let mut cluster = Cluster::founded(3, 1 << 20, 1);
+    cluster.store("b", b"precious");
+    for _ in 0..30 {
+        cluster.store("a", &vec![0; 20_000]);
+    }
+    cluster.run_for(1_000);
+    cluster
+}
+
+#[test]
+fn a_newcomer_whose_disk_barely_takes_the_messages_becomes_a_member() {
+    let mut cluster = well_filled();
+    cluster.nodes[2].disk.lock().capacity = 600_000;
+    cluster.replace_disk(2, Image::new());
+    cluster.run_for(15_000);
+    assert_eq!(cluster.participation(2), Some(Participation::Copying));
+    while cluster.participation(2) == Some(Participation::Copying) {
+        assert!(cluster.now_ms < 200_000, "{}", cluster.describe());
+        cluster.nodes[2].disk.lock().capacity += 16 << 10;
+        cluster.run_for(10_000);
+    }
+    cluster.await_members(3);
+}
+
+#[test]
+fn a_keeper_beyond_its_limit_saves_its_repairs_so_that_the_members_can_change() {
+    let mut cluster = well_filled();
+    cluster.bytes_max = 256 << 10;
+    cluster.kill(0);
+    cluster.start(0);
+    // The cluster compares all files with this limit, and the keeper has read the lower one.
+    cluster.bytes_max = 1 << 20;
+    cluster.await_members(3);
+    assert!(cluster.nodes[0].disk.lock().rot(b"precious"));
+    cluster.resize_to(1);
+    // The removed keepers stay until the remaining keeper has the change on its disk.
+    cluster.run_for(1_000);
+    cluster.cut_all_power();
+    cluster.start(0);
+    assert_eq!(cluster.payloads("b"), ["precious"]);
+}
+
 #[test]
 fn removed_keepers_return_when_all_members_ask_for_their_seats() {
     sweep(4, |seed| {
