@@ -679,6 +679,8 @@ pub enum Event {
     },
     /// The answer to this request is not awaited any more.
     /// The caller gave up, left, was declared down or started another incarnation, or this node started another incarnation.
+    ///
+    /// A request to all is reported once for each inbox that has yet to answer it.
     Cancelled(ReplyTo),
     /// There may be room again for replies to the given node, after one failed with `ReplyError::Full`.
     Answerable(NodeId),

@@ -652,16 +652,17 @@ impl PendingRequests {
         self.take(others)
     }
 
+    /// Removes the requests of these callers, and lists each once for every inbox that has yet to answer it.
     fn take(&mut self, origins: Vec<Origin>) -> Vec<ReplyTo> {
         let mut taken = Vec::new();
         for origin in origins {
             let calls = self.open.remove(&origin).unwrap_or_default();
             let calls = calls.select(|_| true).into_iter();
-            taken.extend(calls.map(|call| ReplyTo { origin, call }));
-        }
-        for to in &taken {
-            self.shared.remove(to);
-            self.urgent.remove(to);
+            for to in calls.map(|call| ReplyTo { origin, call }) {
+                taken.extend(std::iter::repeat_n(to, self.shared.copies(&to)));
+                self.shared.remove(&to);
+                self.urgent.remove(&to);
+            }
         }
         taken
     }

@@ -421,7 +421,8 @@ impl Engine {
                 } => {
                     for call in batch.requests() {
                         let to = ReplyTo { origin, call };
-                        calls.on_request_delivered(cx, to, RequestLocation::Application);
+                        let copies = inboxes.saturating_sub(busy);
+                        calls.on_request_delivered(cx, to, RequestLocation::Application, copies);
                         calls.pending.share(to, inboxes, batch.wants_each_answer());
                         for _ in 0..busy {
                             if calls.pending.contains(&to) {

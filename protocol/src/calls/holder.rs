@@ -101,7 +101,7 @@ impl Calls {
             },
         );
         if wants_reply {
-            self.on_request_delivered(cx, reply_to, RequestLocation::Inbox(inbox));
+            self.on_request_delivered(cx, reply_to, RequestLocation::Inbox(inbox), 1);
         } else if !is_unconfirmed {
             self.confirm(cx, reply_to);
         }
@@ -155,12 +155,13 @@ impl Calls {
         self.send_answer(cx, to.origin, to.call, WireAnswer::Taken, body);
     }
 
-    /// Records a request that is being delivered as pending, or reports it as cancelled.
+    /// Records a request that is being delivered to `copies` inboxes as pending, or reports it as cancelled.
     pub(crate) fn on_request_delivered(
         &mut self,
         cx: &mut Context,
         to: ReplyTo,
         keeper: RequestLocation,
+        copies: usize,
     ) {
         if self.pending.insert_further(to, keeper) {
             return;
@@ -170,7 +171,7 @@ impl Calls {
         if over || self.pending.take_cancelled_early(&to) {
             // The request was forwarded by a third node after its caller had gone, or was held back until the caller cancelled it.
             self.pending.urgent.remove(&to);
-            cx.event(Event::Cancelled(to));
+            (0..copies).for_each(|_| cx.event(Event::Cancelled(to)));
         } else {
             self.pending.insert(to, keeper);
             if !is_caller_alive(cx, to.origin) {
@@ -197,9 +198,10 @@ impl Calls {
 
     /// Handles a caller's cancellation of a request.
     pub(crate) fn on_cancel(&mut self, cx: &mut Context, to: ReplyTo) {
+        let copies = self.pending.shared.copies(&to);
         if self.pending.remove(&to) {
             self.pending.urgent.remove(&to);
-            cx.event(Event::Cancelled(to));
+            (0..copies).for_each(|_| cx.event(Event::Cancelled(to)));
         } else {
             // The request is held back, or is still to be forwarded by a third node.
             self.pending.withdraw(to);

@@ -67,6 +67,11 @@ impl SharedRequests {
         }
     }
 
+    /// How many inboxes have yet to answer a pending request.
+    pub(super) fn copies(&self, to: &ReplyTo) -> usize {
+        self.0.get(to).map_or(1, |answers| answers.missing)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }

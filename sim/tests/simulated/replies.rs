@@ -1,8 +1,9 @@
-//! When a reply waits for the driver.
+//! When a reply waits for the driver, and when a request needs no reply.
 
 use rolecast::ReplyError;
 use rolecast_sim::secs;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::check;
 
@@ -41,5 +42,35 @@ fn awaited_replies_share_packets_and_still_tell_that_the_caller_has_gone() {
         callers.abort_all();
         last.cancelled().await;
         assert_eq!(last.reply("").await, Err(ReplyError::Gone));
+    });
+}
+
+#[test]
+fn no_subscription_gets_a_request_to_all_whose_caller_has_gone() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let mut subscriptions = Vec::new();
+        for _ in 0..4 {
+            subscriptions.push(nodes[1].subscribe("poll").await.unwrap());
+        }
+        let poll = nodes[0].channel("poll");
+        poll.wait_for_holders(1).await.unwrap();
+        for crashes in [false, true] {
+            let answers = poll.request_all("").timeout(secs(600)).await.unwrap();
+            let answered = subscriptions[0].next().await.unwrap().unwrap();
+            answered.reply("").await.unwrap();
+            let running = subscriptions[1].next().await.unwrap().unwrap();
+            if crashes {
+                sim.crash(0);
+            }
+            drop(answers);
+            running.cancelled().await;
+            for subscription in &mut subscriptions[2..] {
+                while let Ok(item) = timeout(secs(1), subscription.next()).await {
+                    assert!(item.unwrap().is_err(), "a cancelled request is handed out");
+                }
+            }
+            assert!(running.is_cancelled());
+        }
     });
 }

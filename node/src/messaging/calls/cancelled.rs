@@ -1,6 +1,6 @@
 //! The requests whose senders have stopped waiting, and that the program has not ended yet.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,9 +9,13 @@ use rolecast_protocol::ReplyTo;
 /// Only the driver changes it. While it is empty, reading it takes no lock.
 #[derive(Default)]
 pub(crate) struct CancelledRequests {
-    requests: Mutex<BTreeSet<ReplyTo>>,
+    requests: Mutex<RequestCopies>,
     has_any: AtomicBool,
 }
+
+/// Counts the copies of requests. A request to all has one copy for each subscription.
+#[derive(Default)]
+pub(crate) struct RequestCopies(BTreeMap<ReplyTo, usize>);
 
 impl CancelledRequests {
     #[inline]
@@ -21,7 +25,7 @@ impl CancelledRequests {
 
     #[inline]
     pub(crate) fn contains(&self, to: &ReplyTo) -> bool {
-        !self.is_empty() && self.lock().contains(to)
+        !self.is_empty() && self.lock().0.contains_key(to)
     }
 
     pub(crate) fn insert(&self, to: ReplyTo) {
@@ -29,7 +33,7 @@ impl CancelledRequests {
         self.has_any.store(true, Ordering::Release);
     }
 
-    /// Returns whether the request was cancelled.
+    /// Ends one copy of a request, and returns whether the request was cancelled.
     #[inline]
     pub(crate) fn remove(&self, to: &ReplyTo) -> bool {
         if self.is_empty() {
@@ -41,8 +45,37 @@ impl CancelledRequests {
         was_cancelled
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<ReplyTo>> {
+    fn lock(&self) -> MutexGuard<'_, RequestCopies> {
         // The set is well-formed at every point.
         self.requests.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl RequestCopies {
+    pub(crate) fn insert(&mut self, to: ReplyTo) {
+        *self.0.entry(to).or_default() += 1;
+    }
+
+    /// Removes one copy, and returns whether there was any.
+    pub(crate) fn remove(&mut self, to: &ReplyTo) -> bool {
+        let Some(copies) = self.0.get_mut(to) else {
+            return false;
+        };
+        *copies -= 1;
+        if *copies == 0 {
+            self.0.remove(to);
+        }
+        true
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        if !self.is_empty() {
+            self.0.clear();
+        }
     }
 }

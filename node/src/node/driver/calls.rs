@@ -1,7 +1,7 @@
 //! Pending calls of this node, and replies to the requests of other nodes.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::Driver;
 use super::command::Reply;
 use super::shutdown::Phase;
 use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
-use crate::messaging::calls::cancelled::CancelledRequests;
+use crate::messaging::calls::cancelled::{CancelledRequests, RequestCopies};
 use crate::messaging::calls::request_all::Answer;
 use crate::messaging::calls::{CallResult, CallSlot, ResultSender};
 use crate::node::simulation::Sight;
@@ -36,7 +36,7 @@ pub(super) struct Calls {
     waiting: BTreeMap<NodeId, VecDeque<Reply>>,
     abandoned: Arc<CancelledRequests>,
     /// The requests that the program has ended in this turn, after the engine had cancelled them and before it said so.
-    pub(super) ended_early: BTreeSet<ReplyTo>,
+    pub(super) ended_early: RequestCopies,
 }
 
 impl Calls {
@@ -52,7 +52,7 @@ impl Calls {
         commands > 0 && (commands as u64) < std::mem::take(&mut self.arrivals)
     }
 
-    /// The caller has stopped waiting for the answer to this request.
+    /// The caller has stopped waiting for the answer to one copy of this request.
     pub(super) fn cancelled(&mut self, to: ReplyTo) {
         if !self.ended_early.remove(&to) {
             self.abandoned.insert(to);

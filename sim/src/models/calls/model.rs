@@ -37,13 +37,8 @@ pub(super) fn check(lan: &Lan, calls: &[Call], begun: &[usize]) {
 fn handlers_stop_with_their_caller(lan: &Lan, call: &Call) {
     for run in call.runs.iter().filter(|run| !run.is_lost(lan)) {
         let has_cause = call.ended_at < run.ended_at + SLACK;
-        // Only the first subscription that finds a cancelled request to all leaves it out.
-        let stops_at = if call.is_to_all() {
-            call.ended_at.max(run.began_at)
-        } else {
-            call.ended_at
-        };
-        let holds = run.ended_at < stops_at + SLACK && (run.end != End::Cancelled || has_cause);
+        let holds =
+            run.ended_at < call.ended_at + SLACK && (run.end != End::Cancelled || has_cause);
         lan.require(holds, "a request is cancelled at the wrong time", call);
     }
 }
