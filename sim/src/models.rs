@@ -17,6 +17,8 @@ pub mod attempts;
 #[cfg(feature = "models")]
 mod calls;
 #[cfg(feature = "models")]
+mod disruption;
+#[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod gateway;
 #[cfg(feature = "models")]
@@ -63,6 +65,7 @@ pub enum Model {
     Voters,
     Calls,
     Jobs,
+    Disruption,
 }
 
 /// One run of a model. Its replay line encodes these two fields.
@@ -90,7 +93,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 12] = [
+    pub const ALL: [Model; 13] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -103,6 +106,7 @@ impl Model {
         Model::Voters,
         Model::Calls,
         Model::Jobs,
+        Model::Disruption,
     ];
 
     /// Finds a model by its [name](Model::name).
@@ -127,6 +131,7 @@ impl Model {
             Model::Voters => "voters",
             Model::Calls => "calls",
             Model::Jobs => "jobs",
+            Model::Disruption => "disruption",
         }
     }
 
@@ -152,6 +157,7 @@ impl Model {
             Model::Voters => "The electors' log alone runs on a network that is cut in all shapes.",
             Model::Calls => "Requests, locks and shutdowns keep exact times on a fast network.",
             Model::Jobs => "Jobs in memory with all options keep exact times on a fast network.",
+            Model::Disruption => "Restarts go unnoticed, and a failure delays no bystander.",
         }
     }
 

@@ -167,6 +167,14 @@ impl Sim {
         slot(self.state().places.len())
     }
 
+    /// Adds empty places, for [`Sim::builder_at`].
+    #[cfg(feature = "models")]
+    pub(crate) fn add_places(&self, count: usize) {
+        self.state()
+            .places
+            .extend((0..count).map(|_| Spot::default()));
+    }
+
     #[cfg(feature = "models")]
     pub(crate) fn one_in(&self, count: usize) -> bool {
         self.below(count) == 0

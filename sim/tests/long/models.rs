@@ -48,6 +48,12 @@ fn calls_and_jobs_keep_exact_times_on_a_fast_network() {
 }
 
 #[test]
+fn restarts_go_unnoticed_and_failures_delay_no_bystander() {
+    // Eleven consecutive seeds have every event once.
+    sweep(Model::Disruption, effort(11, 220));
+}
+
+#[test]
 fn kept_jobs_keep_their_promises_through_long_failures() {
     sweep(Model::Attempts, effort(6, 200));
 }
