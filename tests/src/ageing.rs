@@ -38,7 +38,7 @@ fn full_node() -> NodeBuilder {
         .listen("127.0.0.1:0")
 }
 
-fn read_orders() -> mpsc::UnboundedReceiver<String> {
+pub(crate) fn read_orders() -> mpsc::UnboundedReceiver<String> {
     let (send, receive) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         let mut lines = io::stdin().lock().lines().map_while(Result::ok);

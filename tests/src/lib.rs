@@ -2,6 +2,7 @@
 
 pub mod ageing;
 pub mod candidacy;
+pub mod disruption;
 pub mod talk;
 
 /// Runs the Rust examples of the manual. `manual/rust.py` runs those of the README and the tutorial.

@@ -1,6 +1,6 @@
 //! A process under test: it holds a role, talks to it when it is told to, and reports what it hears; see `rolecast_tests::talk`.
 //!
-//! With arguments, it is a program of the ageing test instead, which so needs no binary of its own.
+//! With arguments, it is a program of the ageing test or of the comparison with NATS instead, which so need no binaries of their own.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, Write as _};
@@ -15,7 +15,10 @@ async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if !arguments.is_empty() {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        return rolecast_tests::ageing::run(&arguments).await;
+        return match &arguments[..] {
+            ["disruption", rest @ ..] => rolecast_tests::disruption::run(rest).await,
+            all => rolecast_tests::ageing::run(all).await,
+        };
     }
     let mut tasks = read_tasks();
     let mut talker = None;
