@@ -14,8 +14,8 @@ pub(crate) mod send;
 pub(crate) mod slow;
 mod snapshot;
 pub(crate) mod stability;
-mod transit;
 mod stuck;
+mod transit;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

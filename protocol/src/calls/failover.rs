@@ -79,11 +79,14 @@ impl Calls {
             .single_mut(call)
             .expect("a call with a substitute is outstanding");
         let original = one.at;
+        // A long payload may still be travelling, and a copy would compete with it.
+        let is_worth_a_copy =
+            one.payload.bytes.len() <= COPIED_BYTES_MAX || !cx.is_in_touch(original);
         if !is_copied && withdraw(cx, one) {
             if let Some((one, deadline)) = self.remove_one_at(call, original.node) {
                 self.place_at(cx, call, one, other, deadline);
             }
-        } else if self.idempotent.contains_key(&call) {
+        } else if is_worth_a_copy && self.idempotent.contains_key(&call) {
             // The original is listed as the copy, so that the request reaches the other holder like any call.
             self.exchange_with_copy(cx, call, other);
             self.send(cx, call, false);
@@ -222,3 +225,6 @@ impl Calls {
         }
     }
 }
+
+/// A longer request is copied only when membership suspects its holder too. This size takes a second on a link of 1 Mbit/s.
+const COPIED_BYTES_MAX: usize = 128 << 10;

@@ -137,7 +137,7 @@ impl Calls {
     fn advances(&self, cx: &Context, now: Time, id: CallId, reading: &BTreeSet<WindowKey>) -> bool {
         let is_in_transit = |holder: Recipient, frame: Option<u64>| {
             if let Some(&noticed_at) = self.transfers.notices.get(&(id, holder.node)) {
-                return now < noticed_at + NOTICE_VALID_FOR && cx.is_responsive(holder);
+                return now < noticed_at + NOTICE_VALID_FOR && cx.is_in_touch(holder);
             }
             let stream = cx.stream_in_transit(holder, StreamName::Data);
             (stream.zip(frame)).is_some_and(|(stream, frame)| !stream.is_settled_upto(frame))

@@ -201,6 +201,7 @@ impl Links {
             lines.end_round();
             self.backlogs
                 .schedule(node, backlog, self.now + REVIEW_DELAY);
+            self.restart_ack_watch(node);
         }
     }
 

@@ -10,15 +10,15 @@ use crate::link::stream::{Stream, StreamName};
 
 impl Context {
     /// Whether a link or a route leads to the peer, and nothing suggests that the peer has failed.
-    pub(crate) fn is_responsive(&self, peer: Recipient) -> bool {
+    pub(crate) fn is_in_touch(&self, peer: Recipient) -> bool {
         self.links.is_linked(peer.node) && !self.group.membership.is_suspect(peer.node)
     }
 
-    /// A stream of the session with a responsive peer, if much of its data has yet to arrive.
+    /// A stream of the session with a peer that is in touch, if much of its data has yet to arrive.
     pub(crate) fn stream_in_transit(&self, to: Recipient, name: StreamName) -> Option<&Stream> {
         let session = self.links.get(to.node)?.session.as_ref()?;
         let stream = session.stream(name);
         let has_backlog = session.peer_epoch == to.epoch && stream.bytes() >= TRANSFER_BYTES_MIN;
-        (has_backlog && self.is_responsive(to)).then_some(stream)
+        (has_backlog && self.is_in_touch(to)).then_some(stream)
     }
 }

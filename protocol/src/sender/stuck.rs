@@ -54,6 +54,8 @@ impl Sender {
             let role = flow.role.base();
             waits.push(Wait { since, node, role });
         }
+        // Membership reports a node that does not answer.
+        waits.retain(|wait| !cx.group.membership.is_suspect(wait.node));
         waits.sort_by_key(|wait| wait.since);
         let mut nodes = BTreeSet::new();
         waits.retain(|wait| now.since(wait.since) >= STUCK_AFTER && nodes.insert(wait.node));
@@ -77,7 +79,9 @@ impl Sender {
 
     /// The member for which a flow or its large payloads wait. The oldest payload decides, because healthy members wait for it too.
     fn awaited_by(&self, cx: &Context, id: FlowId, larges: &[FlowId]) -> Option<NodeId> {
-        let waits = |id: &FlowId| larges.len() >= LARGE_OPEN_MAX || self.refused.contains(id);
+        let open = larges.iter().filter(|id| !self.flows[id].is_set_aside());
+        let is_full = open.count() >= LARGE_OPEN_MAX;
+        let waits = |id: &FlowId| is_full || self.refused.contains(id);
         let mut waiting = larges.iter().copied().chain([id]).filter(waits);
         waiting.find_map(|id| self.slowest_member(cx, id))
     }

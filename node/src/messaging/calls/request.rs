@@ -160,7 +160,7 @@ impl Request<'_> {
     /// If there is no other holder, the request waits for one, which may be the same node after a restart.
     /// All holders see the same [`Message::id`](crate::Message::id).
     ///
-    /// The request is resent within a second, and the first result counts.
+    /// A request of up to 128 KiB is resent within a second, and the first result counts.
     /// A request that has a sticky key or names its node is resent only when the holder is declared failed, which takes some seconds ([`Profile`](crate::Profile)), so give it a longer timeout.
     /// If no holder answers in the end, the error is one that [may have arrived](SendError::may_have_arrived).
     ///
