@@ -336,4 +336,18 @@ end
         }
         assert_eq!(parse(&STORED.replace("3:0:7", "9:0:7")), None);
     }
+
+    #[test]
+    fn the_channels_of_a_single_elector_are_read_from_format_1() {
+        let text = "9\nledger\nend\n";
+        let mut roster = parse(STORED).expect("it is whole").stored.roster;
+        assert_eq!(usage_file::parse(text, &roster), None);
+        roster.group = parse_config("9 0 1:9:5");
+        roster.proposed.clear();
+        let used = usage_file::parse(text, &roster).expect("the elector was alone");
+        let rewritten = usage_file::render(&used);
+        assert!(rewritten.contains("\ngeneration 9 "), "{rewritten}");
+        assert!(rewritten.ends_with("\nname ledger\nend\n"), "{rewritten}");
+        assert_eq!(usage_file::parse(&rewritten, &roster), Some(used));
+    }
 }
