@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rolecast_membership::NodeId;
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::{Accepted, Batch, Engine, FlowId, FlowTable, MulticastError, Seq};
 
 use super::Driver;

@@ -222,7 +222,7 @@ impl Downloads {
             }
             match &standstill.wait {
                 DownloadWait::Sender { role, .. } => {
-                    awaited = Some((role.clone(), key.origin.node, standstill))
+                    awaited = Some((role.clone(), key.origin.node, standstill));
                 }
                 DownloadWait::Program { .. } => unread_from = Some(key.origin.node),
             }
