@@ -183,14 +183,18 @@ impl Usage {
     }
 
     /// Whether a generation before `current` may have had a message for this role or pattern after this time of the wall clock.
+    ///
+    /// Clocks jump, so every remembered generation counts, and the time only rules out those before them.
     pub(crate) fn is_used_after(&self, wall_ms: u64, current: u64, name: &RoleName) -> bool {
-        let oldest = self
-            .ancestors(current)
-            .find(|(_, usage)| match usage.predecessor {
-                Predecessor::Unreported => false,
-                Predecessor::Nothing => true,
-                Predecessor::Generation(_) | Predecessor::Unknown => usage.founded_ms < wall_ms,
-            });
+        let oldest = self.ancestors(current).last();
+        let oldest = oldest.filter(|(number, usage)| match usage.predecessor {
+            Predecessor::Unreported => false,
+            Predecessor::Nothing => true,
+            // A generation's number is a time too, which does not fall when the clocks are set back.
+            Predecessor::Generation(_) | Predecessor::Unknown => {
+                usage.founded_ms.max(*number) < wall_ms
+            }
+        });
         oldest.is_none_or(|(since, _)| self.is_used_since(since, current, name))
     }
 
