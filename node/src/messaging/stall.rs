@@ -2,6 +2,9 @@
 //!
 //! The waiting task asks the driver for samples, so a send that does not wait costs nothing.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use rolecast_membership::RoleName;
@@ -44,11 +47,21 @@ pub(crate) async fn unless_stalled<T>(
     work: impl Future<Output = T>,
 ) -> Option<T> {
     let stall = async { Box::pin(await_stall(shared, timeout?, transfer)).await };
-    tokio::select! {
-        biased;
-        done = work => Some(done),
-        Some(()) = stall => None,
-    }
+    let mut stall = pin!(Some(stall));
+    let mut work = pin!(work);
+    // A send takes its place in the order when it is first polled, and `select!` polls nothing once the task has spent its budget.
+    poll_fn(|cx| {
+        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+            return Poll::Ready(Some(done));
+        }
+        match stall.as_mut().as_pin_mut().map(|stall| stall.poll(cx)) {
+            Some(Poll::Ready(Some(()))) => return Poll::Ready(None),
+            Some(Poll::Ready(None)) => stall.set(None),
+            Some(Poll::Pending) | None => {}
+        }
+        Poll::Pending
+    })
+    .await
 }
 
 /// Waits until a transfer has stalled; `None` if the node closes first.

@@ -57,6 +57,24 @@ async fn pipelined_multicasts_of_all_sizes_keep_their_order() {
 }
 
 #[tokio::test]
+async fn a_task_that_has_spent_its_budget_keeps_the_order_of_its_multicasts() {
+    within(async {
+        let node = builder(&MeshSecret::generate()).start().await.unwrap();
+        let mut inbox = node.register("plain").await.unwrap();
+        let channel = node.channel("plain");
+        channel.publish("opens the flow").await.unwrap();
+        inbox.next().await.unwrap();
+        while tokio::task::coop::has_budget_remaining() {
+            tokio::task::coop::consume_budget().await;
+        }
+        let sends = [66_000, 1].map(|bytes| channel.publish(vec![0; bytes]).into_future());
+        futures_util::future::try_join_all(sends).await.unwrap();
+        assert!(matches!(inbox.next().await, Some(InboxItem::Large(_))));
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn ordered_messages_with_and_without_a_timeout_keep_their_order() {
     within(async {
         let node = builder(&MeshSecret::generate()).elector(1, 1);
