@@ -513,9 +513,9 @@ impl ReferenceModel {
             MembershipEvent::Left(identity) => incarnations.seen_leaving(identity),
             MembershipEvent::Superseded(_) => incarnations.superseded(process),
             MembershipEvent::Joined(record) | MembershipEvent::Replaced { after: record, .. } => {
-                incarnations.notice(process, record.identity)
+                incarnations.notice(now, process, record.identity)
             }
-            MembershipEvent::Updated(update) => incarnations.notice(process, update.identity),
+            MembershipEvent::Updated(update) => incarnations.notice(now, process, update.identity),
             _ => Ok(()),
         }
     }

@@ -1,5 +1,7 @@
 //! Shows the engine's state to a simulator.
 
+use rolecast_membership::NodeId;
+
 use super::Engine;
 use crate::api::Origin;
 use crate::api::snapshot::{SessionState, Snapshot};
@@ -35,6 +37,13 @@ impl Engine {
             );
         }
         snapshot
+    }
+
+    /// For simulators: whether a peer has said hello over its link or route.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_linked(&self, peer: NodeId) -> bool {
+        self.cx.links.is_linked(peer)
     }
 
     fn show_sessions(&self, snapshot: &mut Snapshot) {

@@ -88,6 +88,8 @@ struct Process {
     declared: bool,
     /// The incarnations that are down in its view.
     dead: BTreeSet<IncarnationId>,
+    /// The incarnations that were down in its view, and when each was last found to be alive after all.
+    revived_at: BTreeMap<IncarnationId, Time>,
 }
 
 /// All processes, incarnations, seats and inboxes of a run.
@@ -136,6 +138,7 @@ impl Incarnations {
             untold: false,
             declared: false,
             dead: BTreeSet::new(),
+            revived_at: BTreeMap::new(),
         });
     }
 
@@ -234,9 +237,17 @@ impl Incarnations {
     }
 
     /// A process reports this incarnation as a member.
-    pub(crate) fn notice(&mut self, by: ProcessId, identity: Identity) -> Result<(), Broken> {
+    pub(crate) fn notice(
+        &mut self,
+        now: Time,
+        by: ProcessId,
+        identity: Identity,
+    ) -> Result<(), Broken> {
         let incarnation = self.named(identity)?;
-        self.processes[by.0 as usize].dead.remove(&incarnation);
+        let observer = &mut self.processes[by.0 as usize];
+        if observer.dead.remove(&incarnation) {
+            observer.revived_at.insert(incarnation, now);
+        }
         let known_by = &mut self.incarnations[incarnation.0 as usize].known_by;
         let by = by.0 as usize;
         known_by.resize(known_by.len().max(by + 1), false);
@@ -420,6 +431,19 @@ impl Incarnations {
         self.processes[process.0 as usize]
             .dead
             .contains(&incarnation)
+    }
+
+    /// Whether that incarnation was down in the view of this process, and came back only after this time.
+    pub(crate) fn has_revived_after(
+        &self,
+        process: ProcessId,
+        incarnation: IncarnationId,
+        time: Time,
+    ) -> bool {
+        self.processes[process.0 as usize]
+            .revived_at
+            .get(&incarnation)
+            .is_some_and(|at| *at > time)
     }
 
     /// Whether this process ever renewed its epoch.

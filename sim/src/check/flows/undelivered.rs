@@ -127,7 +127,8 @@ impl Flow {
             if self.lagged(seat, seq) || self.is_past(seat, seq) {
                 return self.lost_to_one(incarnations, seat, seq, how);
             }
-            self.disagreement(incarnations, seq, how).or_else(unaware)
+            self.disagreement(incarnations, seat, seq, how)
+                .or_else(unaware)
         })
     }
 
@@ -177,13 +178,19 @@ impl Flow {
         let silent = how == Instead::Missing && !self.ends_with_gap(seat);
         let digests = self.mode.dissemination == Dissemination::Digest;
         if silent && digests {
-            return self.disagreement(incarnations, seq, how);
+            return self.disagreement(incarnations, seat, seq, how);
         }
         None
     }
 
     /// Another member that knows more of a message than a seat that did not deliver it: that member delivered the message, or got a gap for it.
-    fn disagreement(&self, incarnations: &Incarnations, seq: u64, how: Instead) -> Option<Broken> {
+    fn disagreement(
+        &self,
+        incarnations: &Incarnations,
+        seat: SeatId,
+        seq: u64,
+        how: Instead,
+    ) -> Option<Broken> {
         if self.mode.dissemination == Dissemination::BestEffort {
             return None;
         }
@@ -196,7 +203,15 @@ impl Flow {
         }
         let deliverer = sent.members.iter().find(|&&other| {
             let due = incarnations.is_due(incarnations.seat(other).incarnation, sent.addressed_at);
-            (due || uniform) && self.was_delivered(other, seq)
+            // A member retains nothing for a node that it has declared failed, so that node is due only a gap.
+            let (process, _) = incarnations.place_of(other);
+            let had_given_up = how == Instead::Gapped
+                && incarnations.has_revived_after(
+                    process,
+                    incarnations.seat(seat).incarnation,
+                    sent.addressed_at,
+                );
+            (due || uniform) && self.was_delivered(other, seq) && !had_given_up
         });
         let Some(deliverer) = deliverer else {
             return self.untold(incarnations, seq, how);

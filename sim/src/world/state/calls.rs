@@ -134,7 +134,7 @@ impl Calls {
                     && is_preferred(caller, *node, role)
                     && (*node == caller.node
                         || matches!(caller.engine.reach(*node), Reach::Direct(_))
-                            && caller.engine.epoch_of(*node).is_some())
+                            && caller.engine.is_linked(*node))
             };
             if !is_preferred(caller, chosen, role) && holders.iter().any(is_better) {
                 findings.fail(
