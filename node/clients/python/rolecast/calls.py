@@ -133,7 +133,8 @@ class Call:
         # Nodes up to 0.1.4 have a shorter default for kept messages.
         if is_short or self.query.get("keep") is not None:
             return self
-        return replace(self, query=self.query | {"timeout": None}, timeout=None)
+        query = self.query | {"timeout": None}
+        return replace(self, query=query, timeout=None, queue_within=self.queued_max)
 
     def after_waiting(self, seconds: float) -> Call:
         """Give this call with the time that is left of its limits."""

@@ -22,6 +22,8 @@ from .transports import answer_of
 
 # Each has a thread and a descriptor. This is a guess.
 _OPEN_MAX = 128
+# No heartbeat shows here that the node is alive. This is longer than the node's default timeout.
+_SILENCE_MAX_S = 40.0
 
 
 class Detached(Connection):
@@ -74,7 +76,8 @@ class Detached(Connection):
             channels.append(channel := Channel(self.address, self._endpoint.tls, CONNECT_WITHIN_S))
             if exchange not in self._running:
                 return
-            channel.sock.settimeout(None)
+            is_left_to_node = exchange.call.has_default_timeout and exchange.call.timeout is None
+            channel.sock.settimeout(_SILENCE_MAX_S if is_left_to_node else None)
             # The node may have refused the call without reading all of it.
             with contextlib.suppress(ConnectionError):
                 self._write(channel, exchange, body)

@@ -234,6 +234,20 @@ class Connecting(ClientCase):
         with self.assertRaisesRegex(NotSent, "buffers"):
             mesh.listen("chat")
 
+    @mock.patch("rolecast.transports.HAS_WEBSOCKETS", False)
+    @mock.patch("rolecast.transports._BUFFERED_AFTER_S", 0.01)
+    def test_behind_a_proxy_that_buffers_a_long_payload_does_not_wait_for_ever(self):
+        self.node.buffers = True
+        self.node._answers.clear()
+        self.node.on("GET /v1/node", page(200, b"{}"))
+        mesh = self.connect(self.node.url)
+        with (
+            mock.patch("rolecast.detached._SILENCE_MAX_S", 0.05),
+            mock.patch("rolecast.detached.Detached._write"),
+            self.assertRaises(MayHaveArrived),
+        ):
+            mesh.send("chat", bytes(40_000))
+
     def test_each_address_of_a_name_is_tried(self):
         self.node.on(CONNECT, page(503))
         places = [

@@ -101,6 +101,18 @@ class Waiting(ClientCase):
         first(), later()
         self.assertLess(float(self.node.of(ASK)[1].query["timeout"]), 60)
 
+    @mock.patch.dict("rolecast.send_queues._LIMITS", request=2)
+    def test_a_long_payload_waits_behind_other_calls_only_for_the_default_timeout(self):
+        with mock.patch("rolecast.calls._TIMEOUT_S", 0.2):
+            mesh, held = self.connect(self.node.url), Held()
+        self.node.on(ASK, held)
+        first = in_thread(mesh.request, "db", "first", timeout=60)
+        self.node.wait_for(ASK)
+        with self.assertRaises(NotSent):
+            mesh.request("db", bytes(40_000))
+        held.released.set()
+        first()
+
 
 class AioWaiting(Waiting):
     is_aio = True
