@@ -1,6 +1,6 @@
 //! Renews the deadlines of calls whose transfers advance.
 //!
-//! A call with a [`Renewal`] gets its time anew at every tick at which one of these holds:
+//! The timeout of a call with a [`Renewal`] starts over at every tick at which one of these holds:
 //!
 //! - Its frame is part of a backlog that is on its way to a responsive holder.
 //! - A responsive holder has said that a long reply is on its way.
