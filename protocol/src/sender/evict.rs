@@ -91,7 +91,8 @@ impl Sender {
     /// They are also evicted from the parent flow, so that they get no further payloads to buffer until they have taken what they have.
     fn evict_for_larges(&mut self, cx: &mut Context, now: Time, id: FlowId) {
         let ended = self.ended_larges_of(id);
-        let Some(oldest) = ended.first() else {
+        // A payload that is set aside takes no room, so its members are not the ones that block the flow.
+        let Some(oldest) = ended.iter().find(|id| !self.flows[id].is_set_aside()) else {
             // No payload is fully sent, so the delay is not the members' fault.
             self.on_larges_full(now, id);
             return;
