@@ -8,6 +8,7 @@ mod backlog;
 pub(crate) mod net;
 pub(crate) mod script;
 pub(crate) mod show;
+mod silence;
 
 use crate::traces::net::Net;
 

@@ -18,10 +18,18 @@ use crate::wire::WireAnswer;
 /// The copies of an idempotent request.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    /// The holders that have a copy and have not answered.
-    holders: Vec<Recipient>,
+    /// The copies that have not been answered.
+    open: Vec<Placement>,
     /// Whether a holder has failed with a copy, so that the request may have run.
     is_any_lost: bool,
+}
+
+/// Where a request or one of its copies was sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Placement {
+    pub(super) at: Recipient,
+    /// The number of its frame in the session with that holder.
+    pub(super) frame: Option<u64>,
 }
 
 impl Calls {
@@ -53,13 +61,14 @@ impl Calls {
     /// The holders that have a call or a copy of it.
     fn holders_of_call(&mut self, call: CallId) -> Vec<Recipient> {
         let mut holders = Vec::from_iter(self.single_mut(call).map(|one| one.at));
-        holders.extend(
-            self.idempotent
-                .get(&call)
-                .into_iter()
-                .flat_map(|copies| &copies.holders),
-        );
+        holders.extend(self.copies_of(call).iter().map(|copy| copy.at));
         holders
+    }
+
+    pub(super) fn copies_of(&self, call: CallId) -> &[Placement] {
+        self.idempotent
+            .get(&call)
+            .map_or(&[], |copies| &copies.open)
     }
 
     /// Moves or copies a call, if all the holders that have it are silent.
@@ -88,7 +97,11 @@ impl Calls {
             }
         } else if is_worth_a_copy && self.idempotent.contains_key(&call) {
             // The original is listed as the copy, so that the request reaches the other holder like any call.
-            self.exchange_with_copy(cx, call, other);
+            let copy = Placement {
+                at: other,
+                frame: None,
+            };
+            self.exchange_with_copy(cx, call, copy);
             self.send(cx, call, false);
         }
     }
@@ -115,26 +128,28 @@ impl Calls {
         is_suitable.then_some(Recipient { node, epoch })
     }
 
-    /// Makes a request wait for the holder `at`, and lists its previous holder as one that has a copy.
-    fn exchange_with_copy(&mut self, cx: &mut Context, call: CallId, at: Recipient) {
-        let previous = self.redirect(cx, call, at);
+    /// Makes a request wait for the holder of `copy`, and lists its previous holder as one that has a copy.
+    fn exchange_with_copy(&mut self, cx: &mut Context, call: CallId, copy: Placement) {
+        let previous = self.redirect(cx, call, copy);
         let copies = self.idempotent.entry(call).or_default();
-        copies.holders.retain(|holder| *holder != at);
-        copies.holders.push(previous);
+        copies.open.retain(|other| other.at != copy.at);
+        copies.open.push(previous);
     }
 
-    /// Makes a request that was sent wait for the holder `at`. Returns its previous holder.
-    fn redirect(&mut self, cx: &mut Context, call: CallId, at: Recipient) -> Recipient {
+    /// Makes a request that was sent wait for the holder of `copy`. Returns its previous placement.
+    fn redirect(&mut self, cx: &mut Context, call: CallId, copy: Placement) -> Placement {
         let one = self
             .single_mut(call)
             .expect("a request with copies is outstanding");
-        let previous = std::mem::replace(&mut one.at, at);
-        one.role = role_at(cx, at.node, &one.target);
-        one.tried.insert(previous.node);
-        one.frame = None;
+        let previous = Placement {
+            at: std::mem::replace(&mut one.at, copy.at),
+            frame: std::mem::replace(&mut one.frame, copy.frame),
+        };
+        one.role = role_at(cx, copy.at.node, &one.target);
+        one.tried.insert(previous.at.node);
         one.is_too_late = false;
-        self.add_outstanding(previous.node, -1);
-        self.add_outstanding(at.node, 1);
+        self.add_outstanding(previous.at.node, -1);
+        self.add_outstanding(copy.at.node, 1);
         previous
     }
 
@@ -142,7 +157,7 @@ impl Calls {
     pub(super) fn is_copied(&self, call: CallId) -> bool {
         self.idempotent
             .get(&call)
-            .is_some_and(|copies| copies.is_any_lost || !copies.holders.is_empty())
+            .is_some_and(|copies| copies.is_any_lost || !copies.open.is_empty())
     }
 
     /// Handles a request whose holder `node` will give no result: it waits for a copy, or else ends as unknown.
@@ -150,12 +165,12 @@ impl Calls {
         if self.single_mut(call).is_none_or(|one| one.at.node != node) {
             return;
         }
-        if let Some(at) = self
+        if let Some(copy) = self
             .idempotent
             .get_mut(&call)
-            .and_then(|copies| copies.holders.pop())
+            .and_then(|copies| copies.open.pop())
         {
-            self.redirect(cx, call, at);
+            self.redirect(cx, call, copy);
         } else {
             self.remove(call);
             self.idempotent.remove(&call);
@@ -174,11 +189,11 @@ impl Calls {
     /// Forgets the copies at the incarnations of `node` before `epoch`.
     pub(super) fn lose_copies_at(&mut self, node: NodeId, epoch: Epoch) {
         for copies in self.idempotent.values_mut() {
-            let before = copies.holders.len();
+            let before = copies.open.len();
             copies
-                .holders
-                .retain(|holder| holder.node != node || holder.epoch >= epoch);
-            copies.is_any_lost |= copies.holders.len() < before;
+                .open
+                .retain(|copy| copy.at.node != node || copy.at.epoch >= epoch);
+            copies.is_any_lost |= copies.open.len() < before;
         }
     }
 
@@ -192,21 +207,20 @@ impl Calls {
         answer: WireAnswer,
     ) -> bool {
         let from = Recipient { node, epoch };
-        let Some(copies) = self
-            .idempotent
-            .get_mut(&call)
-            .filter(|copies| copies.holders.contains(&from))
-        else {
+        let Some(copies) = self.idempotent.get_mut(&call) else {
+            return false;
+        };
+        let Some(&copy) = copies.open.iter().find(|copy| copy.at == from) else {
             return false;
         };
         if matches!(
             answer,
             WireAnswer::Refused(Refusal::NotHolder | Refusal::Busy)
         ) {
-            copies.holders.retain(|holder| *holder != from);
+            copies.open.retain(|copy| copy.at != from);
             return false;
         }
-        self.exchange_with_copy(cx, call, from);
+        self.exchange_with_copy(cx, call, copy);
         true
     }
 
@@ -220,8 +234,8 @@ impl Calls {
 
     #[inline(never)]
     fn cancel_copies(&mut self, cx: &mut Context, call: CallId) {
-        for holder in self.idempotent.remove(&call).unwrap_or_default().holders {
-            self.send_cancel(cx, call, holder);
+        for copy in self.idempotent.remove(&call).unwrap_or_default().open {
+            self.send_cancel(cx, call, copy.at);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The timeout of a call with a [`Renewal`] starts over at every tick at which one of these holds:
 //!
-//! - Its frame is part of a backlog that is on its way to a responsive holder.
+//! - Its frame, or that of a copy, is part of a backlog that is on its way to a responsive holder.
 //! - A responsive holder has said that a long reply is on its way.
 //! - It is a one-way message, and its holder has taken an earlier message of the role since the last tick.
 //!
@@ -144,7 +144,9 @@ impl Calls {
         };
         self.by_id.get(id).is_some_and(|call| match &call.kind {
             Kind::SingleCall(one) => {
+                let mut copies = self.copies_of(id).iter();
                 is_in_transit(one.at, one.frame)
+                    || copies.any(|copy| is_in_transit(copy.at, copy.frame))
                     || one.kind == CallKind::OneWay && reading.contains(&one.window())
             }
             Kind::All { waiting, .. } => waiting.iter().any(|(&node, &epoch)| {

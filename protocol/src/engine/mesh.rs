@@ -1,6 +1,6 @@
 //! What the parts do when the membership changes: a member joins, moves, changes its roles or fails, or this node is declared down.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rolecast_membership::{
@@ -139,18 +139,15 @@ impl Engine {
     ) {
         self.cx.end_copies_with(node, epoch);
         self.note_lost_copies(now, node, &undelivered);
-        let mut unsent = BTreeSet::new();
-        for (cargo, handed) in undelivered {
-            match cargo {
-                Cargo::Forwarded {
-                    key,
-                    upto,
-                    awaited: true,
-                } => self.receiver.on_forward_acked(&mut self.cx, now, key, upto),
-                Cargo::Call(call) if !handed => {
-                    unsent.insert(call);
-                }
-                _ => {}
+        let unsent = unsent_calls(&undelivered);
+        for (cargo, _) in undelivered {
+            if let Cargo::Forwarded {
+                key,
+                upto,
+                awaited: true,
+            } = cargo
+            {
+                self.receiver.on_forward_acked(&mut self.cx, now, key, upto);
             }
         }
         self.calls
@@ -170,19 +167,16 @@ impl Engine {
         let former = std::mem::replace(&mut self.cx.me, identity).epoch;
         let ended = self.cx.links.end_own_incarnation();
         self.calls.cancel_remote_requests(&mut self.cx);
-        let mut unsent = BTreeMap::new();
         for (node, undelivered) in &ended {
             self.note_lost_copies(now, *node, undelivered);
-            for (cargo, handed) in undelivered {
-                if let (Cargo::Call(call), false) = (cargo, handed) {
-                    unsent.insert(*call, *node);
-                }
-            }
         }
-        let calls: BTreeSet<CallId> = unsent.keys().copied().collect();
-        for (node, _) in ended {
+        // The copies of an idempotent request can be unsent at one node and sent to another.
+        let mut unsent = BTreeSet::new();
+        for (node, undelivered) in ended {
+            let calls = unsent_calls(&undelivered);
             self.calls
                 .end_sent_calls_to(&mut self.cx, node, Epoch(u64::MAX), &calls);
+            unsent.extend(calls.into_iter().map(|call| (call, node)));
         }
         for member in self.cx.group.membership.members() {
             let Identity { id, epoch, .. } = member.record.identity;
@@ -395,6 +389,15 @@ impl Engine {
         }
         self.cx.links.forget(self.cx.limits.gap_after);
     }
+}
+
+/// The calls among the undelivered frames of a session that never reached a link.
+fn unsent_calls(undelivered: &[(Cargo, bool)]) -> BTreeSet<CallId> {
+    let calls = undelivered.iter().filter_map(|frame| match frame {
+        (Cargo::Call(call), false) => Some(*call),
+        _ => None,
+    });
+    calls.collect()
 }
 
 /// How long the node with the greater id leaves the dialling to the other.

@@ -67,6 +67,15 @@ impl<'a> Words<'a> {
 }
 
 impl Net {
+    /// Runs commands that are separated by semicolons, and returns the short lines of the trace.
+    pub(crate) fn play(&mut self, commands: &str) -> String {
+        for command in commands.split(';') {
+            self.command(command);
+        }
+        let lines = std::mem::take(&mut self.lines);
+        Vec::from_iter(lines.lines().filter(|line| line.len() < 200)).join("\n")
+    }
+
     /// Runs a line of a script. The commands that control the network and time are handled here.
     pub(crate) fn command(&mut self, line: &str) {
         let words = Words(line.split_whitespace().collect());
