@@ -2,6 +2,7 @@
 //!
 //! The waiting task asks the driver for samples, so a send that does not wait costs nothing.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
@@ -21,12 +22,12 @@ pub(crate) enum Transfer {
     Flow(FlowId),
     /// A flow, and the large payloads that it has announced.
     WithLarges(FlowId),
-    /// The flows without room whose roles match this pattern.
+    /// The flows without room whose roles match this pattern. The wait needs room in all of them.
     Matching(RoleName),
 }
 
 /// The progress of each flow of a transfer.
-pub(crate) type Sample = Vec<(FlowId, FlowProgress)>;
+pub(crate) type Sample = BTreeMap<FlowId, FlowProgress>;
 
 impl Transfer {
     /// The transfer that makes room in an outbox, once there is one.
@@ -72,15 +73,29 @@ async fn await_stall(
 ) -> Option<()> {
     let mut last = Sample::new();
     let mut unchanged = 0;
+    // For how many samples each flow has stood still.
+    let mut stalled = BTreeMap::<FlowId, u32>::new();
     while unchanged < SAMPLES_PER_TIMEOUT {
         shared.pause(timeout / SAMPLES_PER_TIMEOUT).await;
         unchanged += 1;
         let Some(transfer) = transfer() else { continue };
+        let needs_every_flow = matches!(transfer, Transfer::Matching(_));
         let (done, sampled) = oneshot::channel();
         shared.submit(Command::Sample { transfer, done }).ok()?;
         let sample = sampled.await.ok()?;
-        if sample != last || sample.iter().any(|(_, flow)| flow.is_in_transit) {
+        if sample != last || sample.values().any(|flow| flow.is_in_transit) {
             unchanged = 0;
+        }
+        if needs_every_flow {
+            let still = sample
+                .iter()
+                .filter(|(id, flow)| !flow.is_in_transit && last.get(id) == Some(flow));
+            stalled = still
+                .map(|(id, _)| (*id, stalled.get(id).unwrap_or(&0) + 1))
+                .collect();
+            if stalled.values().any(|count| *count >= SAMPLES_PER_TIMEOUT) {
+                break;
+            }
         }
         last = sample;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rolecast::internal::{MulticastExt as _, OrderedMulticastExt as _, ReceiptExt as _, Timeout};
 use rolecast::{Channel, CutShort, DEFAULT_TIMEOUT, Limits, Node, NotSent, Unknown};
-use rolecast_sim::{Check, Sim, secs};
+use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 
 /// This takes eight seconds on the slow link.
@@ -68,6 +68,48 @@ fn long_requests_and_replies_outlast_only_the_default_timeout() {
         answers.next().await.unwrap().result.unwrap();
         let limited = files.request(long()).timeout(DEFAULT_TIMEOUT).await;
         assert_eq!(limited, Err(Unknown::TimedOut.into()));
+    });
+}
+
+#[test]
+fn a_long_idempotent_request_is_resent_after_it_has_outlasted_the_default_timeout() {
+    check(|sim| async move {
+        let mut nodes = sim.start(2).await;
+        let files = served(&nodes, Duration::ZERO).await;
+        slow_down(&sim);
+        let request = tokio::spawn(async move { files.request(long()).idempotent().await });
+        sim.sleep(secs(6)).await;
+        sim.crash(1);
+        nodes[1] = sim.restart(1).await;
+        served(&nodes, Duration::ZERO).await;
+        request.await.unwrap().unwrap();
+    });
+}
+
+#[test]
+fn a_role_that_advances_does_not_hide_a_stuck_role_of_the_same_pattern() {
+    check(|sim| async move {
+        let nodes = start_with_narrow_windows(&sim).await;
+        let _unread = nodes[1].register("room:stuck").await.unwrap();
+        let mut slow = nodes[1].register("room:slow").await.unwrap();
+        sim.spawn(1, async move {
+            while slow.next().await.is_some() {
+                tokio::time::sleep(millis(200)).await;
+            }
+        });
+        for role in ["room:stuck", "room:slow"] {
+            let room = nodes[0].channel(role);
+            room.wait_for_holders(1).await.unwrap();
+            sim.spawn(0, async move {
+                while room.multicast(vec![7; 20_000]).await.is_ok() {}
+            });
+        }
+        sim.sleep(secs(1)).await;
+        let rooms = nodes[0].channel("room:*");
+        let default = Timeout::Stall(secs(2));
+        let send = rooms.multicast(vec![7; 20_000]).send_within(default);
+        let sent = tokio::time::timeout(secs(3), send).await;
+        assert_eq!(sent.unwrap().unwrap_err(), NotSent::TimedOut.into());
     });
 }
 

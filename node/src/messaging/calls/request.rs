@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
 use rolecast_protocol::{
     Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Renewal,
-    Target,
+    TRANSFER_BYTES_MIN, Target,
 };
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -463,6 +463,7 @@ fn await_holder<'a>(
 }
 
 /// A validated call.
+#[derive(Clone, Copy)]
 struct Call<'a> {
     options: &'a OneCall,
     channel: &'a Channel,
@@ -552,8 +553,16 @@ impl Call<'_> {
         await_holder(self.shared, self.role, self.options.node, self.deadline).await
     }
 
+    /// Starts a default timeout over if a transfer may have used it up, as the engine does while that transfer advances.
+    fn restart_timeout_after_transfer(&mut self) {
+        let was_renewed = self.bytes.len() >= TRANSFER_BYTES_MIN || Instant::now() >= self.deadline;
+        if was_renewed && self.options.renewal != Renewal::NONE {
+            self.deadline = deadline_in(self.options.timeout);
+        }
+    }
+
     /// Repeats the call whenever its holder is gone, until the deadline; waits for a holder if there is none.
-    async fn repeat(&self) -> Result<Answered, SendError> {
+    async fn repeat(mut self) -> Result<Answered, SendError> {
         let role = self.role;
         let mut holders = role.follow(self.shared).map_err(NotSent::from)?;
         let mut closed = self.shared.watch_closed();
@@ -569,6 +578,7 @@ impl Call<'_> {
             };
             if error == gone {
                 has_died = true;
+                self.restart_timeout_after_transfer();
                 continue;
             }
             // The holder has gone while the request waited for it.
