@@ -139,6 +139,7 @@ impl Agent {
     /// Serves until the node stops and its program has finished, and then releases all claims.
     ///
     /// Unique roles go earlier, because their callers wait for the next owner: once the program has answered its open requests, or after [`RELEASED_WITHIN`].
+    /// The node stops waiting for such roles at once, since it could not serve them.
     async fn serve_and_stop(&mut self) -> Option<()> {
         let core = self.core.clone();
         // Taken in advance: a node that holds no role would close before this task sees it stop.
@@ -150,7 +151,9 @@ impl Agent {
         self.serve_until(&mut electors, becomes_true(&mut stopping))
             .await?;
 
-        let roles = self.claims.roles_that_refuse_calls();
+        let refusing = self.claims.roles_that_refuse_calls().into_iter();
+        let (roles, awaited) = refusing.partition(|role| self.claims.claims[role].owned.is_some());
+        self.close_claims(awaited);
         let within = RELEASED_WITHIN + core.electors().timing.slack;
         let is_due = async { drop(timeout(within, becomes_true(&mut answered)).await) };
         self.serve_until(&mut electors, is_due).await?;

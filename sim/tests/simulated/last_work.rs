@@ -94,6 +94,31 @@ fn a_handler_can_use_everything_wherever_the_electors_and_keepers_run() {
 }
 
 #[test]
+fn a_stopping_node_does_not_win_a_unique_role_for_which_it_has_waited() {
+    Check::new().seeds(0..effort(1, 8)).run(|sim| async move {
+        let nodes = start_mesh(&sim, &[2]).await;
+        let mut claims = Vec::new();
+        for node in &nodes {
+            claims.push(node.register_unique("master").await.unwrap());
+            sim.sleep(millis(200)).await;
+        }
+        let mut requests = nodes[1].subscribe("reports").await.unwrap();
+        nodes[0].wait_for("reports", 1).await.unwrap();
+        tokio::spawn(nodes[0].channel("reports").request("").into_future());
+        let _unanswered = requests.next().await;
+        let stopping = nodes[1].clone();
+        sim.spawn(1, async move { _ = stopping.shutdown().await });
+        sim.sleep(millis(50)).await;
+
+        let began = sim.now();
+        claims.remove(0).release().await;
+        while !matches!(claims[1].next().await.unwrap(), Ownership::Owner(_)) {}
+        let took = sim.now() - began;
+        assert!(took < millis(100), "{took:?}");
+    });
+}
+
+#[test]
 fn a_queue_goes_on_while_the_node_of_its_dispatcher_finishes_a_job() {
     for keepers in [&[][..], &[2]] {
         Check::new()
