@@ -1,5 +1,6 @@
 //! What an elector's task shares with its node, and what it tells its operator.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ pub(crate) struct LocalElector {
     pub(super) seat: watch::Sender<OwnSeat>,
     pub(super) group_size: watch::Sender<Option<GroupSize>>,
     pub(super) keeper_needs: watch::Sender<KeeperNeeds>,
+    /// The seats whose nodes have fallen silent, until the elector has been told.
+    pub(super) silent_seats: watch::Sender<BTreeSet<u8>>,
 }
 
 /// What a node's elector and its keeper have in common.
@@ -74,6 +77,7 @@ impl Default for LocalElector {
             seat: watch::Sender::new(OwnSeat::default()),
             group_size: watch::Sender::new(None),
             keeper_needs: watch::Sender::new(KeeperNeeds::default()),
+            silent_seats: watch::Sender::new(BTreeSet::new()),
         }
     }
 }

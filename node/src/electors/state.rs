@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rolecast_membership::{INTERNAL_PREFIX, Profile, RoleName};
-use rolecast_quorum::Timing;
+use rolecast_quorum::{SEATS_MAX, Timing};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
@@ -13,7 +13,7 @@ use super::feeds::{AtLimit, register_role};
 use super::local::{KeeperNeeds, LocalElector, OwnSeat};
 use super::lock::LockLines;
 use super::queries::wait_for_owner;
-use super::seat_of;
+use super::{elector_role, seat_of};
 use crate::error::{ClosedReason, RegisterError};
 use crate::node::layer::{Access, BoxFuture, Consensus, Core, Occupancy};
 use crate::runtime::watch;
@@ -177,6 +177,16 @@ impl Consensus for Electors {
             };
             *seats != before
         });
+    }
+
+    fn on_silence(&self, holds: &dyn Fn(&RoleName) -> bool) {
+        let silent = &self.local.silent_seats;
+        if silent.receiver_count() == 0 {
+            return;
+        }
+        for seat in (1..=SEATS_MAX).filter(|seat| holds(&elector_role(*seat))) {
+            silent.send_if_modified(|seats| seats.insert(seat));
+        }
     }
 
     fn defers_shutdown(&self, reason: ClosedReason, patience: Duration) -> bool {

@@ -1,7 +1,7 @@
 //! An elector's task: it carries messages, queries and answers between the mesh and its [`Elector`], and writes its file.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
@@ -190,6 +190,7 @@ impl<'a> ElectorTask<'a> {
         let mut program_finished = self.core.watch_finished();
         let mut taken = self.core.electors().watch_seats();
         let mut own_seat = self.core.electors().watch_own_seat();
+        let mut silent_seats = self.core.electors().local.silent_seats.subscribe();
         let mut items = Vec::new();
         loop {
             let due = (self.core.clock()).instant_with_sleep(self.elector.poll_timeout());
@@ -217,6 +218,10 @@ impl<'a> ElectorTask<'a> {
                     self.elector.set_seats(seats);
                     self.resized_at = self.core.clock().now_with_sleep();
                 }
+                _ = silent_seats.changed() => {
+                    silent_seats.mark_unchanged();
+                    self.report_silent_seats();
+                }
                 change = holders.next() => {
                     if change.is_none() {
                         return End::Closed;
@@ -241,6 +246,19 @@ impl<'a> ElectorTask<'a> {
             self.reporter
                 .report(now, &self.elector, &self.core.electors().local);
             self.note_first_vote();
+        }
+    }
+
+    fn report_silent_seats(&mut self) {
+        let mut seats = BTreeSet::new();
+        let silent_seats = &self.core.electors().local.silent_seats;
+        silent_seats.send_if_modified(|silent| {
+            seats.append(silent);
+            false
+        });
+        let now = self.core.clock().now_with_sleep();
+        for seat in seats {
+            self.elector.handle_silence(now, seat);
         }
     }
 

@@ -473,7 +473,7 @@ impl Driver {
             Event::Announced(version) => self.inboxes.on_announced(version),
             Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),
             Event::LargeSetAside { flow } => self.uploads.set_aside(flow),
-            Event::Silent(peer) => tracing::debug!(%peer, "a peer has fallen silent"),
+            Event::Silent(peer) => self.on_silence(peer),
             Event::LargeOver { flow } => self.uploads.over(flow),
             Event::Lost { flow, node, .. } if flow.is_large() => {
                 self.uploads.lost(flow, node, self.why_lost(node));

@@ -78,6 +78,9 @@ pub(crate) trait Consensus: Any + Send + Sync {
     /// The holders of a role have changed. The driver calls this, so it must not block.
     fn on_holders(&self, role: &RoleName, occupancy: &dyn Fn() -> Occupancy);
 
+    /// A peer has fallen silent; `holds` says whether it holds a role. The driver calls this, so it must not block.
+    fn on_silence(&self, holds: &dyn Fn(&RoleName) -> bool);
+
     /// Whether an elector takes this shutdown over, and calls [`Core::shut_down`] when it is done.
     fn defers_shutdown(&self, reason: ClosedReason, patience: Duration) -> bool;
 

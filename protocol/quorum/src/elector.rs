@@ -229,6 +229,8 @@ pub struct Elector {
     timestamps: Timestamps,
     /// Which queries this elector could serve at the last call.
     service: Service,
+    /// As the leader, the seats of the followers that serve listeners.
+    serving_followers: Vec<u8>,
     rng: ChaCha8Rng,
     outputs: VecDeque<Output>,
 }
@@ -262,6 +264,7 @@ impl Elector {
             feed: Feed::default(),
             timestamps: Timestamps::default(),
             service: Service::Redirect,
+            serving_followers: Vec::new(),
             rng,
             outputs: VecDeque::new(),
         }
@@ -460,6 +463,11 @@ impl Elector {
         self.leases.update(now, leadership);
         self.reply_to_confirmed_reads(now);
         self.send_envelopes(now);
+        let informed = self.seat.informed_seats();
+        if informed != self.serving_followers {
+            self.serving_followers = informed;
+            awaited.extend(self.feed.listeners.on_standby());
+        }
         for id in awaited {
             self.notify_listener(now, id, false);
         }
@@ -532,6 +540,8 @@ impl Elector {
         let may_serve = self.service == Service::Leader || self.serves_as_follower(listen);
         let updates = state.filter(|_| may_serve);
         let updates = updates.and_then(|state| self.updates_for(now, state, listen));
+        let follower = listen.listener.watched_follower();
+        let is_due = is_due || follower.is_some_and(|seat| !self.serving_followers.contains(&seat));
         let reply = match updates {
             Some(updates) if updates.is_empty() && !is_due => return,
             Some(mut updates) => {
@@ -783,9 +793,12 @@ impl Elector {
         origin.filter(|origin| !is_own || *origin > Moment::of(Time::ZERO))
     }
 
-    /// As the leader, the follower that can serve this node's listeners sooner. The nodes are spread over the followers.
+    /// The follower that serves this node's listeners sooner than the leader. The leader spreads the nodes over the followers, and a follower names itself.
     fn faster_follower_for(&self, node: NodeId) -> Option<u8> {
-        let seats = self.seat.informed_seats();
+        if self.service == Service::FollowerReads {
+            return Some(self.voter().seat);
+        }
+        let seats = &self.serving_followers;
         let hash = usize::from(node.as_bytes()[0]);
         seats.get(hash % seats.len().max(1)).copied()
     }
@@ -794,7 +807,8 @@ impl Elector {
     fn serves_as_follower(&self, listen: &Listen) -> bool {
         let state = self.seat.replica().map(Replica::state);
         let has_all = state.is_some_and(|state| self.feed.has_all(state, listen));
-        self.service == Service::FollowerReads && has_all
+        let is_standby = listen.listener.watched_follower().is_some();
+        self.service == Service::FollowerReads && has_all && !is_standby
     }
 
     fn forward(&mut self, id: QueryId, leader: u8, query: Query) {

@@ -14,6 +14,7 @@ use crate::compat::or_default;
 use crate::elector::QueryId;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 use crate::usage::UsedChannels;
+use crate::voter::SEATS_MAX;
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
@@ -23,6 +24,8 @@ const CHANNELS_MAX: usize = 262_144;
 const RESUMING_MAX: usize = CHANNELS_MAX / 4;
 /// The most channels that one command raises, so that it fits in a packet. The listener's next query raises the others.
 const RAISED_MAX: usize = 1_024;
+/// A standby listener adds its follower's seat to this slot, which is above those of the claimants.
+const STANDBY_SLOTS: u8 = 246;
 
 /// Identifies a listener across its queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,6 +34,22 @@ pub struct ListenerId {
     pub node: NodeId,
     /// Distinguishes the listeners of one node.
     pub slot: u8,
+}
+
+impl ListenerId {
+    /// A listener that waits at the leader while the follower in `seat` serves its node, and is answered when that follower falls behind.
+    ///
+    /// A poll at the follower cannot show that the follower has died. To an elector of release 0.1.4, this is a poll without channels.
+    pub(crate) fn standby(node: NodeId, seat: u8) -> Self {
+        let slot = STANDBY_SLOTS + seat;
+        ListenerId { node, slot }
+    }
+
+    /// The seat of the follower for which this listener [stands by](Self::standby).
+    pub(crate) fn watched_follower(self) -> Option<u8> {
+        let seat = self.slot.checked_sub(STANDBY_SLOTS)?;
+        (1..=SEATS_MAX).contains(&seat).then_some(seat)
+    }
 }
 
 /// A long poll for grants or ordered messages.
@@ -217,7 +236,7 @@ pub struct Updates {
     pub generation: u64,
     /// The first position in each channel that the client is starting, or that resumes at another position than it named.
     pub begins: Vec<(RoleName, u64)>,
-    /// The seat of a follower that can serve the next messages sooner.
+    /// The seat of a follower that can serve the next messages sooner than the leader. It may be the one that replies.
     pub sooner: Option<u8>,
     /// Messages, in their order for each channel. If they begin later than the client asked, what comes before is not kept.
     pub messages: Vec<Ordered>,
@@ -321,6 +340,13 @@ impl Listeners {
         let waiting = self.waiting.iter();
         let waiting = waiting.filter(move |(_, (_, listen))| listen.client == Some(client));
         waiting.map(|(id, _)| *id)
+    }
+
+    /// The queries that [stand by](ListenerId::standby) for a follower.
+    pub(crate) fn on_standby(&self) -> impl Iterator<Item = QueryId> {
+        let listeners = self.by_listener.iter();
+        let standing_by = listeners.filter(|(listener, _)| listener.watched_follower().is_some());
+        standing_by.map(|(_, id)| *id)
     }
 
     /// When the oldest query times out.

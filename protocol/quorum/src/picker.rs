@@ -86,6 +86,11 @@ impl ElectorPicker {
         }
     }
 
+    /// Whether an elector has this seat.
+    pub(crate) fn is_taken(&self, seat: u8) -> bool {
+        self.seats.contains(&seat)
+    }
+
     /// How many electors there are to ask.
     pub(crate) fn electors(&self) -> usize {
         self.seats.len()
@@ -98,9 +103,19 @@ impl ElectorPicker {
         query: Query,
         within: Duration,
     ) -> PendingQuery {
+        self.queue_query_to(self.seat, now, query, within)
+    }
+
+    /// Queues a query to the elector in this seat.
+    pub(crate) fn queue_query_to(
+        &mut self,
+        seat: u8,
+        now: Time,
+        query: Query,
+        within: Duration,
+    ) -> PendingQuery {
         self.last_id += 1;
         let id = self.last_id;
-        let seat = self.seat;
         let forward = now < self.forward_until;
         let due = now
             + if query.is_long() {
@@ -132,7 +147,8 @@ impl ElectorPicker {
         self.leave_seat(seat);
     }
 
-    fn leave_seat(&mut self, seat: u8) {
+    /// Turns to the next elector, if the one in this seat is the current one.
+    pub(crate) fn leave_seat(&mut self, seat: u8) {
         // The reply to another query may have switched electors already.
         if self.seat == seat {
             self.try_next();

@@ -63,8 +63,8 @@ impl LongPoll {
         true
     }
 
-    /// Replaces the open query, because its names have changed.
-    fn restart(&mut self, now: Time) {
+    /// Replaces the open query, because its names or its elector have changed.
+    pub(crate) fn restart(&mut self, now: Time) {
         self.pending = None;
         self.ask_at = now;
     }
@@ -132,6 +132,10 @@ impl Polls {
         if let Some(&index) = self.by_name.get(name) {
             self.polls[index].restart(now);
         }
+    }
+
+    pub(crate) fn fixed_mut(&mut self, index: usize) -> &mut LongPoll {
+        &mut self.polls[index]
     }
 
     pub(crate) fn names(&self, index: usize) -> &BTreeSet<RoleName> {

@@ -5,6 +5,8 @@
 //!
 //! A program may hold a role before any elector has said where its channel begins.
 //! The query then says for how long it has held the role, and the channel begins with what was ordered since.
+//!
+//! The poll for busy channels goes to a follower if the leader names one. A [standby](ListenerId::standby) poll then waits at the leader, as do the polls for quiet channels.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -32,6 +34,8 @@ pub(crate) const POSITION_MAX: u64 = 1 << 62;
 
 /// The index of the poll for busy channels. It is repeated often, and so does not list the quiet ones.
 const BUSY: usize = 1;
+/// The index of the poll that stands by at the leader. It has no channels, and the follower determines its slot.
+const STANDBY: usize = 2;
 /// The listener's slot of the first large poll, above those of the claimants.
 pub(crate) const FIRST_LARGE_SLOT: u8 = 64;
 
@@ -76,6 +80,8 @@ pub struct Receiver {
     picker: ElectorPicker,
     channels: BTreeMap<RoleName, Progress>,
     polls: Polls,
+    /// The seat of the follower that serves the busy channels.
+    follower: Option<u8>,
     /// The estimated round trip of a channel's first query.
     transit: Duration,
     subscriber: Subscriber,
@@ -91,7 +97,8 @@ impl Receiver {
             picker: ElectorPicker::new(timing),
             transit: TRANSIT_MIN,
             channels: BTreeMap::new(),
-            polls: Polls::new(&[0, 1], FIRST_LARGE_SLOT),
+            polls: Polls::new(&[0, 1, 2], FIRST_LARGE_SLOT),
+            follower: None,
             subscriber: Subscriber::new(node, bytes_max, timing),
             deliveries: VecDeque::new(),
         }
@@ -101,6 +108,7 @@ impl Receiver {
     pub fn set_seats(&mut self, now: Time, seats: &[u8]) {
         self.picker.set_seats(seats);
         self.subscriber.set_seats(seats);
+        self.set_follower(now, self.follower);
         self.handle_timeout(now);
     }
 
@@ -185,21 +193,46 @@ impl Receiver {
         for channel in quiet {
             self.polls.place(now, channel, RECENT);
         }
+        if self.polls.names(BUSY).is_empty() {
+            self.set_follower(now, None);
+        }
         if self.picker.electors() > 0 {
             self.listen(now);
         }
     }
 
+    /// Has this follower serve the busy channels, or the leader if there is none.
+    fn set_follower(&mut self, now: Time, follower: Option<u8>) {
+        let follower = follower.filter(|seat| self.picker.is_taken(*seat));
+        let former = mem::replace(&mut self.follower, follower);
+        if former == follower {
+            return;
+        }
+        self.polls.fixed_mut(STANDBY).restart(now);
+        let busy = self.polls.fixed_mut(BUSY);
+        if busy.pending.is_some_and(|poll| Some(poll.seat) == former) {
+            busy.restart(now);
+        }
+    }
+
     /// Sends the long polls that are due.
     fn listen(&mut self, now: Time) {
-        for poll in self.polls.iter_mut() {
+        let within = LISTEN_FOR + GRACE + self.picker.slack();
+        for (index, poll) in self.polls.iter_mut().enumerate() {
+            let is_waiting = poll.pending.is_some();
             if !poll.begin_if_due(now, &mut self.picker, self.transit) {
                 continue;
             }
-            let listener = ListenerId {
+            if index == BUSY && is_waiting {
+                self.follower = None;
+            }
+            let follower = self.follower.filter(|_| index == BUSY);
+            let watched = self.follower.filter(|_| index == STANDBY);
+            let own = ListenerId {
                 node: self.node,
                 slot: poll.slot,
             };
+            let listener = watched.map_or(own, |seat| ListenerId::standby(self.node, seat));
             let mut listen = Listen::new(listener, self.bytes_max);
             let channels = poll.names.iter().map(|name| (name, &self.channels[name]));
             let wanted = channels.filter(|(_, progress)| !progress.is_full);
@@ -211,10 +244,14 @@ impl Receiver {
                 }
                 listen.channels.push((channel.clone(), progress.since));
             }
-            if !listen.channels.is_empty() {
-                let within = LISTEN_FOR + GRACE + self.picker.slack();
-                poll.pending = Some(self.picker.queue_query(now, Query::Listen(listen), within));
+            if listen.channels.is_empty() && watched.is_none() {
+                continue;
             }
+            let query = Query::Listen(listen);
+            poll.pending = Some(match follower {
+                Some(seat) => self.picker.queue_query_to(seat, now, query, within),
+                None => self.picker.queue_query(now, query, within),
+            });
         }
     }
 
@@ -228,17 +265,33 @@ impl Receiver {
         }
         if let Some((poll, pending)) = self.polls.take_pending(id) {
             poll.ask_at = now + pause_after(reply.as_ref());
+            let slot = poll.slot;
+            let is_from_follower = self.follower == Some(pending.seat);
             match reply {
                 Some(QueryReply::Updates(updates)) => {
                     poll.ask_at = now;
                     let covers_until = poll.covers_until;
-                    let slot = poll.slot;
+                    let sooner = updates.sooner;
                     self.on_begins(now, pending.sent, covers_until, &updates);
                     self.note_complete(slot, updates.covered.end);
                     self.on_messages(now, updates);
+                    // The other polls belong at the leader, to which the next elector leads.
+                    if sooner == Some(pending.seat) {
+                        self.picker.leave_seat(pending.seat);
+                    }
+                    if sooner.is_some() || usize::from(slot) == STANDBY {
+                        self.set_follower(now, sooner);
+                    }
                 }
-                Some(reply) => self.picker.follow_redirect(pending.seat, &reply),
-                None => self.picker.on_timeout(now, pending.seat),
+                failure => {
+                    match failure {
+                        Some(reply) => self.picker.follow_redirect(pending.seat, &reply),
+                        None => self.picker.on_timeout(now, pending.seat),
+                    }
+                    if is_from_follower {
+                        self.set_follower(now, None);
+                    }
+                }
             }
         }
         self.handle_timeout(now);
@@ -321,8 +374,6 @@ impl Receiver {
 
     fn on_messages(&mut self, now: Time, updates: Updates) {
         let generation = updates.generation;
-        let sooner = updates.sooner.into_iter();
-        sooner.for_each(|seat| self.picker.switch_to(seat));
         for ordered in updates.messages {
             let Some(progress) = self.channels.get_mut(&ordered.channel) else {
                 continue;

@@ -204,12 +204,14 @@ struct Progress {
     /// Whether the last `Append` has told the follower that it is eager.
     was_eager: bool,
     silent_ticks: u8,
+    /// Whether the driver has reported the follower as silent since its last acknowledgement.
+    is_reported_silent: bool,
 }
 
 impl Progress {
-    /// Whether entries have been unacknowledged for a whole tick.
+    /// Whether the follower is silent, or entries have been unacknowledged for a whole tick.
     fn is_late(&self) -> bool {
-        self.match_index < self.due_index
+        self.is_reported_silent || self.match_index < self.due_index
     }
 }
 
@@ -295,6 +297,14 @@ impl<M: StateMachine> Replica<M> {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.followers[self.me].match_index = self.log.last_index();
             self.maybe_commit();
+        }
+    }
+
+    /// Reports that a voter's node has fallen silent, so that a leader sends its entries at once to another follower.
+    pub(crate) fn handle_silence(&mut self, voter: usize) {
+        if let RaftRole::Leader(leader) = &mut self.role {
+            leader.followers[voter].is_reported_silent = true;
+            self.replicate();
         }
     }
 
@@ -824,6 +834,7 @@ impl<M: StateMachine> Replica<M> {
             follower.match_index = follower.match_index.max(last_index);
             follower.round = follower.round.max(round);
             follower.silent_ticks = 0;
+            follower.is_reported_silent = false;
             self.maybe_commit();
         }
     }

@@ -394,6 +394,16 @@ impl<M: StateMachine> Seat<M> {
         taken
     }
 
+    /// Reports that the node in a seat has fallen silent.
+    pub(crate) fn handle_silence(&mut self, seat: u8) {
+        if let Phase::Member(group) = &mut self.phase
+            && let Some(voter) = group.members.iter().position(|voter| voter.seat == seat)
+        {
+            group.replica.handle_silence(voter);
+            self.advance();
+        }
+    }
+
     /// Asks the group whether this voter still leads: see [`Replica::confirm`].
     pub fn confirm(&mut self) -> Option<u64> {
         let Phase::Member(group) = &mut self.phase else {

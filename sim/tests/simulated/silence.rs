@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rolecast::{Channel, Dissemination, Limits, Node};
-use rolecast_sim::{Sim, millis, secs};
+use rolecast::{Channel, Dissemination, ElectorState, Limits, Node};
+use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_test_support::effort;
 
 use crate::check;
 
@@ -182,4 +183,40 @@ fn the_first_holder_of_a_copied_request_can_still_answer() {
         let (reply, ()) = tokio::join!(prices.request("").idempotent(), holders);
         assert_eq!(reply.unwrap().node, nodes[1].id());
     });
+}
+
+#[test]
+fn ordered_messages_and_locks_do_not_wait_for_a_follower_that_has_crashed() {
+    for (is_busy, victim) in [(true, 0), (true, 1), (false, 0)] {
+        Check::new().seeds(0..effort(1, 16)).run(|sim| async move {
+            sim.fix_latency(millis(1));
+            sim.lose_nothing();
+            let mut nodes = Vec::new();
+            for seat in 1..=3 {
+                nodes.push(sim.builder().elector(seat, 3).start().await.unwrap());
+            }
+            let client = sim.builder().start().await.unwrap();
+            drop(client.lock("first").await.unwrap());
+            let mut entries = client.subscribe("ledger").await.unwrap();
+            let ledger = client.channel("ledger").total_order();
+            let mut pass_entry = async || {
+                ledger.multicast("").await.unwrap();
+                entries.next().await.unwrap().unwrap();
+            };
+            if is_busy {
+                pass_entry().await;
+            }
+            sim.sleep(secs(2) + millis(sim.below(1_000) as u64)).await;
+            let follows =
+                |place: &usize| nodes[*place].own_elector().unwrap().state != ElectorState::Leads;
+            sim.crash((0..3).filter(follows).nth(victim).unwrap());
+            for _ in 0..5 {
+                let began = sim.now();
+                let lock = async { client.lock("account").await.unwrap().release().await };
+                tokio::join!(pass_entry(), lock);
+                let took = sim.now() - began;
+                assert!(took < millis(100), "{took:?}, busy: {is_busy}");
+            }
+        });
+    }
 }

@@ -146,6 +146,14 @@ impl Driver {
         (self.shared.join_state).note_members(members.map(|member| member.record.identity.addr));
     }
 
+    pub(super) fn on_silence(&self, peer: NodeId) {
+        tracing::debug!(%peer, "a peer has fallen silent");
+        if let Some(member) = self.engine.other(peer) {
+            let holds = |role: &RoleName| member.record.roles.contains_key(role);
+            self.shared.layers.consensus.on_silence(&holds);
+        }
+    }
+
     /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.
     pub(super) fn why_lost(&self, node: NodeId) -> HolderOutcome {
         match self.departed {

@@ -146,6 +146,12 @@ impl Elector {
         self.seat.set_taken(taken);
     }
 
+    /// Reports that the node in a seat has stopped answering. This is a hint, and ends no lease or term.
+    pub fn handle_silence(&mut self, now: Time, seat: u8) {
+        self.seat.handle_silence(seat);
+        self.advance(now);
+    }
+
     /// Asks for another number of seats. The group changes its size once all its members agree.
     pub fn set_seats(&mut self, seats: u8) {
         self.seat.set_seats(seats);
