@@ -34,9 +34,23 @@ const ENTRY_BYTES: usize = size_of::<(usize, Entry)>();
 pub(crate) struct Readership {
     /// Whether they hold the role or subscribe to the pattern, and so count in receipts.
     pub(crate) are_holders: bool,
+    /// Whether they are browsers, whose tokens may have been issued to different people.
+    pub(crate) are_visitors: bool,
     pub(crate) reads_pattern: bool,
     /// Whether they have stated their program's name. Otherwise they may belong to different programs.
     pub(crate) is_named: bool,
+}
+
+/// A reader that begins at this node.
+#[derive(Clone, Copy)]
+pub(crate) struct Newcomer<'a> {
+    pub(crate) number: u64,
+    /// The tag of its event ids.
+    pub(crate) tag: u64,
+    pub(crate) selection: &'a Selection,
+    pub(crate) confirms: bool,
+    /// Whether it has been reading at another node, and so may have had the events that wait for its program here.
+    pub(crate) has_moved: bool,
 }
 
 /// Identifies one connection of a reader.
@@ -72,7 +86,7 @@ struct Reader {
     next: u64,
     /// The number of the first event that it has not confirmed, if it confirms them.
     unconfirmed: Option<u64>,
-    /// The number of the first event that it may ask for again. It has said that it has handled the earlier ones.
+    /// The number of the first event that it may ask for again. The earlier ones were not for it, or it has said that it has handled them.
     resumable: u64,
     /// Whether its program's name is a client's default, such as `main.py`, which other programs may have too.
     has_default_name: bool,

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::frames::exchange::Exchange;
 use crate::http::ids::next_id;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{Backlog, Cursor, Readership, Trimmed, fair_share};
+use crate::streams::backlog::{Backlog, Cursor, Newcomer, Readership, Trimmed, fair_share};
 use crate::streams::calls::ReaderCalls;
 use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Selection};
 use crate::streams::writer::Format;
@@ -154,6 +154,7 @@ impl Hub {
             multicasts: None,
             backlog: Backlog::new(Readership {
                 are_holders: matches!(self.audience, Audience::Holders | Audience::Claimant(_)),
+                are_visitors: self.audience == Audience::Visitors,
                 reads_pattern: self.role.is_pattern(),
                 is_named: !name.is_empty(),
             }),
@@ -509,6 +510,9 @@ impl Joiner {
         {
             hub.make_room(&mut state);
         }
+        // An id of this node fails to resume only if the program has changed its name or its filter.
+        let has_moved = (reading.last_id.and_then(EventId::parse))
+            .is_some_and(|id| state.program_with(id).is_none());
         let reader = state.next_number();
         state.readers.insert(reader, self.program);
         let program = state
@@ -523,7 +527,13 @@ impl Joiner {
             _ => next_id(),
         };
         let backlog = &mut program.backlog;
-        let (cursor, succeeded) = backlog.join(reader, tag, reading.selection, reading.confirms);
+        let (cursor, succeeded) = backlog.join(Newcomer {
+            number: reader,
+            tag,
+            selection: reading.selection,
+            confirms: reading.confirms,
+            has_moved,
+        });
         let first = backlog.greet(
             cursor,
             reading.format(),

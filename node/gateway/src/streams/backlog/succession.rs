@@ -1,31 +1,39 @@
 //! Readers of one program that come, go, resume and succeed each other.
 //!
 //! A reader that is away keeps its log for a while, so that it can resume. A successor gets a copy of what it has left unhandled.
+//! A visitor succeeds no other, and neither does a reader that comes from another node, unless it confirms its events.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Absence, Backlog, Cursor, Reader};
+use super::{Absence, Backlog, Cursor, Newcomer, Reader};
 use crate::streams::event_log::{
     Entry, Event, EventId, EventLog, Selection, Stored, skipped_event,
 };
 use crate::streams::writer::{EventWriter, Format};
 
+impl Newcomer<'_> {
+    /// Whether it gets what its predecessors have left. A reader that confirms prefers a marked repeat to a loss.
+    fn inherits(&self) -> bool {
+        !self.has_moved || self.confirms
+    }
+}
+
 impl Backlog {
     /// Adds a reader. Returns its cursor, and the absent readers whose place it takes.
-    pub(crate) fn join(
-        &mut self,
-        number: u64,
-        tag: u64,
-        selection: &Selection,
-        confirms: bool,
-    ) -> (Cursor, Vec<u64>) {
+    pub(crate) fn join(&mut self, newcomer: Newcomer<'_>) -> (Cursor, Vec<u64>) {
+        let Newcomer {
+            number,
+            tag,
+            confirms,
+            ..
+        } = newcomer;
         let (log, next) = if self.readership.are_holders {
-            (number, self.begin_own_log(number, selection, confirms))
+            (number, self.begin_own_log(newcomer))
         } else {
-            self.find_shared_log(number, selection)
+            self.find_shared_log(newcomer)
         };
         self.log_mut(log).readers.insert(number);
         let reader = Reader {
@@ -34,7 +42,7 @@ impl Backlog {
             connection: 0,
             next,
             unconfirmed: confirms.then_some(next),
-            resumable: 0,
+            resumable: next,
             has_default_name: false,
         };
         self.readers.insert(number, reader);
@@ -42,7 +50,7 @@ impl Backlog {
             reader: number,
             connection: 0,
         };
-        (cursor, self.take_over(number))
+        (cursor, self.take_over(newcomer))
     }
 
     /// Connects a reader again, after the event with this id. Its former connection ends.
@@ -193,23 +201,27 @@ impl Backlog {
         entries.filter_map(|(_, entry)| entry.stored.as_deref())
     }
 
-    /// The log for a visitor or an observer, and its first event there. If no other reader is connected, it takes over their unread events.
-    fn find_shared_log(&mut self, number: u64, selection: &Selection) -> (u64, u64) {
-        let key = *self.shared_logs.entry(selection.clone()).or_insert(number);
+    /// The log for a visitor or an observer, and its first event there. If no other reader is connected, an observer takes over their unread events.
+    fn find_shared_log(&mut self, newcomer: Newcomer<'_>) -> (u64, u64) {
+        let selection = newcomer.selection;
+        let shared = self.shared_logs.entry(selection.clone());
+        let key = *shared.or_insert(newcomer.number);
         let log = self.logs.entry(key);
         log.or_insert_with(|| EventLog::new(selection.clone()));
         let log = &self.logs[&key];
         let sent = log.readers.iter().map(|reader| self.readers[reader].next);
         let is_read = log.readers.iter().any(|reader| self.is_connected(*reader));
-        (key, sent.max().filter(|_| !is_read).unwrap_or(log.end()))
+        let inherits = newcomer.inherits() && !self.readership.are_visitors && !is_read;
+        (key, sent.max().filter(|_| inherits).unwrap_or(log.end()))
     }
 
     /// Begins a holder's log with what its predecessors have not handled. Returns the number of its first event.
-    fn begin_own_log(&mut self, number: u64, selection: &Selection, confirms: bool) -> u64 {
+    fn begin_own_log(&mut self, newcomer: Newcomer<'_>) -> u64 {
+        let selection = newcomer.selection;
         // Each log has its own numbers. Serials merge the predecessors' events in order, and without duplicates.
         let mut inherited: BTreeMap<u64, Entry> = BTreeMap::new();
         let mut missed = 0;
-        for predecessor in self.predecessors(selection, confirms) {
+        for predecessor in self.predecessors(newcomer) {
             let reader = &self.readers[&predecessor];
             let log = self.log_of(predecessor);
             let position = self.position_of(predecessor);
@@ -223,7 +235,7 @@ impl Backlog {
                     let copy = inherited
                         .entry(stored.serial)
                         .or_insert_with(|| entry.clone());
-                    copy.is_repeat |= number < reader.next;
+                    copy.is_repeat |= number < reader.next || newcomer.has_moved;
                 }
             }
         }
@@ -236,12 +248,20 @@ impl Backlog {
         }
         inherited.into_values().for_each(|entry| log.push(entry));
         let first = log.first();
-        self.logs.insert(number, log);
+        self.logs.insert(newcomer.number, log);
         first
     }
 
     /// The readers whose unhandled events a new one begins with.
-    fn predecessors(&self, selection: &Selection, confirms: bool) -> Vec<u64> {
+    fn predecessors(&self, newcomer: Newcomer<'_>) -> Vec<u64> {
+        if !newcomer.inherits() {
+            return Vec::new();
+        }
+        let Newcomer {
+            selection,
+            confirms,
+            ..
+        } = newcomer;
         let all = || self.readers.keys().copied();
         let alike = || all().filter(|reader| self.selection_of(*reader) == selection);
         // Any of these may stop, and leave its events to the new one.
@@ -263,8 +283,10 @@ impl Backlog {
     }
 
     /// Lets a new reader take the place of absent ones, and returns these.
-    fn take_over(&mut self, number: u64) -> Vec<u64> {
-        let confirms = self.readers[&number].unconfirmed.is_some();
+    fn take_over(&mut self, newcomer: Newcomer<'_>) -> Vec<u64> {
+        let Newcomer {
+            number, confirms, ..
+        } = newcomer;
         self.review(number);
         if !self.readership.are_holders {
             return Vec::new();
@@ -284,7 +306,8 @@ impl Backlog {
             .max_by_key(|own| self.first_serial(**own))
             .copied();
         for &other in &succeeded {
-            let is_excluded = |own: &&Stored| !own.event.is_for(&selection);
+            let is_dropped = !newcomer.inherits() && self.absences[&other].is_owed;
+            let is_excluded = |own: &&Stored| is_dropped || !own.event.is_for(&selection);
             for excluded in self.unhandled(other).filter(is_excluded) {
                 excluded.event.report_skip();
             }

@@ -32,9 +32,19 @@ fn region(name: &str) -> Selection {
     }
 }
 
+fn newcomer(number: u64, selection: &Selection, confirms: bool) -> Newcomer<'_> {
+    Newcomer {
+        number,
+        tag: 17,
+        selection,
+        confirms,
+        has_moved: false,
+    }
+}
+
 impl Backlog {
     fn add(&mut self, number: u64, selection: &Selection, confirms: bool) -> Cursor {
-        self.join(number, 17, selection, confirms).0
+        self.join(newcomer(number, selection, confirms)).0
     }
 
     fn add_plain(&mut self, number: u64) -> Cursor {
@@ -188,6 +198,47 @@ fn a_new_reader_gets_what_its_program_has_left_unread_and_nothing_else() {
         backlog.send(5..6);
         let third = backlog.add_plain(3);
         assert_eq!([second, third].map(|own| backlog.got(own)), ["3 4 5", ""]);
+    }
+}
+
+#[test]
+fn a_reader_that_returns_from_another_node_gets_nothing_twice_without_a_mark() {
+    let cases = [
+        (holders(), false, "3"),
+        (holders(), true, "1! 2! 3"),
+        (Backlog::default(), false, "3"),
+    ];
+    for (mut backlog, confirms, expected) in cases {
+        let all = Selection::default();
+        let first = backlog.add(1, &all, confirms);
+        backlog.drop_connection(first);
+        backlog.send(1..3);
+        let (second, _) = backlog.join(Newcomer {
+            has_moved: true,
+            ..newcomer(2, &all, confirms)
+        });
+        backlog.send(3..4);
+        assert_eq!(backlog.got(second), expected);
+    }
+}
+
+#[test]
+fn a_visitor_gets_nothing_from_before_its_first_subscription() {
+    for is_first_connected in [true, false] {
+        let mut backlog = Backlog::new(Readership {
+            are_visitors: true,
+            ..Readership::default()
+        });
+        let first = backlog.add_plain(1);
+        backlog.send(1..3);
+        if !is_first_connected {
+            backlog.drop_connection(first);
+        }
+        let second = backlog.add_plain(2);
+        backlog.send(3..4);
+        assert_eq!(backlog.got(second), "3");
+        let second = backlog.resume(id(second, 0), false);
+        assert_eq!(backlog.got(second), "3");
     }
 }
 
