@@ -181,6 +181,14 @@ def routing(it: Deployment) -> None:
     assert [run["name"] for run in it.runs("routed")] == ["routed-feed"]
 
 
+def shuffled_nodes(it: Deployment) -> None:
+    for strategy in (None, "shuffle"):
+        app = make_app(it.url, broker_failover_strategy=strategy)
+        with app.connection_for_write() as connection:
+            meshes = [connection.transport.mesh, app.backend._mesh]
+        assert [mesh._endpoint.shuffle for mesh in meshes] == [strategy == "shuffle"] * 2
+
+
 def dead_letters(it: Deployment) -> None:
     node = it.nodes[0]
     it.task("refuse").delay()
@@ -234,6 +242,7 @@ TESTS: list[Callable[[Deployment], None]] = [
     chains_and_groups,
     chords,
     routing,
+    shuffled_nodes,
     events,
     a_worker_dies,
     dead_letters,

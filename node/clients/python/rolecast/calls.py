@@ -176,6 +176,7 @@ class Endpoint:
         patience: float | None,
         tls: ssl.SSLContext | None,
         program: str | None = None,
+        shuffle: bool = False,
     ) -> None:
         own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
         url = own_url if url is None else url
@@ -186,6 +187,7 @@ class Endpoint:
             Address(part.strip()) for part in url.strip().removesuffix(",").split(",")
         ]
         self.url = ",".join(map(str, self.addresses))
+        self.shuffle = shuffle
         has_https = any(address.is_https for address in self.addresses)
         self.tls = (tls or ssl.create_default_context()) if has_https else None
         self.timeout = _TIMEOUT_S if timeout is None else timeout

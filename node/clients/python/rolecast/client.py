@@ -18,6 +18,7 @@ class BaseMesh:
         self,
         url: str | Sequence[str] | None = None,
         *,
+        shuffle: bool = False,
         token: str | None = None,
         timeout: float | None = None,
         patience: float | None = None,
@@ -25,7 +26,7 @@ class BaseMesh:
         program: str | None = None,
         drain_on_sigterm: bool = True,
     ) -> None:
-        self._endpoint = Endpoint(url, token, timeout, patience, tls, program)
+        self._endpoint = Endpoint(url, token, timeout, patience, tls, program, shuffle)
         self._blocking = Caller(self._endpoint)
         self._workers = Workers(drain_on_sigterm)
 

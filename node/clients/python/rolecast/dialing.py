@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import random
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -92,6 +93,9 @@ class Dial:
     def _candidates(self) -> Iterator[tuple[Address, float]]:
         """Give what to try, and for how long: first the former address, or last if that was left."""
         addresses, former = self._endpoint.addresses, self._former
+        if self._endpoint.shuffle:
+            # Processes that were forked, or that have seeded `random`, must not draw the same order.
+            addresses = random.SystemRandom().sample(addresses, len(addresses))
         first = list(map(str, addresses)).index(str(former.address)) if former else 0
         known = former.address.place if former else ()
         last_within = CONNECT_WITHIN_S if len(addresses) == 1 else _NEXT_ADDRESS_AFTER_S

@@ -77,6 +77,8 @@ class Mesh(BaseMesh):
 
     - `url`: by default `ROLECAST_URL`, which a daemon sets for its programs, or `http://127.0.0.1:7480`.
       With several addresses, in a list or with commas, it moves on when its node stops or dies.
+    - `shuffle`: try the addresses in a random order, so that clients with the same list spread over
+      the nodes.
     - `token`: the token in the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
     - `timeout`: how many seconds a message or a request may take, unless it has a time of its own.
       By default that is 30, and a long payload may take as long as its transfer advances.

@@ -248,6 +248,12 @@ class Connecting(ClientCase):
         ):
             mesh.send("chat", bytes(40_000))
 
+    def test_clients_use_the_first_address_unless_they_shuffle(self):
+        urls = [self.node.url, self.other.url]
+        for shuffle, expected in ((False, urls[:1]), (True, urls)):
+            used = {self.connect(urls, shuffle=shuffle).node()["node"] for _ in range(25)}
+            self.assertEqual(used, set(expected))
+
     def test_each_address_of_a_name_is_tried(self):
         self.node.on(CONNECT, page(503))
         places = [

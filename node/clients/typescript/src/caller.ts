@@ -18,6 +18,8 @@ export type Addresses = string | URL | readonly (string | URL)[];
 export interface MeshOptions {
   /** Nodes that run with `--http`, tried in turn: by default `ROLECAST_URL`, or `rolecast dev`. */
   url?: Addresses | undefined;
+  /** Tries the URLs in a random order, so that clients with the same list spread over the nodes. */
+  shuffle?: boolean | undefined;
   /** The node's token, or a function that gets one. For the default URL, it is `ROLECAST_TOKEN`. */
   token?: Token | undefined;
   /**
@@ -45,6 +47,7 @@ export interface MeshOptions {
 
 const OPTIONS: OptionNames<MeshOptions> = {
   url: true,
+  shuffle: true,
   token: true,
   program: true,
   timeout: true,
@@ -97,7 +100,7 @@ export class Caller {
     this.drainsOnSigterm = options.drainOnSigterm ?? true;
     const tokens = new TokenCache(options.token ?? (ownEnv.ROLECAST_TOKEN || undefined));
     const program = options.program ?? (env.ROLECAST_PROGRAM || scriptName());
-    this.dialer = new Dialer(urls, tokens, program);
+    this.dialer = new Dialer(options.shuffle ? shuffled(urls) : urls, tokens, program);
     this.#scheduler = new Scheduler(this, this.dialer);
   }
 
@@ -218,6 +221,11 @@ function urlsOf(addresses: Addresses): string[] {
       : [addresses].flat();
   if (list.length === 0) throw new TypeError("the list of URLs is empty");
   return list.map(baseOf);
+}
+
+function shuffled(urls: string[]): string[] {
+  const rest = [...urls];
+  return urls.flatMap(() => rest.splice(Math.floor(Math.random() * rest.length), 1));
 }
 
 function baseOf(address: string | URL): string {

@@ -341,3 +341,16 @@ test("calls to many names leave a busy name its share", async (t) => {
   const answer = await flood(t, 12, [..."opqrstuvwxyz", "a1", "a2", "a3", "a4", "b", "c"]);
   assert.match(await answer("wxyz"), / z a1 a2 a3 b$/);
 });
+
+test("clients use the first address, unless they shuffle", async (t) => {
+  const answer = (node) => mockNode(t, (_, response) => sendJson(response, { node }));
+  const url = [await answer("a"), await answer("b")];
+  const used = async (shuffle) => {
+    const ask = async () => {
+      const mesh = new Mesh({ url, shuffle });
+      return (await mesh.node().finally(() => mesh.close())).node;
+    };
+    return [...new Set(await Promise.all(Array.from({ length: 30 }, ask)))].sort();
+  };
+  assert.deepEqual([await used(false), await used(true)], [["a"], ["a", "b"]]);
+});

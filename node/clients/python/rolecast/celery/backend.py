@@ -61,7 +61,8 @@ class Backend(KeyValueStoreBackend):
     def __init__(self, *arguments: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(*arguments, url=url or "rolecast://", **options)
         self._location = Location.of_urls(self.url.split(";"))
-        self._mesh = self._location.mesh(PATIENCE_S)
+        shuffle = self.app.conf.broker_failover_strategy == "shuffle"
+        self._mesh = self._location.mesh(PATIENCE_S, shuffle)
         self._subscriptions = Subscriptions(self._mesh)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:

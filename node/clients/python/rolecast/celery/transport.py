@@ -80,8 +80,9 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         self.options = Options.of(client.transport_options)
         self.location = self._locate(client)
+        shuffle = client.failover_strategy is client.failover_strategies["shuffle"]
         # Celery removes the timeout under gevent.
-        self.mesh = self.location.mesh(client.connect_timeout or PATIENCE_S)
+        self.mesh = self.location.mesh(client.connect_timeout or PATIENCE_S, shuffle)
         self.bindings = Bindings(self.mesh, self.location)
         self.declared_queues: dict[str, dict[str, Any]] = {}
         self.mailboxes: dict[str, Mailbox] = {}

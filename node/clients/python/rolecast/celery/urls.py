@@ -62,9 +62,9 @@ class Location:
         """Name the role for a queue, an exchange and so on."""
         return _fitted(f"{self.namespace}:{kind}:{name}", _NOT_IN_ROLES, _ROLE_BYTES_MAX)
 
-    def mesh(self, patience: float) -> Mesh:
+    def mesh(self, patience: float, shuffle: bool) -> Mesh:
         """Give a client, which all threads share."""
-        return _mesh(self.addresses, self.token, self.ca_file, patience)
+        return _mesh(self.addresses, self.token, self.ca_file, patience, shuffle)
 
 
 def stored_key(key: str) -> str:
@@ -83,10 +83,14 @@ def _fitted(name: str, forbidden: re.Pattern[str], bytes_max: int) -> str:
 
 @cache
 def _mesh(
-    addresses: tuple[str, ...], token: str | None, ca_file: str | None, patience: float
+    addresses: tuple[str, ...],
+    token: str | None,
+    ca_file: str | None,
+    patience: float,
+    shuffle: bool,
 ) -> Mesh:
     tls = ssl.create_default_context(cafile=ca_file) if ca_file else None
-    return Mesh(addresses or None, token=token, tls=tls, patience=patience)
+    return Mesh(addresses or None, shuffle=shuffle, token=token, tls=tls, patience=patience)
 
 
 def _address_of(node: Mapping[str, Any], has_tls: bool) -> str:
