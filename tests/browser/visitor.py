@@ -12,6 +12,7 @@ import http.server
 import json
 import sys
 import threading
+import time
 import urllib.parse
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -105,6 +106,7 @@ class Application:
         self.may_issue.set()
         self.is_page_waiting = False
         self.tokens_asked = 0
+        self.expires_at = 0.0
         self.published = 0
         self.token_file = lab.write("admin.token", ADMIN_TOKEN)
         _, self.back_url = self.start_node("back", "127.0.0.1:0")
@@ -135,7 +137,9 @@ class Application:
         self.is_page_waiting = not self.may_issue.is_set()
         self.may_issue.wait(PATIENCE_S)
         path = f"v1/tokens?valid_for={self.valid_for}"
-        return str(self.post(path, {"subscribe": [OWN_NAMES]})["token"])
+        issued = self.post(path, {"subscribe": [OWN_NAMES]})
+        self.expires_at = issued["expires_unix_ms"] / 1000
+        return str(issued["token"])
 
     def publish(self, role: str = "user:17:news") -> int:
         """Publishes the next number, and returns it."""
@@ -185,9 +189,9 @@ def check_expiry(app: Application, visit: Visit) -> None:
 
     def publish_and_look() -> bool:
         expected.extend(app.publish() for _ in range(5))
-        return app.is_page_waiting
+        return app.is_page_waiting and time.time() > app.expires_at + 1
 
-    eventually(publish_and_look, "the page asks for another token")
+    eventually(publish_and_look, "the page asks for another token, and its token expires")
     expected.extend(app.publish() for _ in range(20))
     if expected[-1] in visit.read("numbers"):
         raise Failure("the page gets messages although its token has expired")

@@ -54,6 +54,10 @@ interface Hello {
   stopping?: boolean;
   ready?: boolean;
   expires_in_ms?: number | null;
+  /** Whether it takes a visitor's next token on this connection. */
+  renews_token?: boolean;
+  /** Its answer to such a token. */
+  token_renewed?: boolean;
 }
 
 /** The rest of a body that needs continuations. */
@@ -105,6 +109,8 @@ export class Connection implements Link {
   state: NodeState = "ready";
   node: string | undefined;
   doubtedSince: Instant | undefined;
+  /** Whether the node would take the next token on this connection, or is being offered one. */
+  renewal: "possible" | "pending" | "impossible" = "impossible";
   /** Called every second, and when its state changes. */
   onCheck = () => {};
   /** Called once, when it has ended. */
@@ -150,9 +156,10 @@ export class Connection implements Link {
     return this.#unansweredChecks > 1;
   }
 
-  /** Whether its token expires so soon that calls could be cut off. Mere streams would resume. */
+  /** Whether its token expires soon. Mere streams are not worth a second connection before that. */
   get isExpiring(): boolean {
-    if (this.#fresh === undefined || this.#hasOnlyStreams) return false;
+    if (this.#fresh === undefined) return false;
+    if (this.#hasOnlyStreams && this.renewal === "impossible") return false;
     return elapsedMs(this.#fresh.since) >= this.#fresh.forMs;
   }
 
@@ -231,6 +238,12 @@ export class Connection implements Link {
     if (this.isIdle) this.#onIdle();
   }
 
+  /** Offers the node a visitor's next token. */
+  offerToken(token: string | undefined): void {
+    this.#writer.add(Kind.hello, 0, bytesOf(JSON.stringify({ protocol: 1, token })));
+    this.#flushSoon();
+  }
+
   /** Breaks off its streams, whose readers then open them on the current connection. */
   cutStreams(): void {
     for (const call of this.#calls.values()) {
@@ -276,6 +289,8 @@ export class Connection implements Link {
         this.#flushSoon();
         break;
       case Kind.pong:
+        // The timers of a hidden page may run only once a minute, but heartbeats still arrive.
+        if (id === 0 && this.isExpiring) this.onCheck();
         if (id === 0) break;
         if (id === Ping.doubt) this.doubtedSince = undefined;
         else this.#openWindow();
@@ -289,7 +304,11 @@ export class Connection implements Link {
     }
   }
 
-  #onHello({ node, stopping, ready = true, expires_in_ms: validMs }: Hello): void {
+  #onHello(hello: Hello): void {
+    const { node, stopping, ready = true, expires_in_ms: validMs, token_renewed } = hello;
+    if (this.node === undefined && hello.renews_token) this.renewal = "possible";
+    if (token_renewed !== undefined) this.renewal = token_renewed ? "possible" : "impossible";
+    if (token_renewed) this.#fresh = undefined;
     this.node = node;
     this.state = ready ? "ready" : "unready";
     if (stopping) this.state = "stopping";

@@ -248,18 +248,34 @@ export class Dialer {
 
   /** Looks for a replacement of the current connection if it needs one. */
   #review(connection: Connection): void {
+    const needsToken = connection.isExpiring && this.#tokens.isRenewable;
+    if (needsToken && !connection.isIdle && connection.renewal === "possible") {
+      void this.#renewOn(connection);
+    }
     if (this.#dialing) return;
     if (connection !== this.#latest) {
       if (this.isConnected) this.#clear(connection);
     } else if (connection.isSilent) {
       this.#countSilence(connection.url);
       this.leave(connection);
-    } else if (connection.isExpiring && this.#tokens.isRenewable) {
+    } else if (needsToken && connection.renewal !== "pending") {
       this.#tokens.discard();
       if (connection.isIdle) connection.retire();
       else this.connect().catch(() => {});
     } else if (connection.state !== "ready") {
       this.leave(connection, LEAVE_EVERY_MS.lastResort);
+    }
+  }
+
+  /** Sends the next token over an open connection, so that its streams stay at their node. */
+  async #renewOn(connection: Connection): Promise<void> {
+    connection.renewal = "pending";
+    this.#tokens.discard();
+    try {
+      connection.offerToken(await this.#tokens.obtain(new AbortController().signal));
+    } catch {
+      // The next check tries again, and a call reports the error once the token has expired.
+      connection.renewal = "possible";
     }
   }
 

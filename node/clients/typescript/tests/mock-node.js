@@ -14,7 +14,7 @@ const MORE = 128;
  * Serves `respond(request, response)` for each complete call until the test ends, and returns the URL.
  *
  * `node` may change meanwhile. It can have `accepts(hello)`, members of its `hello`, `ignoresPings`,
- * `lacksUpgrade`, `lacksAffinity`, `buffers`, `bodyBytesMax`,
+ * `lacksUpgrade`, `lacksAffinity`, `buffers`, `bodyBytesMax`, `renews(hello)` for a further hello,
  * and a `refusal` with the status and body for every request.
  */
 export async function mockNode(test, respond, node = {}) {
@@ -68,9 +68,10 @@ function session(socket, write, respond, node) {
   };
   const handlers = {
     [HELLO](_, content) {
+      const renewal = hello && node.renews(JSON.parse(content));
       hello = JSON.parse(content);
       if (node.accepts?.(hello) === false) send(CLOSE, 0, problem(401, "unauthorized"));
-      else send(HELLO, 0, JSON.stringify({ protocol: 1, node: "a", ...node.hello }));
+      else send(HELLO, 0, JSON.stringify({ protocol: 1, node: "a", ...node.hello, ...renewal }));
     },
     [CALL](id, content, hasMore) {
       const end = content.indexOf("\n\n");

@@ -121,3 +121,42 @@ test("a token is replaced before it expires, and the calls under it go on", asyn
   slow.send(200, "found");
   assert.equal((await request).text(), "found");
 });
+
+test("a stream gets its next token on its connection, even if the function fails once", async (t) => {
+  const streams = [];
+  const offered = [];
+  const url = await mockNode(
+    t,
+    (_, response) => sendEvent(response, streams.push(response), "holding"),
+    {
+      hello: { expires_in_ms: 100, renews_token: true },
+      renews: ({ token }) => ({ token_renewed: offered.push(token) > 0, expires_in_ms: 600_000 }),
+    },
+  );
+  const tokens = [() => "old", () => Promise.reject(new Error("offline")), () => "new"];
+  const mesh = new Mesh({ url, token: () => tokens.shift()() });
+  t.after(() => mesh.close());
+  const stream = await mesh.listen("user:17", { release: true });
+  await until(() => offered.length > 0);
+  sendEvent(streams[0], 2, "message", { payload: "hello" });
+  assert.equal((await stream.next()).value.text(), "hello");
+  assert.deepEqual([offered, streams.length], [["new"], 1]);
+});
+
+test("calls move to a new connection if the node does not take the next token", async (t) => {
+  const sockets = new Set();
+  const respond = ({ url }, response) => {
+    sockets.add(response.socket);
+    if (!url.includes("/requests")) sendJson(response, {});
+  };
+  const url = await mockNode(t, respond, {
+    hello: { expires_in_ms: 100, renews_token: true },
+    renews: () => ({ token_renewed: false }),
+  });
+  const mesh = new Mesh({ url, token: () => "token" });
+  const waiting = new AbortController();
+  t.after(() => waiting.abort());
+  mesh.request("search", "", { signal: waiting.signal }).catch(() => {});
+  const signal = AbortSignal.timeout(30_000);
+  while (sockets.size < 2) await mesh.node({ signal });
+});

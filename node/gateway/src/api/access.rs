@@ -56,6 +56,12 @@ pub(super) fn granting<'a>(
         })
 }
 
+/// Whether a token can replace another on an open connection: it lasts longer, and covers every stream that may be open.
+pub(crate) fn is_successor(next: &VisitorToken, current: &VisitorToken) -> bool {
+    let is_covered = |name| next.names().iter().any(|entry| covers(entry, name));
+    next.expires() > current.expires() && current.names().iter().all(is_covered)
+}
+
 fn covers(entry: &RoleName, name: &RoleName) -> bool {
     match entry.prefix() {
         Some(prefix) => name.as_str().starts_with(prefix),

@@ -1,5 +1,6 @@
 //! The resources with which a client holds a role, confirms its events, and replies.
 
+use std::future::pending;
 use std::time::SystemTime;
 
 use futures_util::FutureExt as _;
@@ -83,8 +84,13 @@ impl Api {
             let admitted = self.admit_visitor(token)?;
             let stream = self.readers.read(&key, reading).await?;
             let left = token.expires().duration_since(SystemTime::now());
-            // The timer owns the admission, so the stream counts until it expires or is dropped.
-            let expiry = sleep(left.unwrap_or_default()).map(|()| drop(admitted));
+            let expiry = match call.exchange {
+                // A connection of the client protocol can renew its token, and ends its streams itself.
+                Some(_) => pending().left_future(),
+                None => sleep(left.unwrap_or_default()).right_future(),
+            };
+            // The future owns the admission, so the stream counts until it expires or is dropped.
+            let expiry = expiry.map(|()| drop(admitted));
             return Ok(events(stream.take_until(expiry)));
         }
         let is_held_otherwise = match options {

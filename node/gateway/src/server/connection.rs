@@ -286,13 +286,16 @@ impl Connection {
             return Err(Problem::no_instance());
         }
         if let Some(token) = given.filter(|token| VisitorToken::has_prefix(token)) {
-            let trust = self.api.node.trust();
-            return Ok(Client::Visitor(trust.check_visitor_token(token)?));
+            return Ok(Client::Visitor(self.identify_visitor(token)?));
         }
         let grant = self.guard.check_token(token)?;
         // `serve` closes the connection when this token is withdrawn.
         self.last_grant().clone_from(&grant);
         Ok((grant.and_then(|grant| grant.limited)).map_or(Client::Other, Client::Limited))
+    }
+
+    pub(super) fn identify_visitor(&self, token: &str) -> Result<VisitorToken, Problem> {
+        Ok(self.api.node.trust().check_visitor_token(token)?)
     }
 
     fn last_grant(&self) -> MutexGuard<'_, Option<Grant>> {

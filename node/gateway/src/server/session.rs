@@ -20,11 +20,12 @@ use hyper::{Response, StatusCode};
 use rolecast::VisitorTokenError;
 use serde::Deserialize;
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::task::coop::{consume_budget, unconstrained};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connection::Connection;
-use crate::api::access::Client;
+use crate::api::access::{Client, is_successor};
 use crate::api::clients::ClientEntry;
 use crate::api::routes::resolve;
 use crate::api::standing::Standing;
@@ -80,7 +81,8 @@ struct Hello {
 /// A session whose client is known.
 struct Caller<'a> {
     session: Session<'a>,
-    client: Client,
+    /// A visitor's token can be replaced.
+    client: watch::Sender<Arc<Client>>,
     program: Option<Arc<str>>,
     turns: Turns,
     /// It leaves room for short calls, such as renewals.
@@ -125,12 +127,12 @@ impl<'a> Session<'a> {
             connection, outbox, ..
         } = caller.session;
         // A visitor's connection counts like one of its streams, even while it has none.
-        let _admitted = match &caller.client {
+        let _admitted = match &*caller.client() {
             Client::Visitor(token) => Some(connection.api.admit_visitor(token)?),
             _ => None,
         };
         let mut standing = connection.api.standing.subscribe();
-        caller.say_hello(*standing.borrow_and_update());
+        caller.say_hello(*standing.borrow_and_update(), None);
         let calls = Calls {
             caller: &caller,
             open: BTreeMap::new(),
@@ -145,7 +147,7 @@ impl<'a> Session<'a> {
         let hellos = async {
             // The sender outlives the connection.
             while standing.changed().await.is_ok() {
-                caller.say_hello(*standing.borrow_and_update());
+                caller.say_hello(*standing.borrow_and_update(), None);
             }
             pending().await
         };
@@ -188,7 +190,7 @@ impl<'a> Session<'a> {
         Ok(Caller {
             payload_budget: self.connection.sessions.budget.for_new_work(),
             session: self,
-            client,
+            client: watch::Sender::new(Arc::new(client)),
             program: program.map(Arc::from),
             turns: Turns::default(),
         })
@@ -279,6 +281,7 @@ impl Calls<'_> {
             // Id 0 marks a heartbeat, which answers no ping and must not open the window.
             Kind::Pong if id == 0 => {}
             Kind::Pong => outbox.on_pong(),
+            Kind::Hello if self.caller.is_visitor() => self.caller.renew_token(&frame),
             kind @ (Kind::Hello | Kind::Response | Kind::Batch | Kind::Close) => {
                 return Err(Problem::malformed(format!(
                     "a frame of kind {} is not expected",
@@ -350,7 +353,34 @@ impl Calls<'_> {
 }
 
 impl Caller<'_> {
-    fn say_hello(&self, standing: Standing) {
+    fn client(&self) -> Arc<Client> {
+        Arc::clone(&self.client.borrow())
+    }
+
+    fn is_visitor(&self) -> bool {
+        matches!(**self.client.borrow(), Client::Visitor(_))
+    }
+
+    /// Replaces a visitor's token with the one in a further hello, if that one can succeed it, and answers with a hello.
+    fn renew_token(&self, frame: &Frame) {
+        let connection = self.session.connection;
+        let hello = serde_json::from_slice::<Hello>(&frame.content).ok();
+        let token = hello.and_then(|hello| hello.token);
+        let next = token.and_then(|token| connection.identify_visitor(token.trim()).ok());
+        let next = next.filter(|next| match &*self.client() {
+            Client::Visitor(current) => is_successor(next, current),
+            _ => false,
+        });
+        let is_renewed = next.is_some();
+        if let Some(next) = next {
+            self.client.send_replace(Arc::new(Client::Visitor(next)));
+        }
+        let standing = *connection.api.standing.borrow();
+        self.say_hello(standing, Some(is_renewed));
+    }
+
+    /// `is_renewed` is the answer to a visitor that has sent another token.
+    fn say_hello(&self, standing: Standing, is_renewed: Option<bool>) {
         let mut hello = json!({
             "protocol": PROTOCOL,
             "node": self.session.connection.api.node.id().to_hex(),
@@ -360,6 +390,10 @@ impl Caller<'_> {
         });
         if let Some(left) = self.token_time_left() {
             hello["expires_in_ms"] = ms(left).into();
+            hello["renews_token"] = true.into();
+        }
+        if let Some(is_renewed) = is_renewed {
+            hello["token_renewed"] = is_renewed.into();
         }
         let frame = Frame::new(Kind::Hello, 0, hello.to_string());
         self.session.outbox.push(&frame);
@@ -367,7 +401,7 @@ impl Caller<'_> {
 
     /// Only a visitor's token expires.
     fn token_time_left(&self) -> Option<Duration> {
-        let Client::Visitor(token) = &self.client else {
+        let Client::Visitor(token) = &*self.client() else {
             return None;
         };
         let left = token.expires().duration_since(SystemTime::now());
@@ -376,7 +410,7 @@ impl Caller<'_> {
 
     /// Reserves the memory for a call whose first frame has this length, beside so many open ones.
     fn admit(&self, open: usize, bytes: usize) -> Result<Permit, Problem> {
-        let is_visitor = matches!(self.client, Client::Visitor(_));
+        let is_visitor = self.is_visitor();
         let calls_max = if is_visitor {
             VISITOR_CALLS_MAX
         } else {
@@ -452,7 +486,8 @@ impl Caller<'_> {
     ) -> ApiResult {
         let connection = self.session.connection;
         // A visitor's rights are signed into its token. Those of any other token can change, so they are looked up for each call.
-        let client = match &self.client {
+        let greeted = self.client();
+        let client = match &*greeted {
             visitor @ Client::Visitor(_) => visitor,
             _ => &connection.identify(self.session.token.as_deref())?,
         };
@@ -462,14 +497,17 @@ impl Caller<'_> {
             .await
     }
 
-    /// Resolves when a visitor's token has expired.
+    /// Resolves when a visitor's latest token has expired.
     async fn expired(&self) {
-        let Some(left) = self.token_time_left() else {
-            return pending().await;
-        };
-        let at = Instant::now() + left;
-        self.session.connection.expires_at.send_replace(Some(at));
-        sleep_until(at).await;
+        let mut renewals = self.client.subscribe();
+        while let Some(left) = self.token_time_left() {
+            let at = Instant::now() + left;
+            self.session.connection.expires_at.send_replace(Some(at));
+            if timeout_at(at, renewals.changed()).await.is_err() {
+                return;
+            }
+        }
+        pending::<()>().await;
     }
 }
 

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use rolecast::Node;
 use rolecast_sim::models::gateway::client::serve;
 use rolecast_sim::models::gateway::connection::{
-    CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, MORE, Transport, frame,
+    CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, HELLO, MORE, Transport, frame,
 };
 use rolecast_sim::models::keepers::start;
 use rolecast_sim::{Check, Sim, millis, secs};
@@ -198,6 +198,36 @@ fn a_visitor_sends_within_its_names_and_its_rate_until_its_token_expires() {
         }
         sim.sleep(secs(600)).await;
         assert_eq!(tabs[0].closed().unwrap()["status"], 401);
+    });
+}
+
+#[test]
+fn a_visitor_renews_its_token_on_the_open_connection_and_keeps_its_streams() {
+    check(async |sim, nodes, connect| {
+        let hello = |name: &str, valid_s: u64| {
+            let token = nodes[2].visitor_token([name], secs(valid_s)).unwrap();
+            json!({ "protocol": 1, "token": token.to_string() })
+        };
+        let page = connect(hello("room:1:*", 100));
+        let (mut room, _) = stream(&page, "GET /v1/roles/room:1:*/messages", 1 << 20, 0).await;
+        assert_eq!(page.hellos()[0]["renews_token"], true);
+        for (next, is_renewed) in [
+            (hello("room:1:a", 300), false),
+            (hello("room:1:*", 50), false),
+            (json!({ "protocol": 1, "token": "forged" }), false),
+            (hello("room:*", 300), true),
+        ] {
+            page.send(frame(HELLO, 0, next.to_string()));
+            sim.sleep(secs(1)).await;
+            assert_eq!(page.hellos().pop().unwrap()["token_renewed"], is_renewed);
+        }
+        sim.sleep(secs(150)).await;
+        nodes[0].channel("room:1:a").publish("hi").await.unwrap();
+        assert_eq!(payloads(&mut room).await.len(), 1);
+        let (_, first) = stream(&page, "GET /v1/roles/room:2/messages", 1 << 20, 0).await;
+        assert_eq!(first["event"], "holding");
+        sim.sleep(secs(150)).await;
+        assert_eq!(page.closed().unwrap()["status"], 401);
     });
 }
 
