@@ -469,7 +469,7 @@ impl Safety {
     /// Checks which pending batches can still become safe; returns the last message of the first batch if it is time to give that one up.
     ///
     /// The batch must have been hopeless for `gap_after`.
-    /// Every member that is or may be alive must also have sent a report meanwhile, unless `forget_after` has passed.
+    /// Every member that is or may be alive must also have sent a report meanwhile, and a live origin its verdict, unless `forget_after` has passed.
     pub(crate) fn hopeless(
         &mut self,
         now: Time,
@@ -516,9 +516,22 @@ impl Safety {
                 && others.has_dropped(&pending.set.role, member)
         };
         let mut members = pending.set.members.iter();
-        let patient = now < since + gap_after
-            || (now < since + forget_after && members.any(|m| silent(m) || may_get_it(m)));
+        let may_learn_more =
+            self.awaits_origin(pending, others) || members.any(|m| silent(m) || may_get_it(m));
+        let patient = now < since + gap_after || (now < since + forget_after && may_learn_more);
         (!patient).then_some(last)
+    }
+
+    /// Whether a live origin has reported neither that a batch is safe, nor that it has given the batch up.
+    ///
+    /// A congested link can deliver old reports for a long time, so their arrival does not show that the origin knows no more.
+    fn awaits_origin(&self, pending: &Pending, others: &impl PeerView) -> bool {
+        let epoch = pending.set.key.epoch;
+        let report = self.reports.get(&self.origin);
+        let has_decided = report.is_some_and(|report| {
+            report.knows(pending) || report.claim.has_skipped(pending.span())
+        });
+        self.origin != self.me && others.is_alive(self.origin, epoch) && !has_decided
     }
 
     /// Whether two consecutive batches have the same destination set and wait for the same condition.
@@ -794,6 +807,26 @@ mod tests {
             waits.hopeless(later, GAP_AFTER, FORGET_AFTER, &Dropped(&[3])),
             Some(1)
         );
+    }
+
+    #[test]
+    fn a_member_gives_up_only_after_a_live_origin_has() {
+        // Node 3 has given the message up, so it cannot become safe by counting.
+        let mut waits = safety(3, 3, &[(3, 2)]);
+        let mut look_after_reports = |seconds, origin_from| {
+            let now = Time::ZERO + Duration::from_secs(seconds);
+            for (number, from) in [(1, origin_from), (3, 2)] {
+                let claim = Claim {
+                    from,
+                    ..Claim::default()
+                };
+                waits.on_report(now, node(number), Epoch(1), 1, claim);
+            }
+            waits.hopeless(now, GAP_AFTER, FORGET_AFTER, &Dropped(&[]))
+        };
+        assert_eq!(look_after_reports(0, 1), None);
+        assert_eq!(look_after_reports(20, 1), None);
+        assert_eq!(look_after_reports(21, 2), Some(1));
     }
 
     #[test]
