@@ -59,11 +59,18 @@ impl From<Query> for Request {
 }
 
 impl Query {
-    /// Whether the query is so long that its timeout should not run while it travels, which only the driver can see.
+    /// Whether the query or its reply can be so long that the timeout should not run while it travels, which only the driver can see.
     #[must_use]
     pub fn is_long(&self) -> bool {
         const LONG_BYTES_MIN: usize = 32 << 10;
-        matches!(self, Query::Execute { action: Action::Append { batch, .. }, .. } if batch.len_bytes() >= LONG_BYTES_MIN)
+        match self {
+            Query::Execute {
+                action: Action::Append { batch, .. },
+                ..
+            } => batch.len_bytes() >= LONG_BYTES_MIN,
+            Query::Listen(listen) => listen.names().next().is_some(),
+            _ => false,
+        }
     }
 
     fn batch_mut(&mut self) -> Option<&mut Batch> {

@@ -100,6 +100,8 @@ enum Event {
     PeerMessage(PeerMessage, usize, Instant),
     Query(Asker, Request),
     Reply(Asker, QueryReply),
+    /// The timeout of a long query, which a node's driver reports.
+    Timeout(Asker),
     /// A write has reached the disk.
     Stored(DurableState),
 }
@@ -425,8 +427,12 @@ impl World {
                 // It notices what time it is before it does anything.
                 process.claimant.handle_timeout(now);
                 process.receiver.handle_timeout(now);
-                if let Event::Reply((_, part, id), reply) = event {
-                    let reply = Some(reply);
+                let outcome = match event {
+                    Event::Reply(asker, reply) => Some((asker, Some(reply))),
+                    Event::Timeout(asker) => Some((asker, None)),
+                    _ => None,
+                };
+                if let Some(((_, part, id), reply)) = outcome {
                     match part {
                         Part::Claimant => process.claimant.handle_reply(now, id, reply),
                         Part::Receiver => process.receiver.handle_reply(now, id, reply),
@@ -443,6 +449,7 @@ impl World {
     fn carry(&mut self, machine: usize, is_forwarded: bool) -> Result<(), String> {
         let mut sent = Vec::new();
         let mut replies = Vec::new();
+        let mut timeouts = Vec::new();
         let mut changes = Vec::new();
         let mut write = None;
         let Machine {
@@ -495,6 +502,9 @@ impl World {
                 let receives = receives.map(|ask| (Part::Receiver, ask));
                 for (part, ask) in claims.chain(receives) {
                     let asker = ((machine, *incarnation), part, ask.id);
+                    if ask.request.query.is_long() {
+                        timeouts.push((self.now + ask.within.as_micros() as u64, asker));
+                    }
                     sent.push((ask.seat, Event::Query(asker, ask.request)));
                 }
                 while let Some(change) = claimant.poll_event() {
@@ -516,6 +526,10 @@ impl World {
         if let Some(wake) = wake {
             let at = clock.shows(wake).max(self.now + 1);
             self.wake(machine, at);
+        }
+        for (at, asker) in timeouts {
+            let (_, process) = asker.0;
+            self.put(at, machine, process, Event::Timeout(asker));
         }
         for (seat, event) in sent {
             if let Event::Query(asker, request) = &event
