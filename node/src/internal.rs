@@ -71,6 +71,9 @@ export! {
         fn foreign_attempt(self: &Self, id: u64, has_result: bool) -> impl Future<Output = Result<Option<ForeignAttempt>, KeptError>> + Send;
         /// Reports that a process that was attached to this node has ended.
         fn declare_ended(self: &Self, process: NodeId);
+        /// Whether accepted messages wait at this node, or much data is on its way to a peer.
+        /// Cancel safe.
+        fn is_sending(self: &Self) -> impl Future<Output = bool> + Send;
 
         /// Lists the members, with only the roles that `is_listed` accepts.
         /// Cancel safe.

@@ -287,19 +287,32 @@ impl Node {
     /// The node takes no new work.
     /// Other tasks that are reading subscriptions and inboxes get what has arrived, and can still send, take locks and submit jobs.
     /// It waits up to [`SHUTDOWN_PATIENCE`] until the program has answered the requests that it has taken, and every live peer has acknowledged what was sent.
+    /// That time starts over while a backlog is on its way to a peer, as on a slow link.
     /// Then it tells the mesh that it leaves, and closes every link.
     /// Requests that the program has not taken out of its inboxes go to other holders.
     /// Cancel safe: the node stops even if the future is dropped.
     pub async fn shutdown(&self) -> ClosedReason {
-        self.shutdown_within(SHUTDOWN_PATIENCE).await
+        let shared = self.shared();
+        shared.note_shutdown_timeout(true);
+        shared.request_shutdown(ClosedReason::Shutdown, SHUTDOWN_PATIENCE);
+        self.closed().await
     }
 
-    /// As [`Node::shutdown`], with another timeout; if it is called several times, the earliest deadline applies.
+    /// As [`Node::shutdown`], with a timeout that limits the whole shutdown; if it is called several times, the earliest deadline applies.
     /// Cancel safe: the node stops even if the future is dropped.
     pub async fn shutdown_within(&self, patience: Duration) -> ClosedReason {
-        self.shared()
-            .request_shutdown(ClosedReason::Shutdown, patience);
+        let shared = self.shared();
+        shared.note_shutdown_timeout(false);
+        shared.request_shutdown(ClosedReason::Shutdown, patience);
         self.closed().await
+    }
+
+    /// Whether accepted messages wait at this node, or much data is on its way to a peer. Cancel safe.
+    pub(crate) async fn is_sending(&self) -> bool {
+        let (done, is_sending) = oneshot::channel();
+        // A closed node sends nothing.
+        let _ = self.shared().submit(Command::IsSending { done });
+        is_sending.await.unwrap_or(false)
     }
 
     /// Resolves when the node is closed, to the reason.

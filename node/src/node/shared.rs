@@ -81,6 +81,9 @@ struct Lifecycle {
     stopping: watch::Sender<bool>,
     /// A copy of `stopping` that inboxes read for every request, without a lock.
     is_stopping: AtomicBool,
+    /// Whether a shutdown with the default timeout was asked for, and whether one with a fixed timeout was.
+    has_default_timeout: AtomicBool,
+    has_fixed_timeout: AtomicBool,
     /// Whether the program of a stopping node has answered the requests that it had taken.
     answered: watch::Sender<bool>,
     /// Whether the program of a stopping node has finished its work, or has run out of time.
@@ -407,6 +410,22 @@ impl Shared {
         (self.lifecycle.stopping_task).store(current_task(), Ordering::Relaxed);
         // A closed node has nothing left to do.
         let _ = self.submit(Command::Shutdown { reason, patience });
+    }
+
+    /// Records the kind of a shutdown's timeout, before that shutdown is requested.
+    pub(crate) fn note_shutdown_timeout(&self, is_default: bool) {
+        let flag = if is_default {
+            &self.lifecycle.has_default_timeout
+        } else {
+            &self.lifecycle.has_fixed_timeout
+        };
+        flag.store(true, Ordering::Release);
+    }
+
+    /// Whether a shutdown may outlast its timeout while data is on its way.
+    pub(crate) fn may_extend_shutdown(&self) -> bool {
+        self.lifecycle.has_default_timeout.load(Ordering::Acquire)
+            && !self.lifecycle.has_fixed_timeout.load(Ordering::Acquire)
     }
 
     pub(crate) fn stopping_task(&self) -> u64 {

@@ -207,6 +207,12 @@ impl Engine {
         present.or_else(|| self.cx.links.dead_epoch(node))
     }
 
+    /// Whether a backlog of data is on its way to a peer that responds.
+    #[must_use]
+    pub fn has_data_in_transit(&self) -> bool {
+        self.cx.has_data_in_transit()
+    }
+
     /// The link to this peer, if there is one.
     #[must_use]
     pub fn link_of(&self, peer: NodeId) -> Option<LinkId> {

@@ -222,6 +222,45 @@ fn kept_and_ordered_messages_wait_behind_those_that_advance() {
     });
 }
 
+/// Sends 1.6 MB over a link that needs about seven seconds for that, and checks that all of it arrives.
+fn check_slow_feed(send: impl AsyncFn(&Node)) {
+    Check::new().seeds(0..effort(1, 16)).run(async |sim| {
+        let sender = sim.builder().elector(1, 1).start().await.unwrap();
+        let receiver = sim.start(1).await.remove(0);
+        sim.sleep(secs(3)).await;
+        let mut feed = receiver.subscribe("feed").await.unwrap();
+        sender.wait_for("feed", 1).await.unwrap();
+        sim.lengthen(millis(10), 250_000, 50_000);
+        let receive = async {
+            for _ in 0..200 {
+                feed.next().await.unwrap().unwrap();
+            }
+        };
+        let (received, ()) = tokio::join!(tokio::time::timeout(secs(30), receive), send(&sender));
+        received.unwrap();
+    });
+}
+
+#[test]
+fn a_long_backlog_of_ordered_messages_crosses_a_slow_link() {
+    check_slow_feed(async |sender| {
+        let feed = sender.channel("feed").total_order();
+        let sends = (0..200).map(|_| feed.multicast(vec![7; 8_000]).into_future());
+        assert!(join_all(sends).await.iter().all(Result::is_ok));
+    });
+}
+
+#[test]
+fn a_shutdown_with_the_default_timeout_waits_for_data_that_is_on_its_way() {
+    check_slow_feed(async |sender| {
+        let feed = sender.channel("feed");
+        for _ in 0..200 {
+            feed.publish(vec![7; 8_000]).await.unwrap();
+        }
+        sender.shutdown().await;
+    });
+}
+
 #[test]
 fn holders_that_wait_for_each_other_are_reported_and_separate_tasks_free_them() {
     check(|sim| async move {

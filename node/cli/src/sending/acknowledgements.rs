@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, join_all};
-use rolecast::internal::{ReceiptExt as _, Timeout};
+use rolecast::internal::{NodeExt as _, ReceiptExt as _, Timeout};
 use rolecast::{Node, NodeId, Receipt, RoleName, Unknown};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -124,7 +124,7 @@ impl Acknowledgements {
             () = expiry(&self.awaited, patience) => {}
             () = interrupt.grace() => {}
             // Acknowledgements stop when the reader of a role has just left.
-            () = expiry(&self.awaited, Timeout::Stall(STALLED_AFTER)), if is_published => {}
+            () = unacknowledged_after_arrival(&self.node, &self.awaited), if is_published => {}
         }
         task.abort();
         let mut tally = lock(&self.tally).clone();
@@ -153,6 +153,16 @@ async fn expiry(awaited: &watch::Receiver<Option<Receipt>>, patience: Timeout) {
             return;
         }
         if awaited.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Resolves when acknowledgements have stalled for a moment, although the holders' nodes have the data.
+async fn unacknowledged_after_arrival(node: &Node, awaited: &watch::Receiver<Option<Receipt>>) {
+    loop {
+        expiry(awaited, Timeout::Stall(STALLED_AFTER)).await;
+        if !node.is_sending().await {
             return;
         }
     }

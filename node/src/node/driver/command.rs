@@ -153,6 +153,8 @@ pub(crate) enum Command {
     },
     /// Report the number of deliveries and of unanswered requests.
     Work { done: oneshot::Sender<WorkSample> },
+    /// Say whether accepted messages have yet to reach the peers' nodes.
+    IsSending { done: oneshot::Sender<bool> },
     /// List the members.
     Members {
         is_listed: RoleFilter,
@@ -306,6 +308,10 @@ impl Driver {
             Command::Revocations { done } => drop(done.send(self.revocations())),
             Command::Work { done } => {
                 let _ = done.send(self.work.sample(&self.engine, &self.shared.other_work));
+            }
+            Command::IsSending { done } => {
+                // The caller may have gone.
+                let _ = done.send(self.is_sending());
             }
             Command::Members { is_listed, done } => {
                 // The caller may have gone.

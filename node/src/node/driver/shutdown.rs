@@ -20,6 +20,7 @@ use super::finishing::Sealed;
 use super::mesh::IncarnationWatches;
 use super::opening::Blocked;
 use crate::error::ClosedReason;
+use crate::node::SHUTDOWN_PATIENCE;
 use crate::node::members::send_closed;
 use crate::node::simulation::Sight;
 
@@ -237,6 +238,7 @@ impl Driver {
         {
             self.phase = Phase::Over(reason);
         }
+        self.extend_for_transfers();
         if self.deadline().is_some_and(|until| until <= self.now) {
             tracing::warn!("the node stops before its peers have acknowledged everything");
             self.phase = Phase::Over(self.closing_reason());
@@ -245,6 +247,22 @@ impl Driver {
             Phase::Over(reason) => Some(reason),
             _ => None,
         }
+    }
+
+    /// Starts a default timeout over if it is about to end a transfer that advances.
+    fn extend_for_transfers(&mut self) {
+        if let Phase::Emptying { until, .. } | Phase::Draining { until, .. } = &mut self.phase
+            && *until <= self.now + DRAINS_WITHIN
+            && self.shared.may_extend_shutdown()
+            && self.engine.has_data_in_transit()
+        {
+            *until = self.now + SHUTDOWN_PATIENCE;
+        }
+    }
+
+    /// Whether accepted messages wait at this node, or much data is on its way to a peer.
+    pub(super) fn is_sending(&self) -> bool {
+        !self.flows.is_empty() || !self.uploads.are_taken() || self.engine.has_data_in_transit()
     }
 
     /// Tells the services how far the program has come with its requests.
