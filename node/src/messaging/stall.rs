@@ -73,7 +73,7 @@ async fn await_stall(
 ) -> Option<()> {
     let mut last = Sample::new();
     let mut unchanged = 0;
-    // For how many samples each flow has stood still.
+    // For how many samples each flow has been stalled.
     let mut stalled = BTreeMap::<FlowId, u32>::new();
     while unchanged < SAMPLES_PER_TIMEOUT {
         shared.pause(timeout / SAMPLES_PER_TIMEOUT).await;
