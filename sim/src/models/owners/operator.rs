@@ -121,8 +121,27 @@ impl World {
         }
     }
 
+    /// Stops the spares. A spare that the group has admitted has replaced its seat for good, so its directory is kept.
     pub(super) fn stop_spares(&mut self) {
         self.note_spares();
-        (self.spares..self.machines.len()).for_each(|spare| self.kill(spare));
+        for index in 0..self.electors {
+            let spare = self.spares + index;
+            self.kill(spare);
+            if self.is_admitted(spare) {
+                self.machines[index].directory = self.machines[spare].directory.take();
+                self.start(index);
+            }
+        }
+    }
+
+    fn is_admitted(&self, spare: usize) -> bool {
+        let Some(own) = &self.machines[spare].directory else {
+            return false;
+        };
+        let machines = self.machines[..self.electors].iter();
+        let directories = machines.flat_map(|machine| &machine.directory);
+        let groups = directories.flat_map(|directory| &directory.stored.roster.group);
+        let mut members = groups.flat_map(|group| &group.members);
+        members.any(|member| member.directory() == Some(own.id))
     }
 }
