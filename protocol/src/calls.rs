@@ -4,6 +4,7 @@
 //! `call.rs` has what happens to the former, and `holder.rs` to the latter.
 //! `window.rs` and `sticky.rs` decide which of them wait at this node.
 //! `transfers.rs` moves their deadlines while their payloads travel.
+//! `failover.rs` and `unread.rs` lead them past holders that are silent or do not read.
 //!
 //! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
@@ -16,6 +17,7 @@ mod snapshot;
 mod sticky;
 pub(crate) mod table;
 mod transfers;
+mod unread;
 mod window;
 
 use std::cmp::Reverse;
@@ -33,6 +35,7 @@ use crate::calls::shared::{PARTIAL_ANSWERS_MAX, SharedRequests};
 use crate::calls::sticky::{StickyKey, StickyKeys};
 use crate::calls::table::CallTable;
 use crate::calls::transfers::Transfers;
+use crate::calls::unread::Unread;
 use crate::calls::window::{WindowKey, Windows};
 use crate::link::session::Recipient;
 
@@ -51,6 +54,7 @@ pub(crate) struct Calls {
     /// The outstanding requests that may run at several holders.
     idempotent: BTreeMap<CallId, Copies>,
     pub(crate) transfers: Transfers,
+    pub(crate) unread: Unread,
     /// The subscribers that were sent a request to all and have not passed it over, each with the request's deadline.
     /// One that has registered the role meanwhile delivers the request, and has to learn when it ends.
     unawaited: BTreeMap<(CallId, NodeId), (Epoch, Time)>,
@@ -108,6 +112,8 @@ pub(crate) struct SingleCall {
     pub(crate) turn: Option<u64>,
     /// The number of the call's frame in the session with that holder; `None` if it was not sent, or the holder is this node itself.
     pub(crate) frame: Option<u64>,
+    /// When it was sent, until this node begins to follow whether the holder has taken it.
+    unchecked_since: Option<Time>,
     /// Whether the holder was stopping before the call could arrive, so that it has not acted on it.
     pub(crate) is_too_late: bool,
     /// Holders that refused the call or could not be reached.
@@ -154,6 +160,7 @@ impl Calls {
         self.len()
             + self.sticky_keys.len()
             + self.idempotent.len()
+            + self.unread.len()
             + pending.len()
             + pending.watched.len()
             + pending.urgent.len()

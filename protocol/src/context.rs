@@ -302,3 +302,5 @@ impl Context {
 
 /// The interval of the periodic work that has no deadline of its own.
 pub(crate) const TICK: Duration = Duration::from_millis(500);
+/// A holder that reads nothing for this long is stuck. With two ticks and a second for gossip, the mesh knows that within five seconds.
+pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(3);

@@ -278,6 +278,7 @@ impl Engine {
             || self.calls.may_be_stalled()
             || self.calls.has_idempotent()
             || self.calls.transfers.needs_review
+            || self.calls.unread.needs_review
     }
 
     /// Runs the periodic work that has no deadline of its own.
@@ -288,6 +289,7 @@ impl Engine {
         self.release_known(now);
         self.calls.renew_deadlines(&self.cx, now);
         self.calls.expire_unawaited(&mut self.cx, now);
+        self.calls.review_unread(&mut self.cx, now);
         self.calls.leave_stalled_holders(&mut self.cx);
         self.calls.watch_idempotent(&mut self.cx);
         self.sender.probe_blockers(&mut self.cx);

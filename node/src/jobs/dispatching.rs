@@ -137,6 +137,8 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
     };
     dispatcher.expect(core.clock().now(), before);
     let mut responders: BTreeMap<QueryId, Responder> = BTreeMap::new();
+    let mut silent = core.watch_silent_peers();
+    silent.mark_changed();
     let mut items = Vec::new();
     let mut queries = 0;
     loop {
@@ -148,6 +150,7 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
                     dispatcher.expect_client(core.clock().now(), node);
                 }
             }
+            Ok(()) = silent.changed() => dispatcher.set_silent(silent.borrow_and_update().clone()),
             taken = inbox.next_many(&mut items, ITEMS_MAX) => {
                 if taken == 0 {
                     return;
@@ -180,6 +183,9 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
                 responders.insert(QueryId(queries), responder);
                 dispatcher.handle_query(now, QueryId(queries), from, query);
             }
+        }
+        while let Some(node) = dispatcher.poll_probe() {
+            core.probe(node);
         }
         while let Some((id, mut reply)) = dispatcher.poll_reply() {
             reply.carry_numbers(Direction::Out);

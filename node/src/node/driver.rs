@@ -116,6 +116,8 @@ pub(crate) struct Driver {
     dials: Dials,
     access: Access,
     stuck: StuckReports,
+    /// Whether [`Shared::silent_peers`] has any.
+    has_silent_peers: bool,
     losses: vitals::Losses,
     limit_unlogged_until: Time,
     watchers: Vec<Arc<WatchQueue>>,
@@ -193,6 +195,7 @@ impl Driver {
             dials: Dials::default(),
             access: Access::default(),
             stuck: StuckReports::default(),
+            has_silent_peers: false,
             losses: vitals::Losses::default(),
             limit_unlogged_until: Time::ZERO,
             watchers: Vec::new(),
@@ -376,6 +379,9 @@ impl Driver {
             self.downloads.report_deadlock(self.now);
             self.engine.handle(self.now, Input::Timeout);
             self.report_stuck();
+        }
+        if self.has_silent_peers {
+            self.review_silent_peers();
         }
         self.check_round_trips();
         if ready.transport_ended {

@@ -5,6 +5,7 @@
 
 use std::any::Any;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::{Pin, pin};
@@ -259,6 +260,17 @@ impl Core {
 
     pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
         self.0.join_state.watch_has_peers()
+    }
+
+    /// The peers that have stopped acknowledging what this node sends them.
+    pub(crate) fn watch_silent_peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.0.silent_peers.subscribe()
+    }
+
+    /// Sends a peer an empty frame, so that it is among the [silent peers](Self::watch_silent_peers) soon if it does not answer.
+    pub(crate) fn probe(&self, peer: NodeId) {
+        // A closed node has no peers.
+        let _ = self.0.submit(Command::Probe(peer));
     }
 
     /// Spawns a task, which has to end when the node closes.

@@ -81,7 +81,7 @@ pub struct MemberInfo {
     pub certificate_expires: Option<SystemTime>,
     /// When the certificate expires with which it serves HTTPS, if it does.
     pub https_expires: Option<SystemTime>,
-    /// A holder that has read none of this member's multicasts for some seconds, so that it cannot send more.
+    /// A holder that has read nothing for some seconds, while this member's multicasts, requests or anycasts wait for it.
     pub waits_for: Option<StuckHolder>,
     /// The members to which it has no direct link, although it has tried.
     pub unreachable: Vec<NodeId>,

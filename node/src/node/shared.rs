@@ -58,6 +58,8 @@ pub(crate) struct Shared {
     pub(crate) cancelled_requests: Arc<CancelledRequests>,
     /// Whether the log has a warning that the program dropped a large payload unread.
     pub(crate) warned_of_unread_payload: AtomicBool,
+    /// The peers that have stopped acknowledging what this node sends them.
+    pub(crate) silent_peers: watch::Sender<BTreeSet<NodeId>>,
     /// The calls that wait for room.
     pub(crate) call_line: Line,
     pub(crate) layers: Layers,
@@ -183,6 +185,7 @@ impl Shared {
             other_work: OtherWork::default(),
             cancelled_requests: Arc::default(),
             warned_of_unread_payload: AtomicBool::new(false),
+            silent_peers: watch::Sender::default(),
             call_line: Line::default(),
             layers,
         })

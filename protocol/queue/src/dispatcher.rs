@@ -122,6 +122,10 @@ pub struct Dispatcher {
     waiting: BTreeSet<(Urgency, NodeId)>,
     workers: BTreeMap<WorkerId, WorkerEntry>,
     free: BTreeSet<WorkerRank>,
+    /// The nodes that do not answer. Their workers get no jobs.
+    silent: BTreeSet<NodeId>,
+    /// The nodes to probe for silence.
+    probes: Vec<NodeId>,
     grant_count: u64,
     keys: KeyTable,
     /// By this time, all clients have reported their jobs.
@@ -244,6 +248,18 @@ impl Dispatcher {
     /// The next reply to send.
     pub fn poll_reply(&mut self) -> Option<(QueryId, DispatchReply)> {
         self.replies.pop_front()
+    }
+
+    /// The next node that the driver should probe for silence.
+    ///
+    /// Jobs do not pass through the dispatcher, so it would otherwise not notice that a worker has stopped answering.
+    pub fn poll_probe(&mut self) -> Option<NodeId> {
+        self.probes.pop()
+    }
+
+    /// Replaces the set of nodes that do not answer. Call [`handle_timeout`](Self::handle_timeout) afterwards.
+    pub fn set_silent(&mut self, nodes: BTreeSet<NodeId>) {
+        self.silent = nodes;
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
@@ -443,7 +459,7 @@ impl Dispatcher {
         let workers = self
             .workers
             .iter()
-            .filter(|(_, worker)| worker.is_alternative(now));
+            .filter(|(id, worker)| worker.is_alternative(now) && !self.silent.contains(&id.node));
         workers.map(|(id, _)| *id).take(ALTERNATIVES_MAX).collect()
     }
 
@@ -458,11 +474,13 @@ impl Dispatcher {
         let worker_for = |restriction: &Restriction| {
             let mut free = self.free.iter().map(|rank| rank.worker);
             free.find(|worker| {
-                !restriction.failed_workers.avoids(*worker, alternatives)
+                !self.silent.contains(&worker.node)
+                    && !restriction.failed_workers.avoids(*worker, alternatives)
                     && (!restriction.is_suspect || self.node_takes(worker.node, restriction))
             })
         };
-        self.free.first()?;
+        let mut free = self.free.iter();
+        free.find(|rank| !self.silent.contains(&rank.worker.node))?;
         let mut best = self.keys.heads().find_map(|(urgency, key, restriction)| {
             Some(Match {
                 worker: worker_for(restriction)?,
@@ -536,7 +554,12 @@ impl Dispatcher {
             }
             self.grant_count += 1;
             let grant = self.grant_count;
-            self.update_worker(worker, |worker| worker.on_granted(now, grant, &restriction));
+            let mut needs_probe = false;
+            self.update_worker(worker, |worker| {
+                worker.on_granted(now, grant, &restriction);
+                needs_probe = worker.begin_probe(now);
+            });
+            self.probes.extend(needs_probe.then_some(worker.node));
             self.rate_limiter.take(now);
         }
         for (node, grants) in granted {
@@ -613,11 +636,11 @@ impl Dispatcher {
                 .filter(|(_, worker)| is_wanted(worker, now));
             Vec::from_iter(wanted.map(|(id, _)| *id))
         };
-        let silent = workers(WorkerEntry::is_silent);
+        let gone = workers(WorkerEntry::is_gone);
         for id in workers(WorkerEntry::has_lost_grants) {
             self.update_worker(id, WorkerEntry::forget_in_flight);
         }
-        silent.into_iter().for_each(|id| self.remove_worker(id));
+        gone.into_iter().for_each(|id| self.remove_worker(id));
     }
 
     fn retries(&self, now: Time) -> Vec<JobInfo> {

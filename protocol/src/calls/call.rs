@@ -16,6 +16,7 @@ use crate::api::{
 };
 use crate::calls::holder::IncomingCall;
 use crate::calls::sticky::Admission;
+use crate::calls::unread::is_read_by_program;
 use crate::calls::window::{Request, Verdict};
 use crate::calls::{BEHIND_ITS_KEY, Call, Calls, Kind, SingleCall};
 use crate::canary::planted;
@@ -93,6 +94,7 @@ impl Calls {
             payload,
             at,
             frame: None,
+            unchecked_since: None,
             is_too_late: false,
             tried,
         };
@@ -171,9 +173,11 @@ impl Calls {
                 (node == me || peers.is_responsive(node)) && !membership.is_suspect(node)
             });
             let mut chosen = None;
-            if self.windows.has_marks() {
+            if self.windows.has_marks() || !self.unread.is_empty() {
                 let has_room = |&(node, epoch): &(NodeId, Epoch)| {
-                    !self.windows.is_closed(Origin { node, epoch }, role)
+                    let holder = Origin { node, epoch };
+                    !self.windows.is_closed(holder, role)
+                        && !self.unread.is_stalled(now, holder, role)
                 };
                 let roomy: Vec<_> = responsive.clone().filter(has_room).collect();
                 chosen = self.choose(now, role, pick, roomy.into_iter());
@@ -251,7 +255,7 @@ impl Calls {
         }
     }
 
-    fn send_watch(&mut self, cx: &mut Context, call: CallId, at: Recipient) {
+    pub(super) fn send_watch(&mut self, cx: &mut Context, call: CallId, at: Recipient) {
         let Recipient { node, epoch } = at;
         if node == cx.me.id {
             let origin = Origin { node, epoch };
@@ -275,6 +279,7 @@ impl Calls {
             at,
             role: role_at(cx, at.node, &one.target),
             frame: None,
+            unchecked_since: None,
             turn: None,
             ..one
         };
@@ -303,6 +308,8 @@ impl Calls {
         let role = one.role.clone();
         let wants_reply = one.kind == CallKind::Request;
         one.turn = None;
+        one.unchecked_since = Some(cx.links.now);
+        self.unread.needs_review = self.unread.needs_review || is_read_by_program(&role);
         one.is_too_late = cx.links.is_stopping(at.node, at.epoch);
         if at.node == cx.me.id {
             // The node may have begun another incarnation while the call waited.
@@ -536,6 +543,8 @@ impl Calls {
     ) {
         self.windows
             .end_marks_at(|holder| holder.node == node && holder.epoch < epoch);
+        self.unread
+            .forget(|holder| holder.node == node && holder.epoch < epoch);
         self.lose_copies_at(node, epoch);
         for call in self.awaiting_before(node, epoch) {
             if let Some(last) = self.on_answer_to_all(call, node) {
@@ -565,6 +574,9 @@ impl Calls {
         };
         let in_inbox = Duration::from_micros(in_inbox_us.unwrap_or(0).into());
         self.windows.on_answer(cx.links.now, call, from, in_inbox);
+        if !self.unread.is_empty() {
+            self.unread.on_answer(cx.links.now, call, from);
+        }
         if in_inbox_us.is_some() {
             // This answers a watch, and not the call.
             self.sticky_keys.on_left_inbox(call);
@@ -621,7 +633,7 @@ fn answer_of(answer: WireAnswer, payload: Bytes) -> Answer {
 }
 
 /// Whether a call is subject to flow control. An old holder does not report marks.
-fn has_window(cx: &Context, one: &SingleCall) -> bool {
+pub(super) fn has_window(cx: &Context, one: &SingleCall) -> bool {
     let Recipient { node, epoch } = one.at;
     one.kind == CallKind::Request
         && !one.is_urgent

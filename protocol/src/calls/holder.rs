@@ -118,7 +118,8 @@ impl Calls {
         let since = cx.links.now;
         match self.pending.location_mut(&to) {
             Some(&mut RequestLocation::Inbox(inbox)) if cx.group.inboxes.contains_key(&inbox) => {
-                self.pending.watched.insert(to, Watch { inbox, since });
+                let watch = Watch { inbox, since };
+                self.pending.watched.entry(to).or_insert(watch);
             }
             _ => self.answer_watch(cx, to, Duration::ZERO),
         }

@@ -357,7 +357,7 @@ const STRIDE_MAX: u32 = 1 << 15;
 const MARKS_MAX: usize = 2;
 /// How long requests should wait in an inbox, unless their timeout is short; a guess.
 const IN_INBOX_MAX: Duration = Duration::from_millis(200);
-/// Requests leave a holder whose window has been closed by a mark of this age.
-const STALLED_AFTER: Duration = Duration::from_millis(500);
+/// Calls go to other holders when one has taken none for this long.
+pub(super) const STALLED_AFTER: Duration = Duration::from_millis(500);
 /// Idle windows are dropped whenever this many have been added.
 const PRUNED_EVERY: usize = 1_024;

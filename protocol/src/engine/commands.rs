@@ -112,12 +112,33 @@ impl Engine {
         self.sender.larges_of(flow)
     }
 
-    /// The nodes for which multicasts have waited for seconds, each with the role of such a multicast. The longest wait comes first.
+    /// The nodes for which multicasts or calls have waited for seconds, each with the role of such a message. The longest wait comes first.
     ///
     /// The list changes only with [`Input::Timeout`](crate::Input::Timeout).
-    pub fn stuck_holders(&self) -> impl Iterator<Item = (RoleName, NodeId)> {
-        let waits = self.sender.stuck.waits.iter();
-        waits.map(|wait| (wait.role.clone(), wait.node))
+    #[must_use]
+    pub fn stuck_holders(&self) -> Vec<(RoleName, NodeId)> {
+        let mut waits = self.calls.unread.stuck.clone();
+        let multicasts = self.sender.stuck.waits.iter();
+        waits.extend(multicasts.map(|wait| (wait.since, wait.role.clone(), wait.node)));
+        waits.sort_by_key(|(since, ..)| *since);
+        let holders = waits.into_iter().map(|(_, role, node)| (role, node));
+        holders.collect()
+    }
+
+    /// Whether a peer is [silent](crate::Event::Silent).
+    #[must_use]
+    pub fn is_silent(&self, node: NodeId) -> bool {
+        self.cx.links.is_silent(node)
+    }
+
+    /// Gives a peer something to acknowledge, so that this node notices if the peer has fallen [silent](crate::Event::Silent).
+    pub fn probe(&mut self, now: Time, node: NodeId) {
+        self.cx.links.now = now;
+        if let Some(member) = self.cx.group.membership.member(node) {
+            let epoch = member.record.identity.epoch;
+            self.cx.probe_for_silence(Recipient { node, epoch });
+            self.finish_step(now);
+        }
     }
 
     /// The nodes that are evicted from a flow because they were too slow; lagging members are not included.

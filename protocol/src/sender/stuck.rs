@@ -3,12 +3,11 @@
 //! A multicast waits for a window, for earlier large payloads, or for room to open its flow.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName, Time};
 
 use crate::api::FlowId;
-use crate::context::Context;
+use crate::context::{Context, STUCK_AFTER};
 use crate::flow::LARGE_OPEN_MAX;
 use crate::sender::Sender;
 
@@ -87,11 +86,10 @@ impl Sender {
     }
 }
 
-/// With two ticks and a second for gossip, the mesh knows of a stuck holder within five seconds.
-const STUCK_AFTER: Duration = Duration::from_secs(3);
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use bytes::Bytes;
 
     use super::*;
@@ -129,7 +127,7 @@ mod tests {
         net.drain(1);
         let stuck_after = |net: &mut Net, seconds| {
             net.run(Duration::from_secs(seconds));
-            Vec::from_iter(net.engines[&1].stuck_holders())
+            net.engines[&1].stuck_holders()
         };
         assert_eq!(stuck_after(&mut net, 2), []);
         assert_eq!(stuck_after(&mut net, 2), [(role, stuck)]);

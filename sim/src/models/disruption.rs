@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rolecast::{Dissemination, ElectorState, Node, SlowReceivers};
+use rolecast_membership::DISPATCHER_PREFIX;
 use tokio::time::sleep;
 
 use super::lan::NEVER;
@@ -110,8 +111,7 @@ impl Plan {
         if event != Event::HastyRestart && has_electors {
             features.extend([Lock, Ordered]);
         }
-        // Jobs depend on their dispatcher, which may be any of the workers.
-        if event != Event::HastyRestart && !is_silence {
+        if event != Event::HastyRestart {
             features.push(Job);
         }
         // The traffic of one feature can reveal a failure in time for another.
@@ -187,6 +187,8 @@ impl World {
                 let stuck = self.node(victim).subscribe("user:*").await.unwrap();
                 stuck.announced().await.unwrap();
                 self.send_steadily(Feature::Users, CLIENT);
+                let now = self.sim.now();
+                self.history().latest_mut(victim).takes_no_calls = now..now + secs(2);
                 sleep(secs(2)).await;
             }
             Event::BurstOnSlowLink => {
@@ -214,6 +216,12 @@ impl World {
         let node = self.node(place);
         let client = self.node(CLIENT);
         let elector = node.own_elector();
+        let dispatcher_role = format!("{DISPATCHER_PREFIX}job");
+        let members = client.members().await;
+        let was_dispatcher = members.iter().any(|member| {
+            let mut roles = member.roles.iter();
+            member.id == node.id() && roles.any(|role| role.as_str() == dispatcher_role)
+        });
         let began_at = sim.now();
         if self.plan.event == Event::Kill {
             sim.crash(place);
@@ -238,6 +246,7 @@ impl World {
         self.history().latest_mut(place).failure = Some(Failure {
             during: began_at..ended_at,
             was_leader: elector.is_some_and(|own| own.state == ElectorState::Leads),
+            was_dispatcher,
         });
     }
 

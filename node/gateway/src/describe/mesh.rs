@@ -66,7 +66,7 @@ pub(crate) struct Member {
     /// When the member's HTTPS certificate expires, if it serves HTTPS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) https_expires_unix_ms: Option<u64>,
-    /// A holder that has stopped reading, and so blocks this member's multicasts.
+    /// A holder that has stopped reading, so that this member's messages wait.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) waits_for: Option<StuckHolder>,
     /// The members to which it has no direct link.

@@ -68,11 +68,11 @@ pub(super) fn stuck_holders(survey: &Survey) -> Vec<Finding> {
     }
     let describe = |((role, holder), senders): ((&String, NodeId), Vec<NodeId>)| {
         let problem = format!(
-            "The holder {} does not read {role}, so the multicasts of {} wait or fail.",
+            "The holder {} does not read {role}, so the messages of {} wait or fail.",
             names(survey, &[holder]),
             names(survey, &senders)
         );
-        let remedy = "Restart that program, or make it read faster. To go on without it, stop it, let it subscribe with `skip_when_behind` (over HTTP, without `slow=wait`), or send with `SlowReceivers::Evict`.";
+        let remedy = "Restart that program, or make it read faster. To go on without it, stop it. For multicasts, you can also let it subscribe with `skip_when_behind` (over HTTP, without `slow=wait`), or send with `SlowReceivers::Evict`.";
         Finding::critical("stuck-holder", problem, remedy)
             .about(role)
             .at([holder])

@@ -247,7 +247,7 @@ fn members() {
             });
         },
         &[
-            "Critical: The holder 0909090909 does not read feed, so the multicasts of 0101010101 at 10.0.0.1:7400 wait or fail.",
+            "Critical: The holder 0909090909 does not read feed, so the messages of 0101010101 at 10.0.0.1:7400 wait or fail.",
         ],
     );
     check(

@@ -44,6 +44,8 @@ pub(crate) enum Command {
         last_taken: Option<LastTaken>,
         done: Option<oneshot::Sender<()>>,
     },
+    /// Find out whether a peer has fallen silent.
+    Probe(NodeId),
     /// Report when the members know the roles that this node holds.
     Announce { done: oneshot::Sender<()> },
     /// Publish whether the program behind this inbox is ready for calls.
@@ -236,6 +238,7 @@ impl Driver {
                     self.cancel_call(call);
                 }
             }
+            Command::Probe(node) => self.engine.probe(self.now, node),
             Command::AwaitEnd { node, epoch, done } => self.await_end(node, epoch, done),
             Command::AwaitCancel { to, done } => self.await_cancel(to, done),
             Command::Register {

@@ -146,12 +146,25 @@ impl Driver {
         (self.shared.join_state).note_members(members.map(|member| member.record.identity.addr));
     }
 
-    pub(super) fn on_silence(&self, peer: NodeId) {
+    pub(super) fn on_silence(&mut self, peer: NodeId) {
         tracing::debug!(%peer, "a peer has fallen silent");
+        self.has_silent_peers = true;
+        (self.shared.silent_peers).send_if_modified(|peers| peers.insert(peer));
         if let Some(member) = self.engine.other(peer) {
             let holds = |role: &RoleName| member.record.roles.contains_key(role);
             self.shared.layers.consensus.on_silence(&holds);
         }
+    }
+
+    /// Removes the silent peers that have answered or are gone.
+    #[cold]
+    pub(super) fn review_silent_peers(&mut self) {
+        self.shared.silent_peers.send_if_modified(|peers| {
+            let before = peers.len();
+            peers.retain(|peer| self.engine.is_silent(*peer));
+            self.has_silent_peers = !peers.is_empty();
+            peers.len() < before
+        });
     }
 
     /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.

@@ -31,14 +31,15 @@ impl Logged {
 }
 
 impl Driver {
-    /// Logs the holders for which multicasts wait, and publishes the one that has been stuck longest.
+    /// Logs the holders for which messages wait, and publishes the one that has been stuck longest.
     pub(super) fn report_stuck(&mut self) {
-        for (role, holder) in self.engine.stuck_holders() {
-            if self.stuck.awaited.insert(self.now, holder) {
-                tracing::warn!(%role, %holder, "multicasts wait for a holder that does not read them; to go on without it, stop its program, let it subscribe with `skip_when_behind`, or send with `SlowReceivers::Evict`");
+        let holders = self.engine.stuck_holders();
+        for (role, holder) in &holders {
+            if self.stuck.awaited.insert(self.now, *holder) {
+                tracing::warn!(%role, %holder, "messages wait for a holder that does not read them; to go on without it, stop its program, or for multicasts let it subscribe with `skip_when_behind` or send with `SlowReceivers::Evict`");
             }
         }
-        let longest = self.engine.stuck_holders().next();
+        let longest = holders.into_iter().next();
         if longest != self.stuck.published {
             self.stuck.published.clone_from(&longest);
             self.change_vitals(|vitals| vitals.stuck = longest);

@@ -64,6 +64,19 @@ fn the_most_urgent_job_is_next_and_then_the_oldest() {
 }
 
 #[test]
+fn a_worker_is_probed_with_its_grant_and_gets_no_job_while_it_is_silent() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(2, 0));
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])).len(), 1);
+    assert_eq!(dispatcher.poll_probe(), Some(node(100)));
+    dispatcher.set_silent(BTreeSet::from([node(100)]));
+    assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
+    dispatcher.set_silent(BTreeSet::new());
+    dispatcher.handle_timeout(NOW);
+    assert_eq!(grants(&mut dispatcher), [(2, vec![node(100)])]);
+}
+
+#[test]
 fn jobs_that_are_older_than_the_dispatcher_keep_their_order_and_their_age() {
     let mut dispatcher = Dispatcher::new();
     let clients = vec![node(1), node(2)];

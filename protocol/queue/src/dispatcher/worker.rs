@@ -14,13 +14,16 @@ pub(super) const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A worker without a job or a free slot for this long does not count as an alternative for retries.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 /// A worker that has missed three heartbeats has gone, although its node has others.
-const SILENT_MAX: Duration = Duration::from_secs(20);
+const UNREPORTED_MAX: Duration = Duration::from_secs(20);
+/// A worker that gets jobs is probed at this interval at most, which is about the time in which a probe finds it silent.
+const PROBED_EVERY: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub(super) struct WorkerEntry {
     pub(super) report: WorkerReport,
     pub(super) details: ReportDetails,
     reported_at: Time,
+    probed_at: Time,
     /// When the worker last reported a job or a free slot, or first reported neither.
     active_at: Time,
     /// How many jobs were granted since the worker's first report.
@@ -105,6 +108,15 @@ impl WorkerEntry {
         }
     }
 
+    /// Notes a probe, unless the last one is recent. Returns whether to send it.
+    pub(super) fn begin_probe(&mut self, now: Time) -> bool {
+        let is_due = now.since(self.probed_at) >= PROBED_EVERY;
+        if is_due {
+            self.probed_at = now;
+        }
+        is_due
+    }
+
     /// A client has had no job for a grant.
     pub(super) fn on_returned(&mut self, was_for_suspect: bool) {
         self.granted = self.granted.saturating_sub(1);
@@ -163,8 +175,8 @@ impl WorkerEntry {
     }
 
     /// Whether its last report may have been lost. A legacy worker ends only with its node's role.
-    pub(super) fn is_silent(&self, now: Time) -> bool {
-        self.details.number != WorkerId::ANY && now.since(self.reported_at) >= SILENT_MAX
+    pub(super) fn is_gone(&self, now: Time) -> bool {
+        self.details.number != WorkerId::ANY && now.since(self.reported_at) >= UNREPORTED_MAX
     }
 
     /// The worker's rank; `None` if it has no free slot.

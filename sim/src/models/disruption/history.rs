@@ -49,6 +49,8 @@ pub(super) struct Process {
     /// When its shutdown began.
     pub(super) stopped_at: Duration,
     pub(super) failure: Option<Failure>,
+    /// When its program leaves requests and anycasts unread.
+    pub(super) takes_no_calls: Range<Duration>,
 }
 
 /// A kill or a pause.
@@ -58,6 +60,8 @@ pub(super) struct Failure {
     pub(super) during: Range<Duration>,
     /// Whether the process led the electors.
     pub(super) was_leader: bool,
+    /// Whether it was the dispatcher of the queue.
+    pub(super) was_dispatcher: bool,
 }
 
 #[derive(Debug)]
@@ -116,6 +120,7 @@ impl Process {
             ready_at: NEVER,
             stopped_at: NEVER,
             failure: None,
+            takes_no_calls: NEVER..NEVER,
         }
     }
 

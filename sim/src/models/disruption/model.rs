@@ -1,7 +1,7 @@
 //! The three demands on a history.
 //!
 //! - **Planned runs.** No program sees an error, a loss, a repeat or a lost lock, and nothing takes more than a second, or two in a resize.
-//! - **Bystanders.** When a node or a program fails, the traffic between the others takes at most 0.1 s, unless it needs a leader that has failed.
+//! - **Bystanders.** When a node or a program fails, the traffic between the others takes at most 0.1 s, unless it needs a leader or a dispatcher that has failed.
 //! - **No false alarm.** A reported loss covers a message that was sent, or a time in which the reporter was declared failed.
 
 use std::collections::BTreeMap;
@@ -20,6 +20,10 @@ pub(super) const BACK_WITHIN: Duration = secs(2);
 const BYSTANDER_DELAY_MAX: Duration = millis(100);
 /// How many calls of one feature may go to a server that has failed.
 const MISDIRECTED_CALLS_MAX: usize = 3;
+/// How many jobs may go to a worker that has failed. They come at a fifth of the rate of requests.
+const MISDIRECTED_JOBS_MAX: usize = 1;
+/// How long calls may still go to a server that has stopped reading.
+const AVOIDED_WITHIN: Duration = millis(1_300);
 
 struct Checker<'a> {
     plan: &'a Plan,
@@ -101,7 +105,7 @@ impl Checker<'_> {
             .filter(|run| is_healthy(&processes[run.process]))
             .count();
         let runs = operation.arrivals.len();
-        if healthy_runs > 1 || runs > 1 && feature != Feature::Idempotent {
+        if healthy_runs > 1 || runs > 1 && !matches!(feature, Feature::Idempotent | Feature::Job) {
             self.report(feature, "is repeated", operation);
         }
         let breach = if operation.error.is_some() {
@@ -113,17 +117,21 @@ impl Checker<'_> {
         } else {
             return;
         };
-        let may_be_misdirected = match feature {
-            Feature::Request | Feature::Anycast => true,
-            Feature::Idempotent => {
-                operation.error.is_none() && operation.ended_at <= operation.began_at + secs(1)
+        let has_succeeded = operation.error.is_none();
+        let misdirected_max = match feature {
+            Feature::Request | Feature::Anycast => MISDIRECTED_CALLS_MAX,
+            Feature::Idempotent
+                if has_succeeded && operation.ended_at <= operation.began_at + secs(1) =>
+            {
+                MISDIRECTED_CALLS_MAX
             }
-            _ => false,
+            Feature::Job if has_succeeded && operation.ended_at < NEVER => MISDIRECTED_JOBS_MAX,
+            _ => 0,
         };
-        if may_be_misdirected && !processes.iter().all(is_healthy) {
+        if !processes.iter().all(is_healthy) {
             let count = self.misdirected_calls.entry(feature).or_default();
             *count += 1;
-            if *count <= MISDIRECTED_CALLS_MAX {
+            if *count <= misdirected_max {
                 return;
             }
         }
@@ -158,12 +166,30 @@ impl Checker<'_> {
 
     /// When an operation must have ended, or have arrived at the healthy subscribers.
     fn deadline(&self, operation: &Operation) -> Duration {
-        let processes = self.history.processes.iter();
-        let mut failures = processes.filter_map(|process| failure_during(process, operation));
-        let has_leader_failed = failures.any(|failure| failure.was_leader);
+        let processes = &self.history.processes;
+        let mut failures = processes.iter();
+        let failure = failures.find_map(|process| failure_during(process, operation));
+        let has_leader_failed = failure.is_some_and(|failure| failure.was_leader);
+        let has_dispatcher_failed = failure.is_some_and(|failure| failure.was_dispatcher);
+        let server = (operation.arrivals.first())
+            .filter(|_| !operation.feature.is_multicast())
+            .map(|arrival| &processes[arrival.process]);
+        let is_served_after_resume = server
+            .and_then(|server| failure_during(server, operation))
+            .is_some_and(|failure| failure.during.end <= operation.began_at + BACK_WITHIN);
+        let stall = server.map(|server| &server.takes_no_calls).filter(|stall| {
+            stall.contains(&(operation.began_at + SLACK))
+                && operation.began_at < stall.start + AVOIDED_WITHIN
+        });
         let delay = match (operation.feature, self.plan.event) {
             (Feature::Burst, _) => NEVER,
             (Feature::Lock | Feature::Ordered, _) if has_leader_failed => NEVER,
+            (Feature::Job, _) if has_dispatcher_failed => NEVER,
+            (Feature::Request | Feature::Idempotent | Feature::Anycast, _) if stall.is_some() => {
+                NEVER
+            }
+            // A server that has resumed is no bystander, and first works off what it was sent.
+            _ if is_served_after_resume => secs(1),
             (Feature::Users, _) => match self.plan.slow_receivers {
                 SlowReceivers::Evict { after } => after + BYSTANDER_DELAY_MAX,
                 _ => NEVER,

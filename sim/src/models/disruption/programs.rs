@@ -60,6 +60,10 @@ impl World {
                         // The caller records a reply that does not arrive.
                         let _ = message.reply("").await;
                     }
+                    let stall = self.history().processes[process].takes_no_calls.clone();
+                    if !feature.is_multicast() && stall.contains(&self.sim.now()) {
+                        sleep(stall.end - self.sim.now()).await;
+                    }
                 }
                 Err(loss) => self.history().losses.push(ReportedLoss {
                     feature,
