@@ -16,7 +16,9 @@
 //! | `owners.rs` | the API that lists the owners |
 //! | `recovery.rs` | the API for a majority that is gone for good |
 //! | `state.rs` | this layer's state in a node, and what the core calls |
-//! | `agent.rs` | the task that queries the electors for this node, and its claims |
+//! | `agent.rs` | the task that queries the electors for this node |
+//! | `claims.rs` | that task's record of the unique roles that the program wants or owns |
+//! | `handover.rs` | how a gateway's lock moves to another node |
 //! | `queries.rs` | single queries that bypass that task |
 //! | `orders.rs` | this node's messages that wait for their positions |
 //! | `feeds.rs` | the inboxes that receive ordered messages |
@@ -28,8 +30,10 @@
 //! | `compat.rs` | how electors of earlier releases are recognised |
 
 mod agent;
+mod claims;
 mod compat;
 mod feeds;
+pub(crate) mod handover;
 pub(crate) mod info;
 mod local;
 pub(crate) mod lock;

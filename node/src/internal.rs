@@ -16,18 +16,21 @@ use std::time::Duration;
 pub use rolecast_queue::Outcome as AttemptOutcome;
 use rolecast_transport::Trust;
 
+pub use crate::electors::handover::Handover;
 pub use crate::electors::lock::LockWait;
 pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelling};
 pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 pub use crate::node::state_dir::check_directory;
 pub use crate::runtime::timeout::Timeout;
+pub use crate::runtime::watch;
 use crate::{
-    Anycast, Bytes, Inbox, InboxItem, Job, KeptError, KeptInfo, KeptMulticast, KeptSubmit,
-    LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId, Multicast, MulticastStream,
-    Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError, QueueInfo, Receipt,
-    RegisterError, ReplyError, Request, RequestAll, RoleName, Schedule, ScheduleInfo, SendError,
-    SetSchedule, StartError, Subscribe, Unknown, VisitorToken, VisitorTokenError, Worker,
+    Anycast, Bytes, Inbox, InboxItem, Job, JobError, JobResult, KeptError, KeptInfo, KeptMulticast,
+    KeptSubmit, LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId, Multicast,
+    MulticastStream, Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError, QueueInfo,
+    Receipt, RegisterError, ReplyError, Request, RequestAll, RoleName, Schedule, ScheduleInfo,
+    SendError, SetSchedule, StartError, Submit, Subscribe, Unknown, VisitorToken,
+    VisitorTokenError, Worker,
 };
 
 /// Declares extension traits, and implements each method by calling the type's own method of the same name.
@@ -74,6 +77,17 @@ export! {
         /// Whether accepted messages wait at this node, or much data is on its way to a peer.
         /// Cancel safe.
         fn is_sending(self: &Self) -> impl Future<Output = bool> + Send;
+
+        /// Waits until this node and each member have each other's earlier multicasts; false if that is uncertain.
+        /// Cancel safe.
+        fn barrier(self: &Self) -> impl Future<Output = bool> + Send;
+        /// Whether this node may adopt locks, and all electors understand that.
+        /// Cancel safe.
+        fn can_adopt_locks(self: &Self) -> impl Future<Output = bool> + Send;
+        /// The ticket with which another node adopts a lock of this node.
+        fn handover_ticket(self: &Self, lock: &LockGuard) -> Option<String>;
+        /// Checks such a ticket.
+        fn check_handover(self: &Self, role: &RoleName, ticket: &str) -> Option<Handover>;
 
         /// Lists the members, with only the roles that `is_listed` accepts.
         /// Cancel safe.
@@ -159,6 +173,14 @@ export! {
         fn poll_relayed(self: &mut Self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>>;
         /// Polls for the next call, which can be put back until the program has begun it.
         fn poll_call(self: &mut Self, cx: &Context<'_>) -> Poll<RelayedCall>;
+        /// Waits until the relay has taken all that was sent to this inbox so far; false if that is uncertain.
+        /// Cancel safe.
+        fn caught_up(self: &Self) -> Pin<Box<dyn Future<Output = bool> + Send>>;
+        /// Waits until the members know of this inbox, except for those that are silent.
+        /// Cancel safe.
+        fn announced_to_responsive(self: &Self) -> impl Future<Output = ()> + Send;
+        /// Says that a program begins or ceases to read a name within this pattern, for the receipts.
+        fn narrow(self: &Self, name: RoleName, is_read: bool);
         /// Sets whether this subscription takes calls.
         fn set_availability(self: &Self, availability: Availability);
         /// Stops acknowledging multicasts as they are taken. Call `take_ack` after each item.
@@ -186,6 +208,8 @@ export! {
     }
 
     trait LockExt for Lock {
+        /// Takes the lock over from another node, with its fence.
+        fn adopt(self: Self, handover: Handover) -> Self;
         /// Takes the lock, and calls `tell` with each reason for waiting. A shutdown lets the lease expire instead of releasing it.
         /// Cancel safe.
         fn relay(self: Self, tell: impl Fn(LockWait) + Send + Sync) -> impl Future<Output = Result<LockGuard, RegisterError>> + Send;
@@ -199,7 +223,16 @@ export! {
         fn set_margin(self: &Self, margin: Duration);
     }
 
+    trait SubmitExt for Submit {
+        /// Runs the job, and returns `None` if it was recalled before a worker had begun it.
+        /// Dropped before it resolved, the job is cancelled.
+        fn unless_recalled(self: Self, recalled: impl Future<Output = ()> + Send) -> impl Future<Output = Option<Result<JobResult, JobError>>> + Send;
+    }
+
     trait JobExt for Job {
+        /// Leaves a job with a lease to the program, which continues through another node.
+        /// Dropped before it resolved, the attempt fails.
+        fn detach(self: Self) -> impl Future<Output = ()> + Send;
         /// Fails the attempt because the program has died.
         /// Dropped before it resolved, the outcome may or may not have been sent.
         fn crashed(self: Self, reason: impl Display + Send) -> impl Future<Output = Result<(), ReplyError>> + Send;

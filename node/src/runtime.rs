@@ -18,7 +18,7 @@ pub(crate) mod future_set;
 pub(crate) mod line;
 pub(crate) mod queue;
 pub(crate) mod timeout;
-pub(crate) mod watch;
+pub mod watch;
 
 use bytes::Bytes;
 use serde::Serialize;

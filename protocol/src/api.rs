@@ -565,6 +565,11 @@ pub enum Event {
     FlowsClosed(Vec<FlowId>),
     /// The members that are alive and reachable have this version of this node's record; see [`Engine::announce`](crate::Engine::announce).
     Announced(u64),
+    /// The barrier that [`Engine::begin_barrier`](crate::Engine::begin_barrier) began last has ended.
+    BarrierEnded {
+        /// False if a member has failed, has not answered in time, or is of a release without barriers.
+        is_complete: bool,
+    },
     /// Every member of the destination set has taken all messages up to `upto`, or was named in [`Event::Lost`], [`Event::Evicted`] or [`Event::Superseded`].
     Settled {
         /// The flow.

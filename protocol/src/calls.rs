@@ -80,6 +80,10 @@ pub(crate) struct Call {
 
 /// Whether a call goes to one holder or is a request to all.
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly all calls go to one holder, and a box would cost each an allocation"
+)]
 pub(crate) enum Kind {
     /// One holder is to answer.
     SingleCall(SingleCall),

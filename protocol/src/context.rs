@@ -3,6 +3,7 @@
 mod buffers;
 pub(crate) mod fan_out;
 mod holes;
+mod narrowing;
 mod observers;
 
 use std::collections::VecDeque;

@@ -14,11 +14,13 @@
 //! A part's signatures name the parts that it borrows.
 //! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `route_notices` passes on.
 //!
-//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `absent` the reports to members that sends have passed over, `announcing` the wait until members know a registration, `may` the checks of restricted peers, `rounds` the copies that overtake a backlog, `stop` the shutdown, and `view` the queries.
+//! `commands` has what a driver asks for, `frames` and `digests` what peers send, `mesh` the reactions to membership changes, `absent` the reports to members that sends have passed over, `announcing` the wait until members know a registration, `barrier` the wait until earlier messages have arrived, `may` the checks of restricted peers, `rounds` the copies that overtake a backlog, `stop` the shutdown, and `view` the queries.
 
 pub(crate) mod absent;
 mod announcing;
+mod barrier;
 mod commands;
+mod digests;
 mod frames;
 mod inboxes;
 mod may;
@@ -43,6 +45,7 @@ use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
 use crate::engine::absent::Absent;
 use crate::engine::announcing::Announcing;
+use crate::engine::barrier::Barriers;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::{self, Repair};
@@ -63,6 +66,7 @@ pub struct Engine {
     ordering: Ordering,
     repair: Repair,
     announcing: Announcing,
+    barriers: Barriers,
     absent: Absent,
 }
 
@@ -101,6 +105,7 @@ impl Engine {
             ordering: Ordering::default(),
             repair: Repair::default(),
             announcing: Announcing::default(),
+            barriers: Barriers::default(),
             absent: Absent::new(now),
         };
         engine.cx.links.small_mesh_max = config.small_mesh_max;
@@ -279,6 +284,7 @@ impl Engine {
             || self.calls.has_idempotent()
             || self.calls.transfers.needs_review
             || self.calls.unread.needs_review
+            || self.barriers.is_active()
     }
 
     /// Runs the periodic work that has no deadline of its own.
@@ -311,6 +317,7 @@ impl Engine {
         receiver.tick(cx, now);
         self.route_notices(now);
         self.report_to_evicted(now);
+        self.review_barriers(now);
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.finish_step(now);

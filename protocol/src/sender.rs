@@ -16,6 +16,7 @@ mod snapshot;
 pub(crate) mod stability;
 mod stuck;
 mod transit;
+pub(crate) mod undelivered;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

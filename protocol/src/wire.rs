@@ -320,6 +320,10 @@ pub(crate) enum DataHead {
     CopiesDropped { role: RoleName },
     /// The sender last sent to this role, or to any role, so long ago without knowing of the receiver.
     PassedOver { role: Option<RoleName>, ago_ms: u64 },
+    /// The receiver has the sender's earlier multicasts, and answers once the sender has the receiver's. It replaces the previous frame of its kind.
+    Barrier { id: u64 },
+    /// Answers a `Barrier`.
+    BarrierReached { id: u64 },
     /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,
@@ -598,7 +602,7 @@ const PACKED_TAG: u32 = 17;
 /// The tag of a [`DataHead::Trim`].
 const TRIM_TAG: u32 = 18;
 /// The highest known tag of [`DataHead`].
-const DATA_TAG_MAX: u32 = TRIM_TAG + 5;
+const DATA_TAG_MAX: u32 = TRIM_TAG + 7;
 /// The maximum size of a varint, such as the length that precedes a head.
 const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
@@ -718,7 +722,7 @@ mod tests {
             decode_data(&longer.into()),
             Some((head, Bytes::from_static(b"body")))
         );
-        let unknown = Bytes::from_static(&[2, 24, 0, 1, 2, 3]);
+        let unknown = Bytes::from_static(&[2, 26, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
         assert_eq!(decode_control(&[13, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);

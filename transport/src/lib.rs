@@ -41,6 +41,7 @@ mod setup;
 mod shared;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod socket;
+mod statement;
 mod timing;
 mod tls;
 mod trust;
@@ -63,6 +64,7 @@ pub use link::{CloseCode, Link, LinkStats};
 pub use qlog::Qlog;
 pub use secret::{MeshSecret, MeshSecrets, ParseSecretError};
 pub use shared::Tasks;
+pub use statement::Statement;
 pub use tls::expiry_of;
 pub use trust::{Trust, TrustError};
 pub use visitor::{VisitorSending, VisitorToken, VisitorTokenError};

@@ -1,20 +1,17 @@
 //! Short-lived tokens with which the visitors of a web site subscribe over HTTP.
 //!
-//! A node signs a token with its own key, and adds its certificates.
-//! So every node of the mesh can check it without any shared state, whether the mesh has a secret or a CA of its own.
-//!
-//! The text is `rcv1` and these parts in base64url, with dots between them: the claims, their signature, and each certificate.
+//! A token is `rcv1.` and a [statement](crate::statement), so every node of the mesh can check it.
 //! The claims are the expiry in Unix milliseconds and the names, with spaces between them.
 //! A token that may send has a second line: a random number, the interval in microseconds, and those names. Nodes up to 0.1.3 refuse it.
+//!
+//! The expiry also tells when the token was issued, because nodes of 0.1.4 refuse any further field: see [`Validity`].
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use data_encoding::BASE64URL_NOPAD;
 use rolecast_membership::{Right, Rights, RoleName};
-use rustls::pki_types::{CertificateDer, UnixTime};
 
-use crate::tls;
+use crate::statement::Statement;
 use crate::trust::Trust;
 
 /// A token that lets its bearer subscribe to certain roles at any node's HTTP API, and perhaps send to some.
@@ -25,7 +22,49 @@ pub struct VisitorToken {
     text: String,
     names: Vec<RoleName>,
     sending: Option<VisitorSending>,
+    validity: Validity,
+}
+
+/// When a token expires, and for how many steps of 10 s it is valid, rounded up.
+///
+/// The last two digits of the expiry are those of the steps. It has a leading zero for each hundred steps, and one more.
+/// An expiry without a leading zero is from 0.1.4 or earlier, and counts as valid for the longest time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Validity {
     expires_unix_ms: u64,
+    steps: u64,
+}
+
+impl Validity {
+    /// The expiry is up to 0.1 s early.
+    fn new(expires_unix_ms: u64, valid_for: Duration) -> Self {
+        let steps = (valid_for.as_millis() as u64).div_ceil(STEP_MS);
+        let early_ms = (expires_unix_ms + 100 - steps % 100) % 100;
+        Validity {
+            expires_unix_ms: expires_unix_ms - early_ms,
+            steps,
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let expires_unix_ms: u64 = text.parse().ok()?;
+        let zeros = text.bytes().take_while(|digit| *digit == b'0').count() as u64;
+        let steps = match zeros.checked_sub(1) {
+            Some(hundreds) => 100 * hundreds + expires_unix_ms % 100,
+            None => VALID_FOR_MAX.as_millis() as u64 / STEP_MS,
+        };
+        Some(Validity {
+            expires_unix_ms,
+            steps,
+        })
+    }
+}
+
+impl fmt::Display for Validity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let zeros = "0".repeat(1 + self.steps as usize / 100);
+        write!(f, "{zeros}{}", self.expires_unix_ms)
+    }
 }
 
 /// To which names a visitor may send, and how often.
@@ -99,7 +138,15 @@ impl VisitorToken {
     /// When it expires, by the clock of the node that checks it.
     #[must_use]
     pub fn expires(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_millis(self.expires_unix_ms)
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.validity.expires_unix_ms)
+    }
+
+    /// The earliest time at which it can have been issued, by the clock of its issuer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn issued(&self) -> SystemTime {
+        let valid_for = Duration::from_millis(self.validity.steps * STEP_MS);
+        (self.expires().checked_sub(valid_for)).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// Whether a text claims to be such a token.
@@ -173,18 +220,19 @@ impl Trust {
         if !self.is_known_to_all() {
             return Err(VisitorTokenError::CannotSign);
         }
-        self.sign_visitor_token(names, sending, unix_ms(SystemTime::now() + valid_for))
+        let validity = Validity::new(unix_ms(SystemTime::now() + valid_for), valid_for);
+        self.sign_visitor_token(names, sending, validity)
     }
 
     fn sign_visitor_token(
         &self,
         names: Vec<RoleName>,
         sending: Option<VisitorSending>,
-        expires_unix_ms: u64,
+        validity: Validity,
     ) -> Result<VisitorToken, VisitorTokenError> {
         let list =
             |names: &[RoleName]| Vec::from_iter(names.iter().map(RoleName::as_str)).join(" ");
-        let mut claims = format!("{expires_unix_ms} {}", list(&names));
+        let mut claims = format!("{validity} {}", list(&names));
         if let Some(VisitorSending { names, interval }) = &sending {
             // Two visitors with the same rights must not share a rate.
             let random = ring::rand::generate(&ring::rand::SystemRandom::new());
@@ -196,19 +244,13 @@ impl Trust {
                 list(names)
             );
         }
-        let presented = &self.material().presented;
-        let signature = tls::sign(presented, &[CONTEXT, claims.as_bytes()].concat());
-        let signature = signature.ok_or(VisitorTokenError::CannotSign)?;
-        let certificates = presented.cert.iter().map(AsRef::as_ref);
-        let parts = [claims.as_bytes(), &signature]
-            .into_iter()
-            .chain(certificates);
-        let parts = Vec::from_iter(parts.map(|part| BASE64URL_NOPAD.encode(part)));
+        let statement = self.sign_statement(CONTEXT, &claims);
+        let statement = statement.ok_or(VisitorTokenError::CannotSign)?;
         Ok(VisitorToken {
-            text: format!("{PREFIX}{}", parts.join(".")),
+            text: format!("{PREFIX}{statement}"),
             names,
             sending,
-            expires_unix_ms,
+            validity,
         })
     }
 
@@ -218,37 +260,24 @@ impl Trust {
     /// It has expired, or cannot be trusted.
     pub fn check_visitor_token(&self, text: &str) -> Result<VisitorToken, VisitorTokenError> {
         let token = self.verified(text).ok_or(VisitorTokenError::NotTrusted)?;
-        if token.expires_unix_ms <= unix_ms(SystemTime::now()) {
+        if token.validity.expires_unix_ms <= unix_ms(SystemTime::now()) {
             return Err(VisitorTokenError::Expired);
         }
         Ok(token)
     }
 
     fn verified(&self, text: &str) -> Option<VisitorToken> {
-        let parts = text.strip_prefix(PREFIX)?.splitn(PARTS_MAX, '.');
-        let mut parts = parts.map(|part| BASE64URL_NOPAD.decode(part.as_bytes()).ok());
-        let claims = String::from_utf8(parts.next()??).ok()?;
-        let signature = parts.next()??;
-        let chain = parts.map(|part| part.map(CertificateDer::from));
-        let chain: Vec<_> = chain.collect::<Option<_>>()?;
-        let now = UnixTime::now();
-        let signed = [CONTEXT, claims.as_bytes()].concat();
-        // `is_signed_by` refuses an empty chain, so the index cannot panic.
-        if !tls::is_signed_by(&chain, &self.material().roots, now)
-            || !tls::has_signed(&chain[0], &signed, &signature)
-        {
-            return None;
-        }
+        let Statement { claims, may } =
+            self.check_statement(CONTEXT, text.strip_prefix(PREFIX)?)?;
         let (claims, sending) = match claims.split_once('\n') {
             Some((first, second)) => (first, Some(parse_sending(second)?)),
             None => (&*claims, None),
         };
         let (expires, names) = claims.split_once(' ')?;
         let names = VisitorToken::parse_names(names.split(' ')).ok()?;
-        let expires_unix_ms = expires.parse().ok()?;
+        let validity = Validity::parse(expires)?;
         // An issuer's clock may be ahead, but a process that has lost its rights must not leave tokens that last for ever.
-        let is_too_long = expires_unix_ms > unix_ms(SystemTime::now() + 2 * VALID_FOR_MAX);
-        let may = self.may_of(&chain, now)?;
+        let is_too_long = validity.expires_unix_ms > unix_ms(SystemTime::now() + 2 * VALID_FOR_MAX);
         // Any process with a certificate can sign claims, so its rights are checked here and not only when it issues a token.
         let is_allowed = !may.is_guest()
             && names.iter().all(|name| may.hold(name))
@@ -260,7 +289,7 @@ impl Trust {
             text: text.to_owned(),
             names,
             sending,
-            expires_unix_ms,
+            validity,
         })
     }
 }
@@ -290,20 +319,18 @@ impl fmt::Debug for VisitorToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("VisitorToken")
             .field("names", &self.names)
-            .field("expires_unix_ms", &self.expires_unix_ms)
+            .field("expires_unix_ms", &self.validity.expires_unix_ms)
             .finish_non_exhaustive()
     }
 }
 
 const PREFIX: &str = "rcv1.";
-/// Precedes the claims in what is signed, so that no signature of a TLS handshake can pass for one of a token.
 const CONTEXT: &[u8] = b"rolecast visitor token, version 1\0";
 const VALID_FOR_MAX: Duration = Duration::from_secs(24 * 3_600);
+const STEP_MS: u64 = 10_000;
 const SEND_INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(1)..=VALID_FOR_MAX;
 /// A token has to fit into the 8 KiB that nginx allows for an HTTP header.
 const NAMES_BYTES_MAX: usize = 2 << 10;
-/// The claims, the signature, and as long a chain as webpki follows.
-const PARTS_MAX: usize = 9;
 
 #[cfg(test)]
 mod tests {
@@ -321,7 +348,7 @@ mod tests {
         let expires = unix_ms(SystemTime::now()).saturating_add_signed(from_now_ms);
         let names = VisitorToken::parse_names([name]).unwrap();
         issuer
-            .sign_visitor_token(names, None, expires)
+            .sign_visitor_token(names, None, Validity::new(expires, VALID_FOR_MAX))
             .unwrap()
             .text
     }
@@ -345,6 +372,23 @@ mod tests {
             |from_now_ms| checker.check_visitor_token(&forced(&node(&secret), "news", from_now_ms));
         assert_eq!(check(-1), Err(VisitorTokenError::Expired));
         assert_eq!(check(i64::MAX), not_trusted);
+    }
+
+    #[test]
+    fn an_expiry_is_a_number_that_also_tells_for_how_long_its_token_is_valid() {
+        let expires = 1_798_981_234_567;
+        for (valid_s, text) in [
+            (1, "01798981234501"),
+            (600, "01798981234560"),
+            (695, "01798981234470"),
+            (3_600, "00001798981234560"),
+        ] {
+            let validity = Validity::new(expires, Duration::from_secs(valid_s));
+            assert_eq!(validity.to_string(), text);
+            assert!(Validity::parse(text) == Some(validity), "{text}");
+            assert_eq!(validity.steps, valid_s.div_ceil(10));
+        }
+        assert_eq!(Validity::parse("1798981234567").unwrap().steps, 8_640);
     }
 
     #[test]

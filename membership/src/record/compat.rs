@@ -39,6 +39,10 @@ pub enum Capability {
     ReplyNotices,
     /// The node reads and acknowledges the rounds of copies that overtake a backlog.
     Rounds,
+    /// The node answers a barrier.
+    Barriers,
+    /// The node's elector reads the action that moves a lock to another node.
+    Adoptions,
 }
 
 impl Capability {
@@ -53,7 +57,7 @@ impl Capability {
             | Self::PackedFrames
             | Self::SideWeights => 1,
             Self::CallTerms | Self::ExpressFrames | Self::PassedOverReports => 2,
-            Self::ReplyNotices | Self::Rounds => 3,
+            Self::ReplyNotices | Self::Rounds | Self::Barriers | Self::Adoptions => 3,
         }
     }
 

@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
-use rolecast_quorum::LeaseLength;
+use rolecast_quorum::{FormerOwner, LeaseLength};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::unconstrained;
 
-use super::agent::ClaimKind;
+use super::claims::ClaimKind;
+use super::handover::Handover;
 use super::queries::may_have_electors;
 use super::unique::{Lost, Owner, Ownership, UniqueRole, claim_with};
 use crate::Node;
@@ -52,6 +53,7 @@ impl Node {
             name: RoleName::new(name.as_ref()),
             lease: Some(LeaseLength::DEFAULT),
             outlasts_node: false,
+            adopts: None,
         }
     }
 }
@@ -66,6 +68,7 @@ pub struct Lock {
     /// `None` if it is out of range.
     lease: Option<LeaseLength>,
     outlasts_node: bool,
+    adopts: Option<FormerOwner>,
 }
 
 /// Why a task does not have a lock yet.
@@ -93,6 +96,14 @@ impl Lock {
         }
     }
 
+    /// Takes the lock over from another node, ahead of this node's other tasks. If that node has lost it, the guard has another fence.
+    pub(crate) fn adopt(self, Handover(from): Handover) -> Self {
+        Lock {
+            adopts: Some(from),
+            ..self
+        }
+    }
+
     /// Takes the lock for another process, and calls `tell` with each reason for waiting. A shutdown lets the lease expire, because that process may still rely on the lock.
     ///
     /// Cancel safe.
@@ -116,6 +127,7 @@ impl Lock {
         let mut closed = core.watch_closed();
         tokio::select! {
             biased;
+            () = async {}, if self.adopts.is_some() => {}
             () = place.wait(&tell) => {}
             _ = finished.wait_for(|finished| *finished) => return Err(core.closed_reason().into()),
             _ = closed.wait_for(|closed| *closed) => return Err(core.closed_reason().into()),
@@ -131,6 +143,7 @@ impl Lock {
         loop {
             let kind = ClaimKind::Lock {
                 outlasts_node: self.outlasts_node,
+                adopts: self.adopts,
             };
             let mut claim = claim_with(core, name.clone(), lease, kind).await?;
             tell(LockWait::Queued);
@@ -213,6 +226,11 @@ impl LockGuard {
     /// Resolves when the lock is lost or released, with the reason.
     pub fn lost(&self) -> Lost {
         self.owner.lost()
+    }
+
+    /// The lock's name, and what a node has to name that adopts it.
+    pub(super) fn ownership(&self) -> (&RoleName, FormerOwner) {
+        (self.claim.role(), self.owner.as_former())
     }
 
     /// Releases the lock, and waits up to a second until the electors know.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rolecast_membership::{INTERNAL_PREFIX, Profile, RoleName};
 use rolecast_quorum::{SEATS_MAX, Timing};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::agent::AgentCommand;
@@ -25,6 +25,8 @@ const ORDER_PERMITS_BYTES: usize = 8 << 20;
 const ORDER_BYTES: usize = 64;
 /// After this long a role is registered even if no elector has reported its first position.
 const FIRST_POSITION_WITHIN: Duration = Duration::from_secs(1);
+/// The same for the kinds of subscription that a gateway makes. After a crash its clients subscribe again, while the elector that is asked may be the dead node.
+const RELAYED_POSITION_WITHIN: Duration = Duration::from_millis(100);
 
 /// This layer's state in one node.
 pub(crate) struct Electors {
@@ -131,14 +133,12 @@ impl Consensus for Electors {
         } else {
             AtLimit::Refuse
         };
+        let within = match access {
+            Access::Exclusive | Access::Shared => FIRST_POSITION_WITHIN,
+            _ => RELAYED_POSITION_WITHIN,
+        };
         Box::pin(register_role(
-            core,
-            role,
-            replay,
-            filter,
-            access,
-            FIRST_POSITION_WITHIN,
-            at_limit,
+            core, role, replay, filter, access, within, at_limit,
         ))
     }
 
@@ -152,6 +152,13 @@ impl Consensus for Electors {
         let may_have_owner =
             *self.seats.borrow() != 0 && !role.as_str().starts_with(INTERNAL_PREFIX);
         Box::pin(async move { may_have_owner && wait_for_owner(core, role, deadline).await })
+    }
+
+    fn catch_up(&self, role: RoleName) -> BoxFuture<'static, bool> {
+        let (done, caught_up) = oneshot::channel();
+        // Dropping the command of a closed node ends the wait.
+        drop(self.agent.send(AgentCommand::CatchUp { role, done }));
+        Box::pin(async { caught_up.await.is_ok() })
     }
 
     fn claimed_roles(&self) -> tokio::sync::watch::Receiver<Vec<RoleName>> {

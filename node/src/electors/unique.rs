@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, Place, RoleName, RoleNameError, Time};
-use rolecast_quorum::LeaseLength;
+use rolecast_quorum::{FormerOwner, Grant, LeaseLength};
 use tokio::sync::{mpsc, oneshot};
 
-use super::agent::{AgentCommand, Claim, ClaimKind};
+use super::agent::AgentCommand;
+use super::claims::{Claim, ClaimKind};
 use super::queries::may_have_electors;
 use crate::error::RegisterError;
 use crate::node::layer::{Core, InboxLease};
@@ -460,6 +461,10 @@ impl Owner {
         self.owned.lease.remaining()
     }
 
+    pub(super) fn as_former(&self) -> FormerOwner {
+        self.owned.lease.owner
+    }
+
     /// Resolves when this node loses the role, with the reason.
     pub fn lost(&self) -> Lost {
         let mut watch = self.owned.lease.watch();
@@ -552,6 +557,8 @@ pub(super) type LeaseEnd = Arc<AtomicU64>;
 /// It ends when the program is told, or earlier when the lease expires: a process that was paused checks the clock before it acts.
 #[derive(Debug)]
 pub(crate) struct Lease {
+    /// What a node has to name that adopts the role.
+    owner: FormerOwner,
     clock: Clock,
     end: LeaseEnd,
     lost: watch::Sender<Option<LostReason>>,
@@ -559,8 +566,12 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(core: &Core, end: LeaseEnd) -> Self {
+    pub(super) fn new(core: &Core, grant: &Grant, end: LeaseEnd) -> Self {
         Lease {
+            owner: FormerOwner {
+                client: grant.client,
+                claim: grant.claim,
+            },
             clock: core.clock().clone(),
             agent: core.electors().agent.clone(),
             end,

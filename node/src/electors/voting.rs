@@ -565,6 +565,7 @@ fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
     match query {
         Query::Execute { action, .. } => match action {
             Action::Claim(role) | Action::Release(role) => hold(role),
+            Action::Adopt(..) => (!may.is_all()).then_some((Right::Hold, "another node's lock")),
             Action::Append { channel, .. } => {
                 // Every process may send queries to the electors' internal roles, but that does not allow ordered messages to those roles.
                 let is_internal = channel

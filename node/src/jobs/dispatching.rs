@@ -145,11 +145,10 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
         let wake = core.clock().instant(dispatcher.poll_timeout());
         tokio::select! {
             biased;
-            Some(change) = announced.next() => {
-                if let HolderChange::Came(node) = change {
-                    dispatcher.expect_client(core.clock().now(), node);
-                }
-            }
+            Some(change) = announced.next() => match change {
+                HolderChange::Came(node) => dispatcher.expect_client(core.clock().now(), node),
+                HolderChange::Went(node) => dispatcher.forget_client(node),
+            },
             Ok(()) = silent.changed() => dispatcher.set_silent(silent.borrow_and_update().clone()),
             taken = inbox.next_many(&mut items, ITEMS_MAX) => {
                 if taken == 0 {
@@ -173,12 +172,16 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
                 _ => continue,
             };
             let from = message.origin();
+            let epoch = message.epoch();
             // A malformed query is refused when its responder is dropped.
             if let (payload, Some(responder)) = message.into_parts()
                 && let Some(mut query) = decode::<DispatchQuery>(&payload)
                 && is_allowed(core, queue, from, &query)
             {
                 query.carry_numbers(Direction::In);
+                if matches!(query, DispatchQuery::Demand(_)) {
+                    dispatcher.note_epoch(from, epoch);
+                }
                 queries += 1;
                 responders.insert(QueryId(queries), responder);
                 dispatcher.handle_query(now, QueryId(queries), from, query);

@@ -278,6 +278,16 @@ impl Job {
         self.lease().is_some_and(Lease::is_disowned)
     }
 
+    /// For a gateway that stops: leaves a job with a lease to its client, which continues through another node.
+    pub(crate) async fn detach(mut self) {
+        if let Some(KeptAttempt::Leased(lease)) = &self.kept_attempt {
+            lease.detach().await;
+            if self.take_reply_to().is_some() {
+                self.worker.record_outcome(&Outcome::Lost, false);
+            }
+        }
+    }
+
     /// For a worker that stops a program in the middle of its job: gives the job back, unless it may be begun only once.
     pub(crate) fn interrupt(self) {
         if self.lease().is_some_and(|lease| lease.terms.runs_once) {

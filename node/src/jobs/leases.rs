@@ -21,11 +21,14 @@ use super::worker::WorkerState;
 use crate::Responder;
 use crate::error::ReplyError;
 use crate::node::layer::ShutdownGuard;
+use crate::runtime::clock::deadline_in;
 
 /// How long a worker that drains waits for an outcome to be stored.
 const DRAINS_WITHIN: Duration = Duration::from_secs(10);
 /// An outcome that is not stored after this long takes its slot again.
 const OCCUPIES_AFTER: Duration = Duration::from_secs(1);
+/// How long a node that stops waits for the leader to learn that a program outlives it.
+const DETACHES_WITHIN: Duration = Duration::from_secs(1);
 const UNKNOWN: &str = "its worker has lost the lease, so its outcome is unknown";
 pub(crate) const INTERRUPTED: &str = "it was interrupted, so its outcome is unknown";
 
@@ -70,6 +73,8 @@ struct State {
     is_known: bool,
     /// Whether the leader has said that the attempt is not this node's any more.
     is_disowned: bool,
+    /// Whether the leader has confirmed that the program outlives this node.
+    outlives_node: bool,
     /// When a program in another process has got it, and its time limit.
     time_limit: Option<(Time, Duration)>,
     renew_at: Time,
@@ -114,6 +119,7 @@ impl Leases {
             is_claiming: terms.needs_claim(),
             is_known: false,
             is_disowned: false,
+            outlives_node: false,
             time_limit: None,
             // The first renewal lets the leader drop its copy of a large message.
             renew_at: if bytes > HELD_BYTES_MAX {
@@ -261,6 +267,31 @@ impl Lease {
         state.renew_at = now;
         state.time_limit = time_limit.map(|limit| (now, limit));
         self.terms.secret
+    }
+
+    /// Leaves the attempt to a program in another process, which renews and ends it through any node. Cancel safe.
+    pub(super) async fn detach(self: &Arc<Self>) {
+        let is_known = self.wait_for(|| {
+            let state = self.state();
+            (state.outlives_node || state.ends_at.is_some()).then_some(())
+        });
+        let deadline = deadline_in(DETACHES_WITHIN);
+        self.worker.core.timeout_at(deadline, is_known).await;
+        let mut state = self.state();
+        state.ending.get_or_insert(Ending {
+            outcome: Outcome::Lost,
+            at: self.now(),
+            is_replied: true,
+            occupies_slot: false,
+            answer: Some(Ok(())),
+        });
+        let responder = state.responder.take();
+        drop(state);
+        if let Some(responder) = responder {
+            // The leader stops following the attempt, and lets its lease decide. A later leader does that anyway.
+            let _ = responder.send_reply(reply_of(&Outcome::Lost));
+        }
+        self.leases().file(self);
     }
 
     /// Resolves when the program has to stop. Cancel safe.
@@ -433,6 +464,10 @@ impl Lease {
                     self.stop(self.terms.last_lease());
                 }
                 self.on_renewed(sent_at);
+                if matches!(news, News::Renew { outlives_node, .. } if *outlives_node) {
+                    self.state().outlives_node = true;
+                    self.changed.notify_waiters();
+                }
             }
             Verdict::Missing => self.note_unreplied(),
             Verdict::Accepted => self.answer(is_result, Ok(())),

@@ -5,6 +5,7 @@ use std::future::{Future, IntoFuture, pending, poll_fn};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -205,20 +206,52 @@ impl IntoFuture for Submit {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.run().await })
+        Box::pin(async move { self.run(|_, _| ()).await })
     }
 }
 
 impl Submit {
     /// Reserves backlog capacity for the job, then runs its attempts.
-    async fn run(&self) -> Result<JobResult, JobError> {
+    async fn run(
+        &self,
+        report: impl Fn(&Lifecycle, Option<Instant>),
+    ) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
         // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
         let _permit = match self.queue.core.backlogs().try_reserve(self.bytes()) {
             Some(permit) => permit,
             None => self.reserve(submitted).await?,
         };
-        self.run_attempts(submitted, |_, _| ()).await
+        self.run_attempts(submitted, report).await
+    }
+
+    /// For a gateway: runs the job, unless `recalled` has resolved while no worker has begun it. Then it returns `None`, and the job has not run.
+    pub(crate) async fn unless_recalled(
+        self,
+        recalled: impl Future<Output = ()>,
+    ) -> Option<Result<JobResult, JobError>> {
+        let is_begun = AtomicBool::new(false);
+        let report = |lifecycle: &Lifecycle, _| {
+            is_begun.store(lifecycle.may_have_run(), Ordering::Relaxed);
+        };
+        let withdrawn = async {
+            recalled.await;
+            // The job runs in this task, so this is polled after each of its changes.
+            let is_waiting = || !is_begun.load(Ordering::Relaxed);
+            poll_fn(|_| {
+                if is_waiting() {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            })
+            .await;
+        };
+        tokio::select! {
+            biased;
+            result = self.run(report) => Some(result),
+            () = withdrawn => None,
+        }
     }
 
     /// Sends the job to workers until it has ended. `report` gets each change of its lifecycle, and when a back-off is over.

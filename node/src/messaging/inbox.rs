@@ -665,6 +665,11 @@ impl Inbox {
             }
             Arrival::Returned(call) => Some(InboxItem::Message(call.into_message())),
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
+            Arrival::Marker(reached) => {
+                // The relay may have stopped waiting.
+                let _ = reached.send(());
+                None
+            }
             Arrival::Closed(reason) => {
                 self.ended = true;
                 Some(InboxItem::Closed(reason))

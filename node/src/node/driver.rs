@@ -16,6 +16,7 @@
 //! | `calls.rs` | pending calls and replies |
 //! | `shared_calls.rs` | the calls that wait for a role's subscriptions |
 //! | `forwarding.rs` | those that none of them takes, on their way to the next holder |
+//! | `barriers.rs` | the wait until earlier multicasts have arrived |
 //! | `large.rs` | chunks of large payloads, in both directions |
 //! | `links.rs` | the boundary to the transport |
 //! | `access.rs` | closing the links of secrets and credentials that have ended |
@@ -29,6 +30,7 @@
 //! | `finishing.rs` | the phase in which the program works off its inboxes |
 
 mod access;
+mod barriers;
 mod calls;
 pub(crate) mod command;
 mod finishing;
@@ -64,6 +66,7 @@ use tracing::Instrument as _;
 use crate::error::ClosedReason;
 use crate::messaging::role::Role;
 use crate::node::driver::access::Access;
+use crate::node::driver::barriers::Barriers;
 use crate::node::driver::calls::Calls;
 use crate::node::driver::finishing::Sealed;
 use crate::node::driver::flows::Flows;
@@ -112,6 +115,7 @@ pub(crate) struct Driver {
     unflushed_since: Option<Time>,
     uploads: Uploads,
     calls: Calls,
+    barriers: Barriers,
     incarnations: IncarnationWatches,
     dials: Dials,
     access: Access,
@@ -191,6 +195,7 @@ impl Driver {
             unflushed_since: None,
             uploads: Uploads::default(),
             calls,
+            barriers: Barriers::default(),
             incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
             access: Access::default(),
@@ -477,6 +482,7 @@ impl Driver {
             Event::Writable(flow) => self.flows.writable(flow),
             Event::FlowsClosed(_) => self.blocked.has_room = true,
             Event::Announced(version) => self.inboxes.on_announced(version),
+            Event::BarrierEnded { is_complete } => self.on_barrier_ended(is_complete),
             Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),
             Event::LargeSetAside { flow } => self.uploads.set_aside(flow),
             Event::Silent(peer) => self.on_silence(peer),

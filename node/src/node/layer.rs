@@ -13,7 +13,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rolecast_membership::{CONSUMER_PREFIX, Epoch, May, NodeId, RoleName, RoleNameError, Time};
+use rolecast_membership::{
+    CONSUMER_PREFIX, Capability, Epoch, May, NodeId, RoleName, RoleNameError, Time,
+};
 use rolecast_protocol::{Filter, InboxId, Limits};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -72,6 +74,9 @@ pub(crate) trait Consensus: Any + Send + Sync {
         role: &'a RoleName,
         deadline: Instant,
     ) -> BoxFuture<'a, bool>;
+
+    /// Waits until the inboxes of a role or a pattern have the totally ordered messages that were committed before this call. Returns false if the node closes first.
+    fn catch_up(&self, role: RoleName) -> BoxFuture<'static, bool>;
 
     /// The unique roles that the program has claimed, for the daemon to which the node is attached.
     fn claimed_roles(&self) -> tokio::sync::watch::Receiver<Vec<RoleName>>;
@@ -328,6 +333,21 @@ impl Core {
         registered
             .await
             .unwrap_or_else(|_| Err(self.closed_reason().into()))
+    }
+
+    /// Whether all holders of these roles have a capability.
+    pub(crate) async fn do_holders_support(
+        &self,
+        roles: Vec<RoleName>,
+        capability: Capability,
+    ) -> bool {
+        let (done, is_supported) = oneshot::channel();
+        let command = Command::Supports {
+            roles,
+            capability,
+            done,
+        };
+        self.0.submit(command).is_ok() && is_supported.await == Ok(true)
     }
 
     /// Gives up the role of an inbox that the program may still have.

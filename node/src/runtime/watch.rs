@@ -3,6 +3,13 @@
 //! It works like tokio's `watch`, which wakes its waiters in random order.
 //! This one wakes them in the order in which they began to wait, so that a simulated run follows from its seed alone.
 
+#![allow(
+    missing_docs,
+    clippy::missing_errors_doc,
+    clippy::must_use_candidate,
+    reason = "its items are those of tokio's channel, and only the gateway and the simulator use them"
+)]
+
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,25 +32,25 @@ struct State<T> {
 }
 
 /// Changes the value.
-pub(crate) struct Sender<T> {
+pub struct Sender<T> {
     shared: Arc<Shared<T>>,
 }
 
 /// Observes the value.
-pub(crate) struct Receiver<T> {
+pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// The version that it has seen last.
     seen: u64,
 }
 
 /// A read guard on the current value.
-pub(crate) struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
+pub struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
 
 /// All senders were dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Closed;
+pub struct Closed;
 
-pub(crate) fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
+pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let sender = Sender::new(value);
     let receiver = sender.subscribe();
     (sender, receiver)
@@ -73,7 +80,7 @@ impl<T> Shared<T> {
 }
 
 impl<T> Sender<T> {
-    pub(crate) fn new(value: T) -> Self {
+    pub fn new(value: T) -> Self {
         Sender {
             shared: Arc::new(Shared {
                 state: RwLock::new(State { value, version: 0 }),
@@ -85,17 +92,17 @@ impl<T> Sender<T> {
     }
 
     /// A receiver that has seen the current value.
-    pub(crate) fn subscribe(&self) -> Receiver<T> {
+    pub fn subscribe(&self) -> Receiver<T> {
         let version = self.shared.read().version;
         self.shared.subscribe(version)
     }
 
-    pub(crate) fn borrow(&self) -> Ref<'_, T> {
+    pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.shared.read())
     }
 
     /// Changes the value, and notifies the receivers if `change` returns true.
-    pub(crate) fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
+    pub fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let mut state = self.shared.write();
         let is_modified = change(&mut state.value);
         state.version += u64::from(is_modified);
@@ -106,7 +113,7 @@ impl<T> Sender<T> {
         is_modified
     }
 
-    pub(crate) fn send_modify(&self, change: impl FnOnce(&mut T)) {
+    pub fn send_modify(&self, change: impl FnOnce(&mut T)) {
         self.send_if_modified(|value| {
             change(value);
             true
@@ -114,17 +121,22 @@ impl<T> Sender<T> {
     }
 
     /// Replaces the value, and returns the previous one.
-    pub(crate) fn send_replace(&self, mut value: T) -> T {
+    pub fn send_replace(&self, mut value: T) -> T {
         self.send_modify(|before| std::mem::swap(before, &mut value));
         value
     }
 
-    pub(crate) fn receiver_count(&self) -> usize {
+    pub fn receiver_count(&self) -> usize {
         self.shared.receivers.load(Ordering::Acquire)
     }
 
+    /// Whether there is no receiver.
+    pub fn is_closed(&self) -> bool {
+        self.receiver_count() == 0
+    }
+
     /// Resolves when there is no receiver. Cancel safe.
-    pub(crate) async fn closed(&self) {
+    pub async fn closed(&self) {
         loop {
             let changed = self.shared.changed.notified();
             if self.receiver_count() == 0 {
@@ -136,19 +148,19 @@ impl<T> Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    pub(crate) fn borrow(&self) -> Ref<'_, T> {
+    pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.shared.read())
     }
 
     /// The value, which counts as seen.
-    pub(crate) fn borrow_and_update(&mut self) -> Ref<'_, T> {
+    pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let state = self.shared.read();
         self.seen = state.version;
         Ref(state)
     }
 
     /// Whether there is a version that it has not seen.
-    pub(crate) fn has_changed(&self) -> Result<bool, Closed> {
+    pub fn has_changed(&self) -> Result<bool, Closed> {
         let has_changed = self.shared.read().version != self.seen;
         if self.shared.is_closed() {
             Err(Closed)
@@ -158,16 +170,16 @@ impl<T> Receiver<T> {
     }
 
     /// Marks the current value as unseen.
-    pub(crate) fn mark_changed(&mut self) {
+    pub fn mark_changed(&mut self) {
         self.seen = self.shared.read().version.wrapping_sub(1);
     }
 
-    pub(crate) fn mark_unchanged(&mut self) {
+    pub fn mark_unchanged(&mut self) {
         self.seen = self.shared.read().version;
     }
 
     /// Resolves when there is a version that it has not seen, which then counts as seen. Cancel safe.
-    pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
+    pub async fn changed(&mut self) -> Result<(), Closed> {
         loop {
             let changed = self.shared.changed.notified();
             // The flag is read first: a sender sends everything before it closes the channel.
@@ -184,7 +196,7 @@ impl<T> Receiver<T> {
     }
 
     /// Resolves with the first value that satisfies the predicate, which may be the current one. Cancel safe.
-    pub(crate) async fn wait_for(
+    pub async fn wait_for(
         &mut self,
         mut is_wanted: impl FnMut(&T) -> bool,
     ) -> Result<Ref<'_, T>, Closed> {
@@ -267,7 +279,7 @@ impl<T: fmt::Debug> fmt::Debug for Receiver<T> {
 }
 
 /// Resolves when a flag is set, or its sender is gone. Cancel safe.
-pub(crate) async fn becomes_true(flag: &mut Receiver<bool>) {
+pub async fn becomes_true(flag: &mut Receiver<bool>) {
     let _ = flag.wait_for(|is_true| *is_true).await;
 }
 

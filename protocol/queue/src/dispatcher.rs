@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::{Epoch, NodeId, Time};
 
 use self::worker::{WorkerEntry, WorkerRank};
 use crate::keys::KeyTable;
@@ -102,6 +102,8 @@ struct ClientEntry {
     /// The query that waits for a free worker.
     pending_query: Option<QueryId>,
     queried_at: Time,
+    /// The incarnation of its node that has queried last.
+    epoch: Epoch,
     /// The number of the last grants sent to the client.
     number: u64,
     /// The numbers of grants that the client has not acknowledged, each with its count of workers.
@@ -176,6 +178,19 @@ impl Dispatcher {
             }
             self.expects_until = now + EXPECTED_WITHIN;
         }
+    }
+
+    /// Says which incarnation of a client makes the next demand. The grants to an earlier one cover none of its jobs.
+    pub fn note_epoch(&mut self, client: NodeId, epoch: Epoch) {
+        let client = self.clients.entry(client).or_default();
+        if std::mem::replace(&mut client.epoch, epoch) != epoch {
+            client.unacked.clear();
+        }
+    }
+
+    /// Stops waiting for a client whose jobs have gone, as they do when it submits them again through another node.
+    pub fn forget_client(&mut self, client: NodeId) {
+        self.unreported_clients.remove(&client);
     }
 
     /// Waits for the report of a worker that appears just after the start, because that worker may limit the rate.

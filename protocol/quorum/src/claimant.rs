@@ -16,7 +16,7 @@ use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
 use crate::renewals::Renewals;
-use crate::state::{Action, ActionResult, Client, Grant};
+use crate::state::{Action, ActionResult, Client, FormerOwner, Grant};
 use crate::timing::Timing;
 
 /// How long past its deadline the reply to a [`Listen`] is awaited.
@@ -72,6 +72,8 @@ struct ClaimState {
     owned: Option<Grant>,
     /// The fence of the other owner that was reported last.
     taken: Option<u64>,
+    /// Until when the program may rely on the lease of the owner from which it adopts the role.
+    inherited_until: Time,
 }
 
 /// An action that the electors have not executed yet.
@@ -182,10 +184,27 @@ impl Claimant {
 
     /// Claims a role.
     pub fn claim(&mut self, now: Time, role: RoleName) {
+        self.begin_claim(now, role.clone(), Action::Claim(role), Time::ZERO);
+    }
+
+    /// Takes a role over from an owner that has served the same program, which has stopped renewing its lease there.
+    ///
+    /// If that ownership has ended, this is an ordinary claim, whose grant has another fence.
+    pub fn adopt(&mut self, now: Time, role: RoleName, from: FormerOwner) {
+        let inherited_until = now + self.lease.expiry();
+        let action = Action::Adopt(role.clone(), from);
+        self.begin_claim(now, role, action, inherited_until);
+    }
+
+    fn begin_claim(&mut self, now: Time, role: RoleName, action: Action, inherited_until: Time) {
         if !self.claims.contains_key(&role) {
             self.wake(now);
-            self.enqueue(Action::Claim(role.clone()));
-            self.claims.insert(role, ClaimState::default());
+            self.enqueue(action);
+            let claim = ClaimState {
+                inherited_until,
+                ..ClaimState::default()
+            };
+            self.claims.insert(role, claim);
             self.handle_timeout(now);
         }
     }
@@ -195,15 +214,19 @@ impl Claimant {
         if let Some(claim) = self.claims.remove(role) {
             self.owned -= usize::from(claim.owned.is_some());
             self.wake(now);
-            let claim = Action::Claim(role.clone());
             let unsent = self
                 .claim_tasks
                 .iter()
-                .rposition(|task| task.action == claim);
-            match unsent {
+                .rposition(|task| task.action.claimed_role() == Some(role));
+            if let Some(index) = unsent {
                 // The claim was never sent, so there is nothing to release.
-                Some(index) => drop(self.claim_tasks.remove(index)),
-                None => self.enqueue(Action::Release(role.clone())),
+                self.claim_tasks.remove(index);
+            } else {
+                // The adoption may have succeeded, although the program has not heard of that.
+                if claim.owned.is_none() {
+                    self.release_at = self.release_at.max(claim.inherited_until);
+                }
+                self.enqueue(Action::Release(role.clone()));
             }
             self.handle_timeout(now);
         }
@@ -371,7 +394,7 @@ impl Claimant {
                 return;
             };
             self.last_number += 1;
-            if let Action::Claim(role) = &task.action
+            if let Some(role) = task.action.claimed_role()
                 && let Some(claim) = self.claims.get_mut(role)
             {
                 claim.number = Some(self.last_number);
@@ -389,6 +412,12 @@ impl Claimant {
             .as_mut()
             .filter(|in_flight| in_flight.pending.is_none())
         {
+            // An elector that was rolled back refuses an adoption, which would hold up all later actions.
+            if let Action::Adopt(role, _) = &in_flight.task.action
+                && (self.claims.get(role)).is_none_or(|claim| claim.inherited_until <= now)
+            {
+                in_flight.task.action = Action::Claim(role.clone());
+            }
             let query = Query::Execute {
                 client,
                 number: in_flight.number,
@@ -555,7 +584,7 @@ impl Claimant {
             return;
         };
         match (task.action, task.batch_id) {
-            (Action::Claim(role), _) if result == ActionResult::Full => {
+            (Action::Claim(role) | Action::Adopt(role, _), _) if result == ActionResult::Full => {
                 let refused = self.claims.remove_entry(&role);
                 self.owned -= (refused.iter().filter(|(_, claim)| claim.owned.is_some())).count();
                 self.events
@@ -563,6 +592,7 @@ impl Claimant {
             }
             // The reply to the renewal names the owners of the claimed roles.
             (Action::Claim(_), _) if self.claim_tasks.is_empty() => self.renewals.send_by(now),
+            (Action::Adopt(..), _) => self.renewals.send_by(now),
             (_, Some(batch_id)) => {
                 let outcome = match result {
                     ActionResult::Appended { first } => AppendOutcome::At(first),
@@ -584,8 +614,9 @@ impl Claimant {
         if planted!(FenceReused) {
             return;
         }
-        self.release_at = self.lease_until + STOPS_WITHIN;
+        self.release_at = self.release_at.max(self.lease_until + STOPS_WITHIN);
         for role in lost {
+            self.release_at = self.release_at.max(self.claims[&role].inherited_until);
             self.enqueue(Action::Release(role.clone()));
             self.enqueue(Action::Claim(role.clone()));
             self.claims.insert(role, ClaimState::default());

@@ -8,6 +8,7 @@
 
 mod forgetting;
 mod maintenance;
+mod packet;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -15,12 +16,10 @@ use std::mem;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{NodeId, RoleName, Time};
-use serde::{Deserialize, Serialize};
 
-use crate::ages::{Ages, Moment, Timestamps};
+pub use self::packet::{Packet, PeerMessage};
+use crate::ages::{Moment, Timestamps};
 use crate::batch::BATCH_MESSAGES_MAX;
-use crate::catch_up::CatchUp;
-use crate::compat::or_default;
 use crate::durable::DurableState;
 use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
@@ -28,7 +27,7 @@ use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
 use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
-use crate::seat::{Directory, Envelope, Rival, Seat, UsageReport};
+use crate::seat::{Directory, Rival, Seat};
 use crate::state::{
     Action, ActionResult, CLIENTS_MAX, Client, Command, Effect, Grant, Ordered, State,
     number_of_position,
@@ -51,61 +50,6 @@ const OWNERS_MAX: usize = 1_000;
 /// The driver's id for a pending query; each one is larger than the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueryId(pub u64);
-
-/// What an elector sends to another one. A legacy elector is sent the first two variants only.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum PeerMessage {
-    /// A message of the consensus protocol.
-    Consensus(Box<Envelope<State>>),
-    /// A transfer of kept messages, with the seat of the sender.
-    CatchUp(u8, CatchUp),
-    /// A catch-up reply, with the seat of the sender and the age of each batch in milliseconds.
-    CatchUpWithAges(u8, CatchUp, Vec<u64>),
-    /// The timestamps that a newcomer needs.
-    Ages(Ages),
-}
-
-/// The messages that travel together from one elector to another.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Packet {
-    messages: Vec<PeerMessage>,
-    /// An outdated elector neither sends nor reads this field.
-    #[serde(deserialize_with = "or_default")]
-    is_current: bool,
-    /// The usage that goes with each status, by the index of its message. Releases up to 0.1.4 neither send nor read this field.
-    #[serde(deserialize_with = "or_default")]
-    usages: BTreeMap<usize, UsageReport>,
-}
-
-impl Packet {
-    /// A packet that every release reads.
-    pub fn new(mut messages: Vec<PeerMessage>) -> Self {
-        let mut usages = BTreeMap::new();
-        for (index, message) in messages.iter_mut().enumerate() {
-            if let PeerMessage::Consensus(envelope) = message
-                && let Some(usage) = envelope.usage.take()
-            {
-                usages.insert(index, usage);
-            }
-        }
-        Packet {
-            messages,
-            is_current: true,
-            usages,
-        }
-    }
-
-    /// The messages, for [`Elector::handle_message`].
-    pub fn into_messages(mut self) -> Vec<PeerMessage> {
-        for (index, message) in self.messages.iter_mut().enumerate() {
-            if let PeerMessage::Consensus(envelope) = message {
-                envelope.is_outdated = !self.is_current;
-                envelope.usage = self.usages.remove(&index);
-            }
-        }
-        self.messages
-    }
-}
 
 /// What the driver has to do for an elector.
 #[derive(Debug)]
@@ -365,7 +309,7 @@ impl Elector {
                 self.propose(id, ProposalId::Register(nonce), join);
             }
             // Confirm first: of two generations, only the one that has a quorum is current.
-            Query::Listen(listen) if self.is_of_another_generation(&listen) => {
+            Query::Listen(listen) if listen.is_read || self.is_of_another_generation(&listen) => {
                 self.confirm_leadership(now, id, Query::Listen(listen));
             }
             Query::Listen(listen) => {
@@ -379,6 +323,10 @@ impl Elector {
                 number,
                 action,
             } => {
+                // The program may rely on the former owner's lease, so the adopter's must not end before that.
+                if matches!(action, Action::Adopt { .. }) && !self.leases.renew(now, client) {
+                    return self.reply(id, QueryReply::Executed(ActionResult::Unknown));
+                }
                 let command = Command::Execute {
                     client,
                     number,

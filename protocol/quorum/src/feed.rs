@@ -24,7 +24,7 @@ const NEAR_BYTES_MAX: usize = 1 << 20;
 /// The most bytes of an entry in [`Matches::begins`], besides its name.
 const BEGIN_BYTES: usize = 12;
 /// An answer of this many bytes takes no further messages.
-const UPDATES_BYTES_FULL: usize = 4 << 20;
+pub(crate) const UPDATES_BYTES_FULL: usize = 4 << 20;
 
 /// Tells whether an earlier generation may have ordered a message for a role or pattern after a moment.
 type EarlierLoss<'a> = &'a dyn Fn(&RoleName, Moment) -> bool;
@@ -186,6 +186,7 @@ impl Feed {
         let has_all = listen.channels.iter().all(has);
         listen.client.is_none()
             && listen.patterns.is_empty()
+            && !listen.is_read
             && has_all
             && behind <= FOLLOWER_LAG_BYTES_MAX
     }

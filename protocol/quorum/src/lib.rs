@@ -71,11 +71,14 @@ pub use leases::LeaseLength;
 pub use listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Since, Updates};
 pub use machine::{Entry, StateMachine};
 pub use picker::OutgoingQuery;
+pub use polls::ReadId;
 pub use query::{Health, Limit, OwnerEntry, Query, QueryReply, Request, Status};
 pub use receiver::{Delivery, Receiver};
 pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};
-pub use state::{Action, ActionResult, Client, Command, Counts, Effect, Grant, Ordered, State};
+pub use state::{
+    Action, ActionResult, Client, Command, Counts, Effect, FormerOwner, Grant, Ordered, State,
+};
 pub use timing::Timing;
 pub use usage::{GenerationUsage, Predecessor, Usage, UsedChannels};
 pub use voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Seats, Voter};

@@ -74,6 +74,9 @@ pub struct Listen {
     /// The patterns, each with the batch to resume from.
     #[serde(deserialize_with = "or_default")]
     pub patterns: Vec<(Pattern, Cursor)>,
+    /// Whether the leader answers at once, with everything that was committed when the query arrived. Up to release 0.1.4, it is an ordinary long poll.
+    #[serde(deserialize_with = "or_default")]
+    pub is_read: bool,
     /// Whether the listener is a guest. Each elector determines that itself.
     #[serde(skip)]
     pub(crate) is_guest: bool,
@@ -145,6 +148,7 @@ impl Listen {
             overdue_ms: BTreeMap::new(),
             reads_headers: true,
             patterns: Vec::new(),
+            is_read: false,
             is_guest: false,
         }
     }

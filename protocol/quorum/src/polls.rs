@@ -19,6 +19,10 @@ const LARGE_FULL: usize = 1_024;
 /// The most large polls, each of which needs a listener's slot.
 pub(crate) const LARGE_POLLS_MAX: u8 = 64;
 
+/// Identifies a read, which fetches all that a channel or a pattern has committed so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReadId(pub(crate) u64);
+
 /// One of the queries that are open at the same time.
 #[derive(Debug, Default)]
 pub(crate) struct LongPoll {
@@ -31,6 +35,8 @@ pub(crate) struct LongPoll {
     pub(crate) covers_until: Time,
     /// The number of queries so far. Each begins with another pattern, since a reply may be full before the last one.
     pub(crate) queries: usize,
+    /// The reads that the pending query carries out.
+    pub(crate) reads: Vec<ReadId>,
 }
 
 impl LongPoll {
@@ -63,6 +69,17 @@ impl LongPoll {
         true
     }
 
+    /// Lets the next query carry out the reads of its names, except for those that are paused. Returns whether there are any.
+    pub(crate) fn take_reads(
+        &mut self,
+        all: &BTreeMap<ReadId, RoleName>,
+        is_paused: impl Fn(&RoleName) -> bool,
+    ) -> bool {
+        let own = (all.iter()).filter(|(_, name)| self.names.contains(*name) && !is_paused(name));
+        self.reads = own.map(|(id, _)| *id).collect();
+        !self.reads.is_empty()
+    }
+
     /// Replaces the open query, because its names or its elector have changed.
     pub(crate) fn restart(&mut self, now: Time) {
         self.pending = None;
@@ -78,6 +95,8 @@ pub(crate) struct Polls {
     first_large_slot: u8,
     /// The index of each name's poll.
     by_name: BTreeMap<RoleName, usize>,
+    /// The reads that have not ended.
+    pub(crate) reads: BTreeMap<ReadId, RoleName>,
 }
 
 impl Polls {
@@ -88,6 +107,7 @@ impl Polls {
             fixed: slots.len(),
             first_large_slot,
             by_name: BTreeMap::new(),
+            reads: BTreeMap::new(),
         }
     }
 
@@ -134,6 +154,33 @@ impl Polls {
         }
     }
 
+    /// Has the next query for a name carry out a read, unless the name is unknown.
+    pub(crate) fn begin_read(&mut self, now: Time, id: ReadId, name: RoleName) {
+        if let Some(&index) = self.by_name.get(&name) {
+            self.reads.insert(id, name);
+            // A query that carries out reads is answered at once, and the next one takes all that have come meanwhile.
+            if self.polls[index].reads.is_empty() {
+                self.polls[index].restart(now);
+            }
+        }
+    }
+
+    /// Whether a read has yet to be answered, and its name is still polled.
+    pub(crate) fn is_reading(&self, id: ReadId) -> bool {
+        (self.reads.get(&id)).is_some_and(|name| self.by_name.contains_key(name))
+    }
+
+    /// The polls, and the reads from which each [takes](LongPoll::take_reads) its own.
+    pub(crate) fn with_reads(&mut self) -> (&mut [LongPoll], &BTreeMap<ReadId, RoleName>) {
+        (&mut self.polls, &self.reads)
+    }
+
+    pub(crate) fn end_reads(&mut self, ids: &[ReadId]) {
+        for id in ids {
+            self.reads.remove(id);
+        }
+    }
+
     pub(crate) fn fixed_mut(&mut self, index: usize) -> &mut LongPoll {
         &mut self.polls[index]
     }
@@ -149,10 +196,6 @@ impl Polls {
 
     pub(crate) fn next_due(&self) -> Option<Time> {
         self.polls.iter().map(LongPoll::due).min()
-    }
-
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LongPoll> {
-        self.polls.iter_mut()
     }
 
     /// Takes the open query with this id out of its poll.
@@ -176,13 +219,17 @@ mod tests {
         for number in 0..names {
             let name = format!("user:{number}").parse().expect("it is valid");
             polls.place(Time::ZERO, name, RECENT);
-            for poll in polls.iter_mut().filter(|poll| poll.ask_at == Time::ZERO) {
+            for poll in polls
+                .polls
+                .iter_mut()
+                .filter(|poll| poll.ask_at == Time::ZERO)
+            {
                 listed += poll.names.len();
                 poll.ask_at = Time::from_millis(1);
             }
         }
         assert!(listed < 2 * RECENT_MAX * names, "{listed}");
-        let sizes = Vec::from_iter(polls.iter_mut().map(|poll| poll.names.len()));
+        let sizes = Vec::from_iter(polls.polls.iter().map(|poll| poll.names.len()));
         assert_eq!(sizes.iter().sum::<usize>(), names);
         assert!(sizes.iter().all(|size| *size < LARGE_FULL + RECENT_MAX));
     }

@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
+use crate::feed::UPDATES_BYTES_FULL;
 use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
-use crate::polls::{Polls, RECENT};
+use crate::polls::{Polls, RECENT, ReadId};
 use crate::query::{Query, QueryReply};
 use crate::state::{Ordered, first_position};
 use crate::subscriber::Subscriber;
@@ -86,6 +87,7 @@ pub struct Receiver {
     transit: Duration,
     subscriber: Subscriber,
     deliveries: VecDeque<Delivery>,
+    last_read: u64,
 }
 
 impl Receiver {
@@ -101,6 +103,7 @@ impl Receiver {
             follower: None,
             subscriber: Subscriber::new(node, bytes_max, timing),
             deliveries: VecDeque::new(),
+            last_read: 0,
         }
     }
 
@@ -151,6 +154,31 @@ impl Receiver {
                 self.handle_timeout(now);
             }
         }
+    }
+
+    /// Begins to fetch all messages that a channel or a pattern has so far. Call [`handle_timeout`](Self::handle_timeout) next, and [`end_read`](Self::end_read) in any case.
+    pub fn begin_read(&mut self, now: Time, channel: RoleName) -> ReadId {
+        self.last_read += 1;
+        let id = ReadId(self.last_read);
+        if channel.is_pattern() {
+            self.subscriber.polls.begin_read(now, id, channel);
+        } else {
+            self.polls.begin_read(now, id, channel);
+        }
+        id
+    }
+
+    /// Whether some messages of a read have yet to be [delivered](Self::poll_delivery).
+    pub fn is_reading(&self, id: ReadId) -> bool {
+        self.polls.is_reading(id)
+            || self.subscriber.polls.is_reading(id)
+            || !self.deliveries.is_empty()
+    }
+
+    /// Forgets a read.
+    pub fn end_read(&mut self, id: ReadId) {
+        self.polls.end_reads(&[id]);
+        self.subscriber.polls.end_reads(&[id]);
     }
 
     /// The next query to send.
@@ -218,7 +246,8 @@ impl Receiver {
     /// Sends the long polls that are due.
     fn listen(&mut self, now: Time) {
         let within = LISTEN_FOR + GRACE + self.picker.slack();
-        for (index, poll) in self.polls.iter_mut().enumerate() {
+        let (polls, reads) = self.polls.with_reads();
+        for (index, poll) in polls.iter_mut().enumerate() {
             let is_waiting = poll.pending.is_some();
             if !poll.begin_if_due(now, &mut self.picker, self.transit) {
                 continue;
@@ -226,14 +255,18 @@ impl Receiver {
             if index == BUSY && is_waiting {
                 self.follower = None;
             }
-            let follower = self.follower.filter(|_| index == BUSY);
+            let is_read = poll.take_reads(reads, |name| self.channels[name].is_full);
+            let follower = self.follower.filter(|_| index == BUSY && !is_read);
             let watched = self.follower.filter(|_| index == STANDBY);
             let own = ListenerId {
                 node: self.node,
                 slot: poll.slot,
             };
             let listener = watched.map_or(own, |seat| ListenerId::standby(self.node, seat));
-            let mut listen = Listen::new(listener, self.bytes_max);
+            let mut listen = Listen {
+                is_read,
+                ..Listen::new(listener, self.bytes_max)
+            };
             let channels = poll.names.iter().map(|name| (name, &self.channels[name]));
             let wanted = channels.filter(|(_, progress)| !progress.is_full);
             for (index, (channel, progress)) in (0..).zip(wanted) {
@@ -272,6 +305,12 @@ impl Receiver {
                     poll.ask_at = now;
                     let covers_until = poll.covers_until;
                     let sooner = updates.sooner;
+                    let reads = mem::take(&mut poll.reads);
+                    let bytes = updates.messages.iter().map(|own| own.batch.len_bytes());
+                    // A full reply may have left messages out.
+                    if bytes.sum::<usize>() < UPDATES_BYTES_FULL.min(self.bytes_max as usize) {
+                        self.polls.end_reads(&reads);
+                    }
                     self.on_begins(now, pending.sent, covers_until, &updates);
                     self.note_complete(slot, updates.covered.end);
                     self.on_messages(now, updates);

@@ -1,12 +1,14 @@
 //! The replicated state machine: the clients, the owner and the waiting claims of each unique role, and the position of each ordered channel.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod owners;
+
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Serialize};
 
+use self::owners::Owners;
 use crate::batch::Batch;
 use crate::durable::{NUMBER_MAX, Watermarks};
 use crate::leases::LeaseLength;
@@ -15,8 +17,6 @@ use crate::usage::GenerationUsage;
 
 /// The most clients at one time.
 pub(crate) const CLIENTS_MAX: usize = 16_384;
-/// The most claims of all clients together, granted or waiting.
-const CLAIMS_MAX: usize = 65_536;
 /// The most ordered channels whose positions are remembered.
 pub(crate) const CHANNELS_MAX: usize = 16_384;
 /// A fence that a process reports is ignored if it is this far above the generation's: a hundred years of milliseconds.
@@ -124,6 +124,27 @@ pub enum Action {
         /// The messages.
         batch: Batch,
     },
+    /// Takes a role over from its owner, with its fence. If that ownership has ended, it claims the role. Every voter has to know this action.
+    Adopt(RoleName, FormerOwner),
+}
+
+/// The ownership that a client [adopts](Action::Adopt).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
+pub struct FormerOwner {
+    /// The owner.
+    pub client: Client,
+    /// The sequence number of the owner's claim. It rises if the role returns to that client, so a delayed action cannot take the role away again.
+    pub claim: u64,
+}
+
+impl Action {
+    /// The role, if the action claims one.
+    pub(crate) fn claimed_role(&self) -> Option<&RoleName> {
+        match self {
+            Action::Claim(role) | Action::Adopt(role, _) => Some(role),
+            Action::Release(_) | Action::Append { .. } => None,
+        }
+    }
 }
 
 /// The result of an action.
@@ -511,7 +532,11 @@ impl State {
             return Effect::of(reply(last.result).filter(|_| number == last.number));
         }
         let (result, grant, ordered) = match action {
-            Action::Claim(role) => {
+            Action::Adopt(role, from) if self.owners.may_adopt(client, role, *from) => {
+                self.owners.adopt(client, number, role);
+                (ActionResult::Claimed, None, None)
+            }
+            Action::Claim(role) | Action::Adopt(role, _) => {
                 let (has_room, grant) = self.owners.claim(client, number, role);
                 let result = if has_room {
                     ActionResult::Claimed
@@ -557,182 +582,6 @@ impl State {
         self.channels.insert(channel.clone(), ordered.next());
         self.ordered = self.ordered.wrapping_add(1);
         Some(ordered)
-    }
-}
-
-/// The claims to unique roles, in the order in which they were made.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Owners {
-    /// The last fence that was given.
-    fence: u64,
-    /// Whether roles are granted: not before all leases of earlier generations have run out.
-    is_open: bool,
-    claims: usize,
-    roles: BTreeMap<RoleName, Claims>,
-    /// The roles that each client owns or waits for.
-    claimed: BTreeMap<Client, BTreeSet<RoleName>>,
-}
-
-/// The claims to one role.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Claims {
-    owner: Option<Grant>,
-    /// Clients, with the numbers of their claims.
-    waiting: VecDeque<(Client, u64)>,
-}
-
-impl Claims {
-    fn has(&self, client: Client) -> bool {
-        self.is_owned_by(client) || self.waiting.iter().any(|(waiting, _)| *waiting == client)
-    }
-
-    fn is_owned_by(&self, client: Client) -> bool {
-        self.owner
-            .as_ref()
-            .is_some_and(|owner| owner.client == client)
-    }
-}
-
-impl Owners {
-    /// A state without owners, whose fences continue after this number.
-    fn new(fence: u64) -> Self {
-        Owners {
-            fence,
-            is_open: false,
-            claims: 0,
-            roles: BTreeMap::new(),
-            claimed: BTreeMap::new(),
-        }
-    }
-
-    /// Raises the last fence to at least this number.
-    fn raise_fence(&mut self, fence: u64) {
-        self.fence = self.fence.max(fence);
-    }
-
-    /// The last fence that was given.
-    fn last_fence(&self) -> u64 {
-        self.fence
-    }
-
-    /// The number of claims, granted or waiting.
-    fn claims(&self) -> usize {
-        self.claims
-    }
-
-    fn is_claimed(&self, role: &RoleName) -> bool {
-        self.roles.contains_key(role)
-    }
-
-    fn is_open(&self) -> bool {
-        self.is_open
-    }
-
-    /// The owner of a role.
-    fn owner(&self, role: &RoleName) -> Option<&Grant> {
-        self.roles.get(role)?.owner.as_ref()
-    }
-
-    /// The owners of the roles after this one, each with the number of claims that wait.
-    fn after(&self, role: Option<&RoleName>) -> impl Iterator<Item = (&Grant, usize)> {
-        let from = role.map_or(Bound::Unbounded, Bound::Excluded);
-        let roles = self.roles.range::<RoleName, _>((from, Bound::Unbounded));
-        roles.filter_map(|(_, claims)| Some((claims.owner.as_ref()?, claims.waiting.len())))
-    }
-
-    /// The grants of a client.
-    fn owned_by(&self, client: Client) -> impl Iterator<Item = &Grant> {
-        let owners = self.owners_of_claimed(client);
-        owners.filter(move |owner| owner.client == client)
-    }
-
-    /// The owners of the roles for which a client waits.
-    fn ahead_of(&self, client: Client) -> impl Iterator<Item = &Grant> {
-        let owners = self.owners_of_claimed(client);
-        owners.filter(move |owner| owner.client != client)
-    }
-
-    fn owners_of_claimed(&self, client: Client) -> impl Iterator<Item = &Grant> {
-        let claimed = self.claimed.get(&client).into_iter().flatten();
-        claimed.filter_map(|role| self.owner(role))
-    }
-
-    /// Begins to grant roles.
-    fn open(&mut self) -> Vec<Grant> {
-        self.is_open = true;
-        let roles: Vec<RoleName> = self.roles.keys().cloned().collect();
-        roles.iter().filter_map(|role| self.grant(role)).collect()
-    }
-
-    /// Queues a claim. Returns false if there are too many claims, and the grant if the role was free.
-    fn claim(&mut self, client: Client, number: u64, role: &RoleName) -> (bool, Option<Grant>) {
-        let is_known = self
-            .roles
-            .get(role)
-            .is_some_and(|claims| claims.has(client));
-        if is_known {
-            return (true, None);
-        }
-        if self.claims >= CLAIMS_MAX {
-            return (false, None);
-        }
-        self.claims += 1;
-        let claimed = self.claimed.entry(client).or_default();
-        claimed.insert(role.clone());
-        let claims = self.roles.entry(role.clone()).or_default();
-        claims.waiting.push_back((client, number));
-        (true, self.grant(role))
-    }
-
-    /// Releases a role or withdraws a claim; returns the grant to the next claimant.
-    fn release(&mut self, client: Client, role: &RoleName) -> Option<Grant> {
-        let claims = self
-            .roles
-            .get_mut(role)
-            .filter(|claims| claims.has(client))?;
-        self.claims -= 1;
-        if let Entry::Occupied(mut claimed) = self.claimed.entry(client) {
-            claimed.get_mut().remove(role);
-            if claimed.get().is_empty() {
-                claimed.remove();
-            }
-        }
-        if claims.is_owned_by(client) {
-            claims.owner = None;
-        } else {
-            claims.waiting.retain(|(waiting, _)| *waiting != client);
-        }
-        if claims.owner.is_none() && claims.waiting.is_empty() {
-            self.roles.remove(role);
-            return None;
-        }
-        self.grant(role)
-    }
-
-    /// Releases all claims of a client.
-    fn remove(&mut self, client: Client) -> Vec<Grant> {
-        let claimed = self.claimed.remove(&client).unwrap_or_default();
-        let grants = claimed.iter().map(|role| self.release(client, role));
-        grants.flatten().collect()
-    }
-
-    /// Grants an unowned role to the client that has waited longest.
-    ///
-    /// A new generation grants nothing until its leader has waited out the earlier leases and committed [`Command::Open`], which grants the waiting claims.
-    fn grant(&mut self, role: &RoleName) -> Option<Grant> {
-        let claims = self.roles.get_mut(role).filter(|_| self.is_open)?;
-        if claims.owner.is_some() {
-            return None;
-        }
-        let (client, claim) = claims.waiting.pop_front()?;
-        self.fence = self.fence.saturating_add(1);
-        claims.owner = Some(Grant {
-            role: role.clone(),
-            client,
-            claim,
-            fence: self.fence,
-        });
-        claims.owner.clone()
     }
 }
 
@@ -848,5 +697,42 @@ mod tests {
         assert_eq!(state.owner(&name("db")), None);
         let late = state.apply(&act(second, 2, claim()));
         assert_eq!(late.reply, Some((second, 2, ActionResult::Unknown)));
+    }
+
+    #[test]
+    fn an_adopted_role_keeps_its_fence_and_a_delayed_adoption_does_not_move_it() {
+        let (mut state, first) = with_client();
+        let mut register = |number, lease| {
+            let command = Command::RegisterWithLease {
+                node: NodeId::from_bytes([number; 32]),
+                nonce: 4,
+                max_fence: 0,
+                lease,
+            };
+            state.apply(&command).registered.expect("there is room").1
+        };
+        let second = register(2, LeaseLength::DEFAULT);
+        let late = register(3, LeaseLength::DEFAULT);
+        let hasty = register(4, LeaseLength::MIN);
+        let db = name("db");
+        state.apply(&Command::Open);
+        let mut act = |client, number, action| {
+            state.apply(&Command::Execute {
+                client,
+                number,
+                action,
+            });
+            let owner = state.owner(&db).expect("the role has an owner");
+            (owner.client, owner.fence)
+        };
+        let adopt = |client, claim| Action::Adopt(name("db"), FormerOwner { client, claim });
+        assert_eq!(act(first, 1, Action::Claim(name("db"))), (first, 8));
+        assert_eq!(act(hasty, 1, adopt(first, 1)), (first, 8));
+        assert_eq!(act(second, 1, adopt(first, 1)), (second, 8));
+        assert_eq!(act(first, 2, Action::Release(name("db"))), (second, 8));
+        assert_eq!(act(first, 3, adopt(second, 1)), (first, 8));
+        assert_eq!(act(late, 1, adopt(first, 1)), (first, 8));
+        assert_eq!(act(first, 4, Action::Release(name("db"))), (hasty, 9));
+        assert_eq!(state.counts().claims, 2);
     }
 }

@@ -4,7 +4,7 @@
 //! When the pattern begins, and whenever the cursor is too old, the leader also says where each matching channel resumes.
 //! The subscriber compares that with the positions that it has reached, and so reports exactly what it missed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
@@ -28,7 +28,7 @@ pub(crate) struct Subscriber {
     /// Followers do not serve patterns, so this picker stays with the leader.
     picker: ElectorPicker,
     patterns: BTreeMap<RoleName, Subscription>,
-    polls: Polls,
+    pub(crate) polls: Polls,
     /// The estimated round trip of a pattern's first query.
     transit: Duration,
 }
@@ -110,10 +110,12 @@ impl Subscriber {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
-        for poll in self.polls.iter_mut() {
+        let (polls, reads) = self.polls.with_reads();
+        for poll in polls {
             if !poll.begin_if_due(now, &mut self.picker, self.transit) {
                 continue;
             }
+            let is_read = poll.take_reads(reads, |name| self.patterns[name].is_full);
             let all = poll.names.iter().map(|name| (name, &self.patterns[name]));
             let wanted = all.filter(|(_, subscription)| !subscription.is_full);
             let wanted = wanted.map(|(pattern, subscription)| {
@@ -136,6 +138,7 @@ impl Subscriber {
             };
             let listen = Listen {
                 patterns,
+                is_read,
                 ..Listen::new(listener, self.bytes_max)
             };
             let within = LISTEN_FOR + GRACE + self.picker.slack();
@@ -161,6 +164,8 @@ impl Subscriber {
             None => return self.picker.on_timeout(now, pending.seat),
         };
         poll.ask_at = now;
+        let reads = std::mem::take(&mut poll.reads);
+        let mut complete = BTreeSet::new();
         for matches in std::mem::take(&mut updates.matches) {
             let pattern = matches.pattern.0.clone();
             let Some(subscription) = self.patterns.get_mut(&pattern) else {
@@ -174,11 +179,19 @@ impl Subscriber {
                 }
                 deliveries.push_back(Delivery::Begins(pattern.clone(), 0));
             }
+            if !reads.is_empty() && matches.next >= updates.covered.end {
+                complete.insert(pattern.clone());
+            }
             let mut deliver = |delivery| {
                 deliveries.push_back(Delivery::Match(pattern.clone(), Box::new(delivery)));
             };
             subscription.resume(&updates, &matches, &mut deliver);
             subscription.take(&updates, matches, &mut deliver);
+        }
+        for id in reads {
+            if (self.polls.reads.get(&id)).is_some_and(|pattern| complete.contains(pattern)) {
+                self.polls.end_reads(&[id]);
+            }
         }
     }
 }

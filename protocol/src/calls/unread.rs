@@ -205,7 +205,7 @@ mod tests {
         let mut net = ask_both(&["stop 3 db"]);
         let stuck = ("db".parse().unwrap(), net.engines[&3].identity().id);
         assert_eq!(stuck_after(&mut net, 2), []);
-        assert_eq!(stuck_after(&mut net, 2), [stuck.clone()]);
+        assert_eq!(stuck_after(&mut net, 2), std::slice::from_ref(&stuck));
         assert_eq!(stuck_after(&mut net, 30), [stuck], "after the timeout");
         net.command("go 3 db");
         assert_eq!(stuck_after(&mut net, 1), []);

@@ -20,6 +20,7 @@ use crate::api::{
     TicketKind,
 };
 use crate::context::buffers::Source;
+use crate::context::narrowing::Narrowings;
 use crate::context::{Context, Notice};
 use crate::flow::LARGE_OPEN_MAX;
 use crate::group::patterns::Outlet;
@@ -52,6 +53,7 @@ pub(crate) struct FanOut {
     /// The flows that were closed last in a later incarnation of their origin than the one in which they began.
     /// Messages of the earlier incarnations may still be delivered, or reported as lost.
     closed: VecDeque<SharedFlow>,
+    pub(crate) narrowings: Narrowings,
 }
 
 /// How close this node is to being evicted from a flow.
@@ -362,6 +364,10 @@ impl Context {
         let Some(&mut ticket) = ticket_of(&mut delivery) else {
             return;
         };
+        if !self.fan_out.narrowings.is_empty() && self.is_unread(role) {
+            self.notices
+                .push_back(Notice::Skipped(key, span_of(&delivery)));
+        }
         let first = match &delivery {
             Delivery::Messages { first, batch, .. } => {
                 if holders > 0 && batch.has_requests() {
@@ -393,6 +399,19 @@ impl Context {
         deliveries.push_back(untaken);
         self.release_taken(key);
         self.review_pressure(key);
+    }
+
+    /// Whether this node gets a role only for programs that read other roles. Observers never count in a receipt.
+    fn is_unread(&self, role: &RoleName) -> bool {
+        let counts = |inbox: &InboxId| self.group.inboxes[inbox].role.observed().is_none();
+        let mut inboxes = self
+            .group
+            .inboxes_for(role)
+            .into_iter()
+            .filter(counts)
+            .peekable();
+        inboxes.peek().is_some()
+            && !inboxes.any(|inbox| self.fan_out.narrowings.is_read(inbox, role))
     }
 
     /// Makes the receipt of a large payload report a skip.
@@ -527,6 +546,7 @@ impl Context {
     /// Stops waiting for an inbox that was dropped.
     pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
         self.buffers.remove(inbox);
+        self.fan_out.narrowings.remove(inbox);
         self.copies.forget_inbox(inbox);
         self.fan_out.starts.retain(|(_, own), _| *own != inbox);
         for untaken in self.fan_out.untaken.values_mut().flatten() {

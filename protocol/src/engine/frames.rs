@@ -26,7 +26,7 @@ use crate::repair::missing::GivenUpRange;
 use crate::wire::batch::{Batch, Body};
 use crate::wire::bundle::{self, BUNDLE_BYTES_MAX};
 use crate::wire::closed::ClosedFlows;
-use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
+use crate::wire::digest::{GoneReason, Span};
 use crate::wire::relay::RelayHead;
 use crate::wire::terms;
 use crate::wire::{
@@ -401,7 +401,10 @@ impl Engine {
                 let membership = &mut self.cx.group.membership;
                 membership.handle(now, MembershipInput::Changes { from, bytes });
             }
-            DataHead::Call { .. } | DataHead::Calls { .. } | DataHead::CallsWithTerms { .. }
+            DataHead::Call { .. }
+            | DataHead::Calls { .. }
+            | DataHead::CallsWithTerms { .. }
+            | DataHead::Barrier { .. }
                 if self.cx.has_too_many_unacked_answers(from.node) =>
             {
                 return Err("it calls and does not acknowledge the answers");
@@ -413,9 +416,9 @@ impl Engine {
             | DataHead::Watch { .. } => self.on_call_frame(now, from, head, body)?,
             DataHead::Copy { .. }
             | DataHead::CopiesDropped { .. }
-            | DataHead::PassedOver { .. } => {
-                self.on_flowless(from, head, body)?;
-            }
+            | DataHead::PassedOver { .. }
+            | DataHead::Barrier { .. }
+            | DataHead::BarrierReached { .. } => self.on_flowless(now, from, head, body)?,
             DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } | DataHead::Answers(_) => {
                 self.on_bundle(now, from, &head, &body.bytes)?;
             }
@@ -432,14 +435,20 @@ impl Engine {
         Ok(())
     }
 
-    /// Handles a frame about multicasts whose destination sets do not have this node.
+    /// Handles a frame about multicasts that concerns no flow of which this node is a member.
     fn on_flowless(
         &mut self,
+        now: Time,
         from: Origin,
         head: DataHead,
         body: Body<'_>,
     ) -> Result<(), &'static str> {
+        let Origin { node, epoch } = from;
         match head {
+            DataHead::Barrier { id } => self.on_barrier(now, Recipient { node, epoch }, id),
+            DataHead::BarrierReached { id } => {
+                self.on_barrier_reached(now, Recipient { node, epoch }, id);
+            }
             DataHead::Copy {
                 role,
                 flow,
@@ -707,6 +716,9 @@ impl Engine {
                 cargo,
             );
             self.on_flow_acks(now, node, acks.from, &acks.flows);
+            if self.barriers.is_active() {
+                self.advance_barriers(now, node);
+            }
         }
         self.sender.wake_refused_flows(&mut self.cx);
         self.calls.wake_refused_answers(&mut self.cx, node);
@@ -776,81 +788,6 @@ impl Engine {
         }
     }
 
-    /// Handles a peer's digests.
-    pub(crate) fn on_digest(
-        &mut self,
-        now: Time,
-        node: NodeId,
-        digests: &[FlowDigest],
-    ) -> Result<(), &'static str> {
-        // Ignore an incarnation that has ended: other members may already have given up the messages that it claims to hold.
-        let epoch = self.cx.links.incarnation_of_link(node);
-        let Some(epoch) = epoch.filter(|&epoch| !self.cx.is_over(node, epoch)) else {
-            return Ok(());
-        };
-        self.repair.digests.expire(now);
-        let mut answers = Vec::new();
-        let mut weight = 0;
-        let mut seen = BTreeSet::new();
-        for digest in digests {
-            if digest.is_impossible() {
-                return Err("a digest of impossible messages");
-            }
-            // A correct peer names each flow only once.
-            if digests.len() > DEDUP_THRESHOLD && !seen.insert(digest.key) {
-                continue;
-            }
-            if !self.may_compare(node, digest.key) {
-                continue;
-            }
-            let answer = self.on_flow_digest(now, Origin { node, epoch }, digest)?;
-            weight += answer.as_ref().map_or(0, FlowDigest::weight);
-            // The peer repeats a digest that gets no answer here.
-            answers.extend(answer.filter(|_| weight <= WEIGHT_MAX));
-        }
-        if !answers.is_empty() {
-            self.cx.send_control_to(node, &Control::Digest(answers));
-        }
-        Ok(())
-    }
-
-    /// Handles a peer's digest of one flow; returns the answer, if one is needed.
-    fn on_flow_digest(
-        &mut self,
-        now: Time,
-        from: Origin,
-        digest: &FlowDigest,
-    ) -> Result<Option<FlowDigest>, &'static str> {
-        let Engine {
-            cx,
-            sender,
-            receiver,
-            ordering,
-            repair,
-            ..
-        } = self;
-        if repair::is_closed(cx, sender, receiver, digest.key) {
-            // All members have all of it, and this one has not been told yet.
-            let all = FlowDigest::of_stability(digest.key, 0, SEQ_MAX);
-            return Ok(digest.wants_answer().then_some(all));
-        }
-        if digest.key.origin != cx.me.id {
-            let answer = repair.compare_digest(cx, receiver, ordering, now, from, digest);
-            ordering.follow_safety(cx, sender, receiver, now, digest.key);
-            return Ok(answer);
-        }
-        if repair::origin::is_beyond_what_was_sent(cx, sender, digest) {
-            return Err("a digest of more than was sent");
-        }
-        ordering.on_own_claim(cx, sender, receiver, now, from, digest);
-        let to = Recipient {
-            node: from.node,
-            epoch: from.epoch,
-        };
-        repair::origin::send_current_set(cx, sender, to, digest);
-        Ok(repair::origin::answer_as_origin(cx, sender, digest))
-    }
-
     /// Handles the quarantined frames of incarnations that have become known.
     pub(super) fn release_known(&mut self, now: Time) {
         let membership = &self.cx.group.membership;
@@ -899,6 +836,8 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::Copy { .. }
         | DataHead::CopiesDropped { .. }
         | DataHead::PassedOver { .. }
+        | DataHead::Barrier { .. }
+        | DataHead::BarrierReached { .. }
         | DataHead::Answers(_)
         | DataHead::Watch { .. }
         | DataHead::Finished { .. }

@@ -182,6 +182,15 @@ impl Engine {
         self.cx.buffers.widen(inbox, bytes_max);
     }
 
+    /// Says that a program behind a subscription begins or ceases to read a role or a pattern.
+    ///
+    /// From the first call on, receipts report a multicast as skipped if no program of this node reads its role.
+    pub fn narrow(&mut self, inbox: InboxId, name: RoleName, is_read: bool) {
+        if self.cx.group.inboxes.contains_key(&inbox) {
+            self.cx.fan_out.narrowings.count(inbox, name, is_read);
+        }
+    }
+
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.
     pub fn set_ready(&mut self, now: Time, inbox: InboxId, is_ready: bool) {
         self.cx.links.now = now;

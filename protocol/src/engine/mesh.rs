@@ -32,6 +32,7 @@ impl Engine {
                 // Frames may have been sent to an incarnation in between, which this node knew only through other members.
                 let former = Epoch(after.identity.epoch.0.saturating_sub(1));
                 self.end_incarnation(now, after.identity.id, former);
+                self.excuse_from_barrier(now, after.identity.id, true);
                 self.change_registrations(&before, &after);
                 self.on_alive(now, after.identity);
                 self.on_member_replaced(now, &before, &after);
@@ -41,7 +42,9 @@ impl Engine {
                 self.end_incarnation(now, identity.id, identity.epoch);
                 let flows = self.receiver.flows.values_mut();
                 flows.for_each(FlowIn::on_incarnation_over);
-                if matches!(event, MembershipEvent::Down(_)) {
+                let has_failed = matches!(event, MembershipEvent::Down(_));
+                self.excuse_from_barrier(now, identity.id, has_failed);
+                if has_failed {
                     self.on_member_down(now, identity.id);
                 } else {
                     self.forget_absence(identity.id);

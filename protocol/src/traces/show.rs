@@ -99,6 +99,9 @@ impl Net {
                 let ids = Vec::from_iter(flows.iter().map(|flow| flow.0));
                 format!("{node} closes the flows {ids:?}")
             }
+            Event::BarrierEnded { is_complete } => {
+                format!("{node} has ended its barrier, complete: {is_complete}")
+            }
             Event::Announced(_) => format!("{node} is known as it is"),
             Event::Membership(event) => match **event {
                 MembershipEvent::Superseded(by) => {
@@ -257,6 +260,8 @@ impl Net {
             DataHead::PassedOver { .. } => "passed over".to_owned(),
             DataHead::Answers(answer) => format!("answers {answer:?}"),
             DataHead::Watch { .. } => "watch".to_owned(),
+            DataHead::Barrier { .. } => "barrier".to_owned(),
+            DataHead::BarrierReached { .. } => "barrier reached".to_owned(),
             DataHead::Later => "something that a later version says".to_owned(),
             DataHead::Resume {
                 from, to, first, ..

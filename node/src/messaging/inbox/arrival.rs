@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Delivery, FlowId, Headers, Origin, Refusal, ReplyTo, Seq, Ticket};
 use rolecast_quorum::Ordered;
+use tokio::sync::oneshot;
 
 use crate::error::ClosedReason;
 use crate::messaging::inbox::relayed_call::RelayedCall;
@@ -36,6 +37,8 @@ pub(crate) enum Arrival {
     PassedOver(NodeId),
     /// An arrival in the inbox of a pattern, with the role that it concerns.
     Match(RoleName, Box<Arrival>),
+    /// A relay waits until it has taken all earlier arrivals.
+    Marker(oneshot::Sender<()>),
     /// Nothing more will come, for this reason.
     Closed(ClosedReason),
 }
@@ -156,7 +159,7 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
         }
         Arrival::Returned(call) => return call.hand_back(),
         Arrival::Missed(_) | Arrival::PassedOver(_) | Arrival::Match(..) => return,
-        Arrival::Closed(_) | Arrival::Delivery(_) => return,
+        Arrival::Marker(_) | Arrival::Closed(_) | Arrival::Delivery(_) => return,
     };
     if is_kept {
         shared.consume(ticket);

@@ -65,6 +65,7 @@ impl Sequence {
             Arrival::Delivery(_)
             | Arrival::Returned(_)
             | Arrival::PassedOver(_)
+            | Arrival::Marker(_)
             | Arrival::Closed(_) => vec![Sequence::All],
         }
     }

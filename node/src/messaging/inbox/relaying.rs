@@ -6,11 +6,15 @@ use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
-use rolecast_protocol::{Refusal, Seq, Ticket};
+use rolecast_protocol::{Filter, Refusal, Seq, Ticket};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
 
+use super::arrival::Arrival;
 use super::message::{Addressing, Message, Source};
 use super::register::Register;
 use super::{Inbox, InboxItem};
@@ -18,7 +22,8 @@ use crate::error::RegisterError;
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::large::{LargeMessage, PayloadError};
 use crate::node::Node;
-use crate::node::layer::Access;
+use crate::node::driver::command::Command;
+use crate::node::layer::{Access, BoxFuture};
 use crate::node::shared::{Shared, ShutdownGuard};
 
 /// Acknowledges multicasts when it is dropped.
@@ -58,26 +63,86 @@ impl Node {
         relayed: Relayed,
     ) -> Result<Inbox, RegisterError> {
         let buffer_bytes = UNAWAITED_BYTES_MAX;
-        let register = Register::of(self, Ok(role.clone()));
-        let register = match relayed {
-            Relayed::Multicasts => register.with_access(Access::WithoutCalls),
-            Relayed::Unawaited => register.with_access(Access::Skipping { buffer_bytes }),
-            Relayed::Observed => register.with_access(Access::Observing { buffer_bytes }),
-            // A header has one value, so no multicast meets both conditions.
-            Relayed::Calls => (register
-                .matching("kind", "request")
-                .matching("kind", "anycast"))
-            .with_access(Access::Shared),
+        let register = |access| Register::of(self, Ok(role.clone())).with_access(access);
+        let mut inbox = match relayed {
+            Relayed::Multicasts => register(Access::WithoutCalls).await?,
+            Relayed::Unawaited => register(Access::Skipping { buffer_bytes }).await?,
+            Relayed::Observed => register(Access::Observing { buffer_bytes }).await?,
+            Relayed::Calls => {
+                // A header has one value, so no message meets both conditions, and the electors need not be asked.
+                let filter = Filter::default().matching("kind", "request")?;
+                let filter = filter.matching("kind", "anycast")?;
+                let core = self.core();
+                (core.hold_matching(role.clone(), 0, filter, Access::Shared)).await?
+            }
         };
-        let mut inbox = register.await?;
         inbox.defer_acks();
         Ok(inbox)
     }
+
+    /// Waits until this node and each member have the multicasts that the other one has sent so far.
+    ///
+    /// Returns false if that is uncertain, because a member has failed, is silent, or is of an earlier release. Cancel safe.
+    pub(crate) async fn barrier(&self) -> bool {
+        barrier(self.shared()).await
+    }
+}
+
+async fn barrier(shared: &Shared) -> bool {
+    let (done, is_complete) = oneshot::channel();
+    shared.submit(Command::Barrier { done }).is_ok() && is_complete.await == Ok(true)
 }
 
 const UNAWAITED_BYTES_MAX: usize = 16 << 20;
+/// How long the other members get for an announcement once one is silent. A guess: several round trips.
+const BESIDE_SILENCE: Duration = Duration::from_millis(50);
 
 impl Inbox {
+    /// Waits until the relay has taken every multicast and ordered message that was sent to this inbox before the first poll.
+    ///
+    /// Returns false if that is uncertain, as [`Node::barrier`] does. It has no timeout of its own. Cancel safe.
+    pub(crate) fn caught_up(&self) -> BoxFuture<'static, bool> {
+        let shared = Arc::clone(&self.shared);
+        let queue = Arc::clone(&self.queue);
+        let role = self.role.clone();
+        Box::pin(async move {
+            let ordered = shared.layers.consensus.catch_up(role);
+            let is_complete = barrier(&shared).await & ordered.await;
+            let (marker, reached) = oneshot::channel();
+            queue.push(Arrival::Marker(marker)).is_ok() && reached.await.is_ok() && is_complete
+        })
+    }
+
+    /// Waits as [`Inbox::announced`] does, but not for a member that has fallen silent. Cancel safe.
+    pub(crate) fn announced_to_responsive(&self) -> impl Future<Output = ()> + Send + use<> {
+        let announced = self.announced();
+        let shared = Arc::clone(&self.shared);
+        let silence = async move {
+            shared.wait_for_join(None).await;
+            let mut silent = shared.silent_peers.subscribe();
+            drop(silent.wait_for(|peers| !peers.is_empty()).await);
+            sleep(BESIDE_SILENCE).await;
+        };
+        async {
+            tokio::select! {
+                biased;
+                _ = announced => {}
+                () = silence => {}
+            }
+        }
+    }
+
+    /// Says that a program begins or ceases to read a name within this pattern. Receipts report the other roles' multicasts as skipped.
+    pub(crate) fn narrow(&self, name: RoleName, is_read: bool) {
+        let inbox = self.id;
+        // A closed node acknowledges nothing.
+        let _ = self.shared.submit(Command::Narrow {
+            inbox,
+            name,
+            is_read,
+        });
+    }
+
     /// The next item. Unlike [`Inbox::next`], it never yields while there is one.
     pub(crate) fn poll_relayed(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
         self.poll_item(cx)

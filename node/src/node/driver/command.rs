@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
+use rolecast_membership::{
+    Capability, Description, Epoch, NodeId, RecordError, Revocation, RoleName,
+};
 use rolecast_protocol::{
     CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, Renewal, ReplyTo,
     Target, Ticket,
@@ -48,12 +50,26 @@ pub(crate) enum Command {
     Probe(NodeId),
     /// Report when the members know the roles that this node holds.
     Announce { done: oneshot::Sender<()> },
+    /// Report when this node and the members have each other's earlier multicasts, and whether that is certain.
+    Barrier { done: oneshot::Sender<bool> },
+    /// Say whether all holders of these roles have a capability.
+    Supports {
+        roles: Vec<RoleName>,
+        capability: Capability,
+        done: oneshot::Sender<bool>,
+    },
     /// Publish whether the program behind this inbox is ready for calls.
     SetReady { inbox: InboxId, is_ready: bool },
     /// Say whether a subscription takes calls.
     SetAvailability {
         inbox: InboxId,
         availability: Availability,
+    },
+    /// Say that a program behind a relay begins or ceases to read a name.
+    Narrow {
+        inbox: InboxId,
+        name: RoleName,
+        is_read: bool,
     },
     /// Leave these calls to other subscriptions.
     PutBack(Vec<RelayedCall>),
@@ -254,6 +270,17 @@ impl Driver {
                 done,
             } => self.unregister(inbox, last_taken, done),
             Command::Announce { done } => self.announce(done),
+            Command::Barrier { done } => self.await_barrier(done),
+            Command::Supports {
+                roles,
+                capability,
+                done,
+            } => {
+                let holders = roles.iter().flat_map(|role| self.engine.holders(role));
+                let mut others = holders.filter_map(|node| self.engine.other(node));
+                // The caller may have gone.
+                let _ = done.send(others.all(|own| capability.is_supported_by(&own.record)));
+            }
             Command::SetReady { inbox, is_ready } => {
                 self.engine.set_ready(self.now, inbox, is_ready);
             }
@@ -261,6 +288,11 @@ impl Driver {
                 inbox,
                 availability,
             } => self.set_availability(inbox, availability),
+            Command::Narrow {
+                inbox,
+                name,
+                is_read,
+            } => self.engine.narrow(inbox, name, is_read),
             Command::PutBack(calls) => self.put_back(calls),
             Command::Forwarded { role, refused } => self.on_forwarded(&role, refused),
             Command::ReviewBacklogs => self.on_backlog_review(),

@@ -15,6 +15,7 @@ use rolecast_protocol::Refusal;
 use tokio::time::timeout;
 
 use super::Driver;
+use super::barriers::Barriers;
 use super::command::Command;
 use super::finishing::Sealed;
 use super::mesh::IncarnationWatches;
@@ -322,6 +323,7 @@ impl Driver {
         self.shared.refuse_all(reason);
         self.calls.close(&self.engine, reason);
         self.incarnations = IncarnationWatches::default();
+        self.barriers = Barriers::default();
         self.blocked = Blocked::default();
         self.uploads.close(reason);
     }

@@ -64,6 +64,20 @@ fn the_most_urgent_job_is_next_and_then_the_oldest() {
 }
 
 #[test]
+fn a_grant_to_a_client_covers_no_job_after_its_restart() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(9, 0));
+    for (epoch, granted) in [(1, true), (1, false), (2, true)] {
+        dispatcher.note_epoch(node(1), Epoch(epoch));
+        let replies = ask(&mut dispatcher, 1, demand(&[(0, 0)]));
+        assert_eq!(
+            replies.iter().any(|(_, workers)| !workers.is_empty()),
+            granted
+        );
+    }
+}
+
+#[test]
 fn a_worker_is_probed_with_its_grant_and_gets_no_job_while_it_is_silent() {
     let mut dispatcher = Dispatcher::new();
     ask(&mut dispatcher, 100, report(2, 0));
