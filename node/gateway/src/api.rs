@@ -4,6 +4,7 @@ pub(crate) mod access;
 mod batches;
 pub(crate) mod clients;
 mod kept;
+mod moving;
 mod openapi;
 mod page;
 mod queues;
@@ -27,9 +28,10 @@ use futures_util::stream::{Stream, StreamExt as _};
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
+use rolecast::internal::watch;
 use rolecast::{Headers, Node, NodeId, Right, RoleName};
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use self::access::Client;
@@ -44,6 +46,7 @@ use crate::daemon::tenant::Tenant;
 use crate::describe;
 use crate::findings::Examiner;
 use crate::frames::exchange::Exchange;
+use crate::frames::mover::{Movers, Stake};
 use crate::http::body::{Body, Incoming, full, pieces};
 use crate::http::budget::MemoryBudget;
 use crate::http::headers;
@@ -119,6 +122,15 @@ impl<'a> Call<'a> {
         }
         self.exchange = Some(exchange);
         self
+    }
+
+    /// What its client would lose if the node left before the call has ended.
+    pub(crate) fn stake(&self) -> Option<Stake> {
+        match self.route.stake {
+            // A job with `wait` gets a ticket, and the node waits for those anyway.
+            Some(Stake::Work) if self.query.text("wait").is_some() => Some(Stake::Send),
+            stake => stake,
+        }
     }
 
     /// The name of its program, if it has stated one.
@@ -203,6 +215,7 @@ pub(crate) struct Api {
     rates: Rates,
     pub(crate) kept: KeeperCache,
     pub(crate) clients: Clients,
+    pub(crate) movers: Movers,
     pub(crate) programs: Programs,
     pub(crate) counters: Counters,
     examiner: Examiner,
@@ -302,6 +315,7 @@ impl Api {
             standing: watch::Sender::default(),
             kept: KeeperCache::default(),
             clients: Clients::default(),
+            movers: Movers::default(),
             programs: Programs::default(),
             counters: Counters::default(),
             restart_checks: Rounds::default(),

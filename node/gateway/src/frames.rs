@@ -8,11 +8,13 @@
 //! | `outbox.rs` | the frames that wait to be written |
 //! | `exchange.rs` | one call's credit and slots |
 //! | `upload.rs` | the body of a call |
+//! | `mover.rs` | the connections whose clients move when the node stops |
 //!
 //! `server/session.rs` runs the calls, and `server/transports.rs` carries the frames.
 
 pub(crate) mod batch;
 pub(crate) mod codec;
 pub(crate) mod exchange;
+pub(crate) mod mover;
 pub(crate) mod outbox;
 pub(crate) mod upload;

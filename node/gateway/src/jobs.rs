@@ -19,14 +19,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::internal::{AttemptOutcome, ForeignAttempt, JobExt as _, WorkerExt as _};
+use rolecast::internal::{AttemptOutcome, ForeignAttempt, JobExt as _, WorkerExt as _, watch};
 use rolecast::{Job, Node, ReplyError, RoleName};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::parts::PartReader;
 use self::pollers::{Offer, PartReaders, Poller, serve};
-use self::supervising::{JobEnd, JobUpdate, Supervisor};
+use self::supervising::{JobEnd, JobUpdate, Stop, Supervisor};
 use self::takes::{Take, Takes};
 use crate::frames::exchange::Allowance;
 use crate::http::budget::MemoryBudget;
@@ -50,6 +50,8 @@ const BATCH_WITHIN: Duration = Duration::from_millis(2);
 const BATCH_BYTES_FULL: usize = 1 << 20;
 /// How long a worker waits for the keepers to store its outcome. Then the node holds that for it, unless it is about to leave.
 const STORED_WITHIN: Duration = Duration::from_secs(10);
+/// How long a node that leaves waits for the keepers to learn that its workers go on.
+const DETACHED_WITHIN: Duration = Duration::from_millis(1500);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -71,6 +73,8 @@ pub(crate) struct Jobs {
     unfinished: watch::Sender<()>,
     /// Has a receiver for each unfinished job that was taken before the node began to drain.
     earlier: watch::Sender<()>,
+    /// Has a receiver for each kept job whose worker can end it through another node. It is set when the node leaves.
+    is_detaching: watch::Sender<bool>,
     unawaited_steps: AtomicUsize,
 }
 
@@ -91,6 +95,8 @@ pub(crate) struct TakeOptions<'a> {
     pub(crate) count: usize,
     /// The slots of a worker that speaks the client protocol. It takes no more jobs than these, and may grant more while it waits.
     pub(crate) slots: Option<&'a Allowance>,
+    /// Whether the worker goes on with its kept jobs when this node stops.
+    pub(crate) moves: bool,
     pub(crate) wait: Duration,
     /// The job fails after this long without a heartbeat.
     pub(crate) heartbeat_timeout: Duration,
@@ -160,6 +166,7 @@ impl Jobs {
             taken: Mutex::default(),
             draining: watch::Sender::new(None),
             earlier: watch::Sender::new(()),
+            is_detaching: watch::Sender::new(false),
             unawaited_steps: AtomicUsize::new(0),
             is_abandoned: watch::Sender::new(false),
             unfinished: watch::Sender::new(()),
@@ -225,6 +232,13 @@ impl Jobs {
     pub(crate) async fn drained(&self) {
         self.draining.send_replace(Some(BTreeSet::new()));
         self.unfinished.closed().await;
+    }
+
+    /// Leaves the kept jobs of the workers that can move to those workers, because the node leaves. Cancel safe.
+    pub(crate) async fn detach(&self) {
+        self.is_detaching.send_replace(true);
+        // A job whose outcome is being stored is not interrupted, and its worker can repeat that elsewhere.
+        let _ = timeout(DETACHED_WITHIN, self.is_detaching.closed()).await;
     }
 
     /// Takes the next jobs of a queue, if one arrives in time; `describe` says what the worker gets of each.
@@ -324,6 +338,10 @@ impl Jobs {
         // If the budget is exhausted, dropping the offer requeues the job.
         let permit = self.budget.reserve(offer.job().payload().len())?;
         let attempt = offer.job().share_attempt(options.time_limit);
+        let is_detaching =
+            (options.moves && attempt.is_some()).then(|| self.is_detaching.subscribe());
+        // A stop waits only for the jobs that would be lost with the node.
+        let awaited = is_detaching.is_none().then_some((unfinished, earlier));
         let is_disowned = Arc::new(AtomicBool::new(false));
         // A leased job goes by the id of its attempt, with which its worker can also end it through another node.
         let number = attempt.unwrap_or_else(local_number);
@@ -346,6 +364,7 @@ impl Jobs {
             updates: update_rx,
             ends: end_rx,
             is_abandoned: self.is_abandoned.subscribe(),
+            is_detaching,
         };
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
@@ -354,11 +373,15 @@ impl Jobs {
                 stopped = supervisor.watch(job) => stopped,
                 never = keep_alive => match never {},
             };
-            drop((permit, unfinished, earlier));
+            drop((permit, awaited));
             match stopped {
                 Some((job, _)) if job.is_disowned() => {
                     is_disowned.store(true, Ordering::SeqCst);
                     job.give_back();
+                }
+                Some((job, Stop::Detached)) => {
+                    is_disowned.store(true, Ordering::SeqCst);
+                    Box::pin(job.detach()).await;
                 }
                 // Boxed, or this rare case would enlarge the task of every job.
                 Some((job, cause)) => Box::pin(supervisor.wind_up(job, cause)).await,

@@ -18,7 +18,7 @@ mod server;
 mod streams;
 
 pub use auth::origins::Origin;
-pub use auth::tokens::Token;
+pub use auth::tokens::{Token, TokenList};
 pub use daemon::programs::{AskDaemon, LogRefusal};
 pub use daemon::tenant::{Host, Tenant};
 pub use http::public_url::PublicUrl;

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -79,8 +79,8 @@ pub struct Settings {
     pub address: String,
     /// The bearer token that requests must carry; without one, only this machine's programs may use the gateway.
     pub token: Option<String>,
-    /// Further tokens, each with its rights.
-    pub tokens: Vec<crate::Token>,
+    /// The further tokens.
+    pub tokens: crate::TokenList,
     /// The files of a certificate and its key, for HTTPS.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// The address under which a reverse proxy serves it.
@@ -115,7 +115,7 @@ impl Settings {
 
     /// Refuses to serve other machines or other sites without a token.
     fn check_exposure(&self, address: SocketAddr) -> Result<(), OpenError> {
-        if self.token.is_some() || !self.tokens.is_empty() {
+        if self.token.is_some() || !self.tokens.limited.is_empty() {
             Ok(())
         } else if !self.allowed_origins.is_empty() {
             Err(OpenError::OriginWithoutToken)
@@ -515,8 +515,32 @@ impl Drain {
         self.apis().map(|api| api.begin_drain()).sum()
     }
 
-    /// Resolves when the jobs of tickets have ended or stalled, the workers have no job, the owners of unique roles know of their loss, and the nodes of instances have left. Cancel safe.
+    /// Resolves when the clients that can move have moved, the jobs of tickets have ended or stalled, the workers have no job, the owners of unique roles know of their loss, and the nodes of instances have left. Cancel safe.
     pub async fn finished(&self) {
+        let (has_moved, had_jobs) = join(self.api.clients_moved(), self.jobs_ended()).await;
+        let apis = Vec::from_iter(self.apis());
+        let surrendered = join_all(apis.iter().map(|api| api.surrender_claims()));
+        join(surrendered, self.api.jobs.detach()).await;
+        if let jobs @ 1.. = self.api.tickets.unfinished() {
+            tracing::warn!(
+                jobs,
+                "the node stops, and cancels the unfinished jobs of its tickets"
+            );
+        }
+        self.api.movers.dismiss();
+        if had_jobs || has_moved {
+            sleep(FLUSH_DELAY).await;
+        }
+        // The first node is the gateway's own, which the caller shuts down.
+        let nodes: Vec<Node> = self.apis().skip(1).map(|api| api.node.clone()).collect();
+        let leaving = nodes
+            .iter()
+            .map(|node| node.shutdown_within(INSTANCE_DRAIN_TIMEOUT));
+        join_all(leaving).await;
+    }
+
+    /// Waits for the jobs that would be lost with the node, and returns whether there were any.
+    async fn jobs_ended(&self) -> bool {
         let mut had_jobs = self.api.tickets.unfinished() > 0;
         self.api.tickets.drain().await;
         self.stop_workers();
@@ -530,23 +554,7 @@ impl Drain {
         for api in self.apis() {
             api.jobs.drained().await;
         }
-        let apis = Vec::from_iter(self.apis());
-        join_all(apis.iter().map(|api| api.surrender_claims())).await;
-        if let jobs @ 1.. = self.api.tickets.unfinished() {
-            tracing::warn!(
-                jobs,
-                "the node stops, and cancels the unfinished jobs of its tickets"
-            );
-        }
-        if had_jobs {
-            sleep(FLUSH_DELAY).await;
-        }
-        // The first node is the gateway's own, which the caller shuts down.
-        let nodes: Vec<Node> = self.apis().skip(1).map(|api| api.node.clone()).collect();
-        let leaving = nodes
-            .iter()
-            .map(|node| node.shutdown_within(INSTANCE_DRAIN_TIMEOUT));
-        join_all(leaving).await;
+        had_jobs
     }
 
     /// The node's own resources, and then those of the instances.

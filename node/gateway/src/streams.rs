@@ -7,6 +7,7 @@
 //! | `backlog.rs` | one program's recent events, and each of its readers' position in them |
 //! | `calls.rs`, `requests.rs` | the calls that one reader has, and the requests that await a reply |
 //! | `arrivals.rs`, `event_log.rs`, `writer.rs` | events, a log of them, and their encodings |
+//! | `marks.rs` | how far a reader has come, for a move to another node |
 //! | `payloads.rs`, `spool.rs` | payloads that readers fetch |
 
 pub(crate) mod arrivals;
@@ -15,6 +16,7 @@ mod calls;
 pub(crate) mod claims;
 pub(crate) mod event_log;
 pub(crate) mod hub;
+pub(crate) mod marks;
 pub(crate) mod payloads;
 pub(crate) mod readers;
 pub(crate) mod requests;

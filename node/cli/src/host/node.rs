@@ -132,7 +132,7 @@ impl Plan {
         let expects_others = !settings.seeds.iter().all(is_own);
         let http = settings.http.clone().settings(expects_others)?;
         if let Some(http) = &http
-            && let Some(problem) = repeated_admin_token(http.token.as_deref(), &http.tokens)
+            && let Some(problem) = repeated_admin_token(http.token.as_deref(), &http.tokens.limited)
         {
             output.warn(problem);
         }

@@ -50,12 +50,17 @@ impl KeyFiles {
 
     /// Returns whether there are any.
     fn reload_tokens(&self, keys: &Keys) -> Result<bool, String> {
-        let (admin, limited) = self.http.read_tokens().map_err(|why| why.to_string())?;
-        if let Some(problem) = repeated_admin_token(admin.as_deref(), &limited) {
+        let (admin, list) = self.http.read_tokens().map_err(|why| why.to_string())?;
+        if let Some(problem) = repeated_admin_token(admin.as_deref(), &list.limited) {
             return Err(problem);
         }
-        keys.replace_tokens(admin.as_deref(), &limited);
-        Ok(admin.is_some() || !limited.is_empty())
+        let has_tokens = admin.is_some() || !list.limited.is_empty();
+        // A node without tokens serves every program of its machine, and any other if it listens there.
+        if !has_tokens && keys.has_tokens() {
+            return Err("the files have no token".to_owned());
+        }
+        keys.replace_tokens(admin.as_deref(), &list);
+        Ok(has_tokens || list.visitors_since.is_some())
     }
 }
 

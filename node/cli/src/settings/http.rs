@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use rolecast_gateway::{Gateway, OpenError, Settings, Token, collect_metrics};
+use rolecast_gateway::{Gateway, OpenError, Settings, Token, TokenList, collect_metrics};
 
 use crate::settings::config_text::decode;
 use crate::settings::http_tokens;
@@ -77,7 +77,7 @@ impl HttpOptions {
     }
 
     /// The operator's token, and those with limited rights.
-    pub(crate) fn read_tokens(&self) -> Result<(Option<String>, Vec<Token>), Failure> {
+    pub(crate) fn read_tokens(&self) -> Result<(Option<String>, TokenList), Failure> {
         let token = self.token_file.as_deref().map(read_token).transpose()?;
         let limited = self.tokens.as_deref().map(http_tokens::read).transpose()?;
         Ok((token, limited.unwrap_or_default()))

@@ -1,15 +1,23 @@
-//! The file of `--http-tokens`: further tokens, each with its rights.
+//! The file of `--http-tokens`: further tokens, each with its rights, and since when the tokens of visitors count.
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
-use rolecast::Rights;
-use rolecast_gateway::Token;
+use rolecast::{KeptStart, Rights};
+use rolecast_gateway::{Token, TokenList};
+use rolecast_usage::units::parse_since;
 use serde::Deserialize;
+use toml::de::DeTable;
 
 use crate::settings::config_text::decode;
 use crate::settings::http::TOKEN_BYTES_MIN;
 use crate::terminal::failure::Failure;
+
+/// The key that ends the tokens of visitors that were issued before a time.
+const VISITORS_SINCE: &str = "visitors-since";
+/// How far that time may be ahead of this machine's clock.
+const AHEAD_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -21,7 +29,7 @@ struct Entry {
     hold: Vec<String>,
 }
 
-pub(crate) fn read(path: &Path) -> Result<Vec<Token>, Failure> {
+pub(crate) fn read(path: &Path) -> Result<TokenList, Failure> {
     let shown = path.display();
     let bytes = std::fs::read(path).map_err(|error| {
         Failure::usage(format!("the tokens file {shown} cannot be read: {error}"))
@@ -30,12 +38,22 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Token>, Failure> {
     tokens.map_err(|problem| Failure::usage(format!("in the tokens file {shown}, {problem}")))
 }
 
-fn parse(text: &str) -> Result<Vec<Token>, String> {
+fn parse(text: &str) -> Result<TokenList, String> {
     // The parser's full message would quote the line, which may hold a token.
-    let entries: BTreeMap<String, Entry> = toml::from_str(text).map_err(|error| {
-        let line = crate::settings::config_text::line_at(text, error.span().unwrap_or_default().start);
-        format!("line {line} is not as it should be: each token is a table such as [shop], with `token = \"..\"` and the lists `send` and `hold`")
-    })?;
+    let malformed = |error: toml::de::Error| {
+        let line =
+            crate::settings::config_text::line_at(text, error.span().unwrap_or_default().start);
+        format!(
+            "line {line} is not as it should be: each token is a table such as [shop], with `token = \"..\"` and the lists `send` and `hold`; `{VISITORS_SINCE}` comes before the first table"
+        )
+    };
+    let mut table = DeTable::parse(text).map_err(malformed)?;
+    let since = table.get_mut().remove(VISITORS_SINCE);
+    let visitors_since = since
+        .map(|since| parse_time(&text[since.span()]))
+        .transpose()?;
+    let entries = BTreeMap::<String, Entry>::deserialize(toml::Deserializer::from(table));
+    let entries = entries.map_err(malformed)?;
     let mut tokens: Vec<Token> = Vec::new();
     for (name, Entry { token, send, hold }) in entries {
         let token = token.trim().to_owned();
@@ -54,10 +72,26 @@ fn parse(text: &str) -> Result<Vec<Token>, String> {
             rights,
         });
     }
-    if tokens.is_empty() {
-        Err("there is no token".to_owned())
-    } else {
-        Ok(tokens)
+    if tokens.is_empty() && visitors_since.is_none() {
+        return Err("there is no token".to_owned());
+    }
+    Ok(TokenList {
+        limited: tokens,
+        visitors_since,
+    })
+}
+
+/// Reads a date and time with its zone, with or without quotes.
+fn parse_time(text: &str) -> Result<SystemTime, String> {
+    let text = text.trim_matches(['"', '\'']).replacen(' ', "T", 1);
+    match parse_since(&text) {
+        Ok(KeptStart::Time(time)) if time <= SystemTime::now() + AHEAD_MAX => Ok(time),
+        Ok(KeptStart::Time(_)) => Err(format!(
+            "`{VISITORS_SINCE}` is in the future, and would lock out all visitors until then: check its zone"
+        )),
+        _ => Err(format!(
+            "`{VISITORS_SINCE}` should be a date and time with its zone, such as 2026-03-01T08:00:00Z; `date -u +%FT%TZ` prints the present one"
+        )),
     }
 }
 
@@ -81,6 +115,16 @@ mod tests {
                 "a role or a pattern of your own",
             ),
             (token.to_owned(), "line 1"),
+            ("visitors-since = 2026-03-01".to_owned(), "with its zone"),
+            ("visitors-since = '2h'".to_owned(), "with its zone"),
+            (
+                "visitors-since = 2999-03-01T08:00:00Z".to_owned(),
+                "in the future",
+            ),
+            (
+                format!("[a]\n{token}\nvisitors-since = 2026-03-01T08:00:00Z"),
+                "before the first table",
+            ),
         ] {
             let found = parse(&text).unwrap_err();
             assert!(

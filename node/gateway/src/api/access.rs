@@ -11,7 +11,7 @@ use crate::auth::tokens::Token;
 use crate::daemon::tenant::Tenant;
 use crate::http::problem::Problem;
 
-const VISITOR_BYTES_MAX: usize = 64 << 10;
+pub(super) const VISITOR_BYTES_MAX: usize = 64 << 10;
 
 /// Who a request's token says that its client is.
 pub(crate) enum Client {

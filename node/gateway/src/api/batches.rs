@@ -187,7 +187,11 @@ impl Api {
             let options = Multicasting::parse(&role, &call.query)?;
             let has_runs = is_binary && !options.wants_ack && !options.is_pattern;
             let channel = self.channel(&role, &call.query)?;
-            multicast_all(&channel, options, messages, turn, has_runs).await
+            let (results, last) = multicast_all(&channel, options, messages, turn, has_runs).await;
+            if let Some((exchange, last)) = call.exchange.zip(last) {
+                exchange.hold_until_numbered(&last, &role);
+            }
+            results
         };
         Ok(unsorted_object(&SendResults { results }))
     }
@@ -310,13 +314,15 @@ impl EndResults {
 }
 
 /// Sends in order, and nothing after a message that has failed.
+///
+/// Also returns the receipt of the last one that was sent.
 async fn multicast_all(
     channel: &Channel,
     options: Multicasting,
     messages: Vec<Checked>,
     turn: Turn,
     has_runs: bool,
-) -> Vec<SendResult> {
+) -> (Vec<SendResult>, Option<Receipt>) {
     let began = Instant::now();
     // Any send may wait for room, so the turn is kept until the last one, and no later call gets in between.
     turn.is_first().await;
@@ -369,7 +375,8 @@ async fn multicast_all(
             }
         });
     }
-    with_failure(results, failure, count - receipts.len())
+    let results = with_failure(results, failure, count - receipts.len());
+    (results, receipts.pop())
 }
 
 impl Run {

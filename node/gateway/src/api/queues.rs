@@ -295,6 +295,7 @@ pub(super) fn take_options(
     Ok(TakeOptions {
         count,
         slots: None,
+        moves: false,
         wait,
         heartbeat_timeout: query
             .duration("alive")?

@@ -21,6 +21,10 @@ use crate::streams::hub::{Audience, Reading};
 use crate::streams::readers::{HubKey, unknown_reader};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+/// Marks a reader that moves here from a node that stops.
+const STANDBY: HeaderName = HeaderName::from_static("rolecast-standby");
+/// With `release=true`: the reader may still resume for a moment.
+const LINGER: HeaderName = HeaderName::from_static("rolecast-linger");
 
 impl Api {
     /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
@@ -60,7 +64,11 @@ impl Api {
             return Err(Problem::busy("this program is being stopped"));
         }
         let last_id = parts.headers.get(LAST_EVENT_ID);
-        let last_id = last_id.and_then(|id| id.to_str().ok());
+        let is_standby = call.exchange.is_some() && parts.headers.contains_key(STANDBY);
+        let last_id = last_id
+            .and_then(|id| id.to_str().ok())
+            .filter(|_| !is_standby);
+        let lingers = releases && call.exchange.is_some() && parts.headers.contains_key(LINGER);
         let program = call.program()?.filter(|_| is_holder).unwrap_or_default();
         if let Some(exchange) = call.exchange.filter(|_| options.is_none()) {
             let name = call.names[0].to_string();
@@ -77,8 +85,10 @@ impl Api {
             },
             selection,
             last_id,
-            releases,
+            releases: releases && !lingers,
+            lingers,
             confirms,
+            is_standby,
         };
         if let Client::Visitor(token) = call.client {
             let admitted = self.admit_visitor(token)?;
@@ -166,7 +176,9 @@ impl Api {
 ///
 /// A visitor is served from a pattern, so that the node gets no requests for it.
 /// That is the entry of its token, so that it cannot make the node register ever more names.
-fn subscribed_and_chosen(call: &Call<'_>) -> Result<(HubKey, Option<RoleName>), Problem> {
+pub(super) fn subscribed_and_chosen(
+    call: &Call<'_>,
+) -> Result<(HubKey, Option<RoleName>), Problem> {
     let name = call.role_or_pattern()?;
     let covering = match call.client {
         Client::Visitor(token) => granting(token, &name)?,

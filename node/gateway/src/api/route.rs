@@ -8,6 +8,7 @@ use rolecast::Right;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use super::{Api, ApiResult, Call};
+use crate::frames::mover::Stake;
 
 pub(crate) type Handler = for<'a> fn(&'a Api, Call<'a>) -> BoxFuture<'a, ApiResult>;
 pub(super) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
@@ -30,6 +31,8 @@ pub(crate) struct Route {
     pub(super) is_for_frames: bool,
     /// Whether it sends something, which the later calls of its connection must not overtake.
     pub(super) keeps_order: bool,
+    /// What a client that moves would lose if the node left during the call.
+    pub(super) stake: Option<Stake>,
     /// Whether a visitor's token may use it.
     pub(super) is_for_visitors: bool,
     /// Whether it is served even at the limit of connections.
@@ -168,6 +171,7 @@ impl Route {
             is_for_people: false,
             is_for_frames: false,
             keeps_order: false,
+            stake: None,
             is_for_visitors: false,
             is_for_monitoring: false,
             id: "",
@@ -221,6 +225,11 @@ impl Route {
 
     pub(super) fn in_order(mut self) -> Self {
         self.keeps_order = true;
+        self
+    }
+
+    pub(super) fn at_stake(mut self, stake: Stake) -> Self {
+        self.stake = Some(stake);
         self
     }
 

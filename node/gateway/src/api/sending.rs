@@ -1,6 +1,7 @@
 //! The resources with which a client sends messages and requests to a role.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use crate::describe::sending::{
     Acks, Answers, Reply, SentInOrder, SentToAll, SentToOne, SentToRole,
 };
 use crate::describe::values::{HeaderObject, Hex, Payload};
+use crate::frames::exchange::Exchange;
 use crate::http::body::{self, BODY_BYTES_MAX, Incoming};
 use crate::http::headers::{add_sticky_key, from_fields};
 use crate::http::problem::Problem;
@@ -79,11 +81,16 @@ impl Api {
     pub(super) async fn post_message(&self, call: Call<'_>) -> ApiResult {
         let role = call.destination()?;
         let headers = message_headers(&call.parts.headers, &call.query)?;
-        let Call { query, body, .. } = call;
+        let Call {
+            query,
+            body,
+            exchange,
+            ..
+        } = call;
         if let Some(keep) = kept::message_options(&query, &call.parts.headers)? {
             return Box::pin(self.keep_message(&role, keep, &query, &headers, body)).await;
         }
-        match self.send(&role, &query, &headers, body).await {
+        match self.send(&role, &query, &headers, body, exchange).await {
             Err(problem) => Err(Box::pin(self.explain(problem, &role)).await),
             sent => sent,
         }
@@ -125,6 +132,7 @@ impl Api {
         query: &Query,
         headers: &Headers,
         body: Incoming,
+        exchange: Option<&Arc<Exchange>>,
     ) -> ApiResult {
         let channel = self.channel(role, query)?;
         let _caller = self.admit_caller()?;
@@ -137,7 +145,9 @@ impl Api {
                 let began = Instant::now();
                 let receipt = multicast(&channel, limit, headers, body, options.publishes).await?;
                 let outcome = options.outcome(&receipt, Deadlines::new(limit, began));
-                return Ok(object(&outcome.await?));
+                let sent = outcome.await;
+                exchange.inspect(|own| own.hold_until_numbered(&receipt, role));
+                return Ok(object(&sent?));
             }
             _ if options.wants_ack => {
                 "ack=true is for multicasts without an order: leave out `to` and `order`"

@@ -107,6 +107,8 @@ impl Api {
     }
 
     pub(crate) fn announce_stop(&self) {
+        // The marks have to cover every message that a client can get after it has heard of the stop.
+        self.arrivals.begin_marking();
         self.standing
             .send_if_modified(|standing| !std::mem::replace(&mut standing.is_stopping, true));
     }

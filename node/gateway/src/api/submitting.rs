@@ -8,10 +8,11 @@ use std::{future, io};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::OptionFuture;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::Response;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
-use rolecast::internal::{JobOptions, Spelling};
+use rolecast::internal::{JobOptions, Spelling, SubmitExt as _};
 use rolecast::{Headers, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Submit};
 use rolecast_usage::units::parse_back_off;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -25,6 +26,7 @@ use crate::api::{
 };
 use crate::describe::jobs::{JobResult, Progress, Ticket, TicketId};
 use crate::describe::values::{Hex, Payload};
+use crate::frames::mover::Mover;
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body, Incoming};
 use crate::http::headers::from_fields;
@@ -52,7 +54,11 @@ impl Api {
     pub(super) async fn submit(&self, call: Call<'_>) -> ApiResult {
         let queue = call.role()?;
         let Call {
-            parts, query, body, ..
+            parts,
+            query,
+            body,
+            exchange,
+            ..
         } = call;
         let headers = &parts.headers;
         let submission = Submission::parse(&query, headers)?;
@@ -80,7 +86,12 @@ impl Api {
                 let caller = self.admit_job(&name, &submission)?;
                 let submit = |payload| submission.job(&queue, payload);
                 if submission.wait.is_none() {
-                    return result(headers, submit(payload).await);
+                    let Some(mover) = exchange.and_then(|own| own.mover.as_ref()) else {
+                        return result(headers, submit(payload).await);
+                    };
+                    // A client that has switched submits the job again at its new node.
+                    let ended = submit(payload).unless_recalled(mover.switched()).await;
+                    return result(headers, ended.ok_or_else(Problem::draining)?);
                 }
                 let later = timeout(ADMISSION_TIMEOUT, submit(compact(&payload)).later()).await;
                 let ticket =
@@ -107,7 +118,13 @@ impl Api {
         let headers = &call.parts.headers;
         let wait = call.wait()?;
         if let Some(id) = kept_ticket(&call) {
-            return self.follow_kept_ticket(headers, id, wait).await;
+            let mover = call.exchange.and_then(|own| own.mover.as_ref());
+            return tokio::select! {
+                biased;
+                followed = self.follow_kept_ticket(headers, id, wait) => followed,
+                // Every node knows this ticket, so a client that has switched asks its new one.
+                Some(()) = OptionFuture::from(mover.map(Mover::switched)) => Err(Problem::draining()),
+            };
         }
         let number = call.number(0)?;
         let _caller = (!wait.is_zero()).then(|| self.admit_caller()).transpose()?;

@@ -103,6 +103,7 @@ impl Api {
     ) -> Result<(), Problem> {
         let options = TakeOptions {
             slots: Some(&exchange.slots),
+            moves: exchange.mover.is_some() && self.tenant.is_none(),
             ..take_options(query, COUNT_MAX, REVIEWED_EVERY)?
         };
         let mut told = None;

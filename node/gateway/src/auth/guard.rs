@@ -183,7 +183,9 @@ mod tests {
     #[test]
     fn the_token_opens_it_and_nothing_else() {
         let guard = Guard::new(Tokens::default(), None);
-        guard.tokens.replace(Some("open sesame"), &[]);
+        guard
+            .tokens
+            .replace(Some("open sesame"), &crate::TokenList::default());
         let may = |value: &str| {
             let headers = headers(&[("authorization", value)]);
             guard.check_token(bearer(&headers)).is_ok()

@@ -3,12 +3,20 @@
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use rolecast::{Receipt, RoleName};
+use tokio::time::timeout;
 
 use super::codec::{Credit, Frame, Kind};
+use super::mover::{Hold, Mover, Stake};
 use super::outbox::Outbox;
 use crate::describe::mesh::ConnectedProgram;
+
+/// The default timeout of a send.
+const NUMBERED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Adds what a call does to the description of its program.
 type Activity = Arc<dyn Fn(&mut ConnectedProgram) + Send + Sync>;
@@ -18,6 +26,8 @@ pub(crate) struct Exchange {
     pub(crate) outbox: Arc<Outbox>,
     /// The name that its program has stated.
     pub(crate) program: Option<Arc<str>>,
+    /// Its connection, if the client can move to another node.
+    pub(crate) mover: Option<Mover>,
     /// For batches.
     pub(crate) bytes: Allowance,
     /// For jobs, requests, and messages to one holder.
@@ -36,14 +46,40 @@ struct Balance {
 }
 
 impl Exchange {
-    pub(crate) fn new(id: u32, outbox: &Arc<Outbox>, program: Option<Arc<str>>) -> Self {
+    pub(crate) fn new(
+        id: u32,
+        outbox: &Arc<Outbox>,
+        program: Option<Arc<str>>,
+        mover: Option<Mover>,
+    ) -> Self {
         Exchange {
             id,
             outbox: Arc::clone(outbox),
             program,
+            mover,
             bytes: Allowance::default(),
             slots: Allowance::default(),
             activity: Mutex::default(),
+        }
+    }
+
+    /// Makes a node that stops wait until the result is dropped, if the client can move.
+    pub(crate) fn hold(&self, stake: Stake) -> Option<Hold> {
+        self.mover.as_ref()?.hold(stake, "")
+    }
+
+    /// Counts a multicast as unfinished until it has its place in its flow. Until then it waits behind a slow holder, and no barrier covers it.
+    pub(crate) fn hold_until_numbered(&self, receipt: &Receipt, role: &RoleName) {
+        if let Some(mover) = &self.mover
+            && receipt.id().now_or_never().is_none()
+        {
+            let hold = mover.hold(Stake::Send, role.as_str());
+            let receipt = receipt.clone();
+            tokio::spawn(async move {
+                // A holder that never reads must not keep the node from stopping.
+                let _ = timeout(NUMBERED_WITHIN, receipt.id()).await;
+                drop(hold);
+            });
         }
     }
 
@@ -113,7 +149,7 @@ impl Allowance {
         lock(&self.0).left -= amount as i64;
     }
 
-    fn grant(&self, amount: u32) {
+    pub(crate) fn grant(&self, amount: u32) {
         let mut balance = lock(&self.0);
         balance.left = balance.left.saturating_add(amount.into());
         if let Some(waiter) = balance.waiter.take() {

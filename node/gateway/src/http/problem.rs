@@ -144,7 +144,7 @@ impl Problem {
         Problem::busy("too many connections are open at once")
     }
 
-    fn bad_token(detail: impl Into<String>) -> Self {
+    pub(crate) fn bad_token(detail: impl Into<String>) -> Self {
         let header = (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         Problem {
             header: Some(Box::new(header)),

@@ -3,9 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use rolecast::internal::{AttemptOutcome, JobExt as _};
+use futures_util::future::OptionFuture;
+use rolecast::internal::{AttemptOutcome, JobExt as _, watch};
 use rolecast::{Job, ReplyError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::takes::Take;
@@ -33,6 +34,8 @@ pub(super) enum Stop {
     Overdue(Duration),
     Silent,
     Abandoned,
+    /// The node leaves, and the worker goes on through another one.
+    Detached,
 }
 
 pub(super) struct Supervisor {
@@ -42,6 +45,8 @@ pub(super) struct Supervisor {
     pub(super) updates: mpsc::Receiver<JobUpdate>,
     pub(super) ends: mpsc::Receiver<JobEnd>,
     pub(super) is_abandoned: watch::Receiver<bool>,
+    /// `None` if the job cannot outlive the node.
+    pub(super) is_detaching: Option<watch::Receiver<bool>>,
 }
 
 impl Supervisor {
@@ -70,7 +75,8 @@ impl Supervisor {
                 // A heartbeat proves that the response has arrived, whatever the worker repeats later.
                 () = self.take.repeated(), if !is_received => JobUpdate::Requeue,
                 () = job.cancelled() => return Some((job, Stop::Cancelled)),
-                () = abandoned(&mut self.is_abandoned) => return Some((job, Stop::Abandoned)),
+                () = is_set(&mut self.is_abandoned) => return Some((job, Stop::Abandoned)),
+                Some(()) = OptionFuture::from(self.is_detaching.as_mut().map(is_set)) => return Some((job, Stop::Detached)),
                 () = sleep(self.heartbeat_timeout) => return Some((job, Stop::Silent)),
             };
             match update {
@@ -98,7 +104,7 @@ impl Supervisor {
             let end = tokio::select! {
                 biased;
                 end = self.ends.recv() => end,
-                () = abandoned(&mut self.is_abandoned) => None,
+                () = is_set(&mut self.is_abandoned) => None,
                 () = sleep(within) => None,
             };
             // A result counts unless it has missed its time limit, or the job has another outcome.
@@ -112,7 +118,7 @@ impl Supervisor {
         // An end that comes from here on is refused at once, and does not wait for the outcome below.
         drop(self.ends);
         let outcome = match cause {
-            Stop::Cancelled => return job.give_back(),
+            Stop::Cancelled | Stop::Detached => return job.give_back(),
             Stop::Overdue(limit) => {
                 AttemptOutcome::Failed(format!("the time limit of {limit:?} was exceeded"))
             }
@@ -165,6 +171,6 @@ async fn end_with(job: Job, outcome: AttemptOutcome) -> Result<(), ReplyError> {
 }
 
 /// Cancel safe.
-async fn abandoned(is_abandoned: &mut watch::Receiver<bool>) {
-    drop(is_abandoned.wait_for(|is| *is).await);
+async fn is_set(flag: &mut watch::Receiver<bool>) {
+    drop(flag.wait_for(|is| *is).await);
 }

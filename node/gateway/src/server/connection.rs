@@ -25,7 +25,7 @@ use crate::api::routes::resolve;
 use crate::api::{Api, ApiResult, Call, EVENT_STREAM, no_content};
 use crate::auth::guard::{Guard, bearer};
 use crate::auth::origins;
-use crate::auth::tokens::Grant;
+use crate::auth::tokens::Accepted;
 use crate::daemon::tenant::Tenant;
 use crate::http::body::{self, Body, Incoming, check_encoding};
 use crate::http::problem::Problem;
@@ -50,8 +50,8 @@ pub(crate) struct Connection {
     pub(crate) tenants: Option<Arc<Tenants>>,
     pub(super) sessions: Arc<Sessions>,
     pub(crate) guard: Guard,
-    /// The token of the last request that had one of the listener's.
-    pub(crate) grant: Mutex<Option<Grant>>,
+    /// The token of the last request, unless that was an instance's.
+    pub(crate) grant: Mutex<Option<Accepted>>,
     pub(crate) responding: Responding,
     /// When the visitor's token of the last request expires.
     pub(crate) expires_at: watch::Sender<Option<Instant>>,
@@ -286,19 +286,33 @@ impl Connection {
             return Err(Problem::no_instance());
         }
         if let Some(token) = given.filter(|token| VisitorToken::has_prefix(token)) {
-            return Ok(Client::Visitor(self.identify_visitor(token)?));
+            let token = self.identify_visitor(token)?;
+            self.note_visitor(&token);
+            return Ok(Client::Visitor(token));
         }
         let grant = self.guard.check_token(token)?;
         // `serve` closes the connection when this token is withdrawn.
-        self.last_grant().clone_from(&grant);
+        *self.last_grant() = grant.clone().map(Accepted::Listed);
         Ok((grant.and_then(|grant| grant.limited)).map_or(Client::Other, Client::Limited))
     }
 
     pub(super) fn identify_visitor(&self, token: &str) -> Result<VisitorToken, Problem> {
-        Ok(self.api.node.trust().check_visitor_token(token)?)
+        let token = self.api.node.trust().check_visitor_token(token)?;
+        if self.guard.tokens.has_revoked(token.issued()) {
+            return Err(Problem::bad_token(
+                "the visitor's token has been revoked: fetch a new one",
+            ));
+        }
+        Ok(token)
     }
 
-    fn last_grant(&self) -> MutexGuard<'_, Option<Grant>> {
+    /// Makes `serve` close the connection when this token is revoked.
+    pub(super) fn note_visitor(&self, token: &VisitorToken) {
+        let issued = token.issued();
+        *self.last_grant() = Some(Accepted::Visitor { issued });
+    }
+
+    fn last_grant(&self) -> MutexGuard<'_, Option<Accepted>> {
         // The option is well-formed at every point.
         self.grant.lock().unwrap_or_else(PoisonError::into_inner)
     }

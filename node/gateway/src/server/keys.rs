@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::OpenError;
-use crate::auth::tokens::{Token, Tokens};
+use crate::auth::tokens::{TokenList, Tokens};
 
 /// How often the files of the certificate are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,9 +34,15 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Replaces the tokens, and closes the connections that use one that is removed, or loses a right.
-    pub fn replace_tokens(&self, operator: Option<&str>, limited: &[Token]) {
-        self.tokens.replace(operator, limited);
+    /// Replaces the tokens, and closes the connections that use one that is removed or revoked, or loses a right.
+    pub fn replace_tokens(&self, operator: Option<&str>, list: &TokenList) {
+        self.tokens.replace(operator, list);
+    }
+
+    /// Whether requests need a token.
+    #[must_use]
+    pub fn has_tokens(&self) -> bool {
+        !self.tokens.is_empty()
     }
 
     /// Reads the certificate again; returns whether there is one to read.

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use futures_util::future::{AbortHandle, BoxFuture, abortable};
+use futures_util::future::{AbortHandle, BoxFuture, OptionFuture, abortable};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
@@ -33,6 +33,7 @@ use crate::api::{ApiResult, Call, EVENT_STREAM};
 use crate::describe::ms;
 use crate::frames::codec::{CONTENT_BYTES_MAX, Credit, Frame, Kind, parse_call, response_head};
 use crate::frames::exchange::Exchange;
+use crate::frames::mover::{Hold, Mover, Registration};
 use crate::frames::outbox::Outbox;
 use crate::frames::upload::Upload;
 use crate::http::body::{Body, Incoming};
@@ -76,6 +77,9 @@ struct Hello {
     token: Option<String>,
     program: Option<String>,
     agent: Option<String>,
+    /// Whether the client moves to another node when this one stops.
+    #[serde(default)]
+    moves: bool,
 }
 
 /// A session whose client is known.
@@ -85,6 +89,8 @@ struct Caller<'a> {
     client: watch::Sender<Arc<Client>>,
     program: Option<Arc<str>>,
     turns: Turns,
+    /// Present if its client moves to another node when this one stops.
+    registration: Option<Registration<'a>>,
     /// It leaves room for short calls, such as renewals.
     payload_budget: MemoryBudget,
 }
@@ -154,6 +160,7 @@ impl<'a> Session<'a> {
         tokio::select! {
             biased;
             () = caller.expired() => Err(VisitorTokenError::Expired.into()),
+            Some(()) = OptionFuture::from(caller.mover().map(Mover::dismissed)) => Ok(()),
             never = heartbeats => never,
             never = hellos => never,
             // The first message may have further frames behind its hello.
@@ -187,7 +194,11 @@ impl<'a> Session<'a> {
             .filter(|_| !matches!(client, Client::Visitor(_)));
         self.entry
             .begin_program(program.clone(), hello.agent.as_deref(), self.transport);
+        // An instance has a node of its own, and stops with it.
+        let moves =
+            hello.moves && !self.connection.is_private && !matches!(client, Client::Instance(_));
         Ok(Caller {
+            registration: moves.then(|| self.connection.api.movers.register()),
             payload_budget: self.connection.sessions.budget.for_new_work(),
             session: self,
             client: watch::Sender::new(Arc::new(client)),
@@ -301,6 +312,7 @@ impl Calls<'_> {
             id,
             caller.session.outbox,
             caller.program.clone(),
+            caller.mover().cloned(),
         ));
         let (upload, body) = if frame.has_more {
             let length = parts.headers.get(CONTENT_LENGTH).map(|own| {
@@ -357,6 +369,10 @@ impl Caller<'_> {
         Arc::clone(&self.client.borrow())
     }
 
+    fn mover(&self) -> Option<&Mover> {
+        self.registration.as_ref().map(|own| &own.mover)
+    }
+
     fn is_visitor(&self) -> bool {
         matches!(**self.client.borrow(), Client::Visitor(_))
     }
@@ -373,6 +389,7 @@ impl Caller<'_> {
         });
         let is_renewed = next.is_some();
         if let Some(next) = next {
+            connection.note_visitor(&next);
             self.client.send_replace(Arc::new(Client::Visitor(next)));
         }
         let standing = *connection.api.standing.borrow();
@@ -388,6 +405,9 @@ impl Caller<'_> {
             "ready": standing.is_ready(),
             "stopping": standing.is_stopping,
         });
+        if self.registration.is_some() {
+            hello["moves"] = true.into();
+        }
         if let Some(left) = self.token_time_left() {
             hello["expires_in_ms"] = ms(left).into();
             hello["renews_token"] = true.into();
@@ -443,7 +463,11 @@ impl Caller<'_> {
         let Connection { api, client, .. } = self.session.connection;
         let is_unhurried = parts.headers.remove(UNHURRIED).is_some();
         let mut handoffs = Vec::new();
-        let answer = self.answer(&exchange, &parts, body, &mut handoffs).await;
+        // It lasts until the response has been queued.
+        let mut hold = None;
+        let answer = self
+            .answer(&exchange, &parts, body, &mut handoffs, &mut hold)
+            .await;
         let response = answer.unwrap_or_else(|problem| {
             api.programs.on_problem(*client, &parts, &problem);
             problem.response()
@@ -483,6 +507,7 @@ impl Caller<'_> {
         parts: &Parts,
         body: Incoming,
         handoffs: &mut Vec<Handoff>,
+        hold: &mut Option<Hold>,
     ) -> ApiResult {
         let connection = self.session.connection;
         // A visitor's rights are signed into its token. Those of any other token can change, so they are looked up for each call.
@@ -492,6 +517,8 @@ impl Caller<'_> {
             _ => &connection.identify(self.session.token.as_deref())?,
         };
         let call = Call::new(resolve(parts)?, parts, client, body, handoffs)?;
+        let name = call.names.first().map_or("", AsRef::as_ref);
+        *hold = (self.mover().zip(call.stake())).and_then(|(mover, stake)| mover.hold(stake, name));
         connection
             .dispatch(call.in_frames(exchange, &self.turns), parts, client)
             .await

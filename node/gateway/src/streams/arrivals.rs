@@ -1,6 +1,7 @@
 //! Turns the items of a subscription into events.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rolecast::internal::{DeferredAck, LargeMessageExt as _, MessageExt as _};
 use rolecast::{InboxItem, LargeMessage, Message, RoleName};
@@ -12,6 +13,7 @@ use crate::describe::{MessageLine, unix_ms};
 use crate::http::budget::{MemoryBudget, Permit};
 use crate::metrics::Losses;
 use crate::streams::event_log::{Event, EventKind, event, named_event};
+use crate::streams::marks::Mark;
 use crate::streams::payloads::{Audience, Payloads};
 use crate::streams::requests::Requests;
 
@@ -29,6 +31,7 @@ pub(crate) struct Arrivals {
     pub(crate) losses: Arc<Losses>,
     budget: MemoryBudget,
     tenant: Option<Tenant>,
+    is_marking: AtomicBool,
 }
 
 impl Arrivals {
@@ -45,7 +48,17 @@ impl Arrivals {
             losses,
             budget,
             tenant,
+            is_marking: AtomicBool::new(false),
         }
+    }
+
+    /// Records from here on how far each reader comes, because the node stops.
+    pub(crate) fn begin_marking(&self) {
+        self.is_marking.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_marking(&self) -> bool {
+        self.is_marking.load(Ordering::SeqCst)
     }
 
     /// Reserves the memory to put a large payload into its event, if it is short enough.
@@ -88,6 +101,7 @@ pub(super) fn message_event(message: &Message, request: Option<u64>) -> Event {
 pub(super) fn multicast_event(message: &Message) -> Event {
     Event {
         role: Some(message.role().clone()),
+        mark: Mark::of_message(message),
         kind: EventKind::ToAll {
             headers: message.headers().clone(),
             report: message.skip_report(),
@@ -105,12 +119,17 @@ pub(super) async fn load(large: LargeMessage) -> (Event, Option<DeferredAck>) {
         Ok((payload, ack)) => {
             content.payload = values::Payload::new(&[]);
             let Event {
-                text, role, kind, ..
+                text,
+                role,
+                kind,
+                mark,
+                ..
             } = describe(content);
             (
                 Event {
                     role,
                     kind,
+                    mark,
                     ..Event::with_payload(&text, &payload)
                 },
                 ack,
@@ -125,6 +144,7 @@ pub(super) async fn load(large: LargeMessage) -> (Event, Option<DeferredAck>) {
 
 /// The event of an item that reports on a role's messages.
 pub(super) fn notice_event(role: &RoleName, item: InboxItem) -> Option<Event> {
+    let mark = Mark::of_notice(role, &item);
     let kind = match item {
         InboxItem::Gap(gap) => NoticeKind::from(&gap),
         InboxItem::Lagged(lagged) => lagged.into(),
@@ -137,6 +157,7 @@ pub(super) fn notice_event(role: &RoleName, item: InboxItem) -> Option<Event> {
     };
     Some(Event {
         role: Some(role.clone()),
+        mark,
         ..Event::notice(named_event(&kind.at(role, unix_ms())))
     })
 }
@@ -150,6 +171,7 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
     let bytes = large.length();
     let headers = large.headers().clone();
     let report = Some(large.skip_report());
+    let mark = Mark::of_large(large);
     let arrived_ms = unix_ms();
     move |content| {
         let kind = NoticeKind::Large {
@@ -163,6 +185,7 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
         Event {
             text: named_event(&kind.at(&role, arrived_ms)),
             role: Some(role),
+            mark,
             kind: EventKind::ToAll {
                 headers,
                 report,

@@ -4,8 +4,9 @@
 //! A connected holder that lags by a whole log misses the *newest* events: those are not acknowledged yet, so their senders can be told.
 //! Any other reader misses the oldest ones.
 //!
-//! `succession.rs` has readers that come and go, and `receipts.rs` decides when a multicast is acknowledged.
+//! `succession.rs` has readers that come and go, `moving.rs` those that change their node, and `receipts.rs` decides when a multicast is acknowledged.
 
+mod moving;
 mod receipts;
 mod succession;
 
@@ -18,6 +19,7 @@ use bytes::Bytes;
 use rolecast::{Headers, RoleName};
 use tokio::time::Instant;
 
+use self::moving::Move;
 use self::receipts::Receipts;
 use crate::streams::event_log::{
     BYTES_MAX, Entry, Event, EventId, EventKind, EventLog, Selection, skipped_event,
@@ -51,6 +53,8 @@ pub(crate) struct Newcomer<'a> {
     pub(crate) confirms: bool,
     /// Whether it has been reading at another node, and so may have had the events that wait for its program here.
     pub(crate) has_moved: bool,
+    /// Whether it is still reading at another node, and gets nothing here until it is activated.
+    pub(crate) is_standby: bool,
 }
 
 /// Identifies one connection of a reader.
@@ -69,6 +73,10 @@ pub(crate) struct Backlog {
     readers: BTreeMap<u64, Reader>,
     /// The readers that are not connected.
     absences: BTreeMap<u64, Absence>,
+    /// The readers that are coming from another node, or have just come.
+    moves: BTreeMap<u64, Move>,
+    /// Whether its logs record marks, because the node stops.
+    is_marking: bool,
     receipts: Receipts,
     last_serial: u64,
     /// The length of the events in all logs.
@@ -90,6 +98,8 @@ struct Reader {
     resumable: u64,
     /// Whether its program's name is a client's default, such as `main.py`, which other programs may have too.
     has_default_name: bool,
+    /// If it continues at another node: the number of the first event that it does not get here.
+    end: Option<u64>,
 }
 
 struct Absence {
@@ -142,6 +152,9 @@ impl Backlog {
             key = found + 1;
             if !event.is_for(&log.selection) {
                 continue;
+            }
+            if let Some(mark) = event.mark.as_ref().filter(|_| self.is_marking) {
+                self.log_mut(found).marks.raise(mark);
             }
             if self.make_room(found) {
                 self.append(found, entry.clone());
@@ -209,7 +222,14 @@ impl Backlog {
         if !self.is_current(cursor) {
             return Poll::Ready(None);
         }
-        let Reader { log, next, .. } = self.readers[&cursor.reader];
+        if let Some(notice) = self.take_notice_of_loss(cursor, format) {
+            return Poll::Ready(Some(notice));
+        }
+        let Reader { log, next, end, .. } = self.readers[&cursor.reader];
+        if self.is_standby(cursor.reader) {
+            self.log_mut(log).watch(cursor.reader, waker);
+            return Poll::Pending;
+        }
         // Skips are usually reported before the next event, but that event may never come.
         if next >= self.logs[&log].end() {
             self.note_skips(log, self.last_serial + 1);
@@ -219,31 +239,37 @@ impl Backlog {
             .get_mut(&cursor.reader)
             .expect("`is_current` has found the reader");
         let log = self.logs.get_mut(&log).expect("a log outlives its readers");
-        if next < log.end() {
+        let end = end.unwrap_or(log.end());
+        if next < end {
             let capacity = log.bytes_since(next).min(CHUNK_BYTES) * 9 / 8;
             let mut writer = EventWriter::new(format, reader.tag, cursor.reader, capacity);
-            if let missed @ 1.. = log.first().saturating_sub(next) {
+            if let missed @ 1.. = log.first().min(end).saturating_sub(next) {
                 self.skipped += missed;
-                reader.next = log.first();
+                reader.next += missed;
                 // The notice has the id of the last missed event, so a reader that resumes from it is not told twice.
-                writer.write(log.first() - 1, &skipped_event(Some(missed)));
+                writer.write(reader.next - 1, &skipped_event(Some(missed)));
             }
+            let arrival = self.moves.get(&cursor.reader);
             for (number, entry) in log.since(next) {
-                if writer.len() >= CHUNK_BYTES {
+                if writer.len() >= CHUNK_BYTES || number >= end {
                     break;
                 }
-                writer.write_entry(number, entry);
+                if !arrival.is_some_and(|own| own.has_had(entry)) {
+                    writer.write_entry(number, entry);
+                }
                 reader.next = number + 1;
             }
+            self.confirm_duplicates(cursor.reader);
             // Erased calls write nothing, so there may be no chunk although the reader has advanced.
             if writer.len() > 0 {
                 return Poll::Ready(Some(writer.finish()));
             }
         }
-        if self.is_closed {
+        if self.is_closed || self.has_left(cursor.reader) {
             return Poll::Ready(None);
         }
-        log.watch(cursor.reader, waker);
+        self.log_mut(self.readers[&cursor.reader].log)
+            .watch(cursor.reader, waker);
         Poll::Pending
     }
 
@@ -331,13 +357,14 @@ impl Backlog {
         }
     }
 
-    /// Drops old events of a full log. Returns false if a connected holder needs them.
+    /// Drops old events of a full log. Returns false if a connected holder needs them, and has chosen to skip.
     fn make_room(&mut self, key: u64) -> bool {
         while self.logs[&key].bytes() >= BYTES_MAX {
             let first = self.logs[&key].first();
             if self.readership.are_holders && self.first_needed(key).is_some_and(|own| own <= first)
             {
-                return false;
+                // Its senders wait for a reader that confirms, so their windows bound its log. Only a move takes more than a full log.
+                return self.readers[&key].unconfirmed.is_some();
             }
             self.drop_oldest(key);
         }

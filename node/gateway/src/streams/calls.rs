@@ -7,17 +7,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use rolecast::Inbox;
 use rolecast::internal::{Availability, InboxExt as _, RelayedCall};
+use rolecast::{Inbox, Message};
 
 use crate::frames::exchange::Exchange;
+use crate::frames::mover::Stake;
 use crate::http::ids::next_id;
 use crate::streams::arrivals::{Arrivals, message_event};
 use crate::streams::backlog::{Backlog, Progress};
 use crate::streams::event_log::BYTES_MAX;
+use crate::streams::marks::Marks;
 use crate::streams::requests::{Load, Requests, Workload};
 
 /// A reader asks for no further call while it has so many bytes of unhandled ones, and asks last while it has so many of any events.
@@ -30,6 +32,8 @@ pub(super) struct ReaderCalls {
     /// Its call, if it speaks the client protocol.
     pub(super) exchange: Option<Arc<Exchange>>,
     pub(super) has_chosen_name: bool,
+    /// The last requests to all that it has had: at its old node, and here since this node began to stop.
+    pub(super) requests_to_all: Marks,
     availability: Availability,
     pub(super) load: Arc<Load>,
     /// Counts the signs that it is still there: resuming, and saying that it stops.
@@ -77,6 +81,7 @@ impl ReaderCalls {
             subscription,
             exchange: None,
             has_chosen_name: false,
+            requests_to_all: Marks::default(),
             availability: Availability::Ready,
             load: Arc::default(),
             signs: Arc::default(),
@@ -106,12 +111,39 @@ impl ReaderCalls {
             .is_none_or(|own| own.slots.poll(hub).is_ready())
     }
 
+    pub(super) fn next_request_to_all(&mut self, cx: &mut Context<'_>) -> Option<Message> {
+        let inbox = self.subscription.as_mut()?;
+        while let Poll::Ready(Some(item)) = inbox.poll_relayed(cx) {
+            drop(inbox.take_ack());
+            if let Some(request) = item.into_message() {
+                return Some(request);
+            }
+        }
+        None
+    }
+
+    /// Declines the waiting requests to all, which a standby gets from its old node.
+    pub(super) fn hand_back_requests_to_all(&mut self) {
+        while let Some(request) = self.next_request_to_all(&mut Context::from_waker(Waker::noop()))
+        {
+            RelayedCall::from(request).hand_back();
+        }
+    }
+
     pub(super) fn note_sign(&self) {
         self.signs.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Tells the library how the reader is. Returns its place in the order of asking, if it has room for a call.
     pub(super) fn review(&mut self, backlog: &Backlog, hub: &Waker) -> Option<Turn> {
+        // A standby lets its calls wait. A sender tries each node once, so only the old node may pass calls on.
+        if backlog.is_standby(self.reader) {
+            return None;
+        }
+        if backlog.is_cut(self.reader) {
+            self.set_availability(Availability::Away);
+            return None;
+        }
         if !backlog.is_connected(self.reader) {
             self.set_availability(if self.has_chosen_name {
                 Availability::Away
@@ -166,7 +198,8 @@ impl ReaderCalls {
         let is_repeat = call.is_repeat();
         let call = match request {
             Some(request) => {
-                if !arrivals.requests.insert(request, call, &self.load) {
+                let hold = self.exchange.as_ref().and_then(|own| own.hold(Stake::Work));
+                if !arrivals.requests.insert(request, call, &self.load, hold) {
                     return;
                 }
                 TakenCall::Request(request)

@@ -3,25 +3,31 @@
 //! A *plain* claim lasts as long as its connection. A *renewed* claim has a lease, which lies within the node's own:
 //! a renewal says how long the node's lease still runs, and the node releases the role only after that, even when it shuts down.
 //! So a program that counts from the moment it sent the renewal knows of its loss before the role has another owner.
+//! `moving.rs` has the claims that change their node.
+
+mod moving;
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, join_all, try_join};
+use futures_util::future::{BoxFuture, OptionFuture, join, join_all, try_join};
 use hyper::StatusCode;
-use rolecast::internal::{LockExt as _, LockWait, NodeExt as _, Relayed};
-use rolecast::{LockGuard, LostReason, Node, RegisterError, RoleName};
-use tokio::sync::{Notify, oneshot};
+use rolecast::internal::{Handover, LockExt as _, LockWait, NodeExt as _, Relayed};
+use rolecast::{Inbox, LockGuard, Lost, Node, RegisterError, RoleName};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use self::moving::Activation;
 use crate::describe::events::NoticeKind;
 use crate::describe::mesh::{ProgramLock, Renewal};
 use crate::describe::values::Hex;
 use crate::describe::{self, ms, unix_ms};
+use crate::frames::mover::{Hold, Stake};
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -78,6 +84,9 @@ pub(crate) struct Claims {
     node: Node,
     arrivals: Arc<Arrivals>,
     table: Mutex<Table>,
+    count: AtomicU64,
+    /// Limits how many claims move here at once.
+    standbys: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -87,8 +96,10 @@ struct Table {
     is_closed: bool,
 }
 
-struct Claim {
+pub(crate) struct Claim {
     number: u64,
+    /// How many claims were made before it. Unlike its number, this repeats in a simulation.
+    serial: u64,
     options: ClaimOptions,
     hub: Arc<Hub>,
     state: Mutex<ClaimState>,
@@ -104,6 +115,20 @@ struct ClaimState {
     is_closed: bool,
     /// Dropped when the claim does not keep its node from leaving.
     delays_stop: Option<oneshot::Sender<()>>,
+    /// Set while it is a standby, which lasts as long as its connection.
+    activation: Option<oneshot::Sender<Activation>>,
+    /// Until when its program may rely on the lease from its old node.
+    inherited_until: Option<Instant>,
+    /// Whether it continues at another node, and so must not become the owner here.
+    is_cut: bool,
+    /// Keeps a node that stops from ending the claim before its client has moved it.
+    hold: Option<Hold>,
+}
+
+/// How a claim begins.
+enum Start {
+    Queued(Locking),
+    Standby(oneshot::Receiver<Activation>, Option<OwnedSemaphorePermit>),
 }
 
 /// The wait for a lock.
@@ -123,6 +148,8 @@ impl Claims {
             node,
             arrivals,
             table: Mutex::default(),
+            count: AtomicU64::new(0),
+            standbys: Arc::new(Semaphore::new(moving::AT_ONCE)),
         }
     }
 
@@ -157,17 +184,26 @@ impl Claims {
             Audience::Claimant(number),
             Arc::clone(&self.arrivals),
         );
-        let events = (hub.enter(reading.program)).join(reading, &greeting(number), None, None);
-        let (mut locking, queued) = self.lock(&hub, options);
-        // The first claimant learns from the response why the role cannot be claimed.
-        tokio::select! {
-            biased;
-            // A finished future must not be polled again, so `run` gets the guard in a new one.
-            locked = &mut locking => locking = ready(Ok(locked?)).boxed(),
-            _ = queued => {}
-        }
+        let (events, start, activation) = if reading.is_standby {
+            // The semaphore is never closed.
+            let turn = Arc::clone(&self.standbys).acquire_owned().await.ok();
+            let events = self
+                .stand_by(&hub, options, reading, &greeting(number))
+                .await?;
+            let (activation, activated) = oneshot::channel();
+            (events, Start::Standby(activated, turn), Some(activation))
+        } else {
+            let (_, events) =
+                (hub.enter(reading.program)).join(reading, &greeting(number), None, None);
+            (
+                events,
+                Start::Queued(self.queue_up(&hub, options).await?),
+                None,
+            )
+        };
         let claim = Arc::new(Claim {
             number,
+            serial: self.count.fetch_add(1, Ordering::Relaxed),
             options,
             hub,
             state: Mutex::new(ClaimState {
@@ -175,13 +211,17 @@ impl Claims {
                 expires_at: options.expiry(),
                 is_closed: false,
                 delays_stop: None,
+                activation,
+                inherited_until: None,
+                is_cut: false,
+                hold: None,
             }),
             released: Notify::new(),
             node_stops: Notify::new(),
         });
         self.admit()?.by_number.insert(number, Arc::clone(&claim));
         claim.show_in(reading);
-        tokio::spawn(Arc::clone(self).run(claim, locking));
+        tokio::spawn(Arc::clone(self).run(claim, start));
         Ok(events)
     }
 
@@ -236,15 +276,23 @@ impl Claims {
         let ending = {
             let mut table = lock(&self.table);
             table.is_closed = true;
-            join_all(table.by_number.values().map(end))
+            let mut claims = Vec::from_iter(table.by_number.values());
+            claims.sort_by_key(|claim| claim.serial);
+            join_all(claims.into_iter().map(end))
         };
         let _ = timeout(RELEASED_WITHIN, ending).await;
     }
 
     /// The hub of the claim to this role to which an event belongs.
     pub(crate) fn hub(&self, role: &RoleName, id: EventId) -> Option<Arc<Hub>> {
-        let claim = self.find(id.tag).ok()?;
-        (claim.hub.role == *role).then(|| Arc::clone(&claim.hub))
+        Some(Arc::clone(&self.with_event(role, id)?.hub))
+    }
+
+    /// The claim to this role to which an event belongs.
+    pub(crate) fn with_event(&self, role: &RoleName, id: EventId) -> Option<Arc<Claim>> {
+        self.find(id.tag)
+            .ok()
+            .filter(|claim| claim.hub.role == *role)
     }
 
     /// Whether one of its claimants owns this role.
@@ -279,12 +327,35 @@ impl Claims {
         claim.ok_or_else(gone)
     }
 
-    /// Waits for the lock, and tells the reader why. The receiver resolves once the claim has its place in line.
-    fn lock(&self, hub: &Arc<Hub>, options: ClaimOptions) -> (Locking, oneshot::Receiver<()>) {
+    /// Begins to wait for the lock. The first claimant learns from this why the role cannot be claimed.
+    async fn queue_up(
+        &self,
+        hub: &Arc<Hub>,
+        options: ClaimOptions,
+    ) -> Result<Locking, RegisterError> {
+        let (mut locking, queued) = self.lock(hub, options, None);
+        tokio::select! {
+            biased;
+            // A finished future must not be polled again, so the guard goes into a new one.
+            locked = &mut locking => Ok(ready(Ok(locked?)).boxed()),
+            _ = queued => Ok(locking),
+        }
+    }
+
+    /// Waits for the lock or adopts it, and tells the reader why it waits. The receiver resolves once the claim has its place in line.
+    fn lock(
+        &self,
+        hub: &Arc<Hub>,
+        options: ClaimOptions,
+        handover: Option<Handover>,
+    ) -> (Locking, oneshot::Receiver<()>) {
         let (queuing, queued) = oneshot::channel();
         let queuing = Mutex::new(Some(queuing));
         let told = Mutex::new(LockWait::Queued);
-        let asked = self.node.lock(hub.role.as_str()).lease(options.lease);
+        let mut asked = self.node.lock(hub.role.as_str()).lease(options.lease);
+        if let Some(handover) = handover {
+            asked = asked.adopt(handover);
+        }
         let hub = Arc::clone(hub);
         let tell = move |wait| {
             // Dropping the sender resolves `queued`.
@@ -301,13 +372,13 @@ impl Claims {
     }
 
     /// Serves a claim until it ends. Its reader is told before the next claimant gets its turn.
-    async fn run(self: Arc<Self>, claim: Arc<Claim>, locking: Locking) {
+    async fn run(self: Arc<Self>, claim: Arc<Claim>, start: Start) {
         let end = tokio::select! {
             biased;
             () = claim.released.notified() => EndReason::Released,
             () = claim.node_stops.notified() => EndReason::NodeStops,
             () = claim.expired() => EndReason::Expired,
-            error = self.serve(&claim, locking) => EndReason::Refused(error),
+            error = self.serve(&claim, start) => EndReason::Refused(error),
         };
         lock(&claim.state).is_closed = true;
         let (reason, detail) = match &end {
@@ -323,11 +394,16 @@ impl Claims {
         if let Some(owned) = owned {
             self.arrivals.set_unread(&claim.hub.role, false);
             if matches!(end, EndReason::NodeStops) {
-                // Its program may still be acting on its last renewal.
+                // Its program may still be acting on its last renewal, here or at its old node.
+                let inherited_until = lock(&claim.state).inherited_until;
+                let run_out = join(
+                    timeout(owned.remaining().min(claim.options.lease), owned.lost()),
+                    OptionFuture::from(inherited_until.map(sleep_until)),
+                );
                 tokio::select! {
                     biased;
                     () = claim.released.notified() => {}
-                    _ = timeout(owned.remaining().min(claim.options.lease), owned.lost()) => {}
+                    _ = run_out => {}
                 }
             }
             if let Some(owned) = Arc::into_inner(owned) {
@@ -335,43 +411,78 @@ impl Claims {
             }
         }
         lock(&self.table).by_number.remove(&claim.number);
-        lock(&claim.state).delays_stop = None;
+        let mut state = lock(&claim.state);
+        state.delays_stop = None;
+        state.hold = None;
     }
 
     /// Takes the lock, and again whenever it is lost. Returns why that is not possible.
-    async fn serve(&self, claim: &Claim, mut locking: Locking) -> RegisterError {
+    async fn serve(&self, claim: &Claim, start: Start) -> RegisterError {
+        let mut locking = match start {
+            Start::Queued(locking) => locking,
+            Start::Standby(activated, turn) => match self.adopt(claim, activated, turn).await {
+                Ok(locking) => locking,
+                Err(error) => return error,
+            },
+        };
         loop {
-            let owned = async { self.own(claim, locking.await?).await };
+            let owned = async {
+                let owned = locking.await?;
+                let subscriptions = self.subscribe(&claim.hub.role).await?;
+                Ok(claim.own(owned, Some(subscriptions)))
+            };
             match owned.await {
-                Ok(reason) => drop(claim.lose(&describe::lost_reason(reason))),
+                Ok(lost) => locking = self.queue_up_after(claim, lost).await,
                 Err(error) => return error,
             }
-            locking = self.lock(&claim.hub, claim.options).0;
         }
     }
 
-    /// Delivers the role's messages to the claim's reader, until the lock is lost.
-    async fn own(&self, claim: &Claim, owned: LockGuard) -> Result<LostReason, RegisterError> {
-        let relay = |relayed| self.node.relay(&claim.hub.role, relayed);
-        let (multicasts, calls) =
-            try_join(relay(Relayed::Multicasts), relay(Relayed::Calls)).await?;
-        let owned = Arc::new(owned);
-        let lost = owned.lost();
-        let fence = owned.fence();
-        lock(&claim.state).lock = Some(Arc::clone(&owned));
-        // The reader must learn its fence before it gets the first message as the owner.
-        announce(&claim.hub, NoticeKind::Owner { fence });
-        claim.hub.attach(owned, multicasts, calls);
-        Ok(lost.await)
+    /// Waits until a claim has lost its lock, and then for the lock again.
+    async fn queue_up_after(&self, claim: &Claim, lost: Option<Lost>) -> Locking {
+        if let Some(lost) = lost {
+            claim.lose(&describe::lost_reason(lost.await));
+        }
+        if lock(&claim.state).is_cut {
+            return pending().boxed();
+        }
+        self.lock(&claim.hub, claim.options, None).0
+    }
+
+    /// Subscribes for the multicasts and the calls of a role.
+    async fn subscribe(&self, role: &RoleName) -> Result<(Inbox, Inbox), RegisterError> {
+        let relay = |relayed| self.node.relay(role, relayed);
+        try_join(relay(Relayed::Multicasts), relay(Relayed::Calls)).await
     }
 }
 
 impl Claim {
-    /// Lists it among the locks of its reader's program.
+    /// Makes it the owner, unless it continues at another node. The result resolves when the lock is lost.
+    fn own(&self, owned: LockGuard, subscriptions: Option<(Inbox, Inbox)>) -> Option<Lost> {
+        let owned = Arc::new(owned);
+        let lost = owned.lost();
+        let mut state = lock(&self.state);
+        if state.is_cut {
+            return None;
+        }
+        state.lock = Some(Arc::clone(&owned));
+        // The reader must learn its fence before it gets the first message as the owner.
+        announce(
+            &self.hub,
+            NoticeKind::Owner {
+                fence: owned.fence(),
+            },
+        );
+        self.hub.attach(owned, subscriptions);
+        Some(lost)
+    }
+
+    /// Lists it among the locks of its reader's program, and among what that program has to move.
     fn show_in(self: &Arc<Self>, reading: Reading<'_>) {
         let Some(exchange) = reading.exchange else {
             return;
         };
+        lock(&self.state).hold = exchange.hold(Stake::Stream);
         let claim = Arc::downgrade(self);
         exchange.set_activity(move |program| {
             program
@@ -389,6 +500,12 @@ impl Claim {
         loop {
             let ends_at = if self.options.is_renewed {
                 let mut state = lock(&self.state);
+                if state.activation.is_some() {
+                    state.expires_at = match status.deserted_at {
+                        Some(at) => at,
+                        None => self.options.expiry(),
+                    };
+                }
                 if state.expires_at <= Instant::now() {
                     state.is_closed = true;
                     return;

@@ -15,6 +15,7 @@ use rolecast::{Filter, Headers, RoleName};
 
 use crate::describe;
 use crate::describe::events::{Notice, NoticeKind};
+use crate::streams::marks::{Mark, Marks};
 use crate::streams::payloads::Payload;
 
 /// How many bytes a reader may fall behind.
@@ -60,6 +61,8 @@ pub(crate) struct Event {
     pub(crate) kind: EventKind,
     /// The payload, if readers have to fetch it.
     pub(crate) payload: Option<Arc<Payload>>,
+    /// What identifies it at another node.
+    pub(crate) mark: Option<Mark>,
 }
 
 /// Where the text of an event has its [`EMPTY_PAYLOAD`], and where the real one begins.
@@ -108,6 +111,8 @@ pub(crate) struct EventLog {
     pub(crate) readers: BTreeSet<u64>,
     /// How many events it has left out since its last entry.
     pub(crate) skipped: u64,
+    /// The last messages that it has had or left out since the node began to stop.
+    pub(crate) marks: Marks,
     wakers: BTreeMap<u64, Waker>,
     /// Each entry with the length of all before it.
     entries: VecDeque<(usize, Entry)>,
@@ -206,6 +211,7 @@ impl EventLog {
             selection,
             readers: BTreeSet::new(),
             skipped: 0,
+            marks: Marks::default(),
             wakers: BTreeMap::new(),
             entries: VecDeque::new(),
             first: 1,

@@ -2,8 +2,9 @@
 //!
 //! A multicast is owed to a *program*, so that a reader which replaces another misses nothing: its readers share one subscription for those.
 //! A call is for one process, so each reader has another subscription of its own.
-//! This file has readers that come and go, and `pump.rs` moves what arrives into their logs.
+//! This file has readers that come and go, `moving.rs` those that change their node, and `pump.rs` moves what arrives into their logs.
 
+mod moving;
 mod pump;
 
 use std::collections::BTreeMap;
@@ -15,20 +16,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use rolecast::internal::InboxExt as _;
 use rolecast::{Inbox, LockGuard, RoleName};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::moving::Cut;
 use crate::frames::exchange::Exchange;
 use crate::http::ids::next_id;
 use crate::streams::arrivals::Arrivals;
 use crate::streams::backlog::{Backlog, Cursor, Newcomer, Readership, Trimmed, fair_share};
 use crate::streams::calls::ReaderCalls;
 use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Selection};
+use crate::streams::requests::Requests;
 use crate::streams::writer::Format;
 
 /// How long a disconnected reader may resume, and how long its program is waited for.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
+/// The same for a reader that lingers. A proxy restarts within this time.
+const LINGER: Duration = Duration::from_secs(3);
 /// How long a disconnected reader keeps the calls that it has got. A client that stops may close its connection before it says so.
 const CALLS_GRACE: Duration = Duration::from_secs(5);
 /// How many logs without a connected reader a role keeps when a further one begins. Each costs time for every message.
@@ -49,8 +55,12 @@ pub(crate) struct Reading<'a> {
     pub(crate) last_id: Option<&'a str>,
     /// Whether it ends as soon as it disconnects.
     pub(crate) releases: bool,
+    /// Whether it ends after a short time without a connection, instead of the usual one.
+    pub(crate) lingers: bool,
     /// Whether it confirms what it has handled, and the senders wait for that.
     pub(crate) confirms: bool,
+    /// Whether it moves here, and is still reading at its old node.
+    pub(crate) is_standby: bool,
     /// Its call, if it speaks the client protocol.
     pub(crate) exchange: Option<&'a Arc<Exchange>>,
 }
@@ -111,6 +121,10 @@ struct Program {
     joiners: usize,
     /// How many large payloads hold up the later messages.
     obstacles: usize,
+    /// How many readers move, and wait until its logs have all earlier messages.
+    catching_up: usize,
+    /// The calls of its readers that can move.
+    exchanges: BTreeMap<u64, Arc<Exchange>>,
 }
 
 /// What the owner of a hub has to know of it.
@@ -160,6 +174,8 @@ impl Hub {
             }),
             joiners: 0,
             obstacles: 0,
+            catching_up: 0,
+            exchanges: BTreeMap::new(),
         });
         program.joiners += 1;
         Joiner {
@@ -234,6 +250,9 @@ impl Hub {
         if !matches!(self.audience, Audience::Claimant(_)) {
             self.remove_absent(&mut state, |since| now >= since + RECONNECT_GRACE);
         }
+        for program in state.programs.values_mut() {
+            program.backlog.forget_marks(now);
+        }
         // A reader ceases to count as hanging after a while.
         if state.programs.values().any(|own| !own.calls.is_empty()) {
             state.wake();
@@ -247,10 +266,13 @@ impl Hub {
         self.remove_absent(&mut state, |_| true);
     }
 
-    /// Gives a claimant the subscriptions of the role that it owns.
-    pub(crate) fn attach(&self, lock: Arc<LockGuard>, multicasts: Inbox, calls: Inbox) {
+    /// Gives a claimant the lock of its role, and the subscriptions unless it has them from its time as a standby.
+    pub(crate) fn attach(&self, lock: Arc<LockGuard>, subscriptions: Option<(Inbox, Inbox)>) {
         let mut state = self.state();
         state.lock = Some(lock);
+        let Some((multicasts, calls)) = subscriptions else {
+            return;
+        };
         let program = state
             .programs
             .values_mut()
@@ -268,13 +290,7 @@ impl Hub {
         let mut state = self.state();
         state.lock = None;
         for program in state.programs.values_mut() {
-            for calls in program.calls.values_mut() {
-                calls.put_back_unsent(&mut program.backlog, &self.arrivals.requests);
-                calls.put_back_unconfirmed(&mut program.backlog);
-                calls.subscription = None;
-            }
-            program.multicasts = None;
-            program.backlog.forget_acks();
+            program.unsubscribe(&self.arrivals.requests);
         }
     }
 
@@ -370,6 +386,11 @@ impl Hub {
             calls.exchange = reading.exchange.cloned();
             calls.has_chosen_name = reading.has_chosen_name && program.backlog.is_named();
         }
+        if let Some(exchange) = reading.exchange.filter(|own| own.mover.is_some()) {
+            program
+                .exchanges
+                .insert(cursor.reader, Arc::clone(exchange));
+        }
         state.deserted_at = None;
         state.wake();
         let connection = Connection {
@@ -377,6 +398,7 @@ impl Hub {
             cursor,
             format: reading.format(),
             releases: reading.releases,
+            lingers: reading.lingers,
         };
         // The client protocol has heartbeats for the whole connection, so its streams need no keep-alive.
         if connection.format == Format::Batches {
@@ -395,6 +417,11 @@ impl Hub {
         let program = state
             .program_of(reader)
             .expect("the caller has found the reader under this lock");
+        // A standby cannot resume. A claim ends its reader itself.
+        let releases = releases
+            || program.backlog.is_standby(reader)
+                && !matches!(self.audience, Audience::Claimant(_));
+        program.exchanges.remove(&reader);
         program.backlog.leave(now, reader);
         program.advance(reader);
         if let Some(calls) = program.calls.get_mut(&reader) {
@@ -433,6 +460,21 @@ impl Hub {
         drop(Handle::try_current().map(|runtime| runtime.spawn(waiting)));
     }
 
+    /// Ends a reader that lingers, unless it resumes in time.
+    fn await_return(self: &Arc<Self>, cursor: Cursor) {
+        let hub = Arc::clone(self);
+        let waiting = async move {
+            sleep(LINGER).await;
+            let mut state = hub.state();
+            let program = state.program_of(cursor.reader);
+            if program.is_some_and(|own| own.backlog.is_current(cursor)) {
+                hub.remove(&mut state, cursor.reader);
+            }
+        };
+        // A connection may also be dropped with its runtime.
+        drop(Handle::try_current().map(|runtime| runtime.spawn(waiting)));
+    }
+
     fn remove_absent(&self, state: &mut State, is_over: impl Fn(Instant) -> bool) {
         let absent = state.programs.values().flat_map(|own| own.backlog.absent());
         for (reader, _) in Vec::from_iter(absent.filter(|(_, since)| is_over(*since))) {
@@ -452,6 +494,7 @@ impl Hub {
             .expect("a program outlives its readers");
         program.put_back_unconfirmed(reader);
         program.calls.remove(&reader);
+        program.note_choice(program.backlog.selection_of(reader), false);
         // A reader that is about to join may be relying on the program's subscription.
         let is_last = program.backlog.reader_count() == 1 && program.joiners == 0;
         program.backlog.remove(reader, is_last);
@@ -494,14 +537,14 @@ impl Joiner {
             .is_some()
     }
 
-    /// Connects a new reader. It brings the program's subscription if there is none, and its own if it takes calls.
+    /// Connects a new reader, and returns its number and its events. It brings the program's subscription if there is none, and its own if it takes calls.
     pub(super) fn join(
         &self,
         reading: Reading<'_>,
         greeting: &[u8],
         multicasts: Option<Inbox>,
         calls: Option<Inbox>,
-    ) -> Events {
+    ) -> (u64, Events) {
         let hub = &self.hub;
         let mut state = hub.state();
         if !state.programs[&self.program]
@@ -521,6 +564,7 @@ impl Joiner {
         if multicasts.is_some() {
             program.multicasts = multicasts;
         }
+        program.note_choice(reading.selection, true);
         let tag = match hub.audience {
             // A claimant that resumes sends only an event id, by whose tag its claim is found.
             Audience::Claimant(claim) => claim,
@@ -533,6 +577,7 @@ impl Joiner {
             selection: reading.selection,
             confirms: reading.confirms,
             has_moved,
+            is_standby: reading.is_standby,
         });
         let first = backlog.greet(
             cursor,
@@ -550,7 +595,7 @@ impl Joiner {
                 .calls
                 .insert(reader, ReaderCalls::new(reader, calls));
         }
-        hub.connect(&mut state, cursor, first, reading)
+        (reader, hub.connect(&mut state, cursor, first, reading))
     }
 }
 
@@ -612,6 +657,24 @@ impl Program {
         }
     }
 
+    /// Tells the library which name a visitor reads, so that no receipt counts the messages to other names.
+    fn note_choice(&self, selection: &Selection, is_read: bool) {
+        if let Some((inbox, name)) = self.multicasts.as_ref().zip(selection.within.clone()) {
+            inbox.narrow(name, is_read);
+        }
+    }
+
+    /// Ends a claimant's subscriptions.
+    fn unsubscribe(&mut self, requests: &Requests) {
+        for calls in self.calls.values_mut() {
+            calls.put_back_unsent(&mut self.backlog, requests);
+            calls.put_back_unconfirmed(&mut self.backlog);
+            calls.subscription = None;
+        }
+        self.multicasts = None;
+        self.backlog.forget_acks();
+    }
+
     fn put_back_unconfirmed(&mut self, reader: u64) {
         if let Some(calls) = self.calls.get_mut(&reader) {
             calls.put_back_unconfirmed(&mut self.backlog);
@@ -625,6 +688,7 @@ struct Connection {
     cursor: Cursor,
     format: Format,
     releases: bool,
+    lingers: bool,
 }
 
 impl Connection {
@@ -638,7 +702,8 @@ impl Connection {
         let next = program.backlog.read(self.cursor, self.format, cx.waker());
         program.advance(reader);
         // The pump does not poll for a full reader's calls, so it has to be told of the room.
-        if was_full && next.is_ready() {
+        // It also acknowledges the duplicates that a reader has passed after a move.
+        if (was_full && next.is_ready()) || program.backlog.has_arrived(reader) {
             state.wake();
         }
         next
@@ -654,11 +719,17 @@ impl Drop for Connection {
         let Some(program) = program.filter(|own| own.backlog.is_current(self.cursor)) else {
             return;
         };
+        if program.backlog.has_left(reader) {
+            return self.hub.finish_move(&mut state, reader);
+        }
         // Such a reader never resumes, so its disconnecting says that it stops.
         if let Some(calls) = program.calls.get(&reader).filter(|_| !self.releases) {
             self.hub.await_sign(reader, calls);
         }
         self.hub.leave(&mut state, reader, self.releases);
+        if self.lingers {
+            self.hub.await_return(self.cursor);
+        }
         // A client of the protocol says that it stops before it disconnects, so its sibling need not wait.
         if self.format == Format::Batches
             && let Some(program) = state.program_of(reader)

@@ -76,6 +76,11 @@ impl Payloads {
         }
     }
 
+    /// Whether a reader has got the event of a payload, and may yet fetch it.
+    pub(crate) fn has_unfetched(&self) -> bool {
+        !lock(&self.open).is_empty()
+    }
+
     /// Begins to receive a payload. The time to fetch it begins when `reached` resolves.
     pub(crate) fn insert(
         self: &Arc<Self>,

@@ -26,7 +26,7 @@ pub(crate) const ROLES_MAX: usize = 16_384;
 /// The limit on roles without a reader in which multicasts wait. Each keeps a flow of their sender open, and too many would block its other roles at this node.
 const WAITING_MAX: usize = 1_024;
 /// How long the first reader of a program waits for the other members to learn of it.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the node subscribes to, and for whom.
 pub(crate) type HubKey = (RoleName, Audience);
@@ -68,7 +68,7 @@ impl Readers {
             return Ok(events);
         }
         let joiner = self.enter(key, reading.program)?;
-        let _opening = joiner.hub.opening.lock().await;
+        let opening = joiner.hub.opening.lock().await;
         let (multicasts, calls) = loop {
             let error = match self.subscribe(key, !joiner.is_subscribed()).await {
                 Ok(subscriptions) => break subscriptions,
@@ -82,10 +82,15 @@ impl Readers {
                 return Err(error.into());
             }
         };
-        let announced = OptionFuture::from(multicasts.as_ref().map(Inbox::announced));
+        let announced = OptionFuture::from(multicasts.as_ref().map(Inbox::announced_to_responsive));
         // The role is held in any case, and a closed node ends the stream.
         let _ = timeout(ANNOUNCE_TIMEOUT, announced).await;
-        Ok(joiner.join(reading, &greeting, multicasts, calls))
+        let (reader, events) = joiner.join(reading, &greeting, multicasts, calls);
+        drop(opening);
+        if reading.is_standby {
+            joiner.hub.prepare(reader).await;
+        }
+        Ok(events)
     }
 
     pub(crate) fn hub(&self, key: &HubKey) -> Option<Arc<Hub>> {
@@ -258,7 +263,9 @@ mod tests {
             selection: &Selection::default(),
             last_id: None,
             releases: false,
+            lingers: false,
             confirms: false,
+            is_standby: false,
             exchange: None,
             has_chosen_name: false,
         };

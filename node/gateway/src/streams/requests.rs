@@ -11,6 +11,7 @@ use rolecast::Headers;
 use rolecast::internal::RelayedCall;
 use tokio::time::Instant;
 
+use crate::frames::mover::Hold;
 use crate::http::problem::Problem;
 
 /// The limit on waiting requests; more are refused.
@@ -41,6 +42,7 @@ struct OpenRequest {
     load: Arc<Load>,
     /// How many replies its reader had given before it.
     replies: u64,
+    _hold: Option<Hold>,
 }
 
 /// The requests of one reader.
@@ -112,6 +114,7 @@ impl Requests {
         number: u64,
         call: RelayedCall,
         load: &Arc<Load>,
+        hold: Option<Hold>,
     ) -> bool {
         let mut tables = lock(&self.0);
         if tables.open.len() >= REQUESTS_MAX {
@@ -130,6 +133,7 @@ impl Requests {
             call,
             load: Arc::clone(load),
             replies: state.replies,
+            _hold: hold,
         };
         tables.open.insert(number, request);
         let requests = Arc::downgrade(self);

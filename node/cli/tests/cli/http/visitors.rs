@@ -2,11 +2,13 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::process::Command;
 
-use rolecast_test_support::eventually;
+use rolecast_test_support::{Process, eventually};
 use serde_json::Value;
 
 use super::{Got, Reader, Served};
+use crate::machine::Machine;
 use crate::place::{Place, spawn};
 
 const WEB: &str = "0123456789abcdef";
@@ -214,4 +216,69 @@ fn only_the_pages_of_an_allowed_origin_can_read_responses() {
             assert!(!got.headers.contains("access-control"), "{got:?}");
         }
     }
+}
+
+#[test]
+fn a_receipt_counts_no_visitor_that_reads_another_name() {
+    let place = Place::new();
+    let served = start(&place, &[]);
+    let listen = |name: &str| {
+        let bearer = format!(
+            "Authorization: Bearer {}",
+            token_of(&issue(&served, name, "10m"))
+        );
+        let reading = served.curl(&format!("v1/roles/{name}/messages"), &["-H", &bearer]);
+        let visitor = Reader(spawn(reading));
+        visitor.next("holding");
+        visitor
+    };
+    let acknowledged = |role: &str| {
+        let path = format!("v1/roles/{role}/messages?ack=true");
+        let sent = call(&served, WEB, &path, &["-d", "hello"]);
+        serde_json::from_str::<Value>(&sent.body).unwrap()["acknowledged"].as_u64()
+    };
+    let _first = listen("user:1");
+    assert_eq!(
+        [acknowledged("user:1"), acknowledged("user:17")],
+        [Some(1), Some(0)]
+    );
+    let _other = listen("user:17");
+    assert_eq!(acknowledged("user:17"), Some(1));
+}
+
+#[test]
+fn the_operator_ends_the_earlier_tokens_of_visitors_and_a_rotation_ends_none() {
+    let mut machine = Machine::new();
+    let entry = |token: &str| format!("[web]\ntoken = '{token}'\nhold = ['user:*']");
+    machine.place.write("tokens", &entry(WEB));
+    machine.start("http = '127.0.0.1:0'\nhttp-tokens = 'tokens'\n");
+    let served = Served {
+        node: Process::start(Command::new("true")),
+        url: machine.page.clone(),
+    };
+    let leaked = token_of(&issue(&served, "user:17", "24h"));
+    let (mut stream, is_open) = open_stream(&served, &leaked);
+    assert!(is_open);
+    let reload = |first_line: &str, token: &str| {
+        machine
+            .place
+            .write("tokens", &format!("{first_line}\n{}", entry(token)));
+        machine.ok(&["reload"]);
+    };
+    reload("", "another token of the web server");
+    assert!(open_stream(&served, &leaked).1);
+
+    let now = Command::new("date").args(["-u", "+%FT%T.%NZ"]).output();
+    let now = String::from_utf8(now.unwrap().stdout).unwrap();
+    reload(&format!("visitors-since = {now}"), WEB);
+    eventually("the node closes the stream", || {
+        matches!(stream.read(&mut [0; 1024]), Ok(0) | Err(_))
+    });
+    let refused = call(&served, &leaked, "v1/roles/user:17/messages", &[]);
+    refused.is_problem(401, "unauthorized", false);
+    assert!(refused.body.contains("revoked"), "{refused:?}");
+    // A token knows its time to a tenth of a second.
+    eventually("a new token works", || {
+        open_stream(&served, &token_of(&issue(&served, "user:17", "24h"))).1
+    });
 }

@@ -12,6 +12,7 @@ use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, field, pat
 use crate::describe::jobs::{
     JobResult, ListedJobs, Progress, Queue, Queues, TakenJob, TakenJobs, Ticket,
 };
+use crate::frames::mover::Stake;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -79,6 +80,7 @@ fn submit() -> Route {
         .details("`key` makes the body one part of a keyed job, which several clients can contribute to. `parts` and `part` require `key`. `key`, `deadline` and `keep` cannot be combined with each other. With `keep`, the body is limited to 1 MiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
+        .at_stake(Stake::Work)
         .takes([
             QUEUE,
             query("priority", Kind::Integer(0, 255), "Jobs with a higher priority start first"),

@@ -10,6 +10,7 @@ use crate::api::batches::{EndResults, OutgoingMessages, Replies, SendResults};
 use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, field, path, query};
 use crate::describe::mesh::{Renewal, Role, Roles};
 use crate::describe::sending::{Answers, Reply, SentInOrder, SentToAll, SentToKeepers, SentToOne};
+use crate::frames::mover::Stake;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -26,6 +27,9 @@ pub(super) fn routes() -> Vec<Route> {
         confirm(),
         send_many(),
         reply_many(),
+        switch(),
+        stay(),
+        move_reader(),
     ]
 }
 
@@ -100,6 +104,7 @@ fn send() -> Route {
         .details("Pass at most one of `to`, `order` and `ack`. `keep` cannot be combined with `to` or `order`, and limits the body to 1 MiB. A message to a pattern cannot have `to` or `order` either, and is limited to 64 KiB.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
+        .at_stake(Stake::Send)
         .for_visitors()
         .takes([
             ROLE,
@@ -133,6 +138,7 @@ fn listen() -> Route {
         .named("listen", "Receive the messages of a role or a pattern as an event stream")
         .details("The client of this stream is called a reader. The node holds the role while a reader is connected, and for 30 s afterwards, so that the next reader of the same `program` gets the messages that arrive in between. If the disconnected reader has a pattern or a filter and no `slow=wait`, the senders' receipts report those messages as skipped.\n\nA reader of a pattern gets the multicasts and ordered messages of every matching role, and cannot use `unique`.\n\nWith `unique`, each reader makes its own claim to own the role. Without `renew`, the claim ends 3 s after the connection closes. When a claim ends, the stream sends `lost` if the reader owned the role, and then `closed`.\n\nThe node sends a keep-alive comment every 4 s. A `HEAD` request returns the response headers without holding the role.")
         .access(Need::Right(Right::Hold), Scope::Instance)
+        .at_stake(Stake::Stream)
         .for_visitors()
         .takes([
             ROLE,
@@ -155,6 +161,7 @@ fn ask() -> Route {
         .named("ask", "Send a request to one holder of a role, or to all holders")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
+        .at_stake(Stake::Work)
         .for_visitors()
         .takes([
             ROLE,
@@ -178,6 +185,7 @@ fn reply() -> Route {
     })
     .named("reply", "Reply to a request from an event stream")
     .access(Need::Nothing, Scope::Instance)
+    .at_stake(Stake::Work)
     .takes([path(
         "request",
         Kind::NUMBER,
@@ -231,6 +239,7 @@ fn fetch_payload() -> Route {
     .access(Need::Nothing, Scope::Instance)
     .for_visitors()
     .without_head()
+    .at_stake(Stake::Work)
     .takes([path("payload", Kind::NUMBER, "The last segment of the path in the event's field `payload_at`").example("17")])
     .answers(
         Success::new(
@@ -279,6 +288,7 @@ fn send_many() -> Route {
         .details("If any message is malformed, the node refuses the whole batch. If a multicast fails, the later messages of the batch are not sent.")
         .access(Need::Right(Right::Send), Scope::Instance)
         .in_order()
+        .at_stake(Stake::Send)
         .takes([ROLE, TIMEOUT, ACK, IF_NOBODY, KEEP, REPLACE, DELAY, HISTORY])
         .takes(PLACE)
         .json::<OutgoingMessages>("At most 10,000 messages, and 16 MiB")
@@ -293,6 +303,54 @@ fn reply_many() -> Route {
     .access(Need::Nothing, Scope::Instance)
     .json::<Replies>("At most 10,000 replies, and 16 MiB")
     .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
+}
+
+fn switch() -> Route {
+    Route::post("/v1/move", |api, call| Box::pin(api.switch(call)))
+        .named(
+            "switch",
+            "Wait until later sends may go through another node",
+        )
+        .access(Need::Nothing, Scope::Anyone)
+        .at_stake(Stake::Work)
+        .for_frames()
+        .for_visitors()
+}
+
+fn stay() -> Route {
+    Route::delete("/v1/move", |api, call| Box::pin(api.stay(call)))
+        .named("stay", "Let the node stop without waiting for a move")
+        .access(Need::Nothing, Scope::Anyone)
+        .for_frames()
+        .for_visitors()
+}
+
+fn move_reader() -> Route {
+    Route::post("/v1/roles/{role}/move", |api, call| {
+        Box::pin(api.move_reader(call))
+    })
+    .named(
+        "moveReader",
+        "End a reader at its old node, or continue it at its new one",
+    )
+    .access(Need::Right(Right::Hold), Scope::Instance)
+    .at_stake(Stake::Stream)
+    .for_frames()
+    .for_visitors()
+    .takes([
+        ROLE,
+        query("observe", Kind::Flag, "As for the stream"),
+        query(
+            "from",
+            Kind::Text,
+            "At the old node: the `id` of any event of the stream",
+        ),
+        query(
+            "to",
+            Kind::Text,
+            "At the new node: the `id` of the standby's greeting",
+        ),
+    ])
 }
 
 const ACK: Parameter = query(

@@ -73,6 +73,12 @@ impl Backlog {
         if let Some(unconfirmed) = &mut reader.unconfirmed {
             *unconfirmed = (id.number + 1).max(*unconfirmed);
         }
+        if reader.end.is_some() {
+            // Its stream ends with the confirmation of its last event.
+            let log = reader.log;
+            self.log_mut(log).wake_reader(id.reader);
+        }
+        self.confirm_duplicates(id.reader);
     }
 
     /// Whether multicasts wait, although no reader is connected.
@@ -97,6 +103,10 @@ impl Backlog {
     /// Counts readers that confirm as behind while a large payload arrives.
     pub(crate) fn begin_loading(&mut self) {
         self.receipts.loading += 1;
+    }
+
+    pub(crate) fn is_loading(&self) -> bool {
+        self.receipts.loading > 0
     }
 
     pub(crate) fn end_loading(&mut self) {

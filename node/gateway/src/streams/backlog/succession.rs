@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::moving::Move;
 use super::{Absence, Backlog, Cursor, Newcomer, Reader};
 use crate::streams::event_log::{
     Entry, Event, EventId, EventLog, Selection, Stored, skipped_event,
@@ -17,7 +18,7 @@ use crate::streams::writer::{EventWriter, Format};
 impl Newcomer<'_> {
     /// Whether it gets what its predecessors have left. A reader that confirms prefers a marked repeat to a loss.
     fn inherits(&self) -> bool {
-        !self.has_moved || self.confirms
+        !self.is_standby && (!self.has_moved || self.confirms)
     }
 }
 
@@ -44,12 +45,18 @@ impl Backlog {
             unconfirmed: confirms.then_some(next),
             resumable: next,
             has_default_name: false,
+            end: None,
         };
         self.readers.insert(number, reader);
         let cursor = Cursor {
             reader: number,
             connection: 0,
         };
+        if newcomer.is_standby {
+            self.moves.insert(number, Move::Standby);
+            self.review(number);
+            return (cursor, Vec::new());
+        }
         (cursor, self.take_over(newcomer))
     }
 
@@ -125,7 +132,9 @@ impl Backlog {
         let is_relieved_by = |other: &u64| {
             *other != number && self.is_connected(*other) && self.can_stand_in(*other, number)
         };
-        let is_owed = self.readership.are_holders && !self.readers.keys().any(is_relieved_by);
+        let is_owed = self.readership.are_holders
+            && !self.is_standby(number)
+            && !self.readers.keys().any(is_relieved_by);
         let reader = &self.readers[&number];
         let is_vacant =
             reader.unconfirmed.is_some() && (is_owed || !self.knows_siblings_of(number));
@@ -154,6 +163,7 @@ impl Backlog {
             };
         }
         self.absences.remove(&number);
+        self.moves.remove(&number);
         let key = self
             .readers
             .remove(&number)
@@ -262,7 +272,12 @@ impl Backlog {
             confirms,
             ..
         } = newcomer;
-        let all = || self.readers.keys().copied();
+        let all = || {
+            self.readers
+                .keys()
+                .copied()
+                .filter(|own| !self.is_standby(*own))
+        };
         let alike = || all().filter(|reader| self.selection_of(*reader) == selection);
         // Any of these may stop, and leave its events to the new one.
         let is_pending = |reader: &u64| {
@@ -323,7 +338,7 @@ impl Backlog {
     }
 
     /// Lets a reader that has resumed stand in for absent ones, as if they had left after that.
-    fn relieve_others(&mut self, number: u64) {
+    pub(super) fn relieve_others(&mut self, number: u64) {
         let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
         let owed = owed.map(|(other, _)| *other);
         for other in Vec::from_iter(owed.filter(|other| self.can_stand_in(number, *other))) {

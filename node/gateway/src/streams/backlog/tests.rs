@@ -39,6 +39,7 @@ fn newcomer(number: u64, selection: &Selection, confirms: bool) -> Newcomer<'_> 
         selection,
         confirms,
         has_moved: false,
+        is_standby: false,
     }
 }
 
@@ -77,6 +78,7 @@ impl Backlog {
                     window_bytes: bytes,
                 },
                 payload: None,
+                mark: None,
             });
         }
     }
@@ -432,4 +434,14 @@ fn an_event_has_no_line_separator_of_unicode() {
 fn small_backlogs_leave_their_room_to_large_ones() {
     assert_eq!(fair_share(vec![100, 10, 200], 110), 50);
     assert_eq!(fair_share(vec![100, 10], 110), usize::MAX);
+}
+
+#[test]
+fn a_reader_that_confirms_misses_nothing_when_a_move_overfills_its_log() {
+    let mut backlog = holders();
+    let reader = backlog.add_confirming(1);
+    backlog.send_large(0..LARGE_MAX + 4);
+    backlog.cut(reader.reader);
+    backlog.send(100..101);
+    assert_eq!(backlog.got(reader), listed(0..LARGE_MAX + 4));
 }

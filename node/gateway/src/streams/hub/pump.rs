@@ -17,6 +17,7 @@ use crate::describe::events::NoticeKind;
 use crate::describe::{is_to_all, unix_ms};
 use crate::streams::arrivals::{load, multicast_event, notice_event};
 use crate::streams::event_log::named_event;
+use crate::streams::marks::Mark;
 use crate::streams::payloads;
 
 /// How many items a subscription yields in one pass, so that the connections get their turn.
@@ -97,13 +98,7 @@ impl Hub {
         let mut has_more = false;
         let mut turns = BTreeMap::new();
         for (&number, program) in &mut state.programs {
-            let hub = self;
-            Pump {
-                hub,
-                number,
-                program,
-            }
-            .take_requests_to_all(cx);
+            self.take_requests_to_all(program, cx);
             for (&reader, calls) in &mut program.calls {
                 let turn = calls.review(&program.backlog, cx.waker());
                 let turn = turn.filter(|_| calls.has_slot(cx.waker()));
@@ -164,8 +159,34 @@ impl Hub {
         has_more
     }
 
+    /// Gives each connected reader its requests to all. One without room fails them, so that the result shows that.
+    pub(super) fn take_requests_to_all(&self, program: &mut Program, cx: &mut Context<'_>) {
+        let Program { calls, backlog, .. } = program;
+        for (&reader, own) in calls {
+            // Those of a standby wait until it knows which of them it has had.
+            while !backlog.is_standby(reader)
+                && let Some(request) = own.next_request_to_all(cx)
+            {
+                let mark = Mark::of_message(&request);
+                if !backlog.is_connected(reader)
+                    || backlog.is_cut(reader)
+                    || own.requests_to_all.covers(mark.as_ref())
+                {
+                    RelayedCall::from(request).hand_back();
+                    continue;
+                }
+                if let Some(mark) = mark.filter(|_| self.arrivals.is_marking()) {
+                    own.requests_to_all.raise(&mark);
+                }
+                if own.review(backlog, cx.waker()).is_some() {
+                    own.give(request.into(), backlog, &self.arrivals, 0);
+                }
+            }
+        }
+    }
+
     /// Changes a program, unless it has ended.
-    fn change(&self, number: u64, change: impl FnOnce(&mut Program)) {
+    pub(super) fn change(&self, number: u64, change: impl FnOnce(&mut Program)) {
         let mut state = self.state();
         if let Some(program) = state.programs.get_mut(&number) {
             change(program);
@@ -180,8 +201,9 @@ impl Pump<'_> {
         for _ in 0..ITEMS_PER_PASS {
             let program = &mut *self.program;
             // Until the first reader has joined, there is no log, and a multicast would be acknowledged unread.
-            let is_held_up =
-                program.obstacles > 0 || program.backlog.is_empty() || program.backlog.is_behind();
+            let is_held_up = program.obstacles > 0
+                || program.backlog.is_empty()
+                || (program.backlog.is_behind() && program.catching_up == 0);
             let Some(inbox) = program.multicasts.as_mut().filter(|_| !is_held_up) else {
                 return false;
             };
@@ -201,6 +223,9 @@ impl Pump<'_> {
     fn on_item(&mut self, item: InboxItem, cx: &mut Context<'_>) {
         let Hub { role, arrivals, .. } = &**self.hub;
         let backlog = &mut self.program.backlog;
+        if arrivals.is_marking() {
+            backlog.begin_marking();
+        }
         match item {
             InboxItem::Message(message) if message.is_request() || !is_to_all(&message) => {
                 self.on_call(message.into(), cx);
@@ -244,27 +269,7 @@ impl Pump<'_> {
             Some((_, reader)) => reader.give(call, backlog, &self.hub.arrivals, 0),
             None => call.hand_back(),
         }
-        self.take_requests_to_all(cx);
-    }
-
-    /// Gives each connected reader its requests to all. One without room fails them, so that the result shows that.
-    fn take_requests_to_all(&mut self, cx: &mut Context<'_>) {
-        let Program { calls, backlog, .. } = &mut *self.program;
-        for (&reader, own) in calls {
-            while let Some(inbox) = &mut own.subscription
-                && let Poll::Ready(Some(item)) = inbox.poll_relayed(cx)
-            {
-                drop(inbox.take_ack());
-                let Some(request) = item.into_message() else {
-                    continue;
-                };
-                if !backlog.is_connected(reader) {
-                    RelayedCall::from(request).hand_back();
-                } else if own.review(backlog, cx.waker()).is_some() {
-                    own.give(request.into(), backlog, &self.hub.arrivals, 0);
-                }
-            }
-        }
+        self.hub.take_requests_to_all(self.program, cx);
     }
 
     /// Reads a large payload in the background, and adds its event when it is complete. One that is too long for an event is kept for the readers to fetch.
