@@ -29,6 +29,8 @@ pub mod keepers;
 #[cfg(feature = "models")]
 mod lan;
 #[cfg(feature = "models")]
+mod moves;
+#[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod owners;
 #[cfg(feature = "models")]
@@ -66,6 +68,7 @@ pub enum Model {
     Calls,
     Jobs,
     Disruption,
+    Moves,
 }
 
 /// One run of a model. Its replay line encodes these two fields.
@@ -93,7 +96,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 13] = [
+    pub const ALL: [Model; 14] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -107,6 +110,7 @@ impl Model {
         Model::Calls,
         Model::Jobs,
         Model::Disruption,
+        Model::Moves,
     ];
 
     /// Finds a model by its [name](Model::name).
@@ -132,6 +136,7 @@ impl Model {
             Model::Calls => "calls",
             Model::Jobs => "jobs",
             Model::Disruption => "disruption",
+            Model::Moves => "moves",
         }
     }
 
@@ -158,6 +163,7 @@ impl Model {
             Model::Calls => "Requests, locks and shutdowns keep exact times on a fast network.",
             Model::Jobs => "Jobs in memory with all options keep exact times on a fast network.",
             Model::Disruption => "Restarts go unnoticed, and a failure delays no bystander.",
+            Model::Moves => "Clients move from node to node, while these restart or crash.",
         }
     }
 

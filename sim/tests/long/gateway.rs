@@ -1,4 +1,5 @@
 //! Directed tests of the gateway, for situations that the random runs of its models seldom reach.
 
 mod frames;
+mod moving;
 mod situations;

@@ -54,6 +54,12 @@ fn restarts_go_unnoticed_and_failures_delay_no_bystander() {
 }
 
 #[test]
+fn clients_move_unnoticed_and_no_crash_gives_a_lock_two_owners() {
+    // Every other seed has a crash.
+    sweep(Model::Moves, effort(4, 200));
+}
+
+#[test]
 fn kept_jobs_keep_their_promises_through_long_failures() {
     sweep(Model::Attempts, effort(6, 200));
 }

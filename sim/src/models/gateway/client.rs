@@ -63,6 +63,12 @@ impl Client {
         let _jobs = self.gateway.drain().begin();
     }
 
+    /// Waits as a node that stops does, before it leaves the mesh.
+    pub fn drained(&self) -> impl Future<Output = ()> + Send + use<> {
+        let drain = self.gateway.drain().clone();
+        async move { drain.finished().await }
+    }
+
     /// Returns a client for another process at the same gateway. Without a transport, it uses plain HTTP.
     pub fn with(&self, transport: Option<Transport>) -> Self {
         Client {
@@ -170,7 +176,8 @@ impl Client {
         let (mut own, other) = duplex(BUFFER_BYTES);
         let serving = self.gateway.clone().accept(other);
         self.sim.spawn(self.place, serving);
-        own.write_all(head.as_bytes()).await.unwrap();
+        // If the node has died, the caller reads the end of the stream.
+        let _ = own.write_all(head.as_bytes()).await;
         own
     }
 }

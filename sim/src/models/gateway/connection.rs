@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::{SinkExt as _, StreamExt as _};
+use rolecast::internal::watch;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, DuplexStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -42,6 +43,8 @@ pub struct Connection {
 struct Shared {
     outgoing: UnboundedSender<Vec<u8>>,
     state: Mutex<State>,
+    /// Whether the node has closed the WebSocket, or has died.
+    has_ended: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -85,6 +88,7 @@ impl Connection {
         let shared = Arc::new(Shared {
             outgoing,
             state: Mutex::default(),
+            has_ended: watch::Sender::new(false),
         });
         hello["protocol"] = json!(1);
         shared.send(frame(HELLO, 0, hello.to_string()));
@@ -132,6 +136,15 @@ impl Connection {
         self.shared.state.lock().unwrap().hellos.clone()
     }
 
+    pub fn has_ended(&self) -> bool {
+        *self.shared.has_ended.borrow()
+    }
+
+    /// Resolves when its WebSocket has ended. Cancel safe.
+    pub async fn ended(&self) {
+        drop(self.shared.has_ended.subscribe().wait_for(|has| *has).await);
+    }
+
     pub fn closed(&self) -> Option<Value> {
         self.shared.state.lock().unwrap().closed.clone()
     }
@@ -152,6 +165,10 @@ impl Call {
         self.shared.send(frame(CREDIT, self.id, content));
     }
 
+    pub fn cancel(&self) {
+        self.shared.send(frame(CANCEL, self.id, ""));
+    }
+
     pub async fn response(mut self) -> Response {
         let (kind, content) = self.next_whole().await;
         assert_eq!(kind, RESPONSE);
@@ -168,11 +185,16 @@ impl Call {
 
     /// The next item of a stream, with its payload as text; `None` at the end. It grants the bytes again. Cancel safe.
     pub async fn next(&mut self) -> Option<Value> {
+        let is_end = |response: &BytesMut| assert!(response.starts_with(b"204"), "{response:?}");
+        self.next_or_response().await.inspect_err(is_end).ok()
+    }
+
+    /// Like [`next`](Self::next), for a stream that may end with any response. Cancel safe.
+    pub async fn next_or_response(&mut self) -> Result<Value, BytesMut> {
         if self.items.is_empty() {
             let (kind, mut batch) = self.next_whole().await;
             if kind != BATCH {
-                assert!(batch.starts_with(b"204"), "{batch:?}");
-                return None;
+                return Err(batch);
             }
             self.grant(batch.len() as u32, 0);
             let length = batch.get_u32() as usize;
@@ -198,7 +220,7 @@ impl Call {
             }
             assert!(batch.is_empty());
         }
-        self.items.pop_front()
+        Ok(self.items.pop_front().expect("a batch has an item"))
     }
 
     /// Cancel safe.
@@ -252,7 +274,10 @@ async fn over_websocket(
     // The key and its answer are the example of RFC 6455.
     let request = "GET /v1/connection HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
     let mut stream = client.connect(request).await;
-    let head = read_head(&mut stream).await;
+    let Some(head) = read_head(&mut stream).await else {
+        shared.has_ended.send_replace(true);
+        return;
+    };
     assert!(head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{head}");
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, None);
     let (mut sink, mut messages) = socket.await.split();
@@ -269,13 +294,14 @@ async fn over_websocket(
             shared.receive(&mut frames);
             assert!(frames.is_empty(), "a message has only whole frames");
         }
+        shared.has_ended.send_replace(true);
     };
     tokio::join!(writing, reading);
 }
 
 async fn over_http(client: Client, shared: Arc<Shared>, mut unsent: UnboundedReceiver<Vec<u8>>) {
     let mut stream = client.send("GET /v1/connection", "").await;
-    let head = read_head(&mut stream).await;
+    let head = read_head(&mut stream).await.unwrap();
     let key = head
         .split_inclusive('\n')
         .find(|line| line.starts_with("rolecast-connection"))
@@ -301,10 +327,10 @@ async fn gather(unsent: &mut UnboundedReceiver<Vec<u8>>) -> Vec<u8> {
     frames.concat()
 }
 
-async fn read_head(stream: &mut DuplexStream) -> String {
+async fn read_head(stream: &mut DuplexStream) -> Option<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        head.push(stream.read_u8().await.unwrap().into());
+        head.push(stream.read_u8().await.ok()?.into());
     }
-    head
+    Some(head)
 }

@@ -1,0 +1,64 @@
+//! Moves from a node that stops, in situations that the model `moves` does not reach.
+
+use futures_util::future::join_all;
+use rolecast_sim::models::gateway::client::serve;
+use rolecast_sim::models::gateway::connection::{Connection, Transport};
+use rolecast_sim::models::keepers::start;
+use rolecast_sim::{Check, millis, secs};
+use rolecast_test_support::effort;
+use serde_json::json;
+use tokio::time::timeout;
+
+fn check() -> Check {
+    Check::new().seeds(0..effort(1, 10)).within(secs(300))
+}
+
+#[test]
+fn a_switch_names_a_role_until_its_slow_holder_can_have_all_earlier_sends() {
+    check().run(async |sim| {
+        let nodes = start(&sim, 1).await;
+        let client = serve(&sim, &nodes, 1);
+        let mut slow = nodes[0].register("slow").await.unwrap();
+        slow.announced().await.unwrap();
+        let connection = Connection::open(
+            client.clone(),
+            Transport::WebSocket,
+            json!({ "moves": true }),
+        );
+        let payload = "x".repeat(30_000);
+        for _ in 0..200 {
+            connection.call("POST /v1/roles/slow/messages", &payload);
+        }
+        connection.call("POST /v1/roles/other/messages?if_nobody=drop", "");
+        sim.sleep(secs(2)).await;
+        client.begin_drain();
+        let pending = async || connection.call("POST /v1/move", "").response().await.body;
+        let switched_at = sim.now();
+        while sim.now() < switched_at + secs(10) {
+            assert_eq!(pending().await, json!({ "pending": ["slow"] }));
+        }
+        let reading = async { while slow.next().await.is_some() {} };
+        drop(timeout(secs(5), reading).await);
+        assert_eq!(pending().await, json!({ "pending": [] }));
+    });
+}
+
+#[test]
+fn only_a_few_claims_move_to_a_node_at_once_and_a_stalled_one_holds_up_no_other() {
+    check().run(async |sim| {
+        let nodes = start(&sim, 1).await;
+        let client = serve(&sim, &nodes, 1);
+        let connection = Connection::open(client, Transport::WebSocket, json!({ "moves": true }));
+        let began_at = sim.now();
+        let stand_by = async |number| {
+            let target = format!("/v1/roles/lock{number}/messages?unique=true&renew=true");
+            let mut standby = connection.call(&format!("GET {target}\nrolecast-standby: true"), "");
+            standby.grant(1, 0);
+            assert_eq!(standby.next().await.unwrap()["event"], "holding");
+            sim.now() - began_at
+        };
+        let waits = join_all((0..20).map(stand_by)).await;
+        let prompt = waits.iter().filter(|wait| **wait < millis(1_000)).count();
+        assert_eq!(prompt, 16, "{waits:?}");
+    });
+}
