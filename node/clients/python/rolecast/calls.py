@@ -83,6 +83,8 @@ class Call:
     is_ordered: bool = False
     """Whether it must not arrive after a later call to its destination."""
     is_urgent: bool = False
+    is_last: bool = False
+    """Whether it must not pass the sends that wait for the connection's window."""
     via: Connection | None = None
     """The connection to the node that knows what it names. It is used while it is open."""
     kind: CallKind | None = None
@@ -219,13 +221,14 @@ class Endpoint:
         """Give the first frame of a connection."""
         agent = self.fields()["User-Agent"]
         hello = {"protocol": 1, "token": self._token, "program": self._program, "agent": agent}
-        return frames.frame(frames.HELLO, 0, json.dumps(hello).encode())
+        return frames.frame(frames.HELLO, 0, json.dumps(hello | {"moves": True}).encode())
 
     def retry(self, call: Call, began: float, first: RolecastError) -> Retry:
         """Give the pauses between the attempts at a call that began at this monotonic time."""
         spent = time.monotonic() - began
         # The time for which a node had the call does not count against the patience.
-        patience = self.patience - (0.0 if first.may_have_arrived else spent)
+        has_had_it = first.may_have_arrived or first.type == "closed"
+        patience = self.patience - (0.0 if has_had_it else spent)
         if call.patience is not None:
             patience = min(patience, call.patience - spent)
         return Retry(f"{call.method} {call.path}", patience)

@@ -17,7 +17,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from typing import Any, Literal
@@ -64,6 +64,8 @@ class _Claim:
     lease: Lease | None = None
     is_over: bool = False
     is_released: bool = False
+    former_numbers: set[int] = field(default_factory=set)
+    """Its numbers at the nodes from which it has moved."""
 
 
 class Claimant(Watched):
@@ -86,6 +88,8 @@ class Claimant(Watched):
         self._lease_s = lease_s
         # Reentrant, because finalizers and signal handlers run between any two statements.
         self._lock = native_rlock()
+        # While a new node adopts the lock, the old one must not extend the lease.
+        self._is_moving = False
         self._source = self._make_source(waits)
         self._claim: _Claim | None = None
         self._error: Exception | None = None
@@ -216,7 +220,10 @@ class Claimant(Watched):
             return {"event": "skipped", "events": dropped}
         while self._queue and (self._announced or not _is_message(self._queue[0])):
             if self._claim is not None and _is_message(self._queue[0]):
-                self._claim.begun_id = self._queue[0].get("id") or self._claim.begun_id
+                # The ids of a claim's events begin with its number at their node.
+                event_id = self._queue[0].get("id") or ""
+                if event_id.partition("-")[0] not in map(str, self._claim.former_numbers):
+                    self._claim.begun_id = event_id or self._claim.begun_id
             item = self._pop()
             # The stream may lag behind the renewal that made this program the owner.
             if not (self._announced and item["event"] == "taken"):
@@ -296,7 +303,22 @@ class Claimant(Watched):
             where=self._where,
         )
         source.wakers.add(self._advance)
+        source.on_activating = partial(setattr, self, "_is_moving", True)
+        source.on_moved = partial(self._in_turn, self._on_moved, source)
+        self._is_moving = False
         return source
+
+    def _on_moved(self, source: Subscription, greeting: Item, via: Connection | None) -> None:
+        """Renew the claim at its new node, and release it at the old one."""
+        former = self._claim
+        if former is None or source is not self._source:
+            return
+        moved = replace(former, number=greeting["claim"], begun_id=greeting["id"], via=via)
+        moved.former_numbers = {former.number, *former.former_numbers}
+        moved.renew_at, moved.is_renewing, moved.is_released = 0.0, False, False
+        self._claim, self._is_moving, former.is_over, former.begun_id = moved, False, True, ""
+        self._release(former)
+        self._do_due()
 
     def _advance_soon(self) -> None:
         if not self._has_ended():
@@ -385,7 +407,7 @@ class Claimant(Watched):
         self._claim = self._claim or claim
         if self._claim.number == claim.number:
             self._claim.via = claim.via
-        else:
+        elif claim.number not in self._claim.former_numbers:
             # The node has forgotten the claim, and took the reconnect for another one.
             self._end_claim("gone")
             self._release(claim)
@@ -431,18 +453,19 @@ class Claimant(Watched):
 
     def _keep(self, claim: _Claim) -> None:
         """Renew a claim if that is due."""
-        if not claim.is_renewing and (sent := now()) >= claim.renew_at:
+        if not (claim.is_renewing or self._is_moving) and (sent := now()) >= claim.renew_at:
             pause = claim.lease_s / _RENEWALS_PER_LEASE
             claim.is_renewing, claim.renew_at = True, sent + pause
             path = f"/v1/claims/{claim.number}/renew"
             call = Call("POST", path, timeout=pause, patience=0, is_urgent=True, via=claim.via)
             self._driver.session.call(call, partial(self._in_turn, self._on_renewal, claim, sent))
         expires_at = inf if claim.lease is None else claim.lease.valid_until
-        self._look_again(min(expires_at, inf if claim.is_renewing else claim.renew_at))
+        is_waiting = claim.is_renewing or self._is_moving
+        self._look_again(min(expires_at, inf if is_waiting else claim.renew_at))
 
     def _on_renewal(self, claim: _Claim, sent: float, outcome: Outcome) -> None:
         claim.is_renewing = False
-        if claim.is_over:
+        if claim.is_over or self._is_moving:
             return
         if isinstance(outcome, Answer):
             said = self._caller.endpoint.parse(outcome)

@@ -56,6 +56,9 @@ class Exchange:
 
     on_batch: Callable[[Exchange, list[Item], int], None] | None = None
     """If it is a stream: what gets the items and the length of each batch."""
+    on_switch: Callable[[], object] | None = None
+    """If it is a stream that can move: what is called when its connection `is_left`."""
+    has_batch = False
     credit: tuple[int, int] | None = None
     """If it is a stream: the bytes and the slots with which it begins."""
     read_file: Callable[[Upload], None] | None = None
@@ -110,6 +113,10 @@ class Connection:
         """Until when the program may have a job, a lock or a ticket that only this node knows."""
         self.closed_at = 0.0
         self.is_stopping = False
+        self.moves = False
+        """Whether its node takes part in moves, and is not known to have nowhere to move to."""
+        self.is_left = False
+        """Whether its node stops, and waits for its streams to move to another connection."""
         self.is_ready = True
         """Whether the node is part of its mesh."""
         self.is_in_doubt = False
@@ -161,7 +168,7 @@ class Connection:
         body = exchange.body
         data = b"" if body is None else body.data
         is_short = data is not None and len(data) <= SHORT_BYTES_MAX
-        if is_short and not (self._backlog and exchange.send_queue):
+        if is_short and not (self._backlog and (exchange.send_queue or exchange.call.is_last)):
             self._write_call(exchange)
         else:
             self._backlog.append(exchange)
@@ -193,6 +200,8 @@ class Connection:
     def handle_hello(self, content: bytes) -> None:
         """Take the node's hello, which it repeats when its state changes."""
         hello = json.loads(content)
+        if self.node is None:
+            self.moves = bool(hello.get("moves"))
         self.node = hello.get("node")
         self.is_stopping = bool(hello.get("stopping"))
         self.is_ready = hello.get("ready") is not False

@@ -275,7 +275,7 @@ class Driver:
         if not session.handle_connected(connection):
             transport.close()
             return
-        # A stopping node finishes its calls, and ends its streams itself.
+        # A stopping node finishes its calls, and its streams move or end there.
         if former and not former.is_ready and not former.is_stopping:
             self._disconnect(former, ConnectionError("it is cut off from its mesh"))
         self._transports[connection] = transport

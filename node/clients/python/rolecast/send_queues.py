@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
-from .calls import CallKind
+from .calls import Call, CallKind
 from .connection import Exchange
 
 # Together they are the 4,096 calls that a node lets wait.
@@ -51,6 +51,7 @@ class SendQueues:
             kind: [] for kind in _LIMITS
         }
         self._last_place = 0
+        self._holds: dict[object, set[str] | None] = {}
 
     def enter(self, exchange: Exchange) -> bool:
         """Give a call its place, and say whether it may be sent at once."""
@@ -92,6 +93,25 @@ class SendQueues:
         send_queue.is_paused = False
         self._advance(send_queue)
 
+    def hold(self, reason: object, names: set[str] | None) -> None:
+        """Admit no call to these names, as they stand in a path, or with None to any name.
+
+        It replaces the hold with the same reason. Awaited jobs have no order, and are not held.
+        """
+        self._holds[reason] = names
+        if names is None:
+            return
+        if not names:
+            del self._holds[reason]
+        for send_queue in list(self._send_queues.values()):
+            self._advance(send_queue)
+
+    def _is_held(self, call: Call) -> bool:
+        name = call.path.split("/")[3:4]
+        return call.kind != "result" and any(
+            names is None or not names.isdisjoint(name) for names in self._holds.values()
+        )
+
     def _enqueue(self, send_queue: SendQueue, exchange: Exchange) -> None:
         send_queue.waiting[exchange.place] = exchange
         heapq.heappush(send_queue.places, exchange.place)
@@ -99,6 +119,8 @@ class SendQueues:
     def _admit(self, send_queue: SendQueue, exchange: Exchange) -> bool:
         kind = exchange.call.kind
         if send_queue.is_paused or (send_queue.probe and send_queue.open_count):
+            return False
+        if self._holds and self._is_held(exchange.call):
             return False
         free = self._free[kind]
         if send_queue.open_count >= free and not (

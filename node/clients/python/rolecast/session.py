@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from typing import TypeVar
 
-from .calls import Answer, Call, Endpoint, Steps, may_repeat
+from .calls import Answer, Call, Endpoint, Steps, may_repeat, segment
 from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError
 from .send_queues import SendQueues
@@ -30,6 +30,11 @@ _SWEEP_EVERY_MIN_S = 0.05
 _DIAL_EVERY_MIN_S = 0.05
 _MOVE_AGAIN_AFTER_S = 5.0
 _CONNECTION_AWAITED_MIN_S = 1.0
+# While a node that stops waits for this client: how often and for how long it looks for another one.
+_SEARCH_EVERY_S = 0.1
+_SEARCH_FOR_S = 2.0
+# A node answers a switch within about 2 s, but the call may wait behind long payloads.
+_SWITCHED_WITHIN_S = 20.0
 
 
 class Session:
@@ -44,6 +49,7 @@ class Session:
         self._unconnected: dict[Exchange, None] = {}
         """The calls that wait for a connection, or for the end of a doubt about the current one."""
         self._dial_after = self._move_after = 0.0
+        self._search_until = inf
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._timer_numbers = itertools.count()
         self._sweep_at = inf
@@ -117,6 +123,9 @@ class Session:
         is_due = self._dial_at() <= time.monotonic()
         if is_due:
             self._dial_after = inf
+            current = self.current
+            if current and _awaits_move(current) and time.monotonic() >= self._search_until:
+                self._leave(current, can_move=False)
         return is_due
 
     def handle_time(self) -> None:
@@ -143,6 +152,10 @@ class Session:
             self.current, connection.on_confirmed = connection, self._send_unconnected
         if is_better and not connection.is_last_resort:
             self._move_after = 0.0
+        if is_better:
+            self._search_until = inf
+        if is_better and former and _awaits_move(former):
+            self._leave(former, can_move=connection.moves and not connection.is_last_resort)
         for exchange in waiting:
             if exchange.credit and is_better and connection.no_streams:
                 self._fail(exchange, NotSent(connection.no_streams, type="no-affinity"))
@@ -170,6 +183,29 @@ class Session:
                 outcome = (exchange.error or outcome).with_traceback(None)
         self._remove(exchange)
         exchange.on_done(outcome)
+
+    def _leave(self, former: Connection, can_move: bool) -> None:
+        """Tell a node that stops whether this client moves, and begin to."""
+        if not can_move:
+            former.moves = False
+            self.call(_move_call("DELETE", former), lambda _: None)
+            return
+        # Messages from two nodes have no common order, so the later sends wait for the earlier ones.
+        self._send_queues.hold(former, None)
+        self.call(_move_call("POST", former), partial(self._on_switched, former))
+        former.is_left = True
+        for exchange in list(self.exchanges):
+            if exchange.connection is former and exchange.on_switch:
+                exchange.on_switch()
+
+    def _on_switched(self, former: Connection, outcome: Outcome) -> None:
+        """Go on with the sends, except to the names for which the former node still has some."""
+        pending = []
+        if isinstance(outcome, Answer) and former.is_open:
+            pending = self._endpoint.parse(outcome)["pending"]
+        self._send_queues.hold(former, set(map(segment, pending)))
+        if pending:
+            self.call(_move_call("POST", former), partial(self._on_switched, former))
 
     def _repeat(self, exchange: Exchange, error: RolecastError) -> None:
         """Plan the next attempt, or raise the error."""
@@ -267,5 +303,16 @@ class Session:
     def _end_dial(self) -> dict[Exchange, None]:
         now = time.monotonic()
         self._dial_after, self._move_after = now + _DIAL_EVERY_MIN_S, now + _MOVE_AGAIN_AFTER_S
+        if self.current and _awaits_move(self.current):
+            self._search_until = min(self._search_until, now + _SEARCH_FOR_S)
+            self._move_after = now + _SEARCH_EVERY_S
         waiting, self._unconnected = self._unconnected, {}
         return waiting
+
+
+def _move_call(method: str, via: Connection) -> Call:
+    return Call(method, "/v1/move", timeout=_SWITCHED_WITHIN_S, patience=0, is_last=True, via=via)
+
+
+def _awaits_move(connection: Connection) -> bool:
+    return connection.is_open and connection.is_stopping and connection.moves

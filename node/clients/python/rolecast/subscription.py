@@ -7,6 +7,7 @@ Each attribute is written by only one of the two sides, or is a `deque`.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Literal, NamedTuple, TypeAlias
@@ -18,6 +19,7 @@ from .connection import Connection, Exchange, Outcome
 from .errors import MayHaveArrived, RolecastError
 from .events import MESSAGE_EVENTS
 from .frames import Item
+from .move import Arrival, Move
 from .retry import Retry
 from .session import SILENT_MAX_S
 from .wildcards import warn_of_foreign_wildcard
@@ -37,6 +39,7 @@ _HAND_BACK_WITHIN_S = 1.0
 # How long a busy listener with `slow="wait"` collects confirmations. This is a guess.
 _CONFIRMED_EVERY_S = 0.02
 _CONFIRM_AGAIN_AFTER_S = 0.5
+_MOVE_AGAIN_AFTER_S = 0.25
 
 
 class _Batch(NamedTuple):
@@ -59,6 +62,10 @@ class Subscription(Watched):
         self.is_closed = False
         self.via: Connection | None = None
         """The connection of the latest event."""
+        self.on_activating: Callable[[], object] = lambda: None
+        """What is called in a move, before the new node takes over."""
+        self.on_moved: Callable[[Item, Connection | None], object] = lambda greeting, via: None
+        """What is called when it has."""
         self._caller = caller
         self._driver = caller.driver
         self._call = call
@@ -75,6 +82,7 @@ class Subscription(Watched):
 
         # The session's side.
         self._stream: Exchange | None = None
+        self._move: Move | None = None
         self._window_bytes = _WINDOW_BYTES
         """What is left of the window, which lasts over all streams."""
         self._greeting_id = self._last_id = self._confirmed_id = ""
@@ -142,6 +150,7 @@ class Subscription(Watched):
         if not self._is_started or self._driver.is_forked:
             self._driver = self._caller.driver
             self._is_confirming = self._is_collecting = False
+            self._move = None
             self._retry = Retry(f"the stream of {self._call.path}", self._patience)
             self._driver.post(self._subscribe)
             self._is_started = True
@@ -238,9 +247,39 @@ class Subscription(Watched):
         if self.is_closed or self._awaits_program:
             return
         call = replace(self._call, fields={"last-event-id": self._last_id} if self._last_id else {})
-        stream = self._stream = Exchange(call, None, self._on_end)
-        stream.on_batch, stream.credit = self._on_batch, (max(0, self._window_bytes), _SLOTS)
+        stream = Exchange(call, None, self._on_end)
+        stream.credit = (max(0, self._window_bytes), _SLOTS)
+        self._follow(stream)
         self._driver.session.start(stream)
+
+    def _follow(self, stream: Exchange) -> None:
+        self._stream = stream
+        stream.on_batch, stream.on_done = self._on_batch, self._on_end
+        if self._call.path.endswith("/messages"):
+            stream.on_switch = self._move_if_left
+
+    def _move_if_left(self) -> None:
+        stream, via = self._stream, self.via
+        if self._move or self.is_closed or not (stream and stream.on_switch):
+            return
+        # A stream that has not been greeted moves after its first batch.
+        if via and via.is_left and stream.connection is via and stream.has_batch:
+            session = self._driver.session
+            self._move = Move(session, stream, self._last_id, self.on_activating, self._on_moved)
+
+    def _on_moved(self, arrival: Arrival | None) -> None:
+        session, move, self._move = self._driver.session, self._move, None
+        if arrival is not None:
+            self._greeting_id = arrival.greeting[0]["id"]
+            self._follow(arrival.stream)
+            session.grant(arrival.stream, max(0, self._window_bytes), 0)
+            self.on_moved(arrival.greeting[0], arrival.stream.connection)
+            self._on_batch(arrival.stream, arrival.greeting, 0)
+        elif self._stream is not None and not (move and move.is_cutting):
+            session.call_later(_MOVE_AGAIN_AFTER_S, self._move_if_left)
+        else:
+            session.cancel(self._stream)
+            self._on_end(None)
 
     def _on_closed_read(self) -> None:
         self._is_closed_unread = False
@@ -262,12 +301,18 @@ class Subscription(Watched):
         self._window_bytes -= size
         self._batches.append(_Batch(items[-1], stream.connection, size, len(items)))
         self.ready.extend(items)
-        self.via = stream.connection
+        via = self.via = stream.connection
+        stream.has_batch = True
         self._notify()
+        if via and via.is_left:
+            self._move_if_left()
 
-    def _on_end(self, outcome: Outcome) -> None:
+    def _on_end(self, outcome: Outcome | None) -> None:
         self._stream = None
         if self.is_closed:
+            return
+        if self._move is not None and outcome is not None:
+            self._move.handle_old_end(outcome)
             return
         if not isinstance(outcome, RolecastError):
             outcome = MayHaveArrived("the node ended the stream", type="cut-off")
@@ -317,8 +362,12 @@ class Subscription(Watched):
 
     def _unsubscribe(self, after: str) -> None:
         self._is_stopped = True
-        # A program that has read nothing hands back everything after the greeting.
-        after = after or self._greeting_id
+        if self._move is not None:
+            self._move.cancel()
+            self._move = None
+        # A program that has read nothing at this node hands back everything after the greeting.
+        if not after or _reader_of(after) != _reader_of(self._last_id):
+            after = self._greeting_id
         if self._hands_back and after:
             path, within = self._call.path, _HAND_BACK_WITHIN_S
             call = Call("DELETE", path, {"after": after}, timeout=within, patience=0, via=self.via)
@@ -339,3 +388,7 @@ def waits_if(slow: Slow, unique: bool) -> bool:
     if slow == "wait" and unique:
         raise ValueError("slow='wait' is for ordinary roles: leave out unique=True")
     return slow == "wait"
+
+
+def _reader_of(event_id: str) -> str:
+    return event_id.rpartition("-")[0]

@@ -1,11 +1,13 @@
 """Kept messages and jobs, with a real node that is the only keeper."""
 
+import unittest
 from datetime import datetime, timedelta
 
 from rolecast import Mesh, NotSent
 
 from .clients import RealCase, in_thread
-from .harness import eventually
+from .harness import Node, eventually
+from .lab import ClientLab
 
 ODD = " Zürich/<b>%41+& "
 
@@ -70,3 +72,19 @@ class KeptMessages(RealCase):
 
 class AioKeptMessages(KeptMessages):
     is_aio = True
+
+
+class TheOnlyNode(unittest.TestCase):
+    def test_it_restarts_without_waiting_for_a_kept_job_which_then_ends(self):
+        with ClientLab() as lab:
+            node = Node(lab, "--elector", "1/1", "--store", "store").start()
+            with Mesh(node.url, patience=60) as mesh:
+                ticket = mesh.submit("report", "month", keep="1h", wait=False)
+                jobs = mesh.work("report")
+                job = next(jobs)
+                self.assertEqual(node.stop(), 0)
+                node.start()
+                job.done("sent")
+                result = ticket.result()
+                self.assertEqual((result.text, result.attempts), ("sent", 1))
+                jobs.close()

@@ -2,7 +2,7 @@
 
 import { type Batch, type Call, canResend, parse, type Query } from "./call.js";
 import { Dialer } from "./dialer.js";
-import { MayHaveArrived, RolecastError } from "./errors.js";
+import { RolecastError, StreamEnded } from "./errors.js";
 import type { Credit } from "./frames.js";
 import type { Answer } from "./link.js";
 import { checkOptions, type OptionNames } from "./options.js";
@@ -120,7 +120,7 @@ export class Caller {
       timeoutMs: Infinity,
       patienceMs: 0,
     }).then(
-      () => new MayHaveArrived("the node ended the stream", { type: "cut-off" }),
+      () => new StreamEnded("the node ended the stream", { type: "cut-off" }),
       (error) => error,
     );
   }

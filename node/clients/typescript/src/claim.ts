@@ -13,6 +13,8 @@ import { type Arrival, EventReader } from "./event-reader.js";
 import { isMessage } from "./events.js";
 import { conditionsOf } from "./headers.js";
 import { Lease } from "./lease.js";
+import type { Link } from "./link.js";
+import type { Greeting } from "./move.js";
 import type { ListenOptions } from "./role-reader.js";
 import { rolePath } from "./sending.js";
 import { Condition, elapsedMs, type Instant, instant, now, toSeconds } from "./time.js";
@@ -59,6 +61,10 @@ export class Claim {
   #hasReader: boolean;
   #hasWarnedOfUnread = false;
   #renewAt = 0;
+  /** Its claim at the node that is adopting the lock. The old node must not extend the lease then. */
+  #adoption: Greeting | undefined;
+  /** Its numbers at the nodes from which it has moved. */
+  readonly #formerNumbers = new Set<number>();
   #releasing: Promise<void> | undefined;
 
   constructor(
@@ -73,7 +79,14 @@ export class Claim {
     this.role = role;
     this.#caller = caller;
     this.#hasReader = options.unique ?? false;
-    this.#reader = new EventReader(caller, `${rolePath(caller, role)}/messages`, query, patienceMs);
+    const path = `${rolePath(caller, role)}/messages`;
+    const hooks = {
+      onActivating: (greeting: Greeting) => {
+        this.#adoption = greeting;
+      },
+      onMoved: (greeting: Greeting) => this.#onMoved(greeting),
+    };
+    this.#reader = new EventReader(caller, path, query, patienceMs, { hooks });
     this.#follow().catch((error) => this.#fail(error));
   }
 
@@ -110,7 +123,8 @@ export class Claim {
     const arrival = this.#shift();
     if (arrival && isMessage(arrival)) {
       arrival.data.fence = this.grant?.fence;
-      this.#begunId = arrival.id;
+      // The ids of a claim's events begin with its number at their node.
+      if (!this.#formerNumbers.has(Number.parseInt(arrival.id, 10))) this.#begunId = arrival.id;
     }
     this.changed.notify();
     return arrival;
@@ -129,12 +143,34 @@ export class Claim {
       await this.changed.until(isSettled, undefined, RELEASE_WITHIN_MS);
     }
     if (!this.checkOver()) this.#end("released");
-    if (this.number !== undefined) await this.#delete(this.number, this.#begunId);
+    const adoption = this.#adoption;
+    await Promise.all([
+      this.number !== undefined && this.#delete(this.number, this.#begunId),
+      adoption && this.#delete(Number(adoption.item.claim), "", adoption.link),
+    ]);
     this.#reader.disconnect();
   }
 
+  /** Renews the claim at its new node, and releases it at the old one. */
+  #onMoved({ item, link }: Greeting): void {
+    if (this.number !== undefined) {
+      void this.#delete(this.number, "");
+      this.#formerNumbers.add(this.number);
+    }
+    this.number = Number(item.claim);
+    this.#begunId = String(item.id);
+    this.#reader.link = link;
+    this.#adoption = undefined;
+    this.#renewAt = 0;
+    this.changed.notify();
+  }
+
   /** Releases a claim, and leaves the messages that follow the event `after` to the next owner. */
-  async #delete(number: number, after: string): Promise<void> {
+  async #delete(
+    number: number,
+    after: string,
+    via: Link | undefined = this.#reader.link,
+  ): Promise<void> {
     const call: Call = {
       method: "DELETE",
       path: `/v1/claims/${number}`,
@@ -142,7 +178,7 @@ export class Claim {
       timeoutMs: RELEASE_WITHIN_MS,
       patienceMs: 0,
       kind: "unlimited",
-      via: this.#reader.link,
+      via,
       needsNode: true,
     };
     // A claim that cannot be released expires.
@@ -172,7 +208,7 @@ export class Claim {
       this.number = claim;
       this.#begunId = id;
       this.#keepRenewing(leaseMs).catch((error) => this.#fail(error));
-    } else if (this.number !== claim) {
+    } else if (this.number !== claim && !this.#formerNumbers.has(claim)) {
       // The node has forgotten the claim, and took the reconnect for another one.
       this.#end("gone");
       await this.#delete(claim, id);
@@ -214,30 +250,35 @@ export class Claim {
   }
 
   async #keepRenewing(leaseMs: number): Promise<void> {
-    const everyMs = leaseMs / RENEWALS_PER_LEASE;
-    const call: Call = {
-      method: "POST",
-      path: `/v1/claims/${this.number}/renew`,
-      timeoutMs: leaseMs / 2,
-      patienceMs: 0,
-      kind: "urgent",
-      needsNode: true,
-      signal: this.#reader.closed,
-    };
     while (!this.checkOver()) {
-      const sent = instant();
-      this.#renewAt = sent.monotonicMs + everyMs;
-      call.via = this.#reader.link;
-      try {
-        const renewal = await this.#caller.json<{ fence: number | null; valid_ms: number }>(call);
-        if (!this.checkOver()) this.#onRenewed(renewal.fence, sent, renewal.valid_ms);
-      } catch (error) {
-        if (hasType(error, "gone")) this.#end("gone");
-        else if (!isTemporary(error)) throw error;
-        this.#renewAt = Math.min(this.#renewAt, now() + leaseMs / 20);
-      }
+      this.#renewAt = now() + leaseMs / RENEWALS_PER_LEASE;
+      if (this.#adoption === undefined) await this.#renew(leaseMs);
       const isDue = () => this.#renewAt === 0 || this.endReason !== undefined;
       await this.changed.until(isDue, undefined, this.#renewAt - now());
+    }
+  }
+
+  async #renew(leaseMs: number): Promise<void> {
+    const { number } = this;
+    const sent = instant();
+    const hasMoved = () => this.#adoption !== undefined || this.number !== number;
+    try {
+      const renewal = await this.#caller.json<{ fence: number | null; valid_ms: number }>({
+        method: "POST",
+        path: `/v1/claims/${number}/renew`,
+        timeoutMs: leaseMs / 2,
+        patienceMs: 0,
+        kind: "urgent",
+        via: this.#reader.link,
+        needsNode: true,
+        signal: this.#reader.closed,
+      });
+      if (!this.checkOver() && !hasMoved()) this.#onRenewed(renewal.fence, sent, renewal.valid_ms);
+    } catch (error) {
+      if (hasMoved()) return;
+      if (hasType(error, "gone")) this.#end("gone");
+      else if (!isTemporary(error)) throw error;
+      this.#renewAt = Math.min(this.#renewAt, now() + leaseMs / 20);
     }
   }
 

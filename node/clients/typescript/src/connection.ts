@@ -53,6 +53,7 @@ interface Hello {
   node: string;
   stopping?: boolean;
   ready?: boolean;
+  moves?: boolean;
   expires_in_ms?: number | null;
   /** Whether it takes a visitor's next token on this connection. */
   renews_token?: boolean;
@@ -108,6 +109,8 @@ export class Connection implements Link {
   isOpen = true;
   state: NodeState = "ready";
   node: string | undefined;
+  moves = false;
+  isLeft = false;
   doubtedSince: Instant | undefined;
   /** Whether the node would take the next token on this connection, or is being offered one. */
   renewal: "possible" | "pending" | "impossible" = "impossible";
@@ -306,6 +309,7 @@ export class Connection implements Link {
 
   #onHello(hello: Hello): void {
     const { node, stopping, ready = true, expires_in_ms: validMs, token_renewed } = hello;
+    if (this.node === undefined) this.moves = hello.moves ?? false;
     if (this.node === undefined && hello.renews_token) this.renewal = "possible";
     if (token_renewed !== undefined) this.renewal = token_renewed ? "possible" : "impossible";
     if (token_renewed) this.#fresh = undefined;

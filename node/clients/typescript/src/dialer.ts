@@ -2,6 +2,7 @@
 
 import type { Call } from "./call.js";
 import { Connection } from "./connection.js";
+import { Departures } from "./departures.js";
 import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./errors.js";
 import { fetchKind, type Http, lookupFrom, withFetch } from "./http.js";
 import { type Link, SingleRequests } from "./link.js";
@@ -34,6 +35,7 @@ export class Dialer {
   /** How many links it has used. */
   generation = 0;
   readonly #changed = new Condition();
+  readonly #departures = new Departures(() => this.#changed.notify());
   readonly #urls: string[];
   readonly #tokens: TokenCache;
   readonly #program: string | undefined;
@@ -72,6 +74,7 @@ export class Dialer {
   linkFor(call: Call): Link | undefined {
     const { via } = call;
     if (via?.isOpen) return via;
+    if (this.#departures.holdsBack(call)) return undefined;
     if (via?.node && via.node !== this.current?.node) {
       const same = [...this.#connections].find(({ node, isOpen }) => isOpen && node === via.node);
       if (same || this.#homeOf(call)) return same;
@@ -85,6 +88,9 @@ export class Dialer {
 
   /** Makes one attempt to get the link that a call lacks. */
   connectFor(call: Call): Promise<void> {
+    if (this.#departures.holdsBack(call)) {
+      return this.#changed.until(() => !this.#departures.holdsBack(call));
+    }
     const home = this.#homeOf(call);
     if (home === undefined) return this.connect();
     this.#returning ??= this.#returnTo(home).finally(() => {
@@ -112,6 +118,11 @@ export class Dialer {
   /** Waits for so long, or until there is a link after that of `generation`. */
   pause(ms: number, generation: number, signal: AbortSignal): Promise<void> {
     return this.#changed.until(() => this.generation > generation && this.isConnected, signal, ms);
+  }
+
+  /** Waits until the streams of a link should move, or the signal aborts. */
+  async whenLeft(link: Link, signal: AbortSignal): Promise<void> {
+    await this.#changed.until(() => link.isLeft === true, signal).catch(() => {});
   }
 
   /** Ends an attempt that no call waits for, since it would keep the process alive. */
@@ -240,10 +251,10 @@ export class Dialer {
     this.#latest = link;
     this.#index = this.#urls.indexOf(link.url);
     this.generation++;
-    this.#changed.notify();
     for (const connection of this.#connections) {
       if (connection !== link) this.#clear(connection);
     }
+    this.#changed.notify();
   }
 
   /** Looks for a replacement of the current connection if it needs one. */
@@ -251,6 +262,10 @@ export class Dialer {
     const needsToken = connection.isExpiring && this.#tokens.isRenewable;
     if (needsToken && !connection.isIdle && connection.renewal === "possible") {
       void this.#renewOn(connection);
+    }
+    if (connection === this.#latest) {
+      const isCurrent = () => connection === this.#latest;
+      void this.#departures.search(connection, isCurrent, () => this.connect(this.#index + 1));
     }
     if (this.#dialing) return;
     if (connection !== this.#latest) {
@@ -282,6 +297,7 @@ export class Dialer {
   /** Takes from a former connection what is better off with the current one. */
   #clear(former: Connection): void {
     const current = this.#latest;
+    if (current?.state === "ready") void this.#departures.leave(former, current.moves ?? false);
     if (!(current instanceof Connection)) return;
     // A visitor's streams resume at the same node without a loss, and a browser has few sockets.
     const isDouble = former.isVisitor && former.node === current.node;
@@ -321,7 +337,7 @@ export class Dialer {
         signal,
       });
       const connection = new Connection(url, transport, isVisitorToken(token));
-      const hello = { protocol: 1, token, program: this.#program, agent: AGENT };
+      const hello = { protocol: 1, token, program: this.#program, agent: AGENT, moves: true };
       await unlessAborted(connection.greet(hello), signal);
       this.#track(connection);
       return connection;

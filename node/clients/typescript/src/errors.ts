@@ -88,6 +88,9 @@ export class MayHaveArrived extends RolecastError {
   readonly mayHaveArrived = true;
 }
 
+/** The node has ended a stream in order, so the reader has all its events. */
+export class StreamEnded extends MayHaveArrived {}
+
 /** A job was rejected or has no attempts left. */
 export class JobFailed extends MayHaveArrived {
   override name = "JobFailed";

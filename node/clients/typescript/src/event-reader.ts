@@ -6,6 +6,7 @@ import { describe, RolecastError } from "./errors.js";
 import { Fifo } from "./fifo.js";
 import type { Credit, Item } from "./frames.js";
 import type { Link } from "./link.js";
+import { type MoveHooks, moveWhenLeft, OpenStream } from "./move.js";
 import { Retry } from "./retry.js";
 import { Condition } from "./time.js";
 
@@ -36,6 +37,12 @@ export interface Source {
   close(isHandled: boolean): Promise<void>;
 }
 
+/** What only some readers need. */
+interface ReaderOptions {
+  headers?: Record<string, string>;
+  hooks?: MoveHooks;
+}
+
 /**
  * What a reader may have unread. A program may send itself messages that it reads only later, so
  * this is more than the socket buffers of an event stream hold, with a slot for each message.
@@ -53,10 +60,13 @@ export class EventReader implements Source {
   link: Link | undefined;
   /** Whether it has to resume at the same node, which has its lock. */
   needsNode = false;
+  /** The id of the greeting of the node that it has moved to last. */
+  arrivalId: string | undefined;
   /** Whether a call is open, so that the node may yet send something. */
   isConnected = false;
   isStopped = false;
   readonly #caller: Caller;
+  readonly #hooks: MoveHooks | undefined;
   readonly #closing = new AbortController();
   readonly #changed = new Condition();
   readonly #batches = new Fifo<Batch>();
@@ -74,7 +84,14 @@ export class EventReader implements Source {
   /** Where it confirms events only so that the node can forget them. */
   #releasePath: string | undefined;
 
-  constructor(caller: Caller, path: string, query: Query, patienceMs: number) {
+  constructor(
+    caller: Caller,
+    path: string,
+    query: Query,
+    patienceMs: number,
+    options: ReaderOptions = {},
+  ) {
+    this.#hooks = options.hooks;
     this.#caller = caller;
     // The events that a claim has taken may still go to the next owner.
     if (path.endsWith("/messages") && query.slow !== "wait" && !query.observe && !query.unique) {
@@ -83,7 +100,9 @@ export class EventReader implements Source {
     const retry = new Retry(patienceMs, (error) =>
       caller.warnOfOutage(`the stream of ${path} waits for its node: ${error.message}`),
     );
-    this.#follow({ method: "GET", path, query }, retry).catch((error) => this.fail(error));
+    this.#follow({ method: "GET", path, query, headers: options.headers ?? {} }, retry).catch(
+      (error) => this.fail(error),
+    );
   }
 
   /** Aborts when the reader is closed or has failed. */
@@ -162,15 +181,16 @@ export class EventReader implements Source {
     };
     while (!this.isStopped) {
       generation = dialer.generation;
-      const headers = this.#lastId ? { "last-event-id": this.#lastId } : {};
+      const headers = { ...call.headers, ...(this.#lastId && { "last-event-id": this.#lastId }) };
       this.isConnected = true;
       const { needsNode } = this;
       const via = needsNode ? this.link : undefined;
-      const error = await this.#caller.stream(
+      const stream = new OpenStream(
+        this.#caller,
         { ...call, headers, via, needsNode, signal },
         WINDOW,
-        onBatch,
       );
+      const error = await this.#read({ ...call, signal }, stream, onBatch);
       this.isConnected = false;
       if (this.isStopped) return;
       await dialer.pause(retry.pauseForNode(error), generation, signal);
@@ -178,6 +198,19 @@ export class EventReader implements Source {
       await this.#changed.until(() => this.#unreadBytes < 2 * WINDOW.bytes, signal);
       // A daemon takes a new subscription as the sign that the program has handled all events.
       await this.#changed.until(() => !this.#isEndUnread, signal);
+    }
+  }
+
+  /** Reads a stream, and those that continue it at other nodes. It returns why the last has ended. */
+  async #read(call: Call, first: OpenStream, onBatch: (batch: Batch) => void): Promise<unknown> {
+    for (let stream = first; ; ) {
+      stream.receiveWith(onBatch);
+      const next = call.path.endsWith("/messages")
+        ? await moveWhenLeft(this.#caller, call, WINDOW, stream, this.#hooks)
+        : undefined;
+      if (next === undefined) return stream.ended;
+      this.arrivalId = String(next.greeting?.item.id);
+      stream = next;
     }
   }
 

@@ -62,6 +62,10 @@ export interface Link {
   readonly hasHeartbeats: boolean;
   /** What its node has said of itself. One that is not `ready` is a last resort. */
   readonly state: NodeState;
+  /** Whether its node takes part in moves. */
+  readonly moves?: boolean;
+  /** Whether its node stops, and waits for its streams to move to the current link. */
+  readonly isLeft?: boolean;
   /** Unless its node is known to respond: when it was last heard before its silence. */
   readonly doubtedSince?: Instant | undefined;
   /** Whether a ping has not ended that doubt in time. */

@@ -7,12 +7,15 @@ const PAUSE_FIRST_MS = 100;
 const PAUSE_MAX_MS = 5000;
 /** What fails again within this time has not really worked, so its pause keeps growing. */
 const WORKS_AFTER_MS = 1000;
+/** For so long a client looks for another node when its node stops. */
+const MOVES_WITHIN_MS = 2000;
 
 /** The growing, random pause between attempts. */
 export class Retry {
   #giveUpAt: number;
   #pauseMs = PAUSE_FIRST_MS;
   #workedAt: number | undefined;
+  #movesUntil = 0;
   #hasWorked = false;
   #hasWarned = false;
   readonly #warn: ((error: Error) => void) | undefined;
@@ -29,7 +32,12 @@ export class Retry {
     // A load balancer that has worked may lose its affinity while its nodes change.
     const mayPass = isTemporary(error) || (this.#hasWorked && hasType(error, "no-affinity"));
     if (!mayPass || leftMs <= 0) throw error;
-    if (this.#workedAt === undefined) {
+    // A node that stops is no trouble, unless no other one takes its place.
+    if (this.#workedAt !== undefined || !this.#movesUntil)
+      this.#movesUntil = now() + MOVES_WITHIN_MS;
+    if (hasType(error, "closed") && now() < this.#movesUntil) {
+      this.#pauseMs = PAUSE_FIRST_MS;
+    } else if (this.#workedAt === undefined) {
       if (leftMs === Infinity && !this.#hasWarned) this.#warn?.(error as Error);
       this.#hasWarned = leftMs === Infinity;
     } else if (now() - this.#workedAt > WORKS_AFTER_MS) {

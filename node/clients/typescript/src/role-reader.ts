@@ -44,6 +44,9 @@ export const LISTEN_OPTIONS: OptionNames<ListenOptions> = {
 /** The key of an option for this package's adapters: a program's name that no other reader has. */
 export const SOLE_PROGRAM = Symbol.for("rolecast.soleProgram");
 
+/** The key of another such option: with `release`, the node waits for 3 s for a cut reader to resume. */
+export const LINGERS = Symbol.for("rolecast.lingers");
+
 const HAND_BACK_WITHIN_MS = 1000;
 
 /** The events of a role or a pattern. */
@@ -64,6 +67,7 @@ export class RoleReader implements Source {
     const { slow, release, observe } = options;
     const where = conditionsOf(options.where);
     const soleProgram: string | undefined = Reflect.get(options, SOLE_PROGRAM);
+    const lingers: boolean = Reflect.get(options, LINGERS) ?? false;
     const query = {
       where,
       slow,
@@ -78,10 +82,11 @@ export class RoleReader implements Source {
       `${this.#path}/messages`,
       query,
       caller.streamPatienceMs,
+      lingers ? { headers: { "rolecast-linger": "true" } } : {},
     );
     this.confirms = slow === "wait";
-    this.#handsBack = this.confirms || !release;
-    this.#hasNoSuccessor = soleProgram !== undefined;
+    this.#handsBack = this.confirms || !release || lingers;
+    this.#hasNoSuccessor = soleProgram !== undefined || lingers;
   }
 
   get isHeldForEvent(): boolean {
@@ -128,7 +133,10 @@ export class RoleReader implements Source {
 
   async #handBack(isHandled: boolean): Promise<void> {
     const comesAgain = !isHandled && this.isHeldForEvent;
-    const after = comesAgain ? this.#handledId : this.#taken?.id;
+    const { arrivalId, link } = this.#reader;
+    let after = comesAgain ? this.#handledId : this.#taken?.id;
+    // A program that has read nothing at its new node hands back everything after the greeting.
+    if (arrivalId && this.#taken?.link !== link) after = arrivalId;
     if (!after || !this.#handsBack) return;
     const call: Call = {
       method: "DELETE",
@@ -137,7 +145,7 @@ export class RoleReader implements Source {
       timeoutMs: HAND_BACK_WITHIN_MS,
       patienceMs: 0,
       kind: "unlimited",
-      via: this.#reader.link,
+      via: link,
     };
     // A node that is away has lost the events anyway.
     await this.#caller.call(call).catch(() => {});

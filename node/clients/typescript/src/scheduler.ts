@@ -229,7 +229,9 @@ class PendingCall implements Receiver {
       this.#doubt = error;
       this.#retry = new Retry(Math.min(leftMs, patienceMs));
     }
-    this.#retry ??= new Retry(Math.min(leftMs, patienceMs - waitedMs));
+    // A node that stops gives back an awaited job, however long that has waited there.
+    const spentMs = error.type === "closed" ? 0 : waitedMs;
+    this.#retry ??= new Retry(Math.min(leftMs, patienceMs - spentMs));
     // A connection that broke while it was idle costs no patience.
     if (this.#attempt?.link.isOpen === false && error.type === "unreachable" && !this.error) {
       this.#repeat(error, 0);

@@ -2,14 +2,14 @@
  * One Socket.IO server's connection to the others, which all its namespaces share.
  *
  * Each server holds `NAME:all` for commands and requests, and `NAME:server:ID` for responses.
- * Its node releases the second when its connection ends, so the servers need no heartbeats: the result
- * of an empty message to `NAME:server:*`, a *probe*, lists those that are there.
+ * Its node releases the second 3 s after its connection has ended, so the servers need no heartbeats:
+ * the result of an empty message to `NAME:server:*`, a *probe*, lists those that are there.
  * The first resumes after a broken connection. Each server is a program of its own for that, or a
  * new one would run the old commands that a crashed one has left.
  */
 
 import type { Mesh, Message, Sent, Stream } from "../index.js";
-import { type ListenOptions, SOLE_PROGRAM } from "../role-reader.js";
+import { LINGERS, type ListenOptions, SOLE_PROGRAM } from "../role-reader.js";
 import { decode, encode } from "./encoding.js";
 
 /** A message of `ClusterAdapter`. Its `uid` is the id of the server that has sent it. */
@@ -68,8 +68,10 @@ export class Cluster {
     try {
       // In this order, a server that a probe finds also gets the request.
       await this.#listen(this.#all, { [SOLE_PROGRAM]: `socket.io ${this.id}` }, onPacket);
-      await this.#listen(this.#serverPrefix + this.id, { release: true }, (response) =>
-        this.#requests.get(response.data?.requestId)?.(response),
+      await this.#listen(
+        this.#serverPrefix + this.id,
+        { release: true, [LINGERS]: true },
+        (response) => this.#requests.get(response.data?.requestId)?.(response),
       );
     } catch (error) {
       await this.leave();
@@ -198,7 +200,7 @@ export class Cluster {
 
   async #listen(
     role: string,
-    options: ListenOptions & { [SOLE_PROGRAM]?: string },
+    options: ListenOptions & { [SOLE_PROGRAM]?: string; [LINGERS]?: boolean },
     onPacket: (packet: Packet) => void,
   ): Promise<void> {
     const stream = await this.#mesh.listen(role, options);

@@ -282,7 +282,9 @@ await step("a server whose connection is cut misses nothing, and a new one is sp
   const cut = await start("cut", `http://127.0.0.1:${proxy.address().port}`);
   isDown = true;
   for (const socket of sockets) socket.destroy();
+  const cutAt = performance.now();
   await eventually(async () => assert.equal(await sender.io.of("/").adapter.serverCount(), 1));
+  assert.ok(performance.now() - cutAt > 2500, "requests have not waited for the server's return");
   sender.io.serverSideEmit("news", "meanwhile");
   await sender.io.of("/").adapter.serverCount();
   const later = await start("later", firstNode);
@@ -312,7 +314,7 @@ await step("requests that wait share their probes", async () => {
   assert.ok(probes <= 3, `${probes} probes`);
 });
 
-await step("a request does not wait for a server that is killed", async () => {
+await step("a request stops waiting for a server that is killed", async () => {
   b.child.kill("SIGSTOP");
   await assert.rejects(a.run(serversOfSockets, 300), /timeout reached/);
   const fetching = c.run(async ({ io }, pid) => {
