@@ -41,10 +41,7 @@ def a_long_task_runs_once(lab: Lab, seconds: float) -> None:
 
 
 def nodes_restart(lab: Lab, how: signal.Signals, has_long_task: bool) -> None:
-    """Tasks and chords flow while each of three nodes restarts, and a long task outlasts it all.
-
-    After SIGTERM, a node waits for such a task until it gets a second signal.
-    """
+    """Tasks and chords flow while each of three nodes restarts, and a long task outlasts it all."""
     it = Deployment(lab, 3)
     it.start_worker("first")
     it.start_worker("second")
@@ -71,8 +68,6 @@ def nodes_restart(lab: Lab, how: signal.Signals, has_long_task: bool) -> None:
                 await_progress()
                 node.process.send_signal(how)
                 await_progress()
-                if has_long_task:
-                    node.process.send_signal(how)
                 node.process.wait()
                 await_progress()
                 it.await_keeper(node.start())

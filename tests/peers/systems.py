@@ -114,6 +114,10 @@ class Nats:
         self.servers = [self._start_server(index) for index in range(count)]
         self._api_client: Process | None = None
 
+    def restart(self, index: int) -> None:
+        """Start a server again that has exited."""
+        self.servers[index] = self._start_server(index)
+
     def start_client(self, part: str, server: int = 0, **settings: object) -> Process:
         """Start a part of `layers-load` that connects to the server with this index."""
         certs = "." if self._has_tls else ""

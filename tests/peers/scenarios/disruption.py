@@ -25,6 +25,8 @@ from slow_link import FAR_HOST, enter_slow_network
 from systems import Nats
 from trial import Trial, find_program
 
+from . import rolling
+
 
 @dataclass(frozen=True)
 class Traffic:
@@ -60,6 +62,7 @@ class System(Protocol):
 
 # The second argument is the host at which the sender reaches the rest of the system.
 StartSystem = Callable[[Trial, str], System]
+Measure = Callable[[Trial], Iterator[Figure]]
 
 
 class EmbeddedNodes:
@@ -178,11 +181,22 @@ def systems(options: Options) -> Systems:
 
     One process sends to three, which restart, scale, die or stall. NATS's server is left alone.
     It needs `talker` beside R. The burst on a slow link needs root, `ip` and /dev/net/tun.
+    Then the servers restart, as in the scenario `restarts`.
     """
+    own: Sequence[Measure] = (
+        partial(measure, EmbeddedNodes),
+        partial(measure, NatsClients),
+        lambda _: iter(()),
+    )
     return {
-        "rolecast": partial(measure, EmbeddedNodes),
-        options.nats_name("nats"): partial(measure, NatsClients),
+        name: partial(measure_both, first, second)
+        for first, (name, second) in zip(own, rolling.systems(options).items())
     }
+
+
+def measure_both(first: Measure, second: Measure, lab: Trial) -> Iterator[Figure]:
+    yield from first(lab)
+    yield from second(lab)
 
 
 def restart(service: Service) -> None:

@@ -1,0 +1,1 @@
+../restarts/cluster.py

@@ -1,0 +1,1 @@
+../restarts/record.py
