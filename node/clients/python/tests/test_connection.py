@@ -263,13 +263,14 @@ class Connecting(ClientCase):
         with mock.patch("_socket.getaddrinfo", return_value=places):
             self.assertEqual(self.connect(self.node.url).node()["node"], self.other.url)
 
+    @mock.patch("rolecast.retry._MOVES_WITHIN_S", PATIENCE_S)
     def test_a_job_ends_at_its_stopping_node_while_its_worker_moves_on(self):
         self.node.on(WORK, Feed(Stream([job(1), problem(503, "closed")])), problem(503, "closed"))
         self.node.on("POST /v1/jobs/1/alive", Stream([]))
         self.node.on("POST /v1/jobs/1/done", Respond(204))
         self.other.on(WORK, Feed(problem(401, "unauthorized")))
         mesh = self.connect(f"{self.node.url}, {self.other.url}")
-        with self.assertLogs("rolecast"), self.assertRaises(NotSent):
+        with self.assertNoLogs("rolecast"), self.assertRaises(NotSent):
             mesh.work("q", lambda _: self.other.wait_for(WORK).method)
         self.assertEqual(len(self.node.of("POST /v1/jobs/1/done")), 1)
 
