@@ -135,7 +135,8 @@ impl<T> Sender<T> {
         self.receiver_count() == 0
     }
 
-    /// Resolves when there is no receiver. Cancel safe.
+    /// Resolves when there is no receiver.
+    /// Cancel safe.
     pub async fn closed(&self) {
         loop {
             let changed = self.shared.changed.notified();
@@ -178,7 +179,8 @@ impl<T> Receiver<T> {
         self.seen = self.shared.read().version;
     }
 
-    /// Resolves when there is a version that it has not seen, which then counts as seen. Cancel safe.
+    /// Resolves when there is a version that it has not seen, which then counts as seen.
+    /// Cancel safe.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         loop {
             let changed = self.shared.changed.notified();
@@ -195,7 +197,8 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Resolves with the first value that satisfies the predicate, which may be the current one. Cancel safe.
+    /// Resolves with the first value that satisfies the predicate, which may be the current one.
+    /// Cancel safe.
     pub async fn wait_for(
         &mut self,
         mut is_wanted: impl FnMut(&T) -> bool,
@@ -278,7 +281,8 @@ impl<T: fmt::Debug> fmt::Debug for Receiver<T> {
     }
 }
 
-/// Resolves when a flag is set, or its sender is gone. Cancel safe.
+/// Resolves when a flag is set, or its sender is gone.
+/// Cancel safe.
 pub async fn becomes_true(flag: &mut Receiver<bool>) {
     let _ = flag.wait_for(|is_true| *is_true).await;
 }
