@@ -85,8 +85,11 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Time;
 
+    #[inline]
     fn add(self, rhs: Duration) -> Time {
-        let micros = u64::try_from(rhs.as_micros()).unwrap_or(u64::MAX);
+        // Every reading of a clock comes through here, and `as_micros` computes with 128 bits.
+        let whole = rhs.as_secs().saturating_mul(1_000_000);
+        let micros = whole.saturating_add(u64::from(rhs.subsec_micros()));
         Time(self.0.saturating_add(micros))
     }
 }
