@@ -127,6 +127,8 @@ pub struct Messages {
 pub const SINGLE_BYTES_MIN: usize = 16 << 10;
 /// A batch is full when it has this many bytes.
 pub const BATCH_BYTES_FULL: usize = 64 << 10;
+/// A builder reuses a buffer of up to this size for its next batch.
+const REUSED_BYTES_MAX: usize = 1 << 10;
 
 impl Batch {
     /// A batch of one message, whose payload is not copied.
@@ -506,11 +508,17 @@ impl BatchBuilder {
         self.header_bytes = 0;
         (count > 0).then(|| {
             self.expected = self.body.len();
+            // A builder that keeps a part of the buffer keeps all of it in memory, however long it stays idle.
+            let body = if self.body.capacity() > REUSED_BYTES_MAX {
+                std::mem::take(&mut self.body)
+            } else {
+                self.body.split()
+            };
             Batch {
                 count,
                 has_requests: asks,
                 head: Bytes::new(),
-                body: self.body.split().freeze(),
+                body: body.freeze(),
                 note: None,
                 extras: Extras::of(keys, headers),
             }
@@ -634,6 +642,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_builder_keeps_no_part_of_a_long_batch() {
+        let mut builder = BatchBuilder::new();
+        // The short batch gets a buffer of the long one's size.
+        for bytes in [8 << 10, 8] {
+            builder.push(&vec![7; bytes], None);
+            let batch = builder.take().expect("something was pushed");
+            assert!(batch.body.is_unique(), "{bytes}");
+        }
+    }
 
     proptest! {
         #[test]
