@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+pub use rolecast_protocol::FilterIndex;
 pub use rolecast_queue::Outcome as AttemptOutcome;
 use rolecast_transport::Trust;
 

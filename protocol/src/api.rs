@@ -2,6 +2,7 @@
 
 pub(crate) mod config;
 pub(crate) mod error;
+pub(crate) mod filter_index;
 pub(crate) mod headers;
 pub(crate) mod mode;
 pub mod snapshot;

@@ -3,12 +3,13 @@
 pub(crate) mod patterns;
 pub(crate) mod scope;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Time};
 
 use crate::api::error::TakeUpError;
-use crate::api::headers::Filter;
+use crate::api::filter_index::FilterIndex;
+use crate::api::headers::{Filter, Headers};
 use crate::api::{InboxId, Origin};
 use crate::vec_map::VecMap;
 use crate::wire::FlowKey;
@@ -20,8 +21,8 @@ pub(crate) struct Group {
     /// The roles that this node holds, and the patterns to which it subscribes.
     pub(crate) roles: BTreeMap<RoleName, OwnRole>,
     pub(crate) inboxes: BTreeMap<InboxId, Inbox>,
-    /// The inboxes of the subscriptions of each role or pattern. No set is empty.
-    subscriptions: BTreeMap<RoleName, BTreeSet<InboxId>>,
+    /// The inboxes of the subscriptions of each role or pattern. No index is empty.
+    subscriptions: BTreeMap<RoleName, FilterIndex<InboxId>>,
     pub(crate) last_inbox: u64,
     /// The holders of each role among the live members and this node.
     holders: Registrations,
@@ -151,7 +152,7 @@ impl Group {
             (own.inbox, own)
         };
         let siblings = self.subscriptions.entry(role.clone()).or_default();
-        siblings.insert(inbox);
+        siblings.insert(inbox, self.inboxes[&inbox].filter.conditions());
         Ok((inbox, own))
     }
 
@@ -178,10 +179,10 @@ impl Group {
 
     /// Removes an inbox. A role that ends with it stays in this node's record until the membership drops it.
     pub(crate) fn remove_inbox(&mut self, inbox: InboxId) -> Option<Removed> {
-        let Inbox { role, kind, .. } = self.inboxes.remove(&inbox)?;
+        let Inbox { role, kind, filter, .. } = self.inboxes.remove(&inbox)?;
         let mut ended_calls = None;
         let has_siblings = self.subscriptions.get_mut(&role).is_some_and(|siblings| {
-            siblings.remove(&inbox);
+            siblings.remove(inbox, filter.conditions());
             !siblings.is_empty()
         });
         if !has_siblings && let Some(own) = self.roles.remove(&role) {
@@ -196,15 +197,31 @@ impl Group {
         })
     }
 
-    /// The inboxes for the multicasts to a role or pattern that this node has registered.
-    fn inboxes_of<'a>(
-        &'a self,
+    /// Appends the inboxes for the multicasts to a role or pattern that this node has registered, oldest first.
+    ///
+    /// With the `headers` of a batch, it may leave out those whose filters accept none of its messages.
+    fn add_inboxes_of(
+        &self,
         registered: &RoleName,
         own: &OwnRole,
-    ) -> impl Iterator<Item = InboxId> + use<'a> {
-        let exclusive = (own.calls == own.inbox).then_some(own.inbox);
-        let shared = self.subscriptions.get(registered).into_iter().flatten();
-        shared.copied().chain(exclusive)
+        headers: Option<&[Headers]>,
+        inboxes: &mut Vec<InboxId>,
+    ) {
+        let start = inboxes.len();
+        inboxes.extend((own.calls == own.inbox).then_some(own.inbox));
+        let Some(index) = self.subscriptions.get(registered) else {
+            return;
+        };
+        if let Some(headers) = headers {
+            inboxes.extend(index.unconditional());
+            for same in headers.chunk_by(Headers::eq) {
+                inboxes.extend(index.matching(|name| same[0].get(name)));
+            }
+        } else {
+            inboxes.extend(index.all());
+        }
+        inboxes[start..].sort_unstable();
+        inboxes.dedup();
     }
 
     /// Whether any role or pattern has subscriptions.

@@ -33,6 +33,7 @@ pub use crate::api::config::{Config, Limits};
 pub use crate::api::error::{
     CallError, ChunkError, MulticastError, OpenFlowError, ReplyError, TakeUpError,
 };
+pub use crate::api::filter_index::FilterIndex;
 pub use crate::api::headers::{
     Filter, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers, HeadersIter,
 };

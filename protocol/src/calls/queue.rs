@@ -18,7 +18,8 @@ pub struct CallQueue<T> {
     unkeyed: VecDeque<(u64, T)>,
     /// The calls with keys, while there is no subscription.
     unowned: BTreeMap<u64, (NonZeroU32, T)>,
-    subscriptions: BTreeMap<InboxId, Subscription<T>>,
+    /// Boxed, because a map allocates room for eleven values, and most have one.
+    subscriptions: BTreeMap<InboxId, Box<Subscription<T>>>,
     keyed_count: usize,
     /// Whether a call with a key was ever taken.
     has_had_keys: bool,
@@ -71,7 +72,7 @@ impl<T> CallQueue<T> {
             in_hand: None,
             hangs: false,
         };
-        self.subscriptions.insert(id, subscription);
+        self.subscriptions.insert(id, Box::new(subscription));
     }
 
     /// A subscription that hangs has keys only while all others hang too.

@@ -429,7 +429,14 @@ impl Context {
         let number = self.fan_out.last_number;
         let mut all = Parts::default();
         let mut parts = Vec::new();
-        for inbox in self.group.inboxes_for(role) {
+        let headers = match delivery {
+            // Filters do not apply to requests, and under the other policies each delivery reviews every inbox's buffer.
+            Delivery::Messages { batch, .. } if !batch.has_requests() && slow == SlowMembers::Wait => {
+                Some(batch.headers().map_or(&[][..], |headers| headers))
+            }
+            _ => None,
+        };
+        for inbox in self.group.inboxes_accepting(role, headers) {
             let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
             parts.extend(started.map(Delivery::Started));
             if let Some(part) = part {

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, Registration, RoleName};
 
 use crate::api::InboxId;
+use crate::api::filter_index::FilterIndex;
+use crate::api::headers::Headers;
 use crate::api::mode::SlowMembers;
 use crate::canary::planted;
 use crate::group::{Group, Holder};
@@ -102,13 +104,24 @@ impl Group {
 
     /// The inboxes that get a role's multicasts: those of the role itself first, and then those of patterns.
     pub(crate) fn inboxes_for(&self, role: &RoleName) -> Vec<InboxId> {
+        self.inboxes_accepting(role, None)
+    }
+
+    /// Like [`Self::inboxes_for`], but with the `headers` of a batch it may leave out the inboxes that accept none of its messages.
+    pub(crate) fn inboxes_accepting(
+        &self,
+        role: &RoleName,
+        headers: Option<&[Headers]>,
+    ) -> Vec<InboxId> {
         let held = self.roles.get_key_value(&role.base());
-        let registered = held.into_iter().chain(role.patterns_in(&self.roles));
-        let all = registered.flat_map(|(name, own)| self.inboxes_of(name, own));
-        if planted!(SecondInboxSkipped) {
-            return all.take(1).collect();
+        let mut all = Vec::new();
+        for (name, own) in held.into_iter().chain(role.patterns_in(&self.roles)) {
+            self.add_inboxes_of(name, own, headers, &mut all);
         }
-        all.collect()
+        if planted!(SecondInboxSkipped) {
+            all.truncate(1);
+        }
+        all
     }
 
     #[inline]
@@ -144,7 +157,9 @@ impl Group {
             .flatten()
             .filter_map(|name| name.observers().ok());
         let inboxes = names.filter_map(|name| self.subscriptions.get(&name));
-        inboxes.flatten().copied().collect()
+        let mut all = Vec::from_iter(inboxes.flat_map(FilterIndex::all));
+        all.sort_unstable();
+        all
     }
 }
 
