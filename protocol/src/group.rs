@@ -179,7 +179,9 @@ impl Group {
 
     /// Removes an inbox. A role that ends with it stays in this node's record until the membership drops it.
     pub(crate) fn remove_inbox(&mut self, inbox: InboxId) -> Option<Removed> {
-        let Inbox { role, kind, filter, .. } = self.inboxes.remove(&inbox)?;
+        let Inbox {
+            role, kind, filter, ..
+        } = self.inboxes.remove(&inbox)?;
         let mut ended_calls = None;
         let has_siblings = self.subscriptions.get_mut(&role).is_some_and(|siblings| {
             siblings.remove(inbox, filter.conditions());

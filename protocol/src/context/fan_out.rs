@@ -431,7 +431,9 @@ impl Context {
         let mut parts = Vec::new();
         let headers = match delivery {
             // Filters do not apply to requests, and under the other policies each delivery reviews every inbox's buffer.
-            Delivery::Messages { batch, .. } if !batch.has_requests() && slow == SlowMembers::Wait => {
+            Delivery::Messages { batch, .. }
+                if !batch.has_requests() && slow == SlowMembers::Wait =>
+            {
                 Some(batch.headers().map_or(&[][..], |headers| headers))
             }
             _ => None,

@@ -16,7 +16,8 @@ use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::headers;
 use crate::http::problem::Problem;
 use crate::streams::claims::ClaimOptions;
-use crate::streams::event_log::{EventId, Selection};
+use crate::streams::event::Selection;
+use crate::streams::event_log::EventId;
 use crate::streams::hub::{Audience, Reading};
 use crate::streams::readers::{HubKey, unknown_reader};
 

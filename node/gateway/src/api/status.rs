@@ -21,7 +21,8 @@ use crate::findings::Findings;
 use crate::frames::batch::Batch;
 use crate::http::problem::Problem;
 use crate::metrics::{self, Gauges};
-use crate::streams::event_log::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, named_event};
+use crate::streams::event_log::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL};
+use crate::streams::writer::server_sent;
 
 impl Api {
     pub(super) async fn page(&self, _: Call<'_>) -> ApiResult {
@@ -159,7 +160,7 @@ impl Api {
         let roles_max = call.query.number("roles_max")?;
         let encode = match call.exchange {
             Some(_) => |event: &MeshEvent| Batch::of(event).finish(),
-            None => |event: &MeshEvent| named_event(event),
+            None => |event: &MeshEvent| server_sent(event),
         };
         Ok(events(mesh_events(&self.node, roles_max, encode)))
     }

@@ -1,6 +1,6 @@
 //! The data of events: messages, notices about a role, and what happens in the mesh.
 
-use rolecast::{Gap, LagReason, Lagged, Message, RoleName, Started};
+use rolecast::{Gap, Headers, LagReason, Lagged, Message, NodeId, RoleName, Started};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -46,29 +46,35 @@ impl<'a> MessageLine<'a> {
     /// Describes a message. `origin` is the sender's id in hexadecimal, which callers can reuse for consecutive messages.
     #[must_use]
     pub fn new(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
-        let text = std::str::from_utf8(message.payload()).ok();
-        MessageLine {
-            payload: text,
-            payload_hex: text.is_none().then(|| hex(message.payload())),
-            ..MessageLine::with_empty_payload(message, origin, unix_ms)
-        }
+        let envelope = Envelope::new(message, None, unix_ms);
+        MessageLine::with_role(message.role(), &envelope, origin, Some(message.payload()))
     }
 
-    pub(crate) fn with_empty_payload(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
+    pub(crate) fn of(envelope: &'a Envelope, origin: &'a str, payload: Option<&'a [u8]>) -> Self {
+        MessageLine::with_role(&envelope.role, envelope, origin, payload)
+    }
+
+    fn with_role(
+        role: &'a RoleName,
+        envelope: &Envelope,
+        origin: &'a str,
+        payload: Option<&'a [u8]>,
+    ) -> Self {
+        let text = payload.and_then(|bytes| str::from_utf8(bytes).ok());
         MessageLine {
             event: "message",
-            kind: kind(message),
-            role: message.role().as_str(),
+            kind: envelope.kind,
+            role: role.as_str(),
             origin,
-            epoch: message.epoch().0,
-            seq: message.seq().map(|seq| seq.0),
-            position: message.position(),
-            request: None,
+            epoch: envelope.epoch,
+            seq: envelope.seq,
+            position: envelope.position,
+            request: envelope.request,
             redelivered: None,
-            headers: HeaderObject(message.headers().clone()),
-            payload: Some(""),
-            payload_hex: None,
-            unix_ms,
+            headers: HeaderObject(envelope.headers.clone()),
+            payload: text,
+            payload_hex: payload.filter(|_| text.is_none()).map(hex),
+            unix_ms: envelope.unix_ms,
         }
     }
 
@@ -76,6 +82,46 @@ impl<'a> MessageLine<'a> {
     #[must_use]
     pub fn request(self, request: Option<u64>) -> Self {
         MessageLine { request, ..self }
+    }
+}
+
+/// What a [`MessageLine`] says besides the payload, in a form that outlives the message.
+pub(crate) struct Envelope {
+    pub(crate) kind: &'static str,
+    pub(crate) role: RoleName,
+    pub(crate) origin: NodeId,
+    pub(crate) epoch: u64,
+    pub(crate) seq: Option<u64>,
+    pub(crate) position: Option<u64>,
+    pub(crate) request: Option<u64>,
+    pub(crate) headers: Headers,
+    pub(crate) unix_ms: u64,
+}
+
+impl Envelope {
+    pub(crate) fn new(message: &Message, request: Option<u64>, unix_ms: u64) -> Self {
+        Envelope {
+            kind: kind(message),
+            role: message.role().clone(),
+            origin: message.origin(),
+            epoch: message.epoch().0,
+            seq: message.seq().map(|seq| seq.0),
+            position: message.position(),
+            request,
+            headers: message.headers().clone(),
+            unix_ms,
+        }
+    }
+
+    /// Whether both have a `seq`, and differ in nothing else but their time.
+    pub(crate) fn continues(&self, earlier: &Envelope) -> bool {
+        self.seq.is_some()
+            && earlier.seq.is_some()
+            && (self.kind, self.epoch) == (earlier.kind, earlier.epoch)
+            && (self.position, self.request) == (earlier.position, earlier.request)
+            && self.origin == earlier.origin
+            && self.role == earlier.role
+            && self.headers == earlier.headers
     }
 }
 

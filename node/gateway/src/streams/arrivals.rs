@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use rolecast::internal::{DeferredAck, LargeMessageExt as _, MessageExt as _};
 use rolecast::{InboxItem, LargeMessage, Message, RoleName};
 
 use crate::daemon::tenant::Tenant;
-use crate::describe::events::{LargeContent, NoticeKind};
-use crate::describe::values::{self, HeaderObject, Hex};
-use crate::describe::{MessageLine, unix_ms};
+use crate::describe::events::{Envelope, LargeContent, NoticeKind};
+use crate::describe::unix_ms;
+use crate::describe::values::{HeaderObject, Hex};
 use crate::http::budget::{MemoryBudget, Permit};
 use crate::metrics::Losses;
-use crate::streams::event_log::{Event, EventKind, event, named_event};
+use crate::streams::event::{Data, Event, EventKind, Serialized};
 use crate::streams::marks::Mark;
 use crate::streams::payloads::{Audience, Payloads};
 use crate::streams::requests::Requests;
@@ -77,7 +78,7 @@ impl Arrivals {
         let event = describer(&large)(LargeContent::default());
         let payload = self.payloads.insert(large, audience, reached, &self.budget);
         Event {
-            payload: Some(payload),
+            fetched: Some(payload),
             ..event
         }
     }
@@ -92,9 +93,12 @@ impl Arrivals {
 
 /// The event of a message. A request has the number under which it is answered.
 pub(super) fn message_event(message: &Message, request: Option<u64>) -> Event {
-    let origin = message.origin().to_hex();
-    let line = MessageLine::with_empty_payload(message, &origin, unix_ms()).request(request);
-    Event::with_payload(&event("message", &line), message.payload())
+    let envelope = Envelope::new(message, request, unix_ms());
+    Event {
+        // A slice would keep the buffer of its whole batch in memory.
+        payload: Some(Bytes::copy_from_slice(message.payload())),
+        ..Event::new(Data::Message(envelope))
+    }
 }
 
 /// The event of a multicast or an ordered message.
@@ -117,23 +121,9 @@ pub(super) async fn load(large: LargeMessage) -> (Event, Option<DeferredAck>) {
     let mut content = LargeContent::default();
     match large.into_unacknowledged().await {
         Ok((payload, ack)) => {
-            content.payload = values::Payload::new(&[]);
-            let Event {
-                text,
-                role,
-                kind,
-                mark,
-                ..
-            } = describe(content);
-            (
-                Event {
-                    role,
-                    kind,
-                    mark,
-                    ..Event::with_payload(&text, &payload)
-                },
-                ack,
-            )
+            let mut event = describe(content);
+            event.payload = Some(payload);
+            (event, ack)
         }
         Err(problem) => {
             content.problem = Some(problem.to_string());
@@ -158,7 +148,7 @@ pub(super) fn notice_event(role: &RoleName, item: InboxItem) -> Option<Event> {
     Some(Event {
         role: Some(role.clone()),
         mark,
-        ..Event::notice(named_event(&kind.at(role, unix_ms())))
+        ..Event::notice(Serialized::of(&kind.at(role, unix_ms())))
     })
 }
 
@@ -182,8 +172,8 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
             headers: HeaderObject(headers.clone()),
             content,
         };
+        let notice = Serialized::of(&kind.at(&role, arrived_ms));
         Event {
-            text: named_event(&kind.at(&role, arrived_ms)),
             role: Some(role),
             mark,
             kind: EventKind::ToAll {
@@ -191,7 +181,7 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
                 report,
                 window_bytes: LARGE_WINDOW_BYTES,
             },
-            ..Event::default()
+            ..Event::notice(notice)
         }
     }
 }

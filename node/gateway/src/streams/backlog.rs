@@ -21,9 +21,8 @@ use tokio::time::Instant;
 
 use self::moving::Move;
 use self::receipts::Receipts;
-use crate::streams::event_log::{
-    BYTES_MAX, Entry, Event, EventId, EventKind, EventLog, Selection, skipped_event,
-};
+use crate::streams::event::{Event, EventKind, Selection, Serialized};
+use crate::streams::event_log::{BYTES_MAX, Entry, EventId, EventLog};
 use crate::streams::writer::{EventWriter, Format};
 
 /// The approximate size of one chunk of a response.
@@ -168,8 +167,8 @@ impl Backlog {
     }
 
     /// Adds an event for all readers, however far they lag.
-    pub(crate) fn announce(&mut self, text: Bytes) {
-        let entry = self.next_entry(Event::notice(text));
+    pub(crate) fn announce(&mut self, notice: Serialized) {
+        let entry = self.next_entry(Event::notice(notice));
         for key in Vec::from_iter(self.logs.keys().copied()) {
             self.append(key, entry.clone());
         }
@@ -247,7 +246,7 @@ impl Backlog {
                 self.skipped += missed;
                 reader.next += missed;
                 // The notice has the id of the last missed event, so a reader that resumes from it is not told twice.
-                writer.write(reader.next - 1, &skipped_event(Some(missed)));
+                writer.write(reader.next - 1, &Serialized::skipped(Some(missed)));
             }
             let arrival = self.moves.get(&cursor.reader);
             for (number, entry) in log.since(next) {
@@ -259,10 +258,11 @@ impl Backlog {
                 }
                 reader.next = number + 1;
             }
-            self.confirm_duplicates(cursor.reader);
             // Erased calls write nothing, so there may be no chunk although the reader has advanced.
-            if writer.len() > 0 {
-                return Poll::Ready(Some(writer.finish()));
+            let chunk = (writer.len() > 0).then(|| writer.finish());
+            self.confirm_duplicates(cursor.reader);
+            if chunk.is_some() {
+                return Poll::Ready(chunk);
             }
         }
         if self.is_closed || self.has_left(cursor.reader) {
@@ -408,7 +408,7 @@ impl Backlog {
     fn note_skips(&mut self, key: u64, serial: u64) {
         let log = self.logs.get_mut(&key).expect("a log outlives its readers");
         if let skipped @ 1.. = std::mem::take(&mut log.skipped) {
-            let notice = Event::notice(skipped_event(Some(skipped)));
+            let notice = Event::notice(Serialized::skipped(Some(skipped)));
             log.push(Entry::new(notice, serial, &self.memory));
         }
     }

@@ -210,7 +210,7 @@ impl ReaderCalls {
             }
         };
         let bytes_before = self.taken_bytes;
-        self.taken_bytes = bytes_before.wrapping_add(event.text.len());
+        self.taken_bytes = bytes_before.wrapping_add(event.bytes());
         self.taken.push_back(Taken {
             number: backlog.push_call(self.reader, event, is_repeat),
             bytes_before,

@@ -32,7 +32,8 @@ use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::event_log::{EventId, named_event};
+use crate::streams::event::Serialized;
+use crate::streams::event_log::EventId;
 use crate::streams::hub::{Audience, Events, Hub, Reading, Status};
 
 /// The limit on concurrent claims.
@@ -166,7 +167,7 @@ impl Claims {
                 claim: Some(number),
                 lease_ms: Some(ms(options.lease)),
             };
-            named_event(&holding.at(&role, None))
+            Serialized::of(&holding.at(&role, None))
         };
         let last_id = reading.last_id.and_then(EventId::parse);
         let known = last_id.and_then(|id| self.find(id.tag).ok());
@@ -545,7 +546,7 @@ impl Claim {
 }
 
 fn announce(hub: &Hub, kind: NoticeKind) {
-    hub.announce(&named_event(&kind.at(&hub.role, unix_ms())));
+    hub.announce(&Serialized::of(&kind.at(&hub.role, unix_ms())));
 }
 
 fn gone() -> Problem {

@@ -27,7 +27,8 @@ use crate::http::ids::next_id;
 use crate::streams::arrivals::Arrivals;
 use crate::streams::backlog::{Backlog, Cursor, Newcomer, Readership, Trimmed, fair_share};
 use crate::streams::calls::ReaderCalls;
-use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Selection};
+use crate::streams::event::{Selection, Serialized};
+use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL};
 use crate::streams::requests::Requests;
 use crate::streams::writer::Format;
 
@@ -188,7 +189,7 @@ impl Hub {
     pub(crate) fn resume(
         self: &Arc<Self>,
         reading: Reading<'_>,
-        greeting: &[u8],
+        greeting: &Serialized,
     ) -> Option<Events> {
         let id = EventId::parse(reading.last_id?)?;
         let mut state = self.state();
@@ -314,9 +315,9 @@ impl Hub {
     }
 
     /// Adds an event for all readers, however far they lag.
-    pub(crate) fn announce(&self, text: &Bytes) {
+    pub(crate) fn announce(&self, notice: &Serialized) {
         for program in self.state().programs.values_mut() {
-            program.backlog.announce(text.clone());
+            program.backlog.announce(notice.clone());
         }
     }
 
@@ -541,7 +542,7 @@ impl Joiner {
     pub(super) fn join(
         &self,
         reading: Reading<'_>,
-        greeting: &[u8],
+        greeting: &Serialized,
         multicasts: Option<Inbox>,
         calls: Option<Inbox>,
     ) -> (u64, Events) {

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use hyper::StatusCode;
 use rolecast::internal::{InboxExt as _, NodeExt as _, Relayed};
@@ -18,7 +17,7 @@ use crate::describe::events::NoticeKind;
 use crate::describe::values::Hex;
 use crate::http::problem::Problem;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::event_log::named_event;
+use crate::streams::event::Serialized;
 use crate::streams::hub::{Audience, Events, Hub, Joiner, Reading, Status};
 
 /// The limit on roles that are held for readers. At the limit, the role that has been without a reader for longest is released.
@@ -108,13 +107,13 @@ impl Readers {
         roles.hubs.values().for_each(|hub| hub.stop_waiting(true));
     }
 
-    fn greeting(&self, role: &RoleName) -> Bytes {
+    fn greeting(&self, role: &RoleName) -> Serialized {
         let holding = NoticeKind::Holding {
             node: Hex(self.node.id()),
             claim: None,
             lease_ms: None,
         };
-        named_event(&holding.at(role, None))
+        Serialized::of(&holding.at(role, None))
     }
 
     /// Finds or starts a hub. At the limit, a role without a reader makes room.
@@ -247,7 +246,7 @@ mod tests {
 
     use super::*;
     use crate::http::budget::MemoryBudget;
-    use crate::streams::event_log::Selection;
+    use crate::streams::event::Selection;
 
     #[tokio::test]
     async fn at_the_limit_the_role_that_has_been_unread_for_longest_gives_way() {

@@ -3,14 +3,14 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
+use serde::Serialize;
 
-use super::event_log::{EMPTY_PAYLOAD, Entry, Event, EventKind, escape_line_ends};
-use crate::describe::hex;
+use super::event::{Data, Event, EventKind, Serialized};
+use super::event_log::Entry;
+use crate::describe::events::Envelope;
+use crate::describe::{MessageLine, hex};
 use crate::frames::batch::Batch;
 
-/// How the lines of every event end.
-const END: &[u8] = b"}\n\n";
-const SEQ: &[u8] = b"\"seq\":";
 const GROWS: &str = "writing to a Vec cannot fail";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,193 +19,316 @@ pub(crate) enum Format {
     Batches,
 }
 
-pub(crate) struct EventWriter {
+pub(crate) struct EventWriter<'a> {
     reader: u64,
     /// The start of its events' ids.
-    prefix: String,
-    output: Output,
+    prefix: Vec<u8>,
+    output: Output<'a>,
 }
 
-enum Output {
+enum Output<'a> {
     EventStream(Vec<u8>),
-    Batch(Batch, Model),
+    Batch {
+        batch: Batch,
+        /// The last full item, if it is a multicast. The items after it leave out what they share with it.
+        model: Option<&'a Envelope>,
+    },
 }
 
-/// The last full item of a batch, if it is a multicast. The items after it leave out what they share with it.
+/// The members of an event that differ from reader to reader.
 #[derive(Default)]
-struct Model {
-    /// Its text up to the digits of its `seq`; empty if there is no model.
-    before_seq: Vec<u8>,
-    /// Its text between those digits and its payload.
-    after_seq: Vec<u8>,
-    after_payload: Vec<u8>,
+struct OwnMembers {
+    payload_at: Option<String>,
+    is_redelivered: bool,
 }
 
-/// The text of an event, without its [`END`].
-struct Pieces<'a> {
-    before: &'a [u8],
-    payload: Option<&'a [u8]>,
-    after: &'a [u8],
-}
-
-impl EventWriter {
+impl<'a> EventWriter<'a> {
     pub(crate) fn new(format: Format, tag: u64, reader: u64, capacity: usize) -> Self {
         let output = match format {
             Format::EventStream => Output::EventStream(Vec::with_capacity(capacity)),
-            Format::Batches => Output::Batch(Batch::default(), Model::default()),
+            Format::Batches => Output::Batch {
+                batch: Batch::default(),
+                model: None,
+            },
         };
+        let mut prefix = Vec::with_capacity(40);
+        for number in [tag, reader] {
+            write_json(&mut prefix, &number);
+            prefix.push(b'-');
+        }
         EventWriter {
             reader,
-            prefix: format!("{tag}-{reader}-"),
+            prefix,
             output,
         }
     }
 
-    /// Appends an event without a payload, with this number at the end of its id.
-    pub(crate) fn write(&mut self, number: u64, lines: &[u8]) {
-        self.write_pieces(number, &Pieces::of_lines(lines), "");
+    /// Appends a notice that is in no log, with this number at the end of its id.
+    pub(crate) fn write(&mut self, number: u64, notice: &Serialized) {
+        let event = Event::notice(notice.clone());
+        match &mut self.output {
+            Output::EventStream(text) => {
+                write_id_line(text, &self.prefix, number);
+                write_lines(text, &event, &OwnMembers::default());
+            }
+            Output::Batch { batch, model } => {
+                let item = write_item(batch, &mut None, &event, &OwnMembers::default());
+                end_item(item, &self.prefix, number);
+                *model = None;
+            }
+        }
     }
 
-    /// Writes an entry of a log as an event, with the parts that differ from reader to reader.
-    pub(crate) fn write_entry(&mut self, number: u64, entry: &Entry) {
+    /// Appends the event of an entry, unless it is erased.
+    pub(crate) fn write_entry(&mut self, number: u64, entry: &'a Entry) {
         let Some(event) = entry.event() else {
             return;
         };
-        let mut members = event.payload.as_ref().map_or_else(String::new, |payload| {
-            let url = serde_json::Value::from(payload.url_for(self.reader));
-            format!(",\"payload_at\":{url}")
-        });
-        if entry.is_repeat && !matches!(event.kind, EventKind::Notice) {
-            members.push_str(",\"redelivered\":true");
+        let own = OwnMembers {
+            payload_at: event.fetched.as_ref().map(|own| own.url_for(self.reader)),
+            is_redelivered: entry.is_repeat && !matches!(event.kind, EventKind::Notice),
+        };
+        match &mut self.output {
+            Output::EventStream(text) => {
+                write_id_line(text, &self.prefix, number);
+                write_lines(text, event, &own);
+            }
+            Output::Batch { batch, model } => {
+                end_item(write_item(batch, model, event, &own), &self.prefix, number);
+            }
         }
-        self.write_pieces(number, &Pieces::of(event), &members);
     }
 
     pub(crate) fn len(&self) -> usize {
         match &self.output {
             Output::EventStream(text) => text.len(),
-            Output::Batch(batch, _) => batch.len(),
+            Output::Batch { batch, .. } => batch.len(),
         }
     }
 
     pub(crate) fn finish(self) -> Bytes {
         match self.output {
             Output::EventStream(text) => text.into(),
-            Output::Batch(batch, _) => batch.finish(),
-        }
-    }
-
-    fn write_pieces(&mut self, number: u64, pieces: &Pieces<'_>, members: &str) {
-        let prefix = &self.prefix;
-        match &mut self.output {
-            Output::EventStream(text) => {
-                writeln!(text, "id: {prefix}{number}").expect(GROWS);
-                text.extend_from_slice(pieces.before);
-                if let Some(payload) = pieces.payload {
-                    write_payload(text, payload);
-                }
-                for piece in [pieces.after, members.as_bytes(), END] {
-                    text.extend_from_slice(piece);
-                }
-            }
-            Output::Batch(batch, model) => {
-                let item = batch.begin_item(pieces.payload.unwrap_or_default());
-                let before = data_of(pieces.before);
-                let mut after = pieces.after;
-                // Any further member would pass on to the short items.
-                let is_plain = members.is_empty() && pieces.payload.is_some();
-                if let Some(seq) = model.seq_in(before).filter(|_| is_plain) {
-                    for piece in [b"{", SEQ, seq, b","] {
-                        item.extend_from_slice(piece);
-                    }
-                    if after == model.after_payload {
-                        after = &[];
-                    }
-                } else {
-                    item.extend_from_slice(before);
-                    model.replace(if is_plain { before } else { &[] }, after);
-                }
-                if let Some(payload) = pieces.payload {
-                    item.extend_from_slice(b"\"payload\":");
-                    write_number(item, payload.len() as u64);
-                }
-                for piece in [after, members.as_bytes(), b",\"id\":\"", prefix.as_bytes()] {
-                    item.extend_from_slice(piece);
-                }
-                write_number(item, number);
-                item.extend_from_slice(b"\"}");
-            }
+            Output::Batch { batch, .. } => batch.finish(),
         }
     }
 }
 
-impl Model {
-    /// The digits of an item's `seq`, if its text up to the payload differs from the model's in nothing else.
-    fn seq_in<'a>(&self, before: &'a [u8]) -> Option<&'a [u8]> {
-        let rest = before.strip_prefix(&self.before_seq[..])?;
-        let seq = rest.strip_suffix(&self.after_seq[..])?;
-        let is_number = !seq.is_empty() && seq.iter().all(u8::is_ascii_digit);
-        is_number.then_some(seq)
-    }
-
-    /// Takes the item with this text around its payload as the model. One without a number in `seq` is none.
-    fn replace(&mut self, before: &[u8], after: &[u8]) {
-        self.before_seq.clear();
-        self.after_seq.clear();
-        // A quote inside a string is escaped, and the headers come later.
-        let Some(member) = before.windows(SEQ.len()).position(|text| text == SEQ) else {
-            return;
-        };
-        let (before_seq, rest) = before.split_at(member + SEQ.len());
-        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        if digits > 0 {
-            self.before_seq.extend_from_slice(before_seq);
-            self.after_seq.extend_from_slice(&rest[digits..]);
-            after.clone_into(&mut self.after_payload);
-        }
-    }
+/// A server-sent event without an id.
+pub(crate) fn server_sent(data: &impl Serialize) -> Bytes {
+    let mut text = Vec::new();
+    let event = Event::notice(Serialized::of(data));
+    write_lines(&mut text, &event, &OwnMembers::default());
+    text.into()
 }
 
-impl<'a> Pieces<'a> {
-    fn of_lines(lines: &'a [u8]) -> Self {
-        Pieces {
-            before: &lines[..lines.len() - END.len()],
-            payload: None,
-            after: &[],
-        }
-    }
-
-    fn of(event: &'a Event) -> Self {
-        let Some(inlined) = event.inlined else {
-            return Pieces::of_lines(&event.text);
-        };
-        let (lines, payload) = event.text.split_at(inlined.payload as usize);
-        let (before, rest) = lines.split_at(inlined.member as usize);
-        Pieces {
-            before,
-            payload: Some(payload),
-            after: &rest[EMPTY_PAYLOAD.len()..rest.len() - END.len()],
-        }
-    }
+fn write_id_line(text: &mut Vec<u8>, prefix: &[u8], number: u64) {
+    text.extend_from_slice(b"id: ");
+    text.extend_from_slice(prefix);
+    write_json(text, &number);
+    text.push(b'\n');
 }
 
-/// The lines of an event from the start of its JSON on.
-fn data_of(lines: &[u8]) -> &[u8] {
-    let start = lines.iter().position(|byte| *byte == b'{');
-    &lines[start.expect("an event's data is a JSON object")..]
-}
-
-/// Several times faster than `write!`.
-fn write_number(text: &mut Vec<u8>, number: u64) {
-    serde_json::to_writer(text, &number).expect(GROWS);
-}
-
-fn write_payload(text: &mut Vec<u8>, payload: &[u8]) {
-    let Ok(payload) = str::from_utf8(payload) else {
-        return write!(text, "\"payload_hex\":\"{}\"", hex(payload)).expect(GROWS);
-    };
+/// Writes a server-sent event, after its id.
+fn write_lines(text: &mut Vec<u8>, event: &Event, own: &OwnMembers) {
     let start = text.len();
-    text.extend_from_slice(b"\"payload\":");
-    serde_json::to_writer(&mut *text, payload).expect(GROWS);
+    let payload = event.payload.as_deref();
+    match &event.data {
+        Data::Message(envelope) => {
+            text.extend_from_slice(b"event: message\ndata: ");
+            write_unclosed(text, envelope, payload);
+        }
+        Data::Other(notice) => {
+            write!(text, "event: {}\ndata: ", notice.name).expect(GROWS);
+            text.extend_from_slice(unclosed(notice));
+            match payload.map(|bytes| str::from_utf8(bytes).map_err(|_| hex(bytes))) {
+                Some(Ok(payload)) => write_member(text, "payload", payload),
+                Some(Err(digits)) => write_member(text, "payload_hex", &digits),
+                None => {}
+            }
+        }
+    }
+    own.write(text);
+    text.extend_from_slice(b"}\n\n");
     escape_line_ends(text, start);
+}
+
+/// Writes an item of a batch up to its id, and returns the buffer for the rest.
+fn write_item<'a, 'b>(
+    batch: &'b mut Batch,
+    model: &mut Option<&'a Envelope>,
+    event: &'a Event,
+    own: &OwnMembers,
+) -> &'b mut Vec<u8> {
+    let payload = event.payload.as_deref();
+    let item = batch.begin_item(payload.unwrap_or_default());
+    // A member of the reader's own would pass on to the short items.
+    let is_plain = own.payload_at.is_none() && !own.is_redelivered;
+    match (&event.data, *model) {
+        (Data::Message(envelope), Some(full)) if is_plain && envelope.continues(full) => {
+            item.extend_from_slice(b"{\"seq\":");
+            write_json(item, &envelope.seq);
+            if envelope.unix_ms != full.unix_ms {
+                write_member(item, "unix_ms", &envelope.unix_ms);
+            }
+        }
+        (Data::Message(envelope), _) => {
+            write_unclosed(item, envelope, None);
+            *model = is_plain.then_some(envelope);
+        }
+        (Data::Other(notice), _) => {
+            item.extend_from_slice(unclosed(notice));
+            *model = None;
+        }
+    }
+    if let Some(payload) = payload {
+        write_member(item, "payload", &payload.len());
+    }
+    own.write(item);
+    item
+}
+
+fn end_item(item: &mut Vec<u8>, prefix: &[u8], number: u64) {
+    item.extend_from_slice(b",\"id\":\"");
+    item.extend_from_slice(prefix);
+    write_json(item, &number);
+    item.extend_from_slice(b"\"}");
+}
+
+impl OwnMembers {
+    fn write(&self, object: &mut Vec<u8>) {
+        if let Some(url) = &self.payload_at {
+            write_member(object, "payload_at", url);
+        }
+        if self.is_redelivered {
+            write_member(object, "redelivered", &true);
+        }
+    }
+}
+
+/// Writes the object of a message without its closing brace, so that members can follow.
+fn write_unclosed(text: &mut Vec<u8>, envelope: &Envelope, payload: Option<&[u8]>) {
+    let origin = envelope.origin.to_hex();
+    write_json(text, &MessageLine::of(envelope, &origin, payload));
+    text.pop();
+}
+
+/// The object of a notice without its closing brace.
+fn unclosed(notice: &Serialized) -> &[u8] {
+    &notice.json.as_bytes()[..notice.json.len() - 1]
+}
+
+/// Adds a member, whose name needs no escaping, to an object that has one already.
+#[inline]
+fn write_member(object: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized)) {
+    object.extend_from_slice(b",\"");
+    object.extend_from_slice(name.as_bytes());
+    object.extend_from_slice(b"\":");
+    write_json(object, value);
+}
+
+fn write_json(text: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
+    serde_json::to_writer(text, value).expect("an event's maps have string keys");
+}
+
+/// JSON escapes line ends, except for these, at which some clients also split a stream.
+fn escape_line_ends(json: &mut Vec<u8>, from: usize) {
+    if json[from..].is_ascii() {
+        return;
+    }
+    let text = String::from_utf8(json.split_off(from)).expect("JSON is UTF-8");
+    let text = text
+        .replace('\u{85}', "\\u0085")
+        .replace('\u{2028}', "\\u2028")
+        .replace('\u{2029}', "\\u2029");
+    json.extend_from_slice(text.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rolecast::{Headers, NodeId};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::frames::batch;
+
+    fn message(seq: u64, city: &str, unix_ms: u64, payload: &'static [u8]) -> Entry {
+        let mut headers = Headers::new();
+        headers.insert("city", city).unwrap();
+        let envelope = Envelope {
+            kind: "multicast",
+            role: "news".parse().unwrap(),
+            origin: NodeId::from_bytes([7; 32]),
+            epoch: 5,
+            seq: Some(seq),
+            position: None,
+            request: None,
+            headers,
+            unix_ms,
+        };
+        let event = Event {
+            payload: Some(Bytes::from_static(payload)),
+            kind: EventKind::Call,
+            ..Event::new(Data::Message(envelope))
+        };
+        Entry::new(event, seq, &Arc::default())
+    }
+
+    fn encode(format: Format, entries: &[Entry]) -> Bytes {
+        let mut writer = EventWriter::new(format, 8, 9, 0);
+        for (number, entry) in (1..).zip(entries) {
+            writer.write_entry(number, entry);
+        }
+        writer.finish()
+    }
+
+    #[test]
+    fn an_item_leaves_out_only_what_it_shares_with_the_last_full_one() {
+        let mut entries = [
+            message(1, "Oslo", 100, b"a"),
+            message(2, "Oslo", 100, b"bc"),
+            message(3, "Oslo", 101, b""),
+            message(4, "Rome", 101, b"d"),
+            message(5, "Rome", 101, b"e"),
+            message(6, "Rome", 101, b"f"),
+        ];
+        entries[4].is_repeat = true;
+        let (list, payloads) = batch::split(encode(Format::Batches, &entries)).unwrap();
+        let items: Vec<Value> = serde_json::from_slice(&list).unwrap();
+        assert_eq!(payloads, "abcdef");
+        assert_eq!(items[1], json!({"seq": 2, "payload": 2, "id": "8-9-2"}));
+        let later = json!({"seq": 3, "unix_ms": 101, "payload": 0, "id": "8-9-3"});
+        assert_eq!(items[2], later);
+        let is_full = Vec::from_iter(items.iter().map(|item| item["event"] == "message"));
+        assert_eq!(is_full, [true, false, false, true, true, true]);
+        assert_eq!(items[4]["redelivered"], true);
+    }
+
+    #[test]
+    fn a_server_sent_event_has_its_payload_as_text_or_in_hexadecimal() {
+        let entries = [
+            message(1, "Köln", 100, b"a\n"),
+            message(2, "", 100, b"\xff"),
+        ];
+        let start = format!(
+            r#"{{"event":"message","kind":"multicast","role":"news","origin":"{}","epoch":5"#,
+            "07".repeat(32)
+        );
+        let expected = format!(
+            "id: 8-9-1\nevent: message\ndata: {start},{}\n\nid: 8-9-2\nevent: message\ndata: {start},{}\n\n",
+            r#""seq":1,"headers":{"city":"Köln"},"payload":"a\n","unix_ms":100}"#,
+            r#""seq":2,"headers":{"city":""},"payload_hex":"ff","unix_ms":100}"#,
+        );
+        assert_eq!(encode(Format::EventStream, &entries), expected);
+    }
+
+    #[test]
+    fn a_server_sent_event_has_no_line_separator_of_unicode() {
+        let text = server_sent(&json!({"event": "x", "text": "a\u{85}b\u{2028}c\u{2029}"}));
+        let expected =
+            "event: x\ndata: {\"event\":\"x\",\"text\":\"a\\u0085b\\u2028c\\u2029\"}\n\n";
+        assert_eq!(text, expected);
+    }
 }

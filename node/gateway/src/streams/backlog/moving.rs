@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::{Backlog, Cursor};
 use crate::http::budget::Permit;
-use crate::streams::event_log::{Entry, skipped_event};
+use crate::streams::event::Serialized;
+use crate::streams::event_log::Entry;
 use crate::streams::marks::{Bookmark, Marks};
 use crate::streams::writer::{EventWriter, Format};
 
@@ -138,7 +139,7 @@ impl Backlog {
         std::mem::take(may_have_missed).then(|| {
             let reader = &self.readers[&cursor.reader];
             let mut writer = EventWriter::new(format, reader.tag, cursor.reader, 0);
-            writer.write(reader.next - 1, &skipped_event(None));
+            writer.write(reader.next - 1, &Serialized::skipped(None));
             writer.finish()
         })
     }

@@ -14,7 +14,8 @@ use rolecast::internal::DeferredAck;
 use tokio::sync::oneshot;
 
 use super::Backlog;
-use crate::streams::event_log::{Event, EventId, EventKind};
+use crate::streams::event::{Event, EventKind};
+use crate::streams::event_log::EventId;
 
 /// How many bytes of events a reader may have without confirming them.
 const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;

@@ -10,9 +10,8 @@ use tokio::time::Instant;
 
 use super::moving::Move;
 use super::{Absence, Backlog, Cursor, Newcomer, Reader};
-use crate::streams::event_log::{
-    Entry, Event, EventId, EventLog, Selection, Stored, skipped_event,
-};
+use crate::streams::event::{Event, Selection, Serialized};
+use crate::streams::event_log::{Entry, EventId, EventLog, Stored};
 use crate::streams::writer::{EventWriter, Format};
 
 impl Newcomer<'_> {
@@ -111,13 +110,13 @@ impl Backlog {
         &self,
         cursor: Cursor,
         format: Format,
-        greeting: &[u8],
+        greeting: &Serialized,
         is_lost: bool,
     ) -> Bytes {
         let Reader { tag, next, .. } = self.readers[&cursor.reader];
         let mut writer = EventWriter::new(format, tag, cursor.reader, 0);
         if is_lost {
-            writer.write(next - 1, &skipped_event(None));
+            writer.write(next - 1, &Serialized::skipped(None));
         }
         // The greeting has an id, so a reader that disconnects before the first event loses nothing.
         writer.write(next - 1, greeting);
@@ -253,7 +252,7 @@ impl Backlog {
         if missed > 0 {
             self.skipped += missed;
             let serial = inherited.keys().next().unwrap_or(&self.last_serial);
-            let notice = Event::notice(skipped_event(Some(missed)));
+            let notice = Event::notice(Serialized::skipped(Some(missed)));
             log.push(Entry::new(notice, serial.saturating_sub(1), &self.memory));
         }
         inherited.into_values().for_each(|entry| log.push(entry));

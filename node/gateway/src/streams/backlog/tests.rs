@@ -6,7 +6,7 @@ use rolecast::Filter;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::streams::event_log::event;
+use crate::frames::batch;
 
 /// How many large events fill a log.
 const LARGE_MAX: u64 = 16;
@@ -43,6 +43,11 @@ fn newcomer(number: u64, selection: &Selection, confirms: bool) -> Newcomer<'_> 
     }
 }
 
+fn numbered(number: u64) -> Event {
+    let data = json!({ "event": "message", "number": number });
+    Event::notice(Serialized::of(&data))
+}
+
 impl Backlog {
     fn add(&mut self, number: u64, selection: &Selection, confirms: bool) -> Cursor {
         self.join(newcomer(number, selection, confirms)).0
@@ -69,16 +74,14 @@ impl Backlog {
         headers.insert("region", region).unwrap();
         for number in numbers {
             self.push(Event {
-                inlined: None,
-                text: event(&"x".repeat(bytes), &json!({ "number": number })),
+                payload: Some(vec![b'x'; bytes].into()),
                 role: Some(role.parse().unwrap()),
                 kind: EventKind::ToAll {
                     headers: headers.clone(),
                     report: None,
                     window_bytes: bytes,
                 },
-                payload: None,
-                mark: None,
+                ..numbered(number)
             });
         }
     }
@@ -86,10 +89,9 @@ impl Backlog {
     /// What a reader gets: a message as its number, with `!` if it is redelivered, and missed ones as their count with `-`.
     fn got(&mut self, cursor: Cursor) -> String {
         let mut events = Vec::new();
-        while let Poll::Ready(Some(chunk)) = self.read(cursor, Format::EventStream, Waker::noop()) {
-            for text in str::from_utf8(&chunk).unwrap().split_terminator("\n\n") {
-                let data: Value =
-                    serde_json::from_str(text.rsplit("data: ").next().unwrap()).unwrap();
+        while let Poll::Ready(Some(chunk)) = self.read(cursor, Format::Batches, Waker::noop()) {
+            let (list, _) = batch::split(chunk).unwrap();
+            for data in serde_json::from_slice::<Vec<Value>>(&list).unwrap() {
                 events.push(match (&data["number"], data["redelivered"] == true) {
                     (Value::Null, _) => format!("-{}", data["events"]),
                     (number, false) => number.to_string(),
@@ -391,9 +393,8 @@ fn a_reader_that_confirms_gets_one_large_payload_at_a_time() {
 fn a_call_is_for_one_reader_and_is_not_inherited() {
     let mut backlog = holders();
     let reader = backlog.add_confirming(1);
-    let text = |number: u64| event("message", &json!({ "number": number }));
-    backlog.push_call(1, Event::notice(text(1)), true);
-    let withdrawn = backlog.push_call(1, Event::notice(text(2)), false);
+    backlog.push_call(1, numbered(1), true);
+    let withdrawn = backlog.push_call(1, numbered(2), false);
     backlog.send(3..4);
     backlog.erase(1, withdrawn);
     let sibling = backlog.add_confirming(2);
@@ -421,13 +422,6 @@ fn visitors_share_a_log_for_each_name_and_leave_nothing_behind() {
         }
         assert!(backlog.bytes() == 0 && backlog.shared_logs.is_empty());
     }
-}
-
-#[test]
-fn an_event_has_no_line_separator_of_unicode() {
-    let text = event("message", &"a\u{85}b\u{2028}c\u{2029}");
-    let expected = "event: message\ndata: \"a\\u0085b\\u2028c\\u2029\"\n\n";
-    assert_eq!(text, expected);
 }
 
 #[test]

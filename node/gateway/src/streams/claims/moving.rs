@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::{Claim, ClaimOptions, Claims, Locking, lock};
 use crate::http::problem::Problem;
+use crate::streams::event::Serialized;
 use crate::streams::event_log::EventId;
 use crate::streams::hub::{Cut, Events, Hub, Reading};
 use crate::streams::marks::Bookmark;
@@ -40,7 +41,7 @@ impl Claims {
         hub: &Arc<Hub>,
         options: ClaimOptions,
         reading: Reading<'_>,
-        greeting: &[u8],
+        greeting: &Serialized,
     ) -> Result<Events, Problem> {
         if !options.is_renewed {
             return Err(Problem::malformed("only a claim with renew=true can move"));

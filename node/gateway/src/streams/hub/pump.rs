@@ -16,7 +16,7 @@ use super::{Audience, Hub, Program, State, Status};
 use crate::describe::events::NoticeKind;
 use crate::describe::{is_to_all, unix_ms};
 use crate::streams::arrivals::{load, multicast_event, notice_event};
-use crate::streams::event_log::named_event;
+use crate::streams::event::Serialized;
 use crate::streams::marks::Mark;
 use crate::streams::payloads;
 
@@ -241,7 +241,7 @@ impl Pump<'_> {
             InboxItem::Closed(_) if matches!(self.hub.audience, Audience::Claimant(_)) => {}
             InboxItem::Closed(reason) => {
                 let reason = reason.to_string();
-                backlog.announce(named_event(
+                backlog.announce(Serialized::of(
                     &NoticeKind::Closed { reason }.at(role, unix_ms()),
                 ));
                 backlog.close();
