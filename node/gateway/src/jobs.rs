@@ -6,6 +6,7 @@
 pub(crate) mod feeds;
 pub(crate) mod parts;
 mod pollers;
+mod shares;
 mod supervising;
 mod takes;
 pub(crate) mod tickets;
@@ -26,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::parts::PartReader;
 use self::pollers::{Offer, PartReaders, Poller, serve};
+use self::shares::{QUEUE_JOBS_MAX, Shares};
 use self::supervising::{JobEnd, JobUpdate, Stop, Supervisor};
 use self::takes::{Take, Takes};
 use crate::frames::exchange::Allowance;
@@ -33,8 +35,6 @@ use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
 
-/// The limit on jobs that workers hold.
-const JOBS_MAX: usize = 4_096;
 /// The limit on workers, of all queues together.
 const WORKERS_MAX: usize = 16_384;
 /// How long a worker lasts after its last poll or job. One with an id stands for a single process, and retries wait for it meanwhile.
@@ -64,6 +64,7 @@ pub(crate) struct Jobs {
     /// By queue.
     part_readers: Mutex<BTreeMap<RoleName, Weak<PartReaders>>>,
     taken: Mutex<BTreeMap<u64, TakenJob>>,
+    shares: Shares,
     takes: Arc<Takes>,
     /// Set once the node is about to leave, to the names that its workers may still take jobs from.
     draining: watch::Sender<Option<BTreeSet<RoleName>>>,
@@ -162,6 +163,7 @@ impl Jobs {
             budget,
             workers: tokio::sync::Mutex::default(),
             part_readers: Mutex::default(),
+            shares: Shares::default(),
             takes: Arc::default(),
             taken: Mutex::default(),
             draining: watch::Sender::new(None),
@@ -251,9 +253,12 @@ impl Jobs {
         keep_alive: impl Fn() -> KeepAlive,
         describe: impl Fn(u64, &Job) -> T,
     ) -> Result<Vec<(Handoff, T)>, Problem> {
-        let room = JOBS_MAX.saturating_sub(self.taken().len());
+        let room = self.shares.room_for(&worker.queue);
         if room == 0 {
-            let detail = format!("workers have {JOBS_MAX} jobs, and none of these has ended");
+            let detail = format!(
+                "the workers of {} have their share of this node's jobs, which is at most {QUEUE_JOBS_MAX}: end some first",
+                worker.name
+            );
             return Err(Problem::busy(detail));
         }
         let take = self.takes.begin(worker, options.take_id);
@@ -268,7 +273,7 @@ impl Jobs {
         for offer in offers {
             match self.accept(
                 offer,
-                &worker.name,
+                worker,
                 take.clone(),
                 options,
                 keep_alive(),
@@ -323,7 +328,7 @@ impl Jobs {
     fn accept<T>(
         self: &Arc<Self>,
         offer: Offer,
-        name: &RoleName,
+        worker: &WorkerKey,
         take: Take,
         options: TakeOptions<'_>,
         keep_alive: impl Future<Output = Infallible> + Send + 'static,
@@ -332,7 +337,7 @@ impl Jobs {
         // Counted before the check, so that a drain that begins meanwhile waits for it.
         let unfinished = self.unfinished.subscribe();
         let earlier = Some(self.earlier.subscribe()).filter(|_| !self.is_draining());
-        if is_closed(&self.draining.borrow(), name) {
+        if is_closed(&self.draining.borrow(), &worker.name) {
             return Err(Problem::draining());
         }
         // If the budget is exhausted, dropping the offer requeues the job.
@@ -356,6 +361,7 @@ impl Jobs {
             parts: Arc::new(PartReader::new(offer.job())),
         };
         self.taken().insert(number, taken);
+        let share = self.shares.add(&worker.queue);
         let jobs = Arc::clone(self);
         let mut supervisor = Supervisor {
             take,
@@ -388,6 +394,7 @@ impl Jobs {
                 None => {}
             }
             jobs.taken().remove(&number);
+            drop(share);
         });
         let handoff = Handoff {
             updates,
@@ -462,7 +469,7 @@ impl Jobs {
             None => worker.await?,
         };
         worker.set_margin(options.heartbeat_timeout);
-        let (pollers, poller_rx) = mpsc::channel(JOBS_MAX);
+        let (pollers, poller_rx) = mpsc::channel(QUEUE_JOBS_MAX);
         let idle_timeout = (key.id.as_ref()).map_or(IDLE_TIMEOUT, |_| PROCESS_IDLE_TIMEOUT);
         let closed = self.closed_to(&key.name);
         let siblings = self.part_readers_of(&key.queue);
