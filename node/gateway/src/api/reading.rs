@@ -92,7 +92,10 @@ impl Api {
             is_standby,
         };
         if let Client::Visitor(token) = call.client {
-            let admitted = self.admit_visitor(token)?;
+            let admitted = match call.exchange {
+                Some(_) => self.admit_visitors_call(token)?,
+                None => self.admit_visitor(token)?,
+            };
             let stream = self.readers.read(&key, reading).await?;
             let left = token.expires().duration_since(SystemTime::now());
             let expiry = match call.exchange {

@@ -29,7 +29,7 @@ const SENDERS_MAX: usize = 65_536;
 
 /// The open streams of visitors.
 pub(super) struct Visitors {
-    streams_max: usize,
+    connections_max: usize,
     /// Their sends that wait for the mesh must leave room for those of programs.
     sends: Semaphore,
     counts: Mutex<Counts>,
@@ -37,7 +37,7 @@ pub(super) struct Visitors {
 
 #[derive(Default)]
 struct Counts {
-    all: usize,
+    connections: usize,
     by_token: BTreeMap<String, usize>,
     /// Until when each token has used up its rate.
     sent_until: BTreeMap<Vec<u8>, Instant>,
@@ -47,28 +47,29 @@ struct Counts {
 pub(crate) struct Admitted {
     visitors: Arc<Visitors>,
     token: String,
-    _connection: OwnedSemaphorePermit,
+    /// `None` for a stream of the client protocol, whose connection is counted by itself.
+    connection: Option<OwnedSemaphorePermit>,
 }
 
 impl Visitors {
-    pub(super) fn new(streams_max: usize, sends_max: usize) -> Arc<Self> {
+    pub(super) fn new(connections_max: usize, sends_max: usize) -> Arc<Self> {
         Arc::new(Visitors {
-            streams_max,
+            connections_max,
             sends: Semaphore::new(sends_max),
             counts: Mutex::default(),
         })
     }
 
-    /// Counts a stream, unless its token or all visitors together have too many.
+    /// Counts a stream, unless its token has too many, or it needs a connection and all visitors together have too many.
     pub(super) fn admit(
         self: &Arc<Self>,
         token: &VisitorToken,
-        connection: OwnedSemaphorePermit,
+        connection: Option<OwnedSemaphorePermit>,
     ) -> Result<Admitted, Problem> {
         let token = token.to_string();
         let mut counts = self.counts();
         // One token must leave room for others, however few connections the node has.
-        let own_max = TOKEN_STREAMS_MAX.min(self.streams_max.div_ceil(2));
+        let own_max = TOKEN_STREAMS_MAX.min(self.connections_max.div_ceil(2));
         if counts
             .by_token
             .get(&token)
@@ -79,19 +80,19 @@ impl Visitors {
             );
             return Err(Problem::busy(detail));
         }
-        if counts.all >= self.streams_max {
+        if connection.is_some() && counts.connections >= self.connections_max {
             let detail = format!(
-                "visitors have {} open streams at this node: try again later",
-                self.streams_max
+                "visitors have {} connections to this node: try again later",
+                self.connections_max
             );
             return Err(Problem::busy(detail));
         }
-        counts.all += 1;
+        counts.connections += usize::from(connection.is_some());
         *counts.by_token.entry(token.clone()).or_default() += 1;
         Ok(Admitted {
             visitors: Arc::clone(self),
             token,
-            _connection: connection,
+            connection,
         })
     }
 
@@ -135,7 +136,7 @@ impl Visitors {
 impl Drop for Admitted {
     fn drop(&mut self) {
         let mut counts = self.visitors.counts();
-        counts.all -= 1;
+        counts.connections -= usize::from(self.connection.is_some());
         let own = counts
             .by_token
             .get_mut(&self.token)
@@ -162,9 +163,15 @@ pub(super) struct VisitorRights {
 }
 
 impl Api {
-    /// Counts a visitor's stream or connection.
+    /// Counts a visitor's connection: one of the client protocol, or an event stream.
     pub(crate) fn admit_visitor(&self, token: &VisitorToken) -> Result<Admitted, Problem> {
-        self.visitors.admit(token, self.admit_lasting_caller()?)
+        self.visitors
+            .admit(token, Some(self.admit_lasting_caller()?))
+    }
+
+    /// Counts a stream within a visitor's connection of the client protocol. It needs no descriptor.
+    pub(super) fn admit_visitors_call(&self, token: &VisitorToken) -> Result<Admitted, Problem> {
+        self.visitors.admit(token, None)
     }
 
     pub(super) async fn issue_token(&self, call: Call<'_>) -> ApiResult {
