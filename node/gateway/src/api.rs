@@ -389,7 +389,8 @@ impl Api {
 
     /// Keeps the backlogs and the outcomes of tickets within their limits.
     pub(crate) fn prune(&self) {
-        let hubs = self.hubs();
+        let mut hubs = self.hubs();
+        hubs.retain(|hub| !hub.is_at_rest());
         let share = || {
             let sizes = hubs.iter().map(|hub| hub.bytes()).collect();
             fair_share(sizes, BACKLOG_BYTES_MAX)

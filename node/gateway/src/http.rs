@@ -8,4 +8,5 @@ pub(crate) mod problem;
 pub(crate) mod public_url;
 pub(crate) mod query;
 pub(crate) mod rounds;
+pub(crate) mod signal;
 pub(crate) mod turns;

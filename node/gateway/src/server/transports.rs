@@ -36,6 +36,7 @@ use crate::http::body::{self, Body, Incoming, pieces};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
+use crate::http::signal::when_woken;
 
 pub(super) const PATH: &str = "/v1/connection";
 /// Names the stream to which a POST belongs. It stands in for a token, so it is not in the URL, which proxies log.
@@ -265,9 +266,8 @@ async fn serve_websocket(session: Session<'_>, upgraded: Upgraded) {
     let socket =
         WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config));
     let (mut sink, mut messages) = socket.await.split();
-    let inputs = messages
-        .by_ref()
-        .filter_map(|message| ready(input_of(message)));
+    // An attempt to read clears the whole buffer, and the session's task also wakes for everything that it writes.
+    let inputs = when_woken(messages.by_ref()).filter_map(|message| ready(input_of(message)));
     let outbox = session.outbox;
     let mut writing = pin!(async {
         while let Some(frames) = outbox.next().await {

@@ -4,10 +4,12 @@
 //! A connected holder that lags by a whole log misses the *newest* events: those are not acknowledged yet, so their senders can be told.
 //! Any other reader misses the oldest ones.
 //!
-//! `succession.rs` has readers that come and go, `moving.rs` those that change their node, and `receipts.rs` decides when a multicast is acknowledged.
+//! `succession.rs` has readers that come and go, and `moving.rs` those that change their node.
+//! `receipts.rs` decides when a multicast is acknowledged, and `selections.rs` finds the logs that want it.
 
 mod moving;
 mod receipts;
+mod selections;
 mod succession;
 
 use std::collections::{BTreeMap, HashMap};
@@ -21,6 +23,7 @@ use tokio::time::Instant;
 
 use self::moving::Move;
 use self::receipts::Receipts;
+use self::selections::Selections;
 use crate::streams::event::{Event, EventKind, Selection, Serialized};
 use crate::streams::event_log::{BYTES_MAX, Entry, EventId, EventLog};
 use crate::streams::writer::{EventWriter, Format};
@@ -66,10 +69,11 @@ pub(crate) struct Cursor {
 #[derive(Default)]
 pub(crate) struct Backlog {
     readership: Readership,
-    /// By the number of their first reader.
-    logs: BTreeMap<u64, EventLog>,
+    /// By the number of their first reader. They are boxed, because a map allocates room for eleven values, and most have one.
+    logs: BTreeMap<u64, Box<EventLog>>,
+    selections: Selections,
     shared_logs: HashMap<Selection, u64>,
-    readers: BTreeMap<u64, Reader>,
+    readers: BTreeMap<u64, Box<Reader>>,
     /// The readers that are not connected.
     absences: BTreeMap<u64, Absence>,
     /// The readers that are coming from another node, or have just come.
@@ -77,6 +81,8 @@ pub(crate) struct Backlog {
     /// Whether its logs record marks, because the node stops.
     is_marking: bool,
     receipts: Receipts,
+    /// An empty list that saves an allocation for each event.
+    spare_keys: Vec<u64>,
     last_serial: u64,
     /// The length of the events in all logs.
     memory: Arc<AtomicUsize>,
@@ -97,6 +103,8 @@ struct Reader {
     resumable: u64,
     /// Whether its program's name is a client's default, such as `main.py`, which other programs may have too.
     has_default_name: bool,
+    /// Whether its client says itself which events the program has taken. It may buffer the others for any time.
+    frees_events: bool,
     /// If it continues at another node: the number of the first event that it does not get here.
     end: Option<u64>,
 }
@@ -130,28 +138,42 @@ impl Backlog {
 
     /// How many readers, connected or not, would get a multicast to this role with these headers.
     pub(crate) fn readers_accepting(&self, role: &RoleName, headers: &Headers) -> usize {
-        let accepts = |log: &&EventLog| log.selection.accepts(Some(role), Some(headers));
-        let logs = self.logs.values().filter(accepts);
-        logs.map(|log| log.readers.len()).sum()
+        let logs = self.logs_accepting(role, headers);
+        logs.map(|key| self.logs[&key].readers.len()).sum()
     }
 
     /// Whether there is such a reader.
     pub(crate) fn accepts(&self, role: &RoleName, headers: &Headers) -> bool {
-        let mut logs = self.logs.values();
-        logs.any(|log| log.selection.accepts(Some(role), Some(headers)))
+        self.logs_accepting(role, headers).next().is_some()
+    }
+
+    fn logs_accepting<'a>(
+        &'a self,
+        role: &'a RoleName,
+        headers: &'a Headers,
+    ) -> impl Iterator<Item = u64> {
+        let candidates = self.selections.candidates(role, headers);
+        candidates.filter(|key| self.logs[key].selection.accepts(Some(role), Some(headers)))
     }
 
     /// Adds a multicast or a notice for all readers that want it.
     pub(crate) fn push(&mut self, event: Event) {
         let entry = self.next_entry(event);
         let event = entry.event().expect("a new entry has not been erased");
-        // The body needs all of `self`, so the loop cannot hold an iterator over the logs.
-        let mut key = 0;
-        while let Some((&found, log)) = self.logs.range(key..).next() {
-            key = found + 1;
-            if !event.is_for(&log.selection) {
-                continue;
+        let mut keys = std::mem::take(&mut self.spare_keys);
+        match (&event.role, &event.kind) {
+            (Some(role), EventKind::ToAll { headers, .. }) if !role.is_pattern() => {
+                keys.extend(self.logs_accepting(role, headers));
             }
+            _ => {
+                let logs = self
+                    .logs
+                    .iter()
+                    .filter(|(_, log)| event.is_for(&log.selection));
+                keys.extend(logs.map(|(key, _)| *key));
+            }
+        }
+        for found in keys.drain(..) {
             if let Some(mark) = event.mark.as_ref().filter(|_| self.is_marking) {
                 self.log_mut(found).marks.raise(mark);
             }
@@ -164,6 +186,7 @@ impl Backlog {
                 event.report_skip();
             }
         }
+        self.spare_keys = keys;
     }
 
     /// Adds an event for all readers, however far they lag.
@@ -224,7 +247,7 @@ impl Backlog {
         if let Some(notice) = self.take_notice_of_loss(cursor, format) {
             return Poll::Ready(Some(notice));
         }
-        let Reader { log, next, end, .. } = self.readers[&cursor.reader];
+        let Reader { log, next, end, .. } = *self.readers[&cursor.reader];
         if self.is_standby(cursor.reader) {
             self.log_mut(log).watch(cursor.reader, waker);
             return Poll::Pending;
@@ -276,7 +299,7 @@ impl Backlog {
     /// Ends each stream after its last event.
     pub(crate) fn close(&mut self) {
         self.is_closed = true;
-        self.logs.values_mut().for_each(EventLog::wake_readers);
+        self.logs.values_mut().for_each(|log| log.wake_readers());
     }
 
     /// Whether this is the id of an event that one of its readers has got.
@@ -334,13 +357,13 @@ impl Backlog {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let entries: usize = self.logs.values().map(EventLog::len).sum();
+        let entries: usize = self.logs.values().map(|log| log.len()).sum();
         self.memory.load(Ordering::Relaxed) + entries * ENTRY_BYTES
     }
 
     /// Drops the oldest events of the longest logs until all are within this limit, but keeps the last one of each.
     pub(crate) fn trim(&mut self, bytes_max: usize, which: Trimmed) {
-        let mut limit = self.logs.values().map(EventLog::bytes).max().unwrap_or(0);
+        let mut limit = self.logs.values().map(|log| log.bytes()).max().unwrap_or(0);
         while limit > 0 && self.bytes() > bytes_max {
             // Logs share events, so dropping an entry may free little. Lower the limit in steps, and measure again.
             limit = limit / 4 * 3;
@@ -355,6 +378,32 @@ impl Backlog {
                 }
             }
         }
+    }
+
+    /// Drops the events that all their readers had been sent when this was last called. It spares the logs of the holders that free their events, and of those that the caller names.
+    pub(crate) fn age(&mut self, is_spared: impl Fn(u64) -> bool) {
+        // A holder's log has its reader's number.
+        for (&key, log) in &mut self.logs {
+            if self.readership.are_holders && (self.readers[&key].frees_events || is_spared(key)) {
+                continue;
+            }
+            let positions = log.readers.iter().map(|own| self.readers[own].position());
+            let sent = positions.min().unwrap_or(0);
+            // A reader may have resumed from an earlier event meanwhile.
+            let aged = std::mem::replace(&mut log.sent_when_aged, sent).min(sent);
+            while log.first() < aged && log.pop().is_some() {}
+        }
+    }
+
+    /// Frees its spare memory and returns true if it has no event, and nothing else that ends with time.
+    pub(crate) fn rest(&mut self) -> bool {
+        let is_at_rest = self.memory.load(Ordering::Relaxed) == 0
+            && self.absences.is_empty()
+            && self.moves.is_empty();
+        if is_at_rest {
+            self.logs.values_mut().for_each(|log| log.shrink());
+        }
+        is_at_rest
     }
 
     /// Drops old events of a full log. Returns false if a connected holder needs them, and has chosen to skip.

@@ -104,6 +104,16 @@ impl ReaderCalls {
         self.is_full
     }
 
+    pub(super) fn hangs(&self) -> bool {
+        self.availability == Availability::Unready
+    }
+
+    /// Whether it has calls that would go to another reader if it said that it has not begun them.
+    pub(super) fn may_hand_back(&self) -> bool {
+        let is_message = |taken: &Taken| matches!(taken.call, TakenCall::Message(_));
+        self.taken.iter().any(is_message) || self.load.has_requests()
+    }
+
     /// Whether its client wants another call. An event stream cannot say so.
     pub(super) fn has_slot(&self, hub: &Waker) -> bool {
         self.exchange

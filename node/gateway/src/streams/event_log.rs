@@ -49,6 +49,8 @@ pub(crate) struct EventLog {
     pub(crate) skipped: u64,
     /// The last messages that it has had or left out since the node began to stop.
     pub(crate) marks: Marks,
+    /// The number of the first event that a reader had not been sent, when the log was last aged.
+    pub(crate) sent_when_aged: u64,
     wakers: BTreeMap<u64, Waker>,
     /// Each entry with the length of all before it.
     entries: VecDeque<(usize, Entry)>,
@@ -99,6 +101,7 @@ impl EventLog {
             readers: BTreeSet::new(),
             skipped: 0,
             marks: Marks::default(),
+            sent_when_aged: 0,
             wakers: BTreeMap::new(),
             entries: VecDeque::new(),
             first: 1,
@@ -170,6 +173,11 @@ impl EventLog {
             self.entries.shrink_to(2 * self.len());
         }
         Some(gone)
+    }
+
+    /// Frees the room that it keeps for further events.
+    pub(crate) fn shrink(&mut self) {
+        self.entries.shrink_to_fit();
     }
 
     pub(crate) fn bytes(&self) -> usize {

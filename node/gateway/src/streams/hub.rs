@@ -2,10 +2,12 @@
 //!
 //! A multicast is owed to a *program*, so that a reader which replaces another misses nothing: its readers share one subscription for those.
 //! A call is for one process, so each reader has another subscription of its own.
-//! This file has readers that come and go, `moving.rs` those that change their node, and `pump.rs` moves what arrives into their logs.
+//! This file has readers that come and go, and `moving.rs` those that change their node.
+//! `pump.rs` moves what arrives into their logs, and `upkeep.rs` does what is due with time.
 
 mod moving;
 mod pump;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -24,8 +26,9 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::moving::Cut;
 use crate::frames::exchange::Exchange;
 use crate::http::ids::next_id;
+use crate::http::signal::Signal;
 use crate::streams::arrivals::Arrivals;
-use crate::streams::backlog::{Backlog, Cursor, Newcomer, Readership, Trimmed, fair_share};
+use crate::streams::backlog::{Backlog, Cursor, Newcomer, Readership};
 use crate::streams::calls::ReaderCalls;
 use crate::streams::event::{Selection, Serialized};
 use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL};
@@ -94,7 +97,8 @@ pub(crate) struct Hub {
 
 #[derive(Default)]
 struct State {
-    programs: BTreeMap<u64, Program>,
+    /// Boxed, because a map allocates room for eleven values, and most have one.
+    programs: BTreeMap<u64, Box<Program>>,
     /// The program of each reader.
     readers: BTreeMap<u64, u64>,
     /// Numbers programs, readers and their turns.
@@ -109,13 +113,19 @@ struct State {
     lock: Option<Arc<LockGuard>>,
     /// For how many passes calls have waited behind multicasts.
     passes_behind: u32,
+    /// Raised by whatever may let a reader take a call. Without it, each multicast would have the pump ask every reader.
+    calls_due: Signal,
+    /// When old events were last freed.
+    aged_at: Option<Instant>,
+    /// See [`Hub::is_at_rest`].
+    is_at_rest: bool,
     pump: Option<Waker>,
 }
 
 struct Program {
     name: String,
     /// The fields drop in this order, so the role ends with the subscription that has the multicasts.
-    calls: BTreeMap<u64, ReaderCalls>,
+    calls: BTreeMap<u64, Box<ReaderCalls>>,
     multicasts: Option<Inbox>,
     backlog: Backlog,
     /// How many readers are about to join.
@@ -163,20 +173,22 @@ impl Hub {
             .find(|(_, program)| program.name == name);
         let known = known.map(|(number, _)| *number);
         let number = known.unwrap_or_else(|| state.next_number());
-        let program = state.programs.entry(number).or_insert_with(|| Program {
-            name: name.to_owned(),
-            calls: BTreeMap::new(),
-            multicasts: None,
-            backlog: Backlog::new(Readership {
-                are_holders: matches!(self.audience, Audience::Holders | Audience::Claimant(_)),
-                are_visitors: self.audience == Audience::Visitors,
-                reads_pattern: self.role.is_pattern(),
-                is_named: !name.is_empty(),
-            }),
-            joiners: 0,
-            obstacles: 0,
-            catching_up: 0,
-            exchanges: BTreeMap::new(),
+        let program = state.programs.entry(number).or_insert_with(|| {
+            Box::new(Program {
+                name: name.to_owned(),
+                calls: BTreeMap::new(),
+                multicasts: None,
+                backlog: Backlog::new(Readership {
+                    are_holders: matches!(self.audience, Audience::Holders | Audience::Claimant(_)),
+                    are_visitors: self.audience == Audience::Visitors,
+                    reads_pattern: self.role.is_pattern(),
+                    is_named: !name.is_empty(),
+                }),
+                joiners: 0,
+                obstacles: 0,
+                catching_up: 0,
+                exchanges: BTreeMap::new(),
+            })
         });
         program.joiners += 1;
         Joiner {
@@ -224,7 +236,15 @@ impl Hub {
         program.backlog.forget_handled(id);
         // Dropping the events lets the reader's calls among them be forgotten too.
         program.advance(id.reader);
-        state.wake();
+        let was_full = program
+            .calls
+            .get(&id.reader)
+            .is_some_and(|own| own.is_full());
+        if was_full {
+            state.wake();
+        } else {
+            state.wake_for_multicasts();
+        }
         true
     }
 
@@ -242,22 +262,6 @@ impl Hub {
             .inspect(|calls| calls.note_sign());
         self.leave(&mut state, id.reader, releases);
         true
-    }
-
-    /// Ends the readers that have not reconnected in time.
-    pub(crate) fn expire(&self, now: Instant) {
-        let mut state = self.state();
-        // A claim has its own deadline, and its reader lasts as long as the claim.
-        if !matches!(self.audience, Audience::Claimant(_)) {
-            self.remove_absent(&mut state, |since| now >= since + RECONNECT_GRACE);
-        }
-        for program in state.programs.values_mut() {
-            program.backlog.forget_marks(now);
-        }
-        // A reader ceases to count as hanging after a while.
-        if state.programs.values().any(|own| !own.calls.is_empty()) {
-            state.wake();
-        }
     }
 
     /// Ends all readers that are away; with `from_now_on`, also those that leave later.
@@ -311,12 +315,14 @@ impl Hub {
     pub(crate) fn note_sign(&self) {
         let state = self.state();
         let all = state.programs.values().flat_map(|own| own.calls.values());
-        all.for_each(ReaderCalls::note_sign);
+        all.for_each(|calls| calls.note_sign());
     }
 
     /// Adds an event for all readers, however far they lag.
     pub(crate) fn announce(&self, notice: &Serialized) {
-        for program in self.state().programs.values_mut() {
+        let mut state = self.state();
+        state.is_at_rest = false;
+        for program in state.programs.values_mut() {
             program.backlog.announce(notice.clone());
         }
     }
@@ -341,37 +347,6 @@ impl Hub {
         self.state().connected_readers()
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        let state = self.state();
-        state.programs.values().map(|own| own.backlog.bytes()).sum()
-    }
-
-    /// Drops old events until the programs together are within this limit.
-    pub(crate) fn trim(&self, bytes_max: usize, which: Trimmed) {
-        let mut state = self.state();
-        let sizes = state.programs.values().map(|own| own.backlog.bytes());
-        let share = fair_share(sizes.collect(), bytes_max);
-        if share < usize::MAX {
-            for program in state.programs.values_mut() {
-                program.backlog.trim(share, which);
-            }
-            state.wake();
-        }
-    }
-
-    /// Counts the events that readers have missed.
-    pub(crate) fn count_losses(&self) {
-        for program in self.state().programs.values_mut() {
-            self.count_losses_of(program);
-        }
-    }
-
-    fn count_losses_of(&self, program: &mut Program) {
-        if let skipped @ 1.. = program.backlog.take_skipped() {
-            self.arrivals.losses.count_skipped(&self.role, skipped);
-        }
-    }
-
     fn connect(
         self: &Arc<Self>,
         state: &mut State,
@@ -383,6 +358,10 @@ impl Hub {
             .program_of(cursor.reader)
             .expect("a reader joins its program before it connects");
         (program.backlog).set_default_name(cursor.reader, !reading.has_chosen_name);
+        let frees_events = reading.exchange.is_some() && self.audience == Audience::Holders;
+        program
+            .backlog
+            .set_frees_events(cursor.reader, frees_events);
         if let Some(calls) = program.calls.get_mut(&cursor.reader) {
             calls.exchange = reading.exchange.cloned();
             calls.has_chosen_name = reading.has_chosen_name && program.backlog.is_named();
@@ -594,7 +573,7 @@ impl Joiner {
         if gets_calls && matches!(hub.audience, Audience::Holders | Audience::Claimant(_)) {
             program
                 .calls
-                .insert(reader, ReaderCalls::new(reader, calls));
+                .insert(reader, Box::new(ReaderCalls::new(reader, calls)));
         }
         (reader, hub.connect(&mut state, cursor, first, reading))
     }
@@ -622,7 +601,7 @@ impl State {
     }
 
     fn program_of(&mut self, reader: u64) -> Option<&mut Program> {
-        self.programs.get_mut(self.readers.get(&reader)?)
+        Some(self.programs.get_mut(self.readers.get(&reader)?)?)
     }
 
     /// The program of the reader that has got this event.
@@ -645,7 +624,14 @@ impl State {
         }
     }
 
+    /// Makes the pump look at everything.
     fn wake(&mut self) {
+        self.calls_due.raise();
+        self.wake_for_multicasts();
+    }
+
+    fn wake_for_multicasts(&mut self) {
+        self.is_at_rest = false;
         self.pump.take().into_iter().for_each(Waker::wake);
     }
 }
@@ -699,7 +685,7 @@ impl Connection {
         let Some(program) = state.program_of(reader) else {
             return Poll::Ready(None);
         };
-        let was_full = program.calls.get(&reader).is_some_and(ReaderCalls::is_full);
+        let was_full = program.calls.get(&reader).is_some_and(|own| own.is_full());
         let next = program.backlog.read(self.cursor, self.format, cx.waker());
         program.advance(reader);
         // The pump does not poll for a full reader's calls, so it has to be told of the room.

@@ -92,6 +92,10 @@ impl Load {
         }
     }
 
+    pub(crate) fn has_requests(&self) -> bool {
+        !lock(&self.0).open.is_empty()
+    }
+
     fn on_reply(&self, number: u64) {
         let mut state = lock(&self.0);
         let now = Instant::now();

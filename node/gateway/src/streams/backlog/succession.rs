@@ -44,9 +44,10 @@ impl Backlog {
             unconfirmed: confirms.then_some(next),
             resumable: next,
             has_default_name: false,
+            frees_events: false,
             end: None,
         };
-        self.readers.insert(number, reader);
+        self.readers.insert(number, Box::new(reader));
         let cursor = Cursor {
             reader: number,
             connection: 0,
@@ -100,9 +101,18 @@ impl Backlog {
         }
     }
 
+    /// Says whether a holder's client confirms the events that its program has taken.
+    pub(crate) fn set_frees_events(&mut self, reader: u64, frees_events: bool) {
+        if let Some(reader) = self.readers.get_mut(&reader) {
+            reader.frees_events = frees_events;
+        }
+    }
+
     /// Gives a holder another filter for the events to come.
     pub(crate) fn select(&mut self, reader: u64, selection: &Selection) {
-        self.log_mut(reader).selection.clone_from(selection);
+        let former = std::mem::replace(&mut self.log_mut(reader).selection, selection.clone());
+        self.selections.remove(reader, &former);
+        self.selections.insert(reader, selection);
     }
 
     /// The first events of a connection: the greeting, preceded by a `skipped` without a count if its reader `is_lost`.
@@ -113,7 +123,7 @@ impl Backlog {
         greeting: &Serialized,
         is_lost: bool,
     ) -> Bytes {
-        let Reader { tag, next, .. } = self.readers[&cursor.reader];
+        let Reader { tag, next, .. } = *self.readers[&cursor.reader];
         let mut writer = EventWriter::new(format, tag, cursor.reader, 0);
         if is_lost {
             writer.write(next - 1, &Serialized::skipped(None));
@@ -173,6 +183,7 @@ impl Backlog {
         log.readers.remove(&number);
         if log.readers.is_empty() {
             let log = self.logs.remove(&key).expect("`log_mut` has found the log");
+            self.selections.remove(key, &log.selection);
             self.shared_logs.remove(&log.selection);
             if was_owed {
                 self.owe_again(&log.selection);
@@ -215,8 +226,9 @@ impl Backlog {
         let selection = newcomer.selection;
         let shared = self.shared_logs.entry(selection.clone());
         let key = *shared.or_insert(newcomer.number);
-        let log = self.logs.entry(key);
-        log.or_insert_with(|| EventLog::new(selection.clone()));
+        if !self.logs.contains_key(&key) {
+            self.add_log(key, EventLog::new(selection.clone()));
+        }
         let log = &self.logs[&key];
         let sent = log.readers.iter().map(|reader| self.readers[reader].next);
         let is_read = log.readers.iter().any(|reader| self.is_connected(*reader));
@@ -257,8 +269,13 @@ impl Backlog {
         }
         inherited.into_values().for_each(|entry| log.push(entry));
         let first = log.first();
-        self.logs.insert(newcomer.number, log);
+        self.add_log(newcomer.number, log);
         first
+    }
+
+    fn add_log(&mut self, key: u64, log: EventLog) {
+        self.selections.insert(key, &log.selection);
+        self.logs.insert(key, Box::new(log));
     }
 
     /// The readers whose unhandled events a new one begins with.

@@ -292,6 +292,53 @@ fn only_what_was_sent_makes_room_at_first() {
 }
 
 #[test]
+fn events_are_freed_one_period_after_all_their_readers_were_sent_them() {
+    let mut backlog = Backlog::default();
+    let [quick, slow] = [1, 2].map(|number| backlog.add_plain(number));
+    backlog.send(1..3);
+    backlog.got(quick);
+    for _ in 0..2 {
+        backlog.age(|_| false);
+    }
+    assert_eq!(backlog.got(slow), "1 2");
+    backlog.age(|_| false);
+    let resumed = backlog.resume(id(slow, 1), false);
+    backlog.age(|_| false);
+    assert!(!backlog.rest());
+    assert_eq!(backlog.got(resumed), "2");
+    for is_freed in [false, true] {
+        backlog.age(|_| false);
+        assert_eq!(backlog.rest(), is_freed);
+    }
+    assert_eq!((backlog.bytes(), backlog.take_skipped()), (0, 0));
+}
+
+#[test]
+fn a_holder_keeps_the_old_events_that_it_may_hand_back_or_frees_itself() {
+    let mut backlog = holders();
+    let readers = [1, 2, 3].map(|number| backlog.add_plain(number));
+    backlog.set_frees_events(2, true);
+    backlog.send(1..2);
+    assert_eq!(readers.map(|own| backlog.got(own)), ["1"; 3]);
+    for _ in 0..2 {
+        backlog.age(|reader| reader == 3);
+    }
+    let resumed = readers.map(|own| backlog.resume(id(own, 0), false));
+    assert_eq!(resumed.map(|own| backlog.got(own)), ["-1", "1", "1"]);
+}
+
+#[test]
+fn a_holder_that_changes_its_filter_gets_the_messages_of_the_new_one() {
+    let mut backlog = holders();
+    let reader = backlog.add(1, &region("us"), false);
+    backlog.send(1..2);
+    backlog.select(reader.reader, &region("e*"));
+    backlog.send(2..3);
+    backlog.send_as(3..4, "orders", "us", 0);
+    assert_eq!(backlog.got(reader), "2");
+}
+
+#[test]
 fn a_reader_that_confirms_is_waited_for_until_a_sibling_or_a_successor_stands_in() {
     let mut backlog = named_holders();
     let first = backlog.add_confirming(1);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use rolecast::internal::{InboxExt as _, RelayedCall};
@@ -32,6 +32,8 @@ struct Pump<'a> {
     hub: &'a Arc<Hub>,
     number: u64,
     program: &'a mut Program,
+    /// The waker for whatever concerns calls.
+    calls_waker: &'a Waker,
 }
 
 impl Hub {
@@ -39,6 +41,7 @@ impl Hub {
     pub(crate) async fn pump(self: &Arc<Self>, known: Status) -> Status {
         poll_fn(|cx| {
             let mut state = self.state();
+            state.is_at_rest = false;
             if self.pass(&mut state, cx) {
                 cx.waker().wake_by_ref();
             }
@@ -66,6 +69,7 @@ impl Hub {
                 hub,
                 number,
                 program,
+                calls_waker: state.calls_due.waker(),
             }
             .take_multicasts(cx);
         }
@@ -73,7 +77,10 @@ impl Hub {
             state.passes_behind += 1;
         } else {
             state.passes_behind = 0;
-            has_more |= self.take_calls(state, cx);
+            if state.calls_due.take(cx.waker()) && self.take_calls(state, cx) {
+                state.calls_due.raise();
+                has_more = true;
+            }
         }
         let programs = state.programs.values_mut();
         for reader in Vec::from_iter(programs.flat_map(|own| own.backlog.take_overrun())) {
@@ -94,7 +101,9 @@ impl Hub {
     }
 
     /// Lets the readers that have room ask for calls, the least busy one first. Returns whether there may be more.
-    fn take_calls(self: &Arc<Self>, state: &mut State, cx: &mut Context<'_>) -> bool {
+    fn take_calls(self: &Arc<Self>, state: &mut State, pump: &mut Context<'_>) -> bool {
+        let waker = state.calls_due.waker().clone();
+        let cx = &mut Context::from_waker(&waker);
         let mut has_more = false;
         let mut turns = BTreeMap::new();
         for (&number, program) in &mut state.programs {
@@ -141,8 +150,9 @@ impl Hub {
                 hub,
                 number,
                 program,
+                calls_waker: cx.waker(),
             }
-            .take_multicasts(cx);
+            .take_multicasts(pump);
             let calls = program
                 .calls
                 .get_mut(&reader)
@@ -212,7 +222,7 @@ impl Pump<'_> {
             };
             // The ack covers all events so far, so it is queued only after this item's event.
             let ack = inbox.take_ack();
-            self.on_item(item, cx);
+            self.on_item(item);
             if let Some(ack) = ack {
                 self.program.backlog.acknowledge(ack);
             }
@@ -220,7 +230,7 @@ impl Pump<'_> {
         true
     }
 
-    fn on_item(&mut self, item: InboxItem, cx: &mut Context<'_>) {
+    fn on_item(&mut self, item: InboxItem) {
         let Hub { role, arrivals, .. } = &**self.hub;
         let backlog = &mut self.program.backlog;
         if arrivals.is_marking() {
@@ -228,7 +238,7 @@ impl Pump<'_> {
         }
         match item {
             InboxItem::Message(message) if message.is_request() || !is_to_all(&message) => {
-                self.on_call(message.into(), cx);
+                self.on_call(message.into());
             }
             InboxItem::Message(message) => {
                 if backlog.accepts(message.role(), message.headers()) {
@@ -260,7 +270,8 @@ impl Pump<'_> {
     }
 
     /// Handles a call among the multicasts. It is a request to all, of which each reader has its own copy, or a broadcast.
-    fn on_call(&mut self, call: RelayedCall, cx: &mut Context<'_>) {
+    fn on_call(&mut self, call: RelayedCall) {
+        let cx = &mut Context::from_waker(self.calls_waker);
         let Program { calls, backlog, .. } = &mut *self.program;
         let without_subscription = calls.values_mut().filter(|own| own.subscription.is_none());
         let turns =
