@@ -284,13 +284,18 @@ impl Route {
     }
 
     pub(super) fn matches(&self, segments: &[Cow<'_, str>]) -> bool {
-        let mut pairs = self.segments.iter().zip(segments);
+        // All paths begin alike, so a difference is found sooner from the end.
+        let mut pairs = self.segments.iter().zip(segments).rev();
         self.segments.len() == segments.len()
             && pairs.all(|(own, given)| own.is_none_or(|own| own == given))
     }
 
     pub(super) fn allows(&self, method: &Method) -> bool {
         self.method == method || (self.has_head && method == Method::HEAD)
+    }
+
+    pub(super) fn segment_count(&self) -> usize {
+        self.segments.len()
     }
 
     /// How many parameters its path has.

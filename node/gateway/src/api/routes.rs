@@ -53,33 +53,40 @@ pub(crate) struct Resolved<'a> {
     pub(crate) names: Vec<Cow<'a, str>>,
 }
 
+/// The routes by the number of segments in their paths. Those with fewer parameters come first.
+static BY_LENGTH: LazyLock<Vec<Vec<&Route>>> = LazyLock::new(|| {
+    let mut lists = Vec::new();
+    for route in TABLE.iter().flat_map(|section| &section.routes) {
+        let length = route.segment_count();
+        lists.resize_with(lists.len().max(length + 1), Vec::new);
+        lists[length].push(route);
+    }
+    for routes in &mut lists {
+        routes.sort_by_key(|route| route.name_count());
+    }
+    lists
+});
+
 /// Finds the route of a request. Where several paths match, the one with the fewest parameters counts.
 pub(crate) fn resolve(parts: &Parts) -> Result<Resolved<'_>, Problem> {
-    let segments = parts.uri.path().split('/').filter(|part| !part.is_empty());
-    let segments = segments.map(decode).collect::<Result<Vec<_>, _>>()?;
-    let all = TABLE.iter().flat_map(|section| &section.routes);
-    let mut routes = Vec::from_iter(all.filter(|route| route.matches(&segments)));
-    let Some(path) = routes
-        .iter()
-        .min_by_key(|route| route.name_count())
-        .map(|route| route.path)
-    else {
+    let mut segments = Vec::with_capacity(8);
+    for segment in parts.uri.path().split('/').filter(|part| !part.is_empty()) {
+        segments.push(decode(segment)?);
+    }
+    let alike = BY_LENGTH.get(segments.len()).map_or(&[][..], Vec::as_slice);
+    let Some(first) = alike.iter().position(|route| route.matches(&segments)) else {
         let detail = format!("there is nothing at {}", parts.uri.path());
         return Err(Problem::not_found(detail));
     };
-    routes.retain(|route| route.path == path);
-    match routes.iter().find(|route| route.allows(&parts.method)) {
-        Some(route) => Ok(Resolved {
-            route,
-            names: route.names_in(segments),
-        }),
-        None => {
-            let methods = [Method::GET, Method::HEAD, Method::POST, Method::DELETE];
-            let is_allowed = |method: &&Method| routes.iter().any(|route| route.allows(method));
-            let allowed = methods.iter().filter(is_allowed).map(Method::as_str);
-            Err(Problem::method(&Vec::from_iter(allowed).join(", ")))
-        }
+    let routes = || (alike[first..].iter()).filter(|route| route.path == alike[first].path);
+    if let Some(route) = routes().find(|route| route.allows(&parts.method)) {
+        let names = route.names_in(segments);
+        return Ok(Resolved { route, names });
     }
+    let methods = [Method::GET, Method::HEAD, Method::POST, Method::DELETE];
+    let is_allowed = |method: &&Method| routes().any(|route| route.allows(method));
+    let allowed = methods.iter().filter(is_allowed).map(Method::as_str);
+    Err(Problem::method(&Vec::from_iter(allowed).join(", ")))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use rolecast::{Channel, Headers, MessageId, NodeId, NotSent, Pick, Receipt, Role
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::submitting::set;
-use crate::api::{Api, ApiResult, Call, accepts, from_node, kept, object, raw};
+use crate::api::{Api, ApiResult, Call, accepts, from_node, kept, object, raw, unsorted_object};
 use crate::describe::sending::{
     Acks, Answers, Reply, SentInOrder, SentToAll, SentToOne, SentToRole,
 };
@@ -147,7 +147,11 @@ impl Api {
                 let outcome = options.outcome(&receipt, Deadlines::new(limit, began));
                 let sent = outcome.await;
                 exchange.inspect(|own| own.hold_until_numbered(&receipt, role));
-                return Ok(object(&sent?));
+                // Scripts may rely on the order of the members, and the clients do not.
+                return Ok(match exchange {
+                    Some(_) => unsorted_object(&sent?),
+                    None => object(&sent?),
+                });
             }
             _ if options.wants_ack => {
                 "ack=true is for multicasts without an order: leave out `to` and `order`"

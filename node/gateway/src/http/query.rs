@@ -17,39 +17,35 @@ pub(crate) const NAME_CHARS_MAX: usize = 128;
 
 /// Validated parameters: each is known to the resource and, but for [`WHERE`], occurs once.
 #[derive(Debug, Default)]
-pub(crate) struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(&'static str, String)>);
 
 impl Query {
     /// Parses a query string, and refuses parameters that are not `known`.
-    pub(crate) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
+    pub(crate) fn parse(text: Option<&str>, known: &[&'static str]) -> Result<Self, Problem> {
         let mut query = Query::default();
         let pairs = text.unwrap_or_default().split('&');
         for pair in pairs.filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, "true"));
             let name = decode_form(name)?;
             let value = decode_form(value)?;
-            // The flags of the command have hyphens.
-            let name = Some(name.replace('-', "_"))
-                .filter(|name| known.contains(&name.as_str()))
-                .unwrap_or(name);
-            if !known.contains(&name.as_str()) {
+            let Some(&name) = known.iter().find(|own| is_spelling_of(&name, own)) else {
                 let known = match known {
                     [] => "it takes none".to_owned(),
                     known => format!("it takes {}", known.join(", ")),
                 };
                 let detail = format!("this resource has no parameter {name:?}: {known}");
                 return Err(Problem::malformed(detail));
-            }
-            if name != WHERE && query.text(&name).is_some() {
+            };
+            if name != WHERE && query.text(name).is_some() {
                 return Err(Problem::malformed(format!("{name} is given twice")));
             }
-            query.0.push((name, value));
+            query.0.push((name, value.into_owned()));
         }
         Ok(query)
     }
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
-        let found = self.0.iter().find(|(known, _)| known == name);
+        let found = self.0.iter().find(|(known, _)| *known == name);
         found.map(|(_, value)| value.as_str())
     }
 
@@ -71,7 +67,7 @@ impl Query {
 
     /// Every value of a parameter.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        let found = self.0.iter().filter(move |(known, _)| known == name);
+        let found = self.0.iter().filter(move |(known, _)| *known == name);
         found.map(|(_, value)| value.as_str())
     }
 
@@ -132,13 +128,26 @@ impl Query {
 
 /// Percent-decodes one component of a URL.
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, Problem> {
+    if !text.bytes().any(|byte| byte == b'%') {
+        return Ok(text.into());
+    }
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map_err(|_| Problem::malformed("the address is not UTF-8"))
 }
 
 /// Decodes a name or a value of a form, in which `+` is a space.
-pub(crate) fn decode_form(text: &str) -> Result<String, Problem> {
-    decode(&text.replace('+', " ")).map(Cow::into_owned)
+pub(crate) fn decode_form(text: &str) -> Result<Cow<'_, str>, Problem> {
+    if text.bytes().any(|byte| byte == b'+') {
+        Ok(decode(&text.replace('+', " "))?.into_owned().into())
+    } else {
+        decode(text)
+    }
+}
+
+/// Whether a client means this parameter. It may write hyphens for underscores, as in the flags of the command.
+fn is_spelling_of(given: &str, parameter: &str) -> bool {
+    let is_same = |(given, own): (u8, u8)| given == own || (given, own) == (b'-', b'_');
+    given.len() == parameter.len() && given.bytes().zip(parameter.bytes()).all(is_same)
 }
 
 #[cfg(test)]

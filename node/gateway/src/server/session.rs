@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::{AbortHandle, BoxFuture, OptionFuture, abortable};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
@@ -98,8 +99,23 @@ struct Caller<'a> {
 struct Calls<'a> {
     caller: &'a Caller<'a>,
     open: BTreeMap<u32, OpenCall>,
-    /// Each returns its id, unless it was cancelled. They are first polled in the order of their frames.
-    running: FuturesUnordered<BoxFuture<'a, Option<u32>>>,
+    /// They are first polled in the order of their frames.
+    running: FuturesUnordered<BoxFuture<'a, Step>>,
+}
+
+/// What has become of a call.
+enum Step {
+    Ended(u32),
+    Cancelled,
+    /// It goes on as a stream of events.
+    Streams(u32, Box<EventStream>),
+}
+
+/// All that a stream of events needs of its call. It may last for days, so it does not keep the handler's state.
+struct EventStream {
+    body: Body,
+    _memory: Permit,
+    _hold: Option<Hold>,
 }
 
 struct OpenCall {
@@ -248,11 +264,24 @@ impl Calls<'_> {
     }
 
     fn run_calls(&mut self, cx: &mut Context<'_>) {
-        while let Poll::Ready(Some(ended)) = self.running.poll_next_unpin(cx) {
-            if let Some(id) = ended {
-                self.remove(id);
+        while let Poll::Ready(Some(step)) = self.running.poll_next_unpin(cx) {
+            match step {
+                Step::Ended(id) => self.remove(id),
+                Step::Cancelled => {}
+                Step::Streams(id, stream) => self.begin_stream(id, stream),
             }
         }
+    }
+
+    fn begin_stream(&mut self, id: u32, stream: Box<EventStream>) {
+        let call = self.open.get_mut(&id);
+        let call = call.expect("a call that was removed is cancelled");
+        let exchange = Arc::clone(&call.exchange);
+        let streaming = async move {
+            send_events(&exchange, stream).await;
+            Step::Ended(id)
+        };
+        call.abort = run(&self.running, streaming);
     }
 
     /// A frame for an unknown call is ignored, because that call may just have ended.
@@ -328,11 +357,8 @@ impl Calls<'_> {
             (None, Incoming::whole(first))
         };
         caller.session.entry.begin_call(&exchange, &frame.content);
-        let (call, abort) = abortable(caller.call(Arc::clone(&exchange), parts, body, memory));
-        // A call that tokio makes yield after it has taken its turn would be overtaken.
-        let call =
-            futures_util::FutureExt::map(unconstrained(call), move |ended| ended.ok().map(|()| id));
-        self.running.push(Box::pin(call));
+        let call = caller.call(Arc::clone(&exchange), parts, body, memory);
+        let abort = run(&self.running, call);
         self.open.insert(
             id,
             OpenCall {
@@ -458,8 +484,8 @@ impl Caller<'_> {
         exchange: Arc<Exchange>,
         mut parts: Parts,
         body: Incoming,
-        _memory: Permit,
-    ) {
+        memory: Permit,
+    ) -> Step {
         let Connection { api, client, .. } = self.session.connection;
         let is_unhurried = parts.headers.remove(UNHURRIED).is_some();
         let mut handoffs = Vec::new();
@@ -475,12 +501,18 @@ impl Caller<'_> {
         api.counters.record(response.status());
         let kind = response.headers().get(CONTENT_TYPE);
         if kind.is_some_and(|kind| kind == EVENT_STREAM) {
-            return send_events(&exchange, response.into_body()).await;
+            let stream = EventStream {
+                body: response.into_body(),
+                _memory: memory,
+                _hold: hold,
+            };
+            return Step::Streams(exchange.id, Box::new(stream));
         }
         if is_unhurried && response.status() == StatusCode::NO_CONTENT {
             let head = response_head(response.status(), response.headers());
             let frame = Frame::new(Kind::Response, exchange.id, head);
-            return exchange.outbox.push_unhurried(&frame);
+            exchange.outbox.push_unhurried(&frame);
+            return Step::Ended(exchange.id);
         }
         // A client that reads slowly makes its responses wait here, so the long ones count against the budget.
         let length = response.body().size_hint().lower() as usize;
@@ -499,6 +531,7 @@ impl Caller<'_> {
                 send_response(&exchange, problem.may_have_arrived(true).response()).await;
             }
         }
+        Step::Ended(exchange.id)
     }
 
     async fn answer(
@@ -538,18 +571,32 @@ impl Caller<'_> {
     }
 }
 
-/// Each piece of this body is a batch.
-async fn send_events(exchange: &Exchange, body: Body) {
-    let mut batches = body.into_data_stream();
+/// Adds a future to the running calls, and returns the handle that cancels it.
+fn run<'a>(
+    running: &FuturesUnordered<BoxFuture<'a, Step>>,
+    call: impl Future<Output = Step> + Send + 'a,
+) -> AbortHandle {
+    let (call, abort) = abortable(call);
+    // A call that tokio makes yield after it has taken its turn would be overtaken.
+    let call = unconstrained(call).map(|step| step.unwrap_or(Step::Cancelled));
+    running.push(Box::pin(call));
+    abort
+}
+
+/// Each piece of the stream's body is a batch.
+async fn send_events(exchange: &Exchange, mut stream: Box<EventStream>) {
     loop {
         exchange.bytes.available().await;
-        match batches.next().await {
-            // The session sends heartbeats of its own.
-            Some(Ok(batch)) if batch == KEEP_ALIVE => {}
-            Some(Ok(batch)) => exchange.send_batch(batch).await,
-            _ => return send_response(exchange, crate::api::no_content()).await,
+        let Some(Ok(frame)) = stream.body.frame().await else {
+            break;
+        };
+        let batch = frame.into_data().unwrap_or_default();
+        // The session sends heartbeats of its own.
+        if batch != KEEP_ALIVE {
+            exchange.send_batch(batch).await;
         }
     }
+    Box::pin(send_response(exchange, crate::api::no_content())).await;
 }
 
 async fn send_response(Exchange { id, outbox, .. }: &Exchange, response: Response<Body>) {
