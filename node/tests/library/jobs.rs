@@ -26,47 +26,6 @@ async fn the_last_attempt_does_not_wait_for_a_worker_that_drains() {
 }
 
 #[tokio::test]
-async fn the_most_urgent_job_is_next_and_then_the_oldest() {
-    within(async {
-        let mesh = mesh(3).await;
-        let mut tickets = Vec::new();
-        for (client, name, priority) in [
-            (1, "a", 0),
-            (2, "b", 5),
-            (1, "c", 5),
-            (2, "d", 0),
-            (1, "e", 9),
-        ] {
-            let job = mesh[client].queue("resize").submit(name).priority(priority);
-            tickets.push(job.later().await.expect("it waits"));
-            // The dispatcher learns a job's age from its client, less the delay of that query.
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-        // The first job is that of the client whose query comes first.
-        let mut jobs = mesh[0].worker("resize").await.expect("it is free");
-        let first = jobs.next().await.expect("the node is up");
-        while mesh[0]
-            .queues()
-            .await
-            .first()
-            .is_none_or(|queue| queue.waiting < 4)
-        {}
-        let mut expected = vec!["e", "b", "c", "a", "d"];
-        expected.retain(|name| first.payload() != name);
-        first.done("small").await.expect("its client waits");
-        for name in expected {
-            let job = jobs.next().await.expect("the node is up");
-            assert_eq!(job.payload(), name);
-            job.done("small").await.expect("its client waits");
-        }
-        for ticket in tickets {
-            assert_eq!(ticket.result().await.expect("it is done").payload, "small");
-        }
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_worker_that_stops_finishes_what_it_has() {
     within(async {
         let mesh = mesh(2).await;

@@ -9,7 +9,6 @@ mod closed;
 mod crash;
 mod credentials;
 mod electors;
-mod evicted_large;
 mod flow;
 mod headers;
 mod jobs;

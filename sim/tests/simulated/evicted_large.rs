@@ -4,23 +4,34 @@ use std::future::IntoFuture as _;
 use std::time::Duration;
 
 use rolecast::{
-    Channel, Inbox, InboxItem, LargeMessage, Limits, MeshSecret, Node, PayloadError, SlowReceivers,
+    Channel, Inbox, InboxItem, LargeMessage, Limits, Message, Node, PayloadError, SlowReceivers,
 };
-use rolecast_test_support::within;
-
-use crate::mesh::{mesh_of, message, register_on};
+use rolecast_sim::{Check, Sim};
+use rolecast_test_support::effort;
 
 const AFTER: Duration = Duration::from_millis(200);
 
+#[track_caller]
+fn check<Ending: Future<Output = ()>>(test: impl Fn(Sim) -> Ending) {
+    Check::new().seeds(0..effort(1, 8)).run(test);
+}
+
 /// Three nodes with windows of 256 KiB, the inboxes of the last two, and the first one's channel.
-async fn films() -> (Vec<Node>, Vec<Inbox>, Channel) {
+async fn films(sim: &Sim) -> (Vec<Node>, Vec<Inbox>, Channel) {
     let limits = Limits {
         flow_window_bytes: 256 << 10,
         ..Limits::default()
     };
-    let secret = MeshSecret::generate();
-    let mesh = mesh_of(&secret, 3, |builder| builder.limits(limits.clone())).await;
-    let inboxes = register_on(&mesh, &[1, 2], "films").await;
+    let mut mesh = Vec::new();
+    for _ in 0..3 {
+        mesh.push(sim.builder().limits(limits.clone()).start().await.unwrap());
+    }
+    sim.meet(&mesh).await;
+    let mut inboxes = Vec::new();
+    for node in &mesh[1..] {
+        inboxes.push(node.register("films").await.unwrap());
+    }
+    mesh[0].wait_for("films", 2).await.unwrap();
     let evict = SlowReceivers::Evict { after: AFTER };
     let channel = mesh[0].channel("films").slow_receivers(evict);
     (mesh, inboxes, channel)
@@ -33,10 +44,21 @@ async fn film(inbox: &mut Inbox) -> LargeMessage {
     }
 }
 
-#[tokio::test]
-async fn a_reader_that_stops_is_evicted_and_readmitted_for_later_messages() {
-    within(async {
-        let (mesh, mut inboxes, channel) = films().await;
+/// The next message, before which only comes where the inbox begins.
+async fn message(inbox: &mut Inbox) -> Message {
+    loop {
+        match inbox.next().await {
+            Some(InboxItem::Message(message)) => return message,
+            Some(InboxItem::Started(_)) => {}
+            other => panic!("a message was expected, and there is {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_reader_that_stops_is_evicted_and_readmitted_for_later_messages() {
+    check(|sim| async move {
+        let (mesh, mut inboxes, channel) = films(&sim).await;
         let sending = channel.multicast(vec![7; 4 << 20]).into_future();
         let mut reads = inboxes.remove(0);
         let mut stops = inboxes.remove(0);
@@ -69,15 +91,14 @@ async fn a_reader_that_stops_is_evicted_and_readmitted_for_later_messages() {
         for inbox in [&mut reads, &mut stops] {
             assert_eq!(message(inbox).await.payload(), "the next one");
         }
-    })
-    .await;
+    });
 }
 
-#[tokio::test]
-async fn unread_payloads_keep_no_others_from_beginning() {
+#[test]
+fn unread_payloads_keep_no_others_from_beginning() {
     const FILMS: usize = 20;
-    within(async {
-        let (mesh, mut inboxes, channel) = films().await;
+    check(|sim| async move {
+        let (mesh, mut inboxes, channel) = films(&sim).await;
         let mut reads = inboxes.remove(0);
         let mut stops = inboxes.remove(0);
         let reading = tokio::spawn(async move {
@@ -107,6 +128,5 @@ async fn unread_payloads_keep_no_others_from_beginning() {
         };
         assert_eq!(lagged.first.0, had + 1);
         assert_eq!(lagged.last.0, FILMS as u64);
-    })
-    .await;
+    });
 }
