@@ -27,8 +27,30 @@ pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
 }
 
 fn take_long(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for index in 0..=LAST_BYTE {
+    let Some(word) = rest.first_chunk().copied().map(u64::from_le_bytes) else {
+        return take_bytewise(rest, 0, 0);
+    };
+    // The id of every call is this long, so its first eight bytes are decoded together.
+    let last_bytes = !word & 0x8080_8080_8080_8080;
+    if last_bytes == 0 {
+        return take_bytewise(rest, 8, join_groups(word));
+    }
+    let last_bit = last_bytes.trailing_zeros();
+    *rest = &rest[last_bit as usize / 8 + 1..];
+    Some(join_groups(word & u64::MAX >> (63 - last_bit)))
+}
+
+/// Removes the highest bit of each byte.
+fn join_groups(word: u64) -> u64 {
+    let pairs = word & 0x007f_007f_007f_007f | (word & 0x7f00_7f00_7f00_7f00) >> 1;
+    let halves = pairs & 0x0000_3fff_0000_3fff | (pairs & 0x3fff_0000_3fff_0000) >> 2;
+    halves & 0x0fff_ffff | (halves & 0x0fff_ffff_0000_0000) >> 4
+}
+
+/// Continues at the byte `first`, with the `value` of those before it.
+#[inline]
+fn take_bytewise(rest: &mut &[u8], first: usize, mut value: u64) -> Option<u64> {
+    for index in first..=LAST_BYTE {
         let byte = *rest.get(index)?;
         value |= u64::from(byte & 0x7f) << (7 * index);
         if byte < 0x80 {
@@ -64,6 +86,9 @@ mod tests {
             let mut written = Vec::new();
             write(number, |byte| written.push(byte));
             prop_assert_eq!(take(&mut &written[..]), Some(number));
+            let followed = [&written[..], &bytes].concat();
+            let mut rest = &followed[..];
+            prop_assert_eq!((take(&mut rest), rest), (Some(number), &bytes[..]));
             prop_assert_eq!(written, postcard::to_stdvec(&number)?);
             let mut rest = &bytes[..];
             let taken = take(&mut rest).map(|number| (number, rest));
