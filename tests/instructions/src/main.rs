@@ -1,15 +1,17 @@
-//! Counts with Valgrind the instructions that the engine spends on a message, at either end, and that two whole nodes spend on a multicast, a request and a job.
+//! Counts with Valgrind the instructions that the engine spends on a message, at either end, that two whole nodes spend on a multicast, a request and a job, and that a node spends for its clients.
 //!
 //! Instructions do not depend on how busy a machine is, so they show what a change costs where times cannot.
 //! The counts that are kept lie in `tests/instructions.txt`; a count that is more than [`TOLERANCE`] away from them fails, also if it is lower, so that what is kept stays true.
 //! The file also has the engine's counts of the release, which `--update` leaves alone: a count that is more than [`GROWTH_MAX`] above them fails, so that small steps cannot add up unnoticed.
-//! Choosing the holders is counted with and without patterns in the mesh, and has to cost the same.
+//! Choosing the holders is counted with and without patterns in the mesh, and has to cost the same. A publish among many filters may cost at most [`FILTERS_RATIO_MAX`] times as much as among few.
 //!
 //! ```sh
 //! cargo run --release -p rolecast-instructions              # compares
 //! cargo run --release -p rolecast-instructions -- --update  # keeps what it counts
 //! ```
 
+mod client;
+mod gateway;
 mod nodes;
 mod pair;
 
@@ -18,8 +20,11 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
+use gateway::{Traffic, subscribe_idly};
 use nodes::Operation;
 use pair::Pair;
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -29,6 +34,7 @@ fn main() -> ExitCode {
         ["--update"] => report(update()),
         [WORK, load] => work(load),
         [NODES, name] => run_nodes(name),
+        [GATEWAY, name, count] => run_gateway(name, count.parse().unwrap_or(0)),
         [CHOOSE, patterns] => {
             Pair::meet(patterns.parse().unwrap_or(0)).choose_holders(CHOICES);
             ExitCode::SUCCESS
@@ -73,7 +79,16 @@ impl Kept {
 }
 
 fn compare() -> Result<(), String> {
-    judge(&measure()?)?;
+    let rows = measure()?;
+    judge(&rows)?;
+    let among = |listeners| {
+        let name = Traffic::Filtered(listeners).name();
+        let row = rows.iter().find(|row| row.what.ends_with(&name));
+        row.expect("both numbers of filters are counted").count
+    };
+    if among(1_000) > FILTERS_RATIO_MAX * among(10) {
+        return Err("filters slow down the messages that they do not accept".to_owned());
+    }
     let choose = |patterns| count("choose_holders", [CHOOSE, patterns]);
     let ratio = choose("1000")? as f64 / choose("0")? as f64;
     println!(
@@ -120,13 +135,13 @@ fn measure() -> Result<Vec<Row>, String> {
 
 fn judge(rows: &[Row]) -> Result<(), String> {
     println!(
-        "{:<38} {:>10} {:>9} {:>9}",
+        "{:<44} {:>10} {:>9} {:>9}",
         "", "count", "to kept", "to release"
     );
     for Row { what, count, kept } in rows {
         let percent = |of: f64| format!("{:+.2} %", 100.0 * (count / of - 1.0));
         println!(
-            "{what:<38} {count:>10.1} {:>9} {:>9}  {}",
+            "{what:<44} {count:>10.1} {:>9} {:>9}  {}",
             percent(kept.present),
             kept.released.map(percent).unwrap_or_default(),
             kept.fault(*count).unwrap_or("ok")
@@ -160,6 +175,16 @@ fn run_nodes(name: &str) -> ExitCode {
     report(operation.run().map_err(|error| error.to_string()))
 }
 
+/// Runs below Callgrind or DHAT.
+fn run_gateway(name: &str, count: u32) -> ExitCode {
+    let result = match Traffic::ALL.into_iter().find(|known| known.name() == name) {
+        Some(traffic) => traffic.run(count),
+        None if name == IDLE => subscribe_idly(count),
+        None => return fail("there is no such traffic"),
+    };
+    report(result.map_err(|error| error.to_string()))
+}
+
 /// The instructions for a message, of each load at each end.
 fn count_all() -> Result<Vec<(String, f64)>, String> {
     let mut counted = Vec::new();
@@ -180,13 +205,32 @@ fn count_all() -> Result<Vec<(String, f64)>, String> {
             "--cache-sim=no",
             "--cachegrind-out-file=/dev/null",
         ];
-        let count = run_valgrind(&tool, [NODES, operation.name()], "refs:")?;
+        let count = run_valgrind(&tool, &[NODES, operation.name()], "refs:")?;
         counted.push((
             format!("nodes, {}", operation.name()),
             count as f64 / f64::from(operation.count()),
         ));
     }
+    for traffic in Traffic::ALL {
+        let tool = [
+            "--tool=callgrind",
+            "--callgrind-out-file=/dev/null",
+            "--toggle-collect=*in_the_clients*",
+            "--collect-atstart=yes",
+        ];
+        let count = count_at_gateway(&tool, &traffic.name(), 8_000, "Collected :")?;
+        counted.push((format!("gateway, {}", traffic.name()), count));
+    }
+    let tool = ["--tool=dhat", "--dhat-out-file=/dev/null"];
+    let bytes = count_at_gateway(&tool, IDLE, 1_000, "At t-gmax:")?;
+    counted.push((format!("gateway, {IDLE}"), bytes));
     Ok(counted)
+}
+
+/// What each of so many messages or subscriptions adds to a run that has as many already.
+fn count_at_gateway(tool: &[&str], name: &str, count: u32, label: &str) -> Result<f64, String> {
+    let run = |count: u32| run_valgrind(tool, &[GATEWAY, name, &count.to_string()], label);
+    Ok((run(2 * count)? as f64 - run(count)? as f64) / f64::from(count))
 }
 
 /// Counts the instructions below `function`, when this program runs with these arguments.
@@ -197,11 +241,11 @@ fn count(function: &str, arguments: [&str; 2]) -> Result<u64, String> {
         "--callgrind-out-file=/dev/null",
         &toggle,
     ];
-    run_valgrind(&tool, arguments, "Collected :")
+    run_valgrind(&tool, &arguments, "Collected :")
 }
 
 /// Runs this program below a tool of Valgrind, and returns the number that follows `label` in its report.
-fn run_valgrind(tool: &[&str], arguments: [&str; 2], label: &str) -> Result<u64, String> {
+fn run_valgrind(tool: &[&str], arguments: &[&str], label: &str) -> Result<u64, String> {
     let exe = std::env::current_exe().map_err(|error| error.to_string())?;
     let output = Command::new("valgrind")
         .args(tool)
@@ -211,7 +255,8 @@ fn run_valgrind(tool: &[&str], arguments: [&str; 2], label: &str) -> Result<u64,
         .map_err(|error| format!("valgrind cannot be started: {error}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     let collected = said.lines().find_map(|line| line.split_once(label));
-    let count = collected.and_then(|(_, count)| count.trim().replace(',', "").parse().ok());
+    let count = collected.and_then(|(_, rest)| rest.split_whitespace().next());
+    let count = count.and_then(|count| count.replace(',', "").parse().ok());
     match count {
         Some(count) if count > 0 && output.status.success() => Ok(count),
         _ => Err(format!("nothing was counted: {said}")),
@@ -272,6 +317,10 @@ const ENDS: [End; 2] = [
 const TOLERANCE: f64 = 0.03;
 /// How far a count may rise above that of the release.
 const GROWTH_MAX: f64 = 0.10;
+/// How much more a publish may cost among 1,000 filters than among 10.
+const FILTERS_RATIO_MAX: f64 = 1.5;
+const GATEWAY: &str = "gateway";
+const IDLE: &str = "bytes of an idle subscription";
 const WORK: &str = "work";
 const NODES: &str = "nodes";
 const CHOOSE: &str = "choose";
@@ -279,6 +328,7 @@ const CHOICES: u32 = 2_000;
 const HEADING: &str = "\
 # Instructions of the engine for a message of 64 bytes that is spread by digest to one holder: at present, and at 0.1.1.
 # Then those of two whole nodes together, with their programs, for 64 bytes and 64 requests or jobs in flight.
+# Then those of one node for two of its clients, from the call of one to the event of the other, and its memory for a subscription.
 # `cargo run --release -p rolecast-instructions -- --update` writes the first column. The second one stays.
 ";
 

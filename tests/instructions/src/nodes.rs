@@ -2,14 +2,14 @@
 //!
 //! Both run in one thread, and their clock advances with the turns of the runtime, so that the machine has no say in what shares a packet.
 
-use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast::{Inbox, InboxItem, MeshSecret, Node, Subscription};
+use tokio::runtime::Runtime;
 use tokio::task::{JoinHandle, JoinSet};
 
-type Failure = Box<dyn Error + Send + Sync>;
+use crate::Failure;
 
 /// What the first node does with the second.
 #[derive(Clone, Copy, Debug)]
@@ -52,14 +52,7 @@ impl Operation {
 
     /// Starts the nodes, and does it [`count`](Self::count) times.
     pub(crate) fn run(self) -> Result<(), Failure> {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().start_paused(true).build()?;
-        runtime.spawn(async {
-            loop {
-                tokio::time::advance(TURN).await;
-            }
-        });
-        runtime.block_on(async {
+        paused_runtime()?.block_on(async {
             let secret = MeshSecret::generate();
             let builder = || Node::builder().secret(&secret).listen("127.0.0.1:0");
             let first = builder().start().await?;
@@ -91,6 +84,18 @@ impl Operation {
             }
         })
     }
+}
+
+/// A runtime of one thread, whose clock advances with its turns.
+pub(crate) fn paused_runtime() -> Result<Runtime, Failure> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().start_paused(true).build()?;
+    runtime.spawn(async {
+        loop {
+            tokio::time::advance(TURN).await;
+        }
+    });
+    Ok(runtime)
 }
 
 async fn multicast(

@@ -155,7 +155,12 @@ fn crates_depend_on_each_other_one_way() {
         (SUPPORT, &[]),
         (
             "rolecast-instructions",
-            &["rolecast", "rolecast-membership", "rolecast-protocol"],
+            &[
+                "rolecast",
+                "rolecast-gateway",
+                "rolecast-membership",
+                "rolecast-protocol",
+            ],
         ),
         (
             "rolecast-host",
