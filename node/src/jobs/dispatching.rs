@@ -130,6 +130,9 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
     let Ok(mut announced) = clients.holder_changes() else {
         return;
     };
+    let Ok(mut members) = core.channel(Ok(RoleName::everyone())).holder_changes() else {
+        return;
+    };
     let before = Predecessors {
         workers: present.unwrap_or_default(),
         clients: clients.holders().await.unwrap_or_default(),
@@ -148,6 +151,9 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
             Some(change) = announced.next() => match change {
                 HolderChange::Came(node) => dispatcher.expect_client(core.clock().now(), node),
                 HolderChange::Went(node) => dispatcher.forget_client(node),
+            },
+            Some(change) = members.next() => if let HolderChange::Went(node) = change {
+                dispatcher.on_departed(core.clock().now(), node);
             },
             Ok(()) = silent.changed() => dispatcher.set_silent(silent.borrow_and_update().clone()),
             taken = inbox.next_many(&mut items, ITEMS_MAX) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use self::worker::{WorkerEntry, WorkerRank};
+use self::worker::{GRANT_TIMEOUT, WorkerEntry, WorkerRank};
 use crate::keys::KeyTable;
 use crate::lifecycle::truncate;
 use crate::messages::{
@@ -106,14 +106,21 @@ struct ClientEntry {
     epoch: Epoch,
     /// The number of the last grants sent to the client.
     number: u64,
-    /// The numbers of grants that the client has not acknowledged, each with its count of workers.
-    unacked: VecDeque<(u64, usize)>,
+    unacked: VecDeque<UnackedGrants>,
     waiting: u64,
     retrying: u64,
     /// The first of those, and when the client listed them.
     retries: Vec<JobInfo>,
     listed_at: Time,
     oldest: EnqueuedAt,
+}
+
+/// A reply with grants that its client has not acknowledged.
+#[derive(Debug)]
+struct UnackedGrants {
+    number: u64,
+    sent_at: Time,
+    workers: Vec<WorkerId>,
 }
 
 /// The dispatcher of one queue.
@@ -292,13 +299,32 @@ impl Dispatcher {
         self.assign_jobs(now);
     }
 
-    /// Removes a node that has left or failed.
+    /// Removes a client that has left the mesh or failed, and frees the slots that it was just granted. Call [`handle_timeout`](Self::handle_timeout) afterwards.
+    pub fn on_departed(&mut self, now: Time, node: NodeId) {
+        let client = self.clients.get_mut(&node);
+        let unacked = client.map(|own| std::mem::take(&mut own.unacked));
+        // Older grants have been revoked already. The rate gets no refund, because the node may have sent the job.
+        let is_recent = |grants: &UnackedGrants| now.since(grants.sent_at) < GRANT_TIMEOUT;
+        let recent = unacked.into_iter().flatten().filter(is_recent);
+        for id in recent.flat_map(|grants| grants.workers) {
+            if self.workers.get(&id).is_some_and(|own| own.in_flight() > 0) {
+                self.update_worker(id, |worker| worker.on_returned(false));
+            }
+        }
+        self.remove_client(node);
+    }
+
+    /// Removes a node that has no worker any more.
     pub fn remove(&mut self, node: NodeId) {
         for worker in Vec::from_iter(self.workers_of(node).map(|(id, _)| *id)) {
             self.remove_worker(worker);
         }
         self.unreported_workers.remove(&node);
         self.keys.remove(node);
+        self.remove_client(node);
+    }
+
+    fn remove_client(&mut self, node: NodeId) {
         self.unmark_waiting(node);
         // The node may only have stopped being a worker, and then asks again.
         if let Some(client) = self.clients.remove(&node) {
@@ -350,9 +376,9 @@ impl Dispatcher {
         let earlier = client.pending_query.replace(id);
         self.replies
             .extend(earlier.map(|id| (id, no_grants(client.number))));
-        client.unacked.retain(|(number, _)| *number > demand.seen);
+        client.unacked.retain(|grants| grants.number > demand.seen);
         // Grants that are in flight to the client already cover some of its jobs.
-        let granted = client.unacked.iter().map(|(_, count)| count).sum();
+        let granted = client.unacked.iter().map(|own| own.workers.len()).sum();
         let mut avoids = demand.avoids.into_iter();
         let heads = demand.heads.into_iter().take(HEADS_MAX);
         let heads = heads.zip(0..).map(|(head, index)| {
@@ -583,9 +609,17 @@ impl Dispatcher {
                 && let Some(id) = client.pending_query.take()
             {
                 client.number += 1;
-                let count = grants.workers.len() + grants.for_suspects.as_ref().map_or(0, Vec::len);
-                client.unacked.push_back((client.number, count));
-                client.waiting = client.waiting.saturating_sub(count as u64);
+                let workers = grants
+                    .workers
+                    .iter()
+                    .chain(grants.for_suspects.iter().flatten());
+                let workers = Vec::from_iter(workers.copied());
+                client.waiting = client.waiting.saturating_sub(workers.len() as u64);
+                client.unacked.push_back(UnackedGrants {
+                    number: client.number,
+                    sent_at: now,
+                    workers,
+                });
                 let number = client.number;
                 let grants = Grants {
                     number,

@@ -1,6 +1,5 @@
 //! The dispatcher's replies to scripted queries.
 
-use super::worker::GRANT_TIMEOUT;
 use super::*;
 use crate::messages::{Locate, Location, Released, RunId, Suspects};
 use crate::retry::FailedWorkers;
@@ -75,6 +74,20 @@ fn a_grant_to_a_client_covers_no_job_after_its_restart() {
             granted
         );
     }
+}
+
+#[test]
+fn a_client_that_leaves_holds_no_slot_and_gets_none() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(1, 0));
+    for (client, age_ms) in [(1, 300), (2, 200), (3, 100)] {
+        ask(&mut dispatcher, client, demand(&[(0, age_ms)]));
+    }
+    for client in [2, 1] {
+        dispatcher.on_departed(NOW, node(client));
+    }
+    dispatcher.handle_timeout(NOW);
+    assert_eq!(grants(&mut dispatcher), [(2, vec![]), (3, vec![node(100)])]);
 }
 
 #[test]
