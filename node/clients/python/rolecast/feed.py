@@ -216,6 +216,9 @@ class Feed(Watched, Generic[JobT]):
         self._stream = None
         if not isinstance(outcome, RolecastError):
             outcome = MayHaveArrived("the node ended the stream", type="cut-off")
+        if outcome.type == "closed":
+            # All its jobs have arrived before this answer, and the node may be gone in a moment.
+            self._feed = None
         try:
             if not self.is_draining:
                 self._session.call_later(self._retry.pause_for_node(outcome), self._end_pause)

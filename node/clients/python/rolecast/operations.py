@@ -367,6 +367,9 @@ class BaseTicket:
             try:
                 answer = yield from self._poll(until, pause)
             except RolecastError as error:
+                if error.type == "closed":
+                    # The node has served the wait until it began to stop.
+                    retry.worked()
                 pause = min(self._pause_after(error, retry), max(0.0, until - time.monotonic()))
                 remark = f"its state is unknown: {error}"
             else:

@@ -273,6 +273,7 @@ class Connecting(ClientCase):
         with self.assertNoLogs("rolecast"), self.assertRaises(NotSent):
             mesh.work("q", lambda _: self.other.wait_for(WORK).method)
         self.assertEqual(len(self.node.of("POST /v1/jobs/1/done")), 1)
+        self.assertEqual(self.node.of("DELETE /v1/feeds/9"), [])
 
     def test_a_send_that_may_have_arrived_once_is_never_reported_as_not_sent(self):
         self.node.on(SEND, BreakOff(), problem(507, "full"))

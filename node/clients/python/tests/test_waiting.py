@@ -78,6 +78,13 @@ class Waiting(ClientCase):
         with self.assertRaises(MayHaveArrived):
             self.mesh.submit("q", "x", keep=60)
 
+    @mock.patch("rolecast.retry._MOVES_WITHIN_S", 0.01)
+    def test_a_wait_outlasts_the_stops_of_several_nodes_without_a_warning(self):
+        self.node.on("POST /v1/queues/q/jobs", document({"ticket": "q@5"}, 202))
+        self.node.on(TICKET, *[problem(503, "closed")] * 2, Respond(body=b"done"))
+        with self.assertNoLogs("rolecast", "WARNING"):
+            self.assertEqual(self.mesh.submit("q", "x", keep=60).text, "done")
+
     def test_the_result_of_a_function_outlasts_a_busy_node(self):
         self.node.on("POST /v1/queues/q/work", Feed(job(1)), problem(401, "unauthorized"))
         self.node.on("POST /v1/jobs/1/alive", Held())

@@ -114,6 +114,8 @@ export class Ticket {
         remark = "it continues";
       } catch (error) {
         if (!(error instanceof RolecastError)) throw error;
+        // The node has served the wait until it began to stop.
+        if (error.type === "closed") retry.noteSuccess();
         remark = `its state is unknown: ${error.message}`;
         await sleep(Math.min(this.#pauseAfter(error, retry), until - now()), signal);
       }

@@ -211,7 +211,11 @@ export class Worker implements Drainable {
     for (;;) {
       await arrived.until(() => batches.length > 0 || end !== undefined);
       if (draining.aborted) return;
-      if (end) throw end.error;
+      if (end) {
+        // All its jobs have arrived before this answer, and the node may be gone in a moment.
+        if (hasType(end.error, "closed") && batches.length === 0) this.#feed = undefined;
+        throw end.error;
+      }
       retry.noteSuccess();
       for (const batch of batches.splice(0)) this.#onBatch(batch, handler);
     }

@@ -236,6 +236,7 @@ test("a worker leaves a stopping node, and ends its job there", async (t) => {
     mesh.drain();
   });
   assert.ok(calls.old.includes("POST /v1/jobs/1/done"));
+  assert.ok(!calls.old.some((call) => call.startsWith("DELETE /v1/feeds/")));
 });
 
 test("a node that is not ready is the last resort", async (t) => {
