@@ -203,8 +203,8 @@ class Endpoint:
         """The same for a worker."""
         self._program = _own_name() if program is None else program
         self._token = None if token is None else token.strip()
-        is_visitor = (self._token or "").startswith(_VISITOR_TOKEN_PREFIX)
-        self.given_program = None if is_visitor else program
+        self.is_visitor = (self._token or "").startswith(_VISITOR_TOKEN_PREFIX)
+        self.given_program = None if self.is_visitor else program
         """Only with this name do senders to one holder wait for a listener's confirmations."""
         if self._token and not self._token.isprintable():
             raise ValueError("a token has only one line")

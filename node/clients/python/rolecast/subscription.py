@@ -1,11 +1,12 @@
 """The events of a role or of the mesh, over as many connections as it takes, for both clients.
 
 It does no I/O. The program calls the public methods, and the private ones run in the session's turns.
-Each attribute is written by only one of the two sides, or is a `deque`.
+Each attribute is written by only one of the two sides, or is a `deque`, unless it says otherwise.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -40,6 +41,10 @@ _HAND_BACK_WITHIN_S = 1.0
 _CONFIRMED_EVERY_S = 0.02
 _CONFIRM_AGAIN_AFTER_S = 0.5
 _MOVE_AGAIN_AFTER_S = 0.25
+# Taken messages are confirmed at the second tick from then, which is within a second. All listeners
+# share the ticks, so that their confirmations travel together.
+_RELEASE_TICK_S = 0.4
+_UNHURRIED = {"rolecast-unhurried": "true"}
 
 
 class _Batch(NamedTuple):
@@ -72,6 +77,8 @@ class Subscription(Watched):
         self._patience = patience
         self._hands_back = self._releases_events = False
         self._batches: deque[_Batch] = deque()
+        self._is_release_planned = False
+        """Set by the program after it writes `_taken_id`, and cleared before the session reads it."""
 
         # The program's side.
         self._is_started = self._is_ending = False
@@ -118,7 +125,7 @@ class Subscription(Watched):
         subscription = cls(caller, call, None if waits else caller.endpoint.stream_patience)
         subscription._hands_back = not unique and (confirms or not release)
         # The events that a claim has taken may still go to the next owner.
-        subscription._releases_events = not confirms and not unique
+        subscription._releases_events = not (confirms or unique or caller.endpoint.is_visitor)
         return subscription
 
     @classmethod
@@ -149,7 +156,7 @@ class Subscription(Watched):
             raise self._error
         if not self._is_started or self._driver.is_forked:
             self._driver = self._caller.driver
-            self._is_confirming = self._is_collecting = False
+            self._is_confirming = self._is_collecting = self._is_release_planned = False
             self._move = None
             self._retry = Retry(f"the stream of {self._call.path}", self._patience)
             self._driver.post(self._subscribe)
@@ -180,6 +187,9 @@ class Subscription(Watched):
                 self._driver.post(self._on_closed_read)
         self._taken, self._fetching = item, None
         self._taken_id = item.get("id") or self._taken_id
+        if not self._is_release_planned and self._releases_events and "payload" in item:
+            self._is_release_planned = True
+            self._driver.post(self._plan_release)
         return item
 
     def confirm(self) -> None:
@@ -223,14 +233,25 @@ class Subscription(Watched):
             if self._releases_events and self._taken_id:
                 self._driver.post(partial(self._release, self._taken_id))
 
+    def _plan_release(self) -> None:
+        seconds = 2 * _RELEASE_TICK_S - time.monotonic() % _RELEASE_TICK_S
+        self._driver.session.call_later(seconds, self._release_taken)
+
+    def _release_taken(self) -> None:
+        self._is_release_planned = False
+        if self._releases_events and self._taken_id and not self.is_closed:
+            self._release(self._taken_id)
+
     def _release(self, upto: str) -> None:
         """Let the node forget events that it retains in case this subscription resumes."""
 
         def on_outcome(outcome: Outcome) -> None:
-            # A visitor may not confirm. After any other error, the next call covers these events.
+            # After any error other than a lack of rights, the next call covers these events.
             self._releases_events &= getattr(outcome, "status", None) != 403
 
-        self._driver.session.call(self._confirmation(upto), on_outcome)
+        call = self._confirmation(upto)
+        call.fields = _UNHURRIED
+        self._driver.session.call(call, on_outcome)
 
     def _confirmation(self, upto: str) -> Call:
         path = f"{self._call.path.removesuffix('messages')}ack"

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import Future
 from pathlib import Path
 
 from rolecast import (
@@ -232,6 +233,49 @@ class Confirming(ClientCase):
 
 
 class AioConfirming(Confirming):
+    is_aio = True
+
+
+class Releasing(ClientCase):
+    def listen(self, count, **options):
+        self.node = MockNode()
+        self.addCleanup(self.node.close)
+        messages = [event("message", n + 2, kind="multicast", payload="x") for n in range(count)]
+        self.node.on(READ, Stream([together([event("holding", 1), *messages])]))
+        self.node.on(CONFIRM, Respond(204))
+        mesh = self.connect(self.node.url, **options)
+        self.driver = mesh._blocking.driver
+        return mesh.events("chat")
+
+    def assert_no_timer(self):
+        """Check that behind everything that the program has posted."""
+        timers = Future()
+        self.driver.post(lambda: timers.set_result(list(self.driver.session._timers)))
+        self.assertEqual(timers.result(PATIENCE_S), [])
+
+    def test_a_quiet_listener_confirms_what_it_has_taken_and_then_has_no_timer(self):
+        with self.listen(3) as events:
+            next(events)
+            self.assert_no_timer()
+            for count in (1, 2):
+                next(events)
+                self.assertEqual(self.node.wait_for(CONFIRM, count).query, {"upto": f"{count + 1}"})
+                self.assert_no_timer()
+
+    def test_a_visitor_confirms_nothing(self):
+        with self.listen(1, token="rcv1.a") as events:
+            next(events), next(events)
+            self.assert_no_timer()
+
+    def test_a_closed_listener_confirms_nothing(self):
+        with self.listen(1) as events:
+            next(events), next(events)
+        count = len(self.node.of(CONFIRM))
+        eventually(lambda: not self.driver.session._timers and not self.driver.session.exchanges)
+        self.assertEqual(len(self.node.of(CONFIRM)), count)
+
+
+class AioReleasing(Releasing):
     is_aio = True
 
 
