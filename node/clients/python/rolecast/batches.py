@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import chain
 from typing import Any, TypeAlias, TypedDict
 
-from .calls import Call, CallKind, Endpoint, Seconds, Steps
+from .calls import Answer, Call, CallKind, Endpoint, Seconds, Steps
 from .connection import Connection
 from .errors import NotSent, RolecastError, error_of
-from .frames import batch_of, each_with_fields
-from .headers import json_field
+from .frames import batch_of, each_with_fields, lines_of
+from .headers import from_fields, json_field
 from .operations import Place, Sent, check_keywords, published, query_of, sent_of
 from .payload import NO_JSON, Body, body_of
 
@@ -21,6 +22,8 @@ REPLIES_MAX = 24
 
 # A longer result is cheaper as the body of a call of its own than in JSON.
 _SHORT_BYTES_MAX = 4 * 1024
+# A batch of this length fits into one frame with its head, and has fewer than 10,000 messages.
+_PART_BYTES_MAX = 60 << 10
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _BINARY = {"content-type": "application/vnd.rolecast.batch"}
 
@@ -47,6 +50,8 @@ class BatchOptions(Place, total=False):
 
 Batch: TypeAlias = Iterable[bytes | str | Outgoing]
 Outcomes: TypeAlias = list[Sent | RolecastError]
+Said: TypeAlias = dict[str, Any]
+"""What the node says of one message of a batch. Only a failure has a `status`."""
 
 
 def send_many(
@@ -69,16 +74,11 @@ def send_many(
             raise
         detail = f"split the batch ({error.detail})"
         raise NotSent(detail, type=error.type, status=error.status) from None
-    results = list(chain.from_iterable(map(_each_of, endpoint.parse(answer)["results"])))
+    results = results_of(endpoint, answer, len(listed))
     # Usually each has only its `id` and `holders`.
     if set(map(len, results)) == {2}:
         return list(each_with_fields(Sent, results))
-    return [
-        error_of(said["status"], "json", json.dumps(said).encode())
-        if "status" in said
-        else sent_of(said)
-        for said in results
-    ]
+    return [failure_of(said) if "status" in said else sent_of(said) for said in results]
 
 
 def publish_many(
@@ -92,8 +92,50 @@ def publish_many(
     return outcomes
 
 
+def results_of(endpoint: Endpoint, answer: Answer, count: int) -> list[Said]:
+    """Read the response to a batch of so many messages."""
+    results = list(chain.from_iterable(map(_each_of, endpoint.parse(answer).get("results", ()))))
+    if len(results) != count:
+        raise endpoint.foreign(f"it has {len(results)} results for {count} messages", answer.status)
+    return results
+
+
+def failure_of(said: Said) -> RolecastError:
+    """Make an error of a result that has a `status`."""
+    return error_of(said["status"], "json", json.dumps(said).encode())
+
+
+def head_for_batch(head: bytes) -> bytes:
+    """Turn the head of a publish into that of a batch with the same options."""
+    return head.replace(b"?", b"/batch?", 1) + lines_of(_BINARY)
+
+
+def item_of(payload: bytes, fields: Mapping[str, str] | None) -> str:
+    """Encode a message's item in the list of a batch, given the `fields` of its body."""
+    if not fields:
+        return f'{{"payload":{len(payload)}}}'
+    return f'{{"payload":{len(payload)},"headers":{_headers_of(tuple(fields.items()))}}}'
+
+
+def parts_of(items: list[str], payloads: list[bytes]) -> Iterator[slice]:
+    """Divide short messages into batches."""
+    first = size = 0
+    for index, item in enumerate(items):
+        own_size = len(item) + 1 + len(payloads[index])
+        size += own_size
+        if size > _PART_BYTES_MAX and index > first:
+            yield slice(first, index)
+            first, size = index, own_size
+    yield slice(first, len(items))
+
+
+def join(items: Iterable[str], payloads: list[bytes]) -> bytes:
+    """Encode a batch from the results of `item_of`."""
+    return batch_of(f"[{','.join(items)}]", payloads)
+
+
 def is_short(body: Body) -> bool:
-    """Say whether a result is cheaper in a batch than alone."""
+    """Say whether a result or a message is cheaper in a batch than alone."""
     return body.data is not None and len(body.data) <= _SHORT_BYTES_MAX
 
 
@@ -126,6 +168,12 @@ def _tell_many(
     return [result is None for result in endpoint.parse((yield call))["results"]]
 
 
+@lru_cache(maxsize=64)
+def _headers_of(fields: tuple[tuple[str, str], ...]) -> str:
+    # It is ASCII, so that its length is its size.
+    return json.dumps(dict(from_fields(dict(fields))), separators=(",", ":"))
+
+
 def _each_of(result: dict[str, Any]) -> list[dict[str, Any]]:
     """Give a result for each message that this one stands for. Their ids count up."""
     if (count := result.pop("count", 1)) == 1:
@@ -144,12 +192,12 @@ def _batch_of(messages: list[Any]) -> bytes:
         payloads = messages if bytes in kinds else list(map(str.encode, messages))
         items = '{"payload":%d},' * len(payloads) % tuple(map(len, payloads))
         return batch_of(f"[{items[:-1]}]", payloads)
-    pairs = [_item_of(message) for message in messages]
+    pairs = [_outgoing_of(message) for message in messages]
     listed = _encode([{**item, "payload": len(payload)} for item, payload in pairs])
     return batch_of(listed, [payload for _, payload in pairs])
 
 
-def _item_of(message: bytes | str | Outgoing) -> tuple[dict[str, Any], bytes]:
+def _outgoing_of(message: bytes | str | Outgoing) -> tuple[dict[str, Any], bytes]:
     if not isinstance(message, Mapping):
         return {}, _bytes_of(message)
     check_keywords("send_many", message, Outgoing)

@@ -82,6 +82,8 @@ class Call:
     """Whether it may arrive twice without harm."""
     is_ordered: bool = False
     """Whether it must not arrive after a later call to its destination."""
+    is_batchable: bool = False
+    """Whether it is a publish whose result the response to a batch has too."""
     is_urgent: bool = False
     is_last: bool = False
     """Whether it must not pass the sends that wait for the connection's window."""
@@ -157,6 +159,8 @@ class Answer:
     """The headers, with their names in lower case."""
     body: bytes
     via: Connection | None = None
+    said: dict[str, Any] | None = None
+    """For a message that has shared a call: its result, which stands in for the body."""
 
     def error(self) -> RolecastError:
         """Make an error of an answer whose status is not a success."""
@@ -235,6 +239,8 @@ class Endpoint:
 
     def parse(self, answer: Answer) -> dict[str, Any]:
         """Read an answer that is a JSON object."""
+        if answer.said is not None:
+            return answer.said
         try:
             said = frames.decode_json(answer.body.decode())[0]
         except ValueError:

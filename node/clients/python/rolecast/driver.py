@@ -210,6 +210,7 @@ class Driver:
                     self._disconnect(connection, error)
 
     def _write(self) -> None:
+        self.session.flush()
         for connection, transport in list(self._transports.items()):
             while connection.starved:
                 self._read_file(connection.starved.pop())

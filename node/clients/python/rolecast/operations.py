@@ -483,7 +483,7 @@ def send(call: Call, order: str | None, ack: bool, options: SendOptions) -> Call
 
 def publish(call: Call, ack: bool, place: Place) -> Call:
     """Do the same for a message that needs no receiver."""
-    return send(addressed(_dropping(call), "publish", place, Place), None, ack, {})
+    return send(addressed(_dropping(call, ack), "publish", place, Place), None, ack, {})
 
 
 def published(role: str, sent: Sent) -> Sent:
@@ -680,8 +680,9 @@ def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:
 
 
 @lru_cache(maxsize=1024)
-def _dropping(call: Call) -> Call:
-    return replace(call, query={**call.query, "if_nobody": "drop"})
+def _dropping(call: Call, ack: bool) -> Call:
+    # In a batch, a message would wait for the acknowledgements of all the others.
+    return replace(call, query={**call.query, "if_nobody": "drop"}, is_batchable=not ack)
 
 
 def _names(given: Iterable[str]) -> list[str]:

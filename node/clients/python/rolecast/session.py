@@ -16,6 +16,7 @@ from math import inf
 from typing import TypeVar
 
 from .calls import Answer, Call, Endpoint, Steps, may_repeat, segment
+from .coalescing import Coalescer, SharedAttempt
 from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError
 from .send_queues import SendQueues
@@ -46,6 +47,7 @@ class Session:
         """Where calls go that belong to no other connection."""
         self._endpoint = endpoint
         self._send_queues = SendQueues(self._on_turn)
+        self._coalescer = Coalescer(endpoint, self.handle_outcome, self._on_unsent)
         self._unconnected: dict[Exchange, None] = {}
         """The calls that wait for a connection, or for the end of a doubt about the current one."""
         self._dial_after = self._move_after = 0.0
@@ -94,7 +96,7 @@ class Session:
         """Withdraw a call, unless it has ended."""
         if exchange is not None and exchange in self.exchanges:
             if exchange.connection is not None:
-                exchange.connection.cancel(exchange)
+                self._coalescer.cancel(exchange.connection, exchange)
             self._unconnected.pop(exchange, None)
             self._remove(exchange)
 
@@ -109,6 +111,11 @@ class Session:
         """Set a timer."""
         timer = (time.monotonic() + seconds, next(self._timer_numbers), function)
         heapq.heappush(self._timers, timer)
+
+    def flush(self) -> None:
+        """Give the connections the publishes of this turn, before their output is written."""
+        if self._coalescer.held:
+            self._coalescer.flush()
 
     def poll_deadline(self) -> float:
         """Say when `handle_time` or `poll_dial` is due."""
@@ -171,6 +178,8 @@ class Session:
     def handle_outcome(self, exchange: Exchange, outcome: Outcome) -> None:
         """Take the outcome of one attempt."""
         if exchange not in self.exchanges:
+            if isinstance(exchange, SharedAttempt):
+                self._coalescer.handle_outcome(exchange, outcome)
             return
         if isinstance(outcome, Answer):
             if (send_queue := exchange.send_queue) and exchange.place > send_queue.last_success:
@@ -218,7 +227,16 @@ class Session:
         if not may_repeat(call, exchange.body, error):
             raise error
         exchange.retry = exchange.retry or self._endpoint.retry(call, exchange.began, error)
-        pause = exchange.retry.pause_after(error)
+        self._attempt_after(exchange, exchange.retry.pause_after(error))
+
+    def _on_unsent(self, exchange: Exchange, error: RolecastError) -> None:
+        """Send a publish alone at once, because the error of its batch need not be its own."""
+        if exchange in self.exchanges:
+            exchange.error = error
+            self._attempt_after(exchange, 0.0)
+
+    def _attempt_after(self, exchange: Exchange, pause: float) -> None:
+        call, send_queue = exchange.call, exchange.send_queue
         exchange.connection, exchange.number = None, 0
         self._limit(exchange, max(exchange.began + call.queued_max, time.monotonic() + pause))
         if send_queue is None:
@@ -253,7 +271,7 @@ class Session:
             and not (connection.no_streams and exchange.credit)
         ):
             exchange.connection = connection
-            connection.start(exchange)
+            self._coalescer.start(connection, exchange)
         else:
             self._unconnected[exchange] = None
             within = max(within, _CONNECTION_AWAITED_MIN_S)
@@ -274,7 +292,7 @@ class Session:
         if connection is not None and connection.waits_for_file(exchange):
             self._limit(exchange, time.monotonic() + exchange.call.silence_max)
             return
-        if connection is not None and exchange.number:
+        if connection is not None and self._coalescer.is_written(exchange):
             error = connection.cut_off("timed out")
         elif error is None and exchange in self._unconnected:
             error = self._endpoint.addresses[0].unreachable(TimeoutError("timed out"))
