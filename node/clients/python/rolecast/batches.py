@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import chain
+from itertools import accumulate, chain
+from operator import add
 from typing import Any, TypeAlias, TypedDict
 
 from .calls import Answer, Call, CallKind, Endpoint, Seconds, Steps
@@ -20,10 +22,11 @@ from .payload import NO_JSON, Body, body_of
 REPLIES_MAX = 24
 """So many short replies fit into one frame."""
 
-# A longer result is cheaper as the body of a call of its own than in JSON.
-_SHORT_BYTES_MAX = 4 * 1024
-# A batch of this length fits into one frame with its head, and has fewer than 10,000 messages.
-_PART_BYTES_MAX = 60 << 10
+SHORT_BYTES_MAX = 4 * 1024
+"""A longer result or message gets a call of its own, which is cheaper than JSON or a further copy."""
+
+# Items and payloads of this length are fewer than 10,000, and fit into a frame with commas and a head.
+_PART_BYTES_MAX = 56 << 10
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _BINARY = {"content-type": "application/vnd.rolecast.batch"}
 
@@ -105,38 +108,56 @@ def failure_of(said: Said) -> RolecastError:
     return error_of(said["status"], "json", json.dumps(said).encode())
 
 
+@lru_cache(maxsize=1024)
+def call_for_batch(call: Call) -> Call:
+    """Turn a shared call for a publish into one for a batch with the same options."""
+    return replace(call, path=f"{call.path}/batch", fields=_BINARY, is_batchable=False)
+
+
 def head_for_batch(head: bytes) -> bytes:
     """Turn the head of a publish into that of a batch with the same options."""
     return head.replace(b"?", b"/batch?", 1) + lines_of(_BINARY)
 
 
-def item_of(payload: bytes, fields: Mapping[str, str] | None) -> str:
-    """Encode a message's item in the list of a batch, given the `fields` of its body."""
-    if not fields:
-        return f'{{"payload":{len(payload)}}}'
-    return f'{{"payload":{len(payload)},"headers":{_headers_of(tuple(fields.items()))}}}'
+def items_of(payloads: list[bytes], fields: list[Mapping[str, str] | None]) -> list[str]:
+    """Encode the items of a batch's list, given the fields with each message's headers."""
+    if not any(fields):
+        return list(map(_bare_item, map(len, payloads)))
+    return [
+        f'{{"payload":{len(payload)},"headers":{_headers_of(tuple(own.items()))}}}'
+        if own
+        else _bare_item(len(payload))
+        for payload, own in zip(payloads, fields, strict=True)
+    ]
 
 
 def parts_of(items: list[str], payloads: list[bytes]) -> Iterator[slice]:
     """Divide short messages into batches."""
-    first = size = 0
-    for index, item in enumerate(items):
-        own_size = len(item) + 1 + len(payloads[index])
-        size += own_size
-        if size > _PART_BYTES_MAX and index > first:
-            yield slice(first, index)
-            first, size = index, own_size
-    yield slice(first, len(items))
+    sizes_before = list(accumulate(map(add, map(len, items), map(len, payloads)), initial=0))
+    first = 0
+    while first < len(items):
+        end = bisect_right(sizes_before, sizes_before[first] + _PART_BYTES_MAX, first + 2) - 1
+        yield slice(first, end)
+        first = end
 
 
 def join(items: Iterable[str], payloads: list[bytes]) -> bytes:
-    """Encode a batch from the results of `item_of`."""
+    """Encode a batch from the results of `items_of`."""
     return batch_of(f"[{','.join(items)}]", payloads)
+
+
+def rest_of(batch: Body, first: int) -> Body:
+    """Leave out the messages of a batch before this index."""
+    data = bytes(batch.data or b"")
+    at = 4 + int.from_bytes(data[:4], "big")
+    items = json.loads(data[4:at])
+    at += sum(item["payload"] for item in items[:first])
+    return Body(batch_of(_encode(items[first:]), [data[at:]]))
 
 
 def is_short(body: Body) -> bool:
     """Say whether a result or a message is cheaper in a batch than alone."""
-    return body.data is not None and len(body.data) <= _SHORT_BYTES_MAX
+    return body.data is not None and len(body.data) <= SHORT_BYTES_MAX
 
 
 def finish_many(
@@ -166,6 +187,11 @@ def _tell_many(
 ) -> Steps[list[bool]]:
     call = Call("POST", path, body=Body(text), timeout=endpoint.timeout, patience=0, via=via)
     return [result is None for result in endpoint.parse((yield call))["results"]]
+
+
+@lru_cache(maxsize=1024)
+def _bare_item(length: int) -> str:
+    return f'{{"payload":{length}}}'
 
 
 @lru_cache(maxsize=64)

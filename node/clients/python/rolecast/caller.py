@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import logging
 import os
 import sys
 import time
@@ -15,13 +17,19 @@ from typing import TypeVar
 from . import operations
 from .calls import Answer, Call, Endpoint, Steps
 from .connection import Connection, Exchange, Outcome, Upload
-from .driver import Driver, is_in_turn
-from .errors import Unreachable
+from .driver import Driver, all_drivers, is_in_turn
+from .errors import RolecastError, Unreachable
 from .greenlets import own_flag
 from .lease import now
+from .outbox import Buffered
 from .payload import Body
 
+logger = logging.getLogger("rolecast")
+
 T = TypeVar("T")
+
+# How long an exiting program waits for messages that it has not flushed. This is a guess.
+_FLUSHED_AT_EXIT_WITHIN_S = 5.0
 
 
 class Caller:
@@ -83,6 +91,20 @@ class Caller:
             # The traceback refers to this frame, and a cycle would keep the connection open.
             del found, exchange
 
+    def publish_nowait(self, message: Buffered) -> None:
+        """Buffer a message, and block while the buffer is too full."""
+        driver = self.driver
+        outbox = driver.outbox
+        if outbox.is_collecting:
+            driver.posted.append(message)
+            # The awaited turn may have come in between.
+            if not outbox.is_collecting:
+                driver.wake()
+        else:
+            driver.post(message)
+        if not outbox.count_added(message):
+            Watched(outbox.wakers).until(outbox.poll_room)
+
     def reply(self, via: Connection | None, request: int, body: Body) -> bool:
         """Answer a request; say whether the node took the reply."""
         return self.run(operations.reply(self.endpoint, via, request, body))
@@ -95,8 +117,8 @@ class Caller:
 class Watched:
     """Something that changes in the session's turns, and for which the program can wait."""
 
-    def __init__(self) -> None:
-        self.wakers: set[Callable[[], object]] = set()
+    def __init__(self, wakers: set[Callable[[], object]] | None = None) -> None:
+        self.wakers = set() if wakers is None else wakers
         """Functions that are called, in any thread, whenever something has changed."""
 
     def until(self, attempt: Callable[[], T | None], timeout: float | None = None) -> T | None:
@@ -121,6 +143,26 @@ class Watched:
 def can_wait() -> bool:
     """Say whether the session can take a turn while this thread waits."""
     return not is_in_turn() and not sys.is_finalizing()
+
+
+def flush_outbox(driver: Driver, timeout: float | None = None) -> None:
+    """Block until the buffered messages have ended, and raise an error if any has failed."""
+    outbox = driver.outbox
+    if outbox.added_bytes:
+        flush = outbox.begin_flush(driver.post)
+        Watched(outbox.wakers).until(partial(outbox.poll_flushed, flush), timeout)
+        outbox.end_flush(flush)
+
+
+@atexit.register
+def _flush_at_exit() -> None:
+    deadline = now() + _FLUSHED_AT_EXIT_WITHIN_S
+    for driver in all_drivers():
+        try:
+            if not driver.outbox.is_idle:
+                flush_outbox(driver, deadline - now())
+        except RolecastError as error:
+            logger.warning("the program exits without a flush, and %s", error)
 
 
 def _after_fork() -> None:

@@ -147,7 +147,7 @@ class Coalescer:
             return
         payloads = list(map(_payload_of, run))
         fields = [publish.body.fields if publish.body else None for publish in run]
-        items = list(map(batches.item_of, payloads, fields))
+        items = batches.items_of(payloads, fields)
         for part in batches.parts_of(items, payloads):
             attempt = SharedAttempt(run[part], items[part])
             self._attempts.update(dict.fromkeys(attempt.items, attempt))

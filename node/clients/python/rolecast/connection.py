@@ -63,6 +63,8 @@ class Exchange:
     """If it is a stream: the bytes and the slots with which it begins."""
     read_file: Callable[[Upload], None] | None = None
     """What reads the next block of its file, if that is not left to a thread."""
+    check: Callable[[Exchange, Answer], Outcome] | None = None
+    """If a success can hide a failure: what gives the real outcome of an attempt."""
     is_ordered = False
     """Whether it fails rather than arrive after a later call of its send queue."""
     send_queue: SendQueue | None = None

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from typing import TypeAlias
 
 from .address import Address
 from .calls import Endpoint
@@ -29,10 +30,14 @@ from .detached import Detached
 from .dialing import NO_AFFINITY, Dial, Greeted
 from .errors import RolecastError, reason_of
 from .greenlets import native_ident, native_lock, start_thread
+from .outbox import Buffered, Outbox
 from .session import SILENT_MAX_S, Session
 from .transports import NoAffinity, PlainHttp, Transport, WebSocket
 
 logger = logging.getLogger("rolecast")
+
+Task: TypeAlias = Callable[[], object] | Exchange | Buffered
+"""What the program can post: a function to run, a call to start, or a message for the outbox."""
 
 # How long a guest that has become blocked can delay a frame. This is a guess.
 _STAND_BY_S = 0.02
@@ -45,8 +50,9 @@ class Driver:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.session = Session(endpoint)
-        self.posted: deque[Callable[[], object] | Exchange] = deque()
-        """The functions to run and the calls to start in the next turn."""
+        self.outbox = Outbox(endpoint, self.session)
+        self.posted: deque[Task] = deque()
+        """What the next turn does."""
         self.websocket: WebSocket | None = None
         """That of the latest connection."""
         self.guest: object = None
@@ -68,7 +74,7 @@ class Driver:
         self._reading_files: set[Exchange] = set()
         _drivers.add(self)
 
-    def post(self, task: Callable[[], object] | Exchange) -> None:
+    def post(self, task: Task) -> None:
         """Have a function run or a call started. `Unreachable` says that there is no thread for it."""
         self.posted.append(task)
         try:
@@ -111,10 +117,7 @@ class Driver:
                 if reads or now > self._read_at + _TRUSTED_S:
                     self._read_at = now
                     self._read()
-                posted, start = self.posted, self.session.start
-                while posted:
-                    task = posted.popleft()
-                    start(task) if isinstance(task, Exchange) else task()
+                self._run_posted()
                 if guest is None:
                     self._keep_house(now)
                 self._write()
@@ -139,6 +142,19 @@ class Driver:
         self.post(partial(self._reading_files.discard, upload.exchange))
         if connection is not None:
             self.post(partial(connection.handle_block, upload, block))
+
+    def _run_posted(self) -> None:
+        posted, start, outbox = self.posted, self.session.start, self.outbox
+        while posted:
+            task = posted.popleft()
+            if isinstance(task, tuple):
+                outbox.taken.append(task)
+                continue
+            if outbox.taken:
+                outbox.send_taken(collects=self.guest is None)
+            start(task) if isinstance(task, Exchange) else task()
+        if outbox.taken:
+            outbox.send_taken(collects=self.guest is None)
 
     def _run(self, bell: Bell) -> None:
         """Take the turns, unless another thread does."""
@@ -309,6 +325,11 @@ class Driver:
         connection.close(reason_of(error), transport.close())
         if isinstance(error, NoAffinity) and connection is self.session.current:
             self._detach(connection.address, NO_AFFINITY)
+
+
+def all_drivers() -> list[Driver]:
+    """Give the drivers of this process, also those that have outlived their `Mesh`."""
+    return [driver for driver in _drivers if not driver.is_forked]
 
 
 def is_in_turn() -> bool:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 from . import batches, listening, operations
 from .batches import Batch, BatchOptions, Outcomes
-from .caller import Caller
+from .caller import Caller, can_wait, flush_outbox
 from .calls import Seconds
 from .client import BaseMesh
 from .headers import conditions_of
@@ -29,6 +29,7 @@ from .operations import (
     Submission,
     VisitorToken,
 )
+from .outbox import buffered
 from .payload import NO_JSON, Payload, body_of, with_headers
 from .prefetching import Prefetcher
 from .schedules import Schedule, ScheduleInfo, list_schedules
@@ -98,8 +99,15 @@ class Mesh(BaseMesh):
         self.close()
 
     def close(self) -> None:
-        """Close the connection once nothing uses it. The mesh can be used again, and streams go on."""
-        self._blocking.driver.close()
+        """Do what `flush` does, and close the connection once nothing uses it.
+
+        The mesh can be used again, and streams go on.
+        """
+        try:
+            if can_wait():
+                self.flush()
+        finally:
+            self._blocking.driver.close()
 
     def send(
         self,
@@ -159,6 +167,34 @@ class Mesh(BaseMesh):
         body = with_headers(body_of(payload, json), headers)
         answer = self._blocking.call(operations.publish(call, ack, place), body)
         return operations.published(role, operations.sent_of(self._endpoint.parse(answer)))
+
+    def publish_nowait(
+        self,
+        role: str,
+        payload: bytes | bytearray | memoryview | str | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
+        **place: Unpack[Place],
+    ) -> None:
+        """Do what `publish` does, without waiting for the node: the message leaves in the background.
+
+        It blocks only while more than 4 MiB of such messages are unfinished.
+        The message keeps its order among the other sends to its role.
+        If it fails, the client logs a warning, and the next `flush` or `close` raises an error.
+        """
+        call = self._role_call(role, "messages", None, timeout)
+        call = operations.shared_publish(call, *place.items())
+        self._blocking.publish_nowait(buffered(call, payload, json, headers))
+
+    def flush(self) -> None:
+        """Wait until the node has answered all earlier messages of `publish_nowait`.
+
+        If any has failed since the last flush, the error says how many. It is a `NotSent` if none of
+        those has reached a receiver, and otherwise a `MayHaveArrived`. The other messages were sent.
+        """
+        flush_outbox(self._blocking.driver)
 
     def send_many(
         self,

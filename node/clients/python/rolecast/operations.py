@@ -486,6 +486,14 @@ def publish(call: Call, ack: bool, place: Place) -> Call:
     return send(addressed(_dropping(call, ack), "publish", place, Place), None, ack, {})
 
 
+@lru_cache(maxsize=1024)
+def shared_publish(call: Call, *place: tuple[str, Any]) -> Call:
+    """Do what `publish` does without `ack`, and give one checked call for equal arguments."""
+    call = addressed(_dropping(call, False), "publish_nowait", dict(place), Place)
+    call.encode()
+    return call
+
+
 def published(role: str, sent: Sent) -> Sent:
     """Check what became of a message that needs no receiver."""
     if not sent.holders and role.endswith("*"):

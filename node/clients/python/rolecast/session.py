@@ -184,7 +184,9 @@ class Session:
         if isinstance(outcome, Answer):
             if (send_queue := exchange.send_queue) and exchange.place > send_queue.last_success:
                 send_queue.last_success = exchange.place
-        elif isinstance(outcome, RolecastError):
+            if exchange.check is not None:
+                outcome = exchange.check(exchange, outcome)
+        if isinstance(outcome, RolecastError):
             try:
                 self._repeat(exchange, outcome)
                 return

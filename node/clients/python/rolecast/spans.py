@@ -44,7 +44,7 @@ def in_span(item: Message | BaseJob, attributes: Attributes | None = None) -> It
 
 def sending(method: Method) -> Method:
     """Wrap a method of a `Mesh` that sends one message or job, or a batch."""
-    operation = method.__name__.removesuffix("_many")
+    operation = method.__name__.removesuffix("_many").removesuffix("_nowait")
     is_batch = method.__name__.endswith("_many")
 
     @functools.wraps(method)

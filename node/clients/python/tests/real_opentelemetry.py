@@ -89,6 +89,7 @@ class Spans(RealCase):
         calls = [
             ("send", lambda: self.mesh.send(role=self.name, json=1, headers=own)),
             ("publish", lambda: self.mesh.publish(self.name, "x")),
+            ("publish", lambda: self.mesh.publish_nowait(self.name, "x")),
             ("send", lambda: self.mesh.send_many(self.name, iter(["x"]))),
             ("publish", lambda: self.mesh.publish_many(self.name, messages=[{"json": 1}])),
             ("request", lambda: self.mesh.request(self.name, "x")),

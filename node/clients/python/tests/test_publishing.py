@@ -1,14 +1,18 @@
-"""Publishes that share a call."""
+"""Publishes that share a call, and publishes that do not wait."""
 
 import asyncio
+import io
 import json
+import subprocess
+import sys
 import threading
-import unittest
+from pathlib import Path
+from unittest import mock
 
 from rolecast import MayHaveArrived, Mesh, NotSent, Sent, aio
 from rolecast.frames import parse_batch
 
-from .clients import in_thread
+from .clients import ClientCase, in_thread
 from .harness import PATIENCE_S, eventually
 from .mock_node import BreakOff, MockNode, document, problem
 
@@ -40,7 +44,7 @@ class Accept:
         document({"results": results} if request.path.endswith("/batch") else results[0]).send(call)
 
 
-class PublishingCase(unittest.TestCase):
+class PublishingCase(ClientCase):
     def setUp(self):
         self.node = MockNode()
         self.addCleanup(self.node.close)
@@ -210,3 +214,140 @@ class Coalescing(PublishingCase):
                 eventually(lambda: len(driver.posted) == 3)
             self.assertEqual([result().id for result in results], ["a", "b", "c"])
         self.assertEqual([sorted(call) for call in self.calls()], [["a", "b", "c"]])
+
+
+class NotWaiting(PublishingCase):
+    def start(self, **options):
+        self.mesh = self.connect(self.node.url, **options)
+        self.mesh.node()
+
+    def publish(self, payloads):
+        """Have the session take these messages in one turn."""
+        driver = self.mesh._blocking.driver
+        with mock.patch.object(driver, "turn"), driver._turning:
+            for payload in payloads:
+                self.mesh.publish_nowait("chat", payload)
+        driver.wake()
+
+    def test_it_returns_before_the_node_answers_and_flush_afterwards(self):
+        self.node.on(MANY, held := Accept(is_held=True))
+        self.start()
+        self.publish("abc")
+        self.node.wait_for(MANY)
+        flushed = in_thread(lambda: (self.mesh.flush(), held.released.is_set()))
+        self.mesh.node()
+        held.released.set()
+        self.assertEqual((flushed(), self.calls()), ((None, True), ["abc"]))
+
+    def test_a_lone_message_leaves_without_a_flush(self):
+        self.accept()
+        self.start()
+        for count in (1, 2):
+            self.mesh.publish_nowait("chat", json=count, exact=True)
+            request = self.node.wait_for(ONE, count)
+            self.assertEqual((request.body, request.query["exact"]), (b"%d" % count, "true"))
+
+    def test_the_order_holds_against_long_messages_and_other_calls(self):
+        self.accept()
+        self.start()
+        self.publish(["a", "b", "c" * 5000, "d", "e"])
+        self.mesh.send("chat", "f")
+        self.assertEqual(self.calls(), ["ab", "c", "de", "f"])
+
+    def test_a_visitor_sends_each_message_alone(self):
+        self.accept()
+        self.start(token="rcv1.a")
+        self.publish("ab")
+        self.mesh.flush()
+        self.assertEqual(self.calls(), ["a", "b"])
+
+    @mock.patch("rolecast.outbox._BYTES_MAX", 3000)
+    def test_a_full_buffer_makes_it_wait_and_empties_again(self):
+        self.start()
+        self.node.on(ONE, held := Accept())
+        self.node.on(MANY, held)
+
+        def publish_third():
+            self.mesh.publish_nowait("chat", "b" * 1000)
+            return held.released.is_set()
+
+        for count in (1, 2):
+            held.released.clear()
+            self.publish(["a" * 1000] * 2)
+            self.node.wait_for(MANY, count)
+            has_waited = in_thread(publish_third)
+            self.node.wait_for(ONE, count)
+            self.mesh.node()
+            held.released.set()
+            self.assertTrue(has_waited())
+            self.mesh.flush()
+
+    def test_a_failure_is_logged_and_raised_once(self):
+        self.node.on(MANY, problem(403, "forbidden"), Accept())
+        self.start()
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            self.publish("abc")
+            eventually(lambda: logs.output)
+        self.assertRegex(logs.output[0], "3 messages.*chat.*forbidden")
+        self.publish("de")
+        with self.assertRaisesRegex(NotSent, "3 messages") as caught:
+            self.mesh.flush()
+        self.assertEqual((caught.exception.type, self.calls()), ("forbidden", ["abc", "de"]))
+        self.mesh.flush()
+
+    def test_closing_flushes_and_says_if_any_message_may_have_arrived(self):
+        self.node.on(MANY, problem(504, "no-answer", True), problem(403, "forbidden"))
+        self.start()
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            self.publish("ab")
+            eventually(lambda: logs.output)
+            self.publish("cd")
+            with self.assertRaisesRegex(MayHaveArrived, "4 messages"):
+                self.mesh.close()
+            eventually(lambda: len(logs.output) == 2)
+        eventually(lambda: self.node.peers[0].has_left)
+
+    def test_only_the_unsent_rest_of_a_batch_is_repeated_or_reported(self):
+        sent = {"id": "f/1", "holders": 1}
+        busy, refused = failure(503, "busy"), failure(413, "too-large")
+        answers = [[sent, busy, busy, busy], [sent, refused, refused]]
+        self.node.on(MANY, *(document({"results": results}) for results in answers))
+        self.start(patience=60)
+        with self.assertLogs("rolecast", "WARNING") as logs:
+            self.publish("abcd")
+            with self.assertRaisesRegex(NotSent, "2 messages"):
+                self.mesh.flush()
+            eventually(lambda: logs.output)
+        self.assertEqual(self.calls(), ["abcd", "bcd"])
+
+    def test_bad_arguments_are_refused_at_once_and_a_buffer_is_copied(self):
+        self.accept()
+        self.start()
+        for error, role, payload, options in [
+            (TypeError, "chat", io.BytesIO(b"a"), {}),
+            (TypeError, "chat", "a", {"ack": True}),
+            (ValueError, "", "a", {}),
+            (NotSent, "x" * 50_000, "a", {}),
+            (NotSent, "chat", "a", {"headers": {"no name": ""}}),
+        ]:
+            with self.assertRaises(error):
+                self.mesh.publish_nowait(role, payload, **options)
+        self.mesh.publish_nowait("chat", buffer := bytearray(b"a" * (1 << 20)))
+        buffer[:] = b"b"
+        self.mesh.flush()
+        self.assertTrue(self.node.of(ONE)[0].body == b"a" * (1 << 20))
+
+    def test_a_program_that_exits_without_a_flush_sends_or_warns(self):
+        blocking = "rolecast.Mesh(url).publish_nowait('chat', 'a')"
+        on_loop = "asyncio.run(rolecast.aio.Mesh(url).publish_nowait('chat', 'a'))"
+        program = f"import asyncio, rolecast.aio; url = {self.node.url!r}; "
+        command = [sys.executable, "-B", "-c", program + (on_loop if self.is_aio else blocking)]
+        self.node.on(ONE, Accept(), problem(403, "forbidden"))
+        client = Path(aio.__file__).parents[2]
+        sent, refused = (subprocess.run(command, cwd=client, capture_output=True) for _ in "ab")
+        self.assertEqual((sent.stderr, self.calls()), (b"", ["a", "a"]))
+        self.assertIn(b"forbidden", refused.stderr)
+
+
+class AioNotWaiting(NotWaiting):
+    is_aio = True

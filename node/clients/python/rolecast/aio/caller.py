@@ -12,6 +12,7 @@ from ..caller import Watched
 from ..calls import Answer, Call, Steps
 from ..connection import Connection, Exchange
 from ..lease import now
+from ..outbox import Buffered
 from ..payload import Body
 from .guest import Guest, settle
 from .replies import Replies
@@ -94,6 +95,29 @@ class Caller:
             # Most changes end the wait, which then needs no further future.
             if (found := attempt()) is not None:
                 return found
+
+    def buffer(self, message: Buffered) -> bool:
+        """Pass a message to the outbox, and say whether that has room for more."""
+        guest = self.guest()
+        driver = guest.driver
+        # A loop of these calls takes no turns. A thread that stands by needs no waking for each message.
+        driver.has_guest = True
+        guest.post(message)
+        return driver.outbox.count_added(message)
+
+    async def until_room(self) -> None:
+        """Wait until the outbox has room."""
+        outbox = self.guest().driver.outbox
+        await self.until(Watched(outbox.wakers), outbox.poll_room)
+
+    async def flush_outbox(self) -> None:
+        """Wait until the buffered messages have ended, and raise an error if any has failed."""
+        guest = self.guest()
+        outbox = guest.driver.outbox
+        if outbox.added_bytes:
+            flush = outbox.begin_flush(guest.post)
+            await self.until(Watched(outbox.wakers), partial(outbox.poll_flushed, flush))
+            outbox.end_flush(flush)
 
     def reply(
         self, backlog: object, via: Connection | None, request: int, body: Body

@@ -10,8 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..connection import Exchange
-from ..driver import Driver
+from ..driver import Driver, Task
 from ..transports import WebSocket
 
 
@@ -26,7 +25,7 @@ class Guest:
         self._is_turn_planned = self._has_woken_tasks = self._is_called = False
         self._inbox: deque[Callable[[], object]] = deque()
 
-    def post(self, task: Callable[[], object] | Exchange) -> None:
+    def post(self, task: Task) -> None:
         """Do what `Driver.post` does, after the other tasks that are ready to run."""
         driver = self.driver
         if driver.is_standing_by:

@@ -31,6 +31,7 @@ from ..operations import (
     Submission,
     VisitorToken,
 )
+from ..outbox import buffered
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from ..schedules import ScheduleInfo, list_schedules
 from ..subscription import Slow, Subscription, waits_if
@@ -86,7 +87,10 @@ class Mesh(BaseMesh):
         await self.close()
 
     def close(self) -> Awaitable[None]:
-        """Send the replies, and close the connection once nothing uses it. It can be used again."""
+        """Send the replies, `flush`, and close the connection once nothing uses it.
+
+        The mesh can be used again.
+        """
         return asyncio.ensure_future(self._close())
 
     async def send(
@@ -124,6 +128,29 @@ class Mesh(BaseMesh):
         body = with_headers(body_of(payload, json), headers)
         answer = await self._caller.call(operations.publish(call, ack, place), body)
         return operations.published(role, operations.sent_of(self._endpoint.parse(answer)))
+
+    async def publish_nowait(
+        self,
+        role: str,
+        payload: bytes | bytearray | memoryview | str | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+        headers: Mapping[str, str] | None = None,
+        **place: Unpack[Place],
+    ) -> None:
+        """Publish without waiting for the node; `flush` raises an error if that fails.
+
+        Await it: it suspends only while the buffer is full. Cancelling it does not withdraw the message.
+        """
+        call = self._role_call(role, "messages", None, timeout)
+        call = operations.shared_publish(call, *place.items())
+        if not self._caller.buffer(buffered(call, payload, json, headers)):
+            await self._caller.until_room()
+
+    async def flush(self) -> None:
+        """Wait for all earlier messages of `publish_nowait`; see `rolecast.Mesh.flush`."""
+        await self._caller.flush_outbox()
 
     async def send_many(
         self,
@@ -409,7 +436,10 @@ class Mesh(BaseMesh):
 
     async def _close(self) -> None:
         await self._caller.flush()
-        self._blocking.driver.close()
+        try:
+            await self._caller.flush_outbox()
+        finally:
+            self._blocking.driver.close()
 
     def _source(
         self,

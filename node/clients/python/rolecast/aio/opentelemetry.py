@@ -11,6 +11,7 @@ class Mesh(PlainMesh):
 
     send = sending(PlainMesh.send)
     publish = sending(PlainMesh.publish)
+    publish_nowait = sending(PlainMesh.publish_nowait)
     send_many = sending(PlainMesh.send_many)
     publish_many = sending(PlainMesh.publish_many)
     request = sending(PlainMesh.request)
