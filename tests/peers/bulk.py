@@ -1,6 +1,7 @@
 """One process of the scenario `python`, which sends or receives many messages.
 
     bulk.py aio|nats PORT publish COUNT BATCH
+    bulk.py aio|nats PORT loop COUNT
     bulk.py aio|nats PORT subscribe COUNT
     bulk.py aio|nats PORT drain COUNT
 
@@ -47,6 +48,13 @@ class Rolecast:
                 else:
                     await self._mesh.publish_many(ROLE, [PAYLOAD] * batch)
 
+    async def loop(self, count: int) -> None:
+        await self._mesh.node()
+        async with measured(count):
+            for _ in range(count):
+                await self._mesh.publish_nowait(ROLE, PAYLOAD)
+            await self._mesh.flush()
+
     async def subscribe(self, count: int) -> None:
         async with self._mesh.listen(ROLE) as messages, measured(count):
             for _ in range(count):
@@ -79,6 +87,12 @@ class Nats:
                 for _ in range(batch):
                     await self._client.publish(ROLE, PAYLOAD)
                 await self._client.flush()
+
+    async def loop(self, count: int) -> None:
+        async with measured(count):
+            for _ in range(count):
+                await self._client.publish(ROLE, PAYLOAD)
+            await self._client.flush()
 
     async def subscribe(self, count: int) -> None:
         left, is_done = count, asyncio.Event()

@@ -21,7 +21,8 @@ def systems(options: Options) -> Systems:
     The asyncio clients use a task for each request in flight, and the blocking one a thread.
     The connections to the node or the server have no TLS.
 
-    Then one process publishes to another, and waits for the node or the server after each batch.
+    Then one process publishes to another. In the plain loop it flushes once, at the end. In the other
+    cases it waits for the node or the server after each message or batch, which is a flush for NATS.
     Last, one worker drains empty jobs from a single keeper, or from JetStream's files.
     """
     return {
@@ -73,10 +74,14 @@ def measure_bulk(lab: Trial, client: str, port: int) -> Iterator[Figure]:
         return process
 
     thousands = max(1, lab.options.scaled(50))
-    for batch, count in ((1, 100 * thousands), (1000, 1000 * thousands)):
-        processes = [start("subscribe", count), start("publish", count, batch)]
+    cases: list[tuple[str, str, int, list[int]]] = [
+        ("64 B, plain loop of publishes", "loop", 1000 * thousands, []),
+        ("64 B, a flush after each message", "publish", 100 * thousands, [1]),
+        ("64 B, batches of 1000", "publish", 1000 * thousands, [1000]),
+    ]
+    for case, task, count, further in cases:
+        processes = [start("subscribe", count), start(task, count, *further)]
         received, published = run_clients(processes)
-        case = f"64 B, batches of {batch}"
         yield Figure(case, "published_per_s", published["per_s"])
         yield Figure(case, "received_per_s", received["per_s"])
         for process in processes:
