@@ -114,12 +114,16 @@ export function targetOf({ path, query, limits }: Call, waitedMs: number): strin
     else if (value !== undefined && value !== null) search.append(name, String(value));
   }
   for (const [name, ms] of Object.entries(limits ?? {})) {
-    // A limit of 0 has a meaning of its own, so no other limit may shrink to that.
-    if (ms !== undefined)
-      search.append(name, `${ms && Math.max(1, Math.round(ms - waitedMs)) / 1000}`);
+    if (ms !== undefined) search.append(name, secondsLeft(ms, waitedMs));
   }
   const text = search.toString();
   return text ? `${path}?${text}` : path;
+}
+
+/** Writes the rest of a limit as the node reads it. */
+export function secondsLeft(limitMs: number, waitedMs: number): string {
+  // A limit of 0 has a meaning of its own, so no other limit may shrink to that.
+  return `${limitMs && Math.max(1, Math.round(limitMs - waitedMs)) / 1000}`;
 }
 
 /** Says whether a call's body can be read again, which a stream cannot. */

@@ -1,7 +1,7 @@
 /** Messages, batches and requests: their options and their results. */
 
 import { bytesOf } from "./bytes.js";
-import { type Call, parse, type Query, segment, targetOf } from "./call.js";
+import { type Call, parse, type Query, secondsLeft, segment } from "./call.js";
 import type { Caller } from "./caller.js";
 import { errorOfProblem, type Problem, type RolecastError } from "./errors.js";
 import { encodeBatch } from "./frames.js";
@@ -209,14 +209,6 @@ const SEND_OPTIONS: OptionNames<SendOptions> = {
   order: true,
 };
 
-/** Most calls have no parameters of their own, so their targets are kept for this many roles. */
-const TEMPLATES_MAX = 1024;
-const templates = {
-  send: new Map<string, Call>(),
-  publish: new Map<string, Call>(),
-  request: new Map<string, Call>(),
-};
-
 /** Sends one message. */
 export async function send(
   caller: Caller,
@@ -227,11 +219,7 @@ export async function send(
 ): Promise<Sent> {
   if (ifNobody === "drop") checkOptions("publish", options, PUBLISH_OPTIONS);
   else checkOptions("send", options, SEND_OPTIONS);
-  const call = fromTemplate(templates[ifNobody ? "publish" : "send"], caller, role, options, () => {
-    const { order, id, key, group } = options;
-    const query = Object.assign(sendQuery(options, ifNobody), { order, id, key, group });
-    return roleCall(caller, role, "messages", options, query);
-  });
+  const call = messageCall(caller, role, options, ifNobody);
   call.body = bodyOf(payload, options);
   const sent = sentOf(parse(await caller.call(call)));
   if (sent.holders === 0) warnOfPattern(caller, role);
@@ -283,9 +271,9 @@ export async function request(
 ): Promise<Reply> {
   checkOptions("request", options, REQUEST_OPTIONS);
   if (options.to === "all") throw new TypeError("use requestAll to ask every holder");
-  const call = fromTemplate(templates.request, caller, role, options, () =>
-    roleCall(caller, role, "requests", options, {}),
-  );
+  const call = isPlain(options)
+    ? plainCall(caller, role, "requests", options)
+    : roleCall(caller, role, "requests", options, {});
   call.body = bodyOf(payload, options);
   const { headers, body } = await caller.call(call);
   const node = headers.get("rolecast-node") ?? "";
@@ -340,28 +328,32 @@ function warnOfPattern(caller: Caller, role: string): void {
   );
 }
 
-/** Returns what `make` would, without encoding the same name and parameters for each call. */
-function fromTemplate(
-  known: Map<string, Call>,
+function messageCall(caller: Caller, role: string, options: SendOptions, ifNobody: IfNobody): Call {
+  if (isPlain(options)) return plainCall(caller, role, "messages", options, ifNobody);
+  const { order, id, key, group } = options;
+  const query = Object.assign(sendQuery(options, ifNobody), { order, id, key, group });
+  return roleCall(caller, role, "messages", options, query);
+}
+
+/** Says whether a call has no parameter of its own but the timeout, as most calls do. */
+function isPlain(options: RoleOptions): boolean {
+  for (const name in options) {
+    if (name !== "headers" && name !== "signal" && name !== "timeout") return false;
+  }
+  return true;
+}
+
+/** Does what `roleCall` does for plain options, and writes the target without the slow `targetOf`. */
+function plainCall(
   caller: Caller,
   role: string,
+  resource: string,
   options: RoleOptions,
-  make: () => Call,
+  ifNobody?: IfNobody,
 ): Call {
-  for (const name in options) {
-    if (name !== "headers" && name !== "signal" && name !== "timeout") return make();
-  }
-  let template = known.get(role);
-  if (template?.timeoutMs !== (toMs(options.timeout) ?? caller.timeoutMs)) {
-    template = make();
-    template.target = targetOf(template, 0);
-    template.signal = undefined;
-    if (known.size >= TEMPLATES_MAX) known.clear();
-    if (!FOREIGN_WILDCARD.test(role)) known.set(role, template);
-  }
-  const call = { ...template };
-  call.signal = options.signal;
-  call.hasDefaultTimeout = caller.hasDefaultTimeout && options.timeout === undefined;
+  const call = baseCall(caller, role, resource, options, { if_nobody: ifNobody });
+  const parameters = ifNobody ? "?if_nobody=drop&timeout=" : "?timeout=";
+  call.target = call.path + parameters + secondsLeft(call.timeoutMs, 0);
   return call;
 }
 
@@ -372,17 +364,28 @@ function roleCall(
   options: RequestOptions,
   query: Query,
 ): Call {
-  const { to, site, host, instance, sticky, signal } = options;
-  const timeoutMs = toMs(options.timeout) ?? caller.timeoutMs;
+  const { to, site, host, instance, sticky } = options;
   const place = { site, host, instance, service: options.service || undefined };
   const exact = options.exact || undefined;
+  Object.assign(query, place, { to, exact, sticky, prefer_site: options.preferSite });
+  return baseCall(caller, role, resource, options, query);
+}
+
+function baseCall(
+  caller: Caller,
+  role: string,
+  resource: string,
+  { to, timeout, signal }: RequestOptions,
+  query: Query,
+): Call & { timeoutMs: number } {
+  const timeoutMs = toMs(timeout) ?? caller.timeoutMs;
   return {
     method: "POST",
     path: `${rolePath(caller, role)}/${resource}`,
-    query: Object.assign(query, place, { to, exact, sticky, prefer_site: options.preferSite }),
+    query,
     limits: { timeout: timeoutMs },
     timeoutMs,
-    hasDefaultTimeout: caller.hasDefaultTimeout && options.timeout === undefined,
+    hasDefaultTimeout: caller.hasDefaultTimeout && timeout === undefined,
     patienceMs: timeoutMs,
     kind: query.ack || resource === "requests" ? "request" : "short",
     // A node that has gone must not hold back the calls to other holders.

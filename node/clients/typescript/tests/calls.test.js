@@ -403,3 +403,25 @@ test("an address that is no URL is named", () => {
   assert.throws(() => new Mesh("127.0.0.1:7480"), /http:\/\/HOST:PORT.*127\.0\.0\.1:7480/);
   new Mesh("http://127.0.0.1:7480,");
 });
+
+test("calls to thousands of names take the fast path for their parameters", async (t) => {
+  const calls = [];
+  const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
+  const names = Array.from({ length: 3000 }, (_, index) => `user:${index}`);
+  await mesh.send("first");
+  const encodings = t.mock.method(URLSearchParams.prototype, "toString");
+  for (let round = 0; round < 2; round++) {
+    for (let at = 0; at < names.length; at += 100) {
+      await Promise.all(names.slice(at, at + 100).map((name) => mesh.send(name)));
+    }
+  }
+  // A call that has waited for long, as on a busy machine, states the rest of its timeout.
+  assert.ok(encodings.mock.callCount() < 1000, `${encodings.mock.callCount()} encodings`);
+  const paths = [...names, ...names].map(
+    (name) => `/v1/roles/${encodeURIComponent(name)}/messages`,
+  );
+  assert.deepEqual(
+    calls.slice(1).map((call) => call.match(/^POST (.*)\?timeout=[\d.]+$/)[1]),
+    paths,
+  );
+});
