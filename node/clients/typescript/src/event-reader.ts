@@ -8,7 +8,7 @@ import type { Credit, Item } from "./frames.js";
 import type { Link } from "./link.js";
 import { type MoveHooks, moveWhenLeft, OpenStream } from "./move.js";
 import { Retry } from "./retry.js";
-import { Condition } from "./time.js";
+import { afterIfAlive, Condition } from "./time.js";
 
 /** An event with its parsed data. */
 export interface Arrival {
@@ -49,6 +49,8 @@ interface ReaderOptions {
  */
 const WINDOW: Credit = { bytes: 8 << 20, slots: 65_536 };
 const GRANT_BYTES_MIN = 128 << 10;
+/** The node should hear within a second what the program has taken, even if the timer is late. */
+const RELEASE_AFTER_MS = 750;
 /** The sender of a streamed payload may pause for 30 s. */
 const PAYLOAD_SILENCE_MS_MAX = 35_000;
 
@@ -83,6 +85,9 @@ export class EventReader implements Source {
   #failure: { error: unknown } | undefined;
   /** Where it confirms events only so that the node can forget them. */
   #releasePath: string | undefined;
+  /** The last event that the program has taken, until it is confirmed there. */
+  #unreleased: { id: string; link: Link } | undefined;
+  #cancelRelease: (() => void) | undefined;
 
   constructor(
     caller: Caller,
@@ -135,7 +140,9 @@ export class EventReader implements Source {
     if (arrival === undefined) return undefined;
     const { kind } = arrival.data;
     if (kind === "request" || kind === "single") this.#owed.slots++;
-    if (++this.#taken === this.#batches.peek()?.items.length) this.#finishBatch();
+    const batch = this.#batches.peek() as Batch;
+    if (this.#releasePath !== undefined) this.#releaseSoon(arrival, batch.link);
+    if (++this.#taken === batch.items.length) this.#finishBatch();
     return arrival;
   }
 
@@ -150,6 +157,7 @@ export class EventReader implements Source {
   stop(): void {
     this.isStopped = true;
     this.#batches.takeAll();
+    this.#cancelRelease?.();
     this.#changed.notify();
   }
 
@@ -238,25 +246,38 @@ export class EventReader implements Source {
     batch.grant(this.#owed);
     this.#owed = { bytes: 0, slots: 0 };
     this.#changed.notify();
-    void this.#release(batch);
+    void this.#release();
   }
 
-  /** Lets the node forget a batch, which it retains in case this reader resumes. */
-  async #release({ items, link }: Batch): Promise<void> {
-    const upto = idOf(items.at(-1) as Item);
-    if (this.#releasePath === undefined || !upto) return;
+  /** Notes a taken event. Only a message is worth a timer and a call of its own. */
+  #releaseSoon({ id, data }: Arrival, link: Link): void {
+    if (!id || link.isVisitor) return;
+    this.#unreleased = { id, link };
+    if (this.#cancelRelease === undefined && data.payload !== undefined) {
+      this.#cancelRelease = afterIfAlive(RELEASE_AFTER_MS, () => void this.#release());
+    }
+  }
+
+  /** Lets the node forget the taken events, which it retains in case this reader resumes. */
+  async #release(): Promise<void> {
+    const last = this.#unreleased;
+    this.#unreleased = undefined;
+    this.#cancelRelease?.();
+    this.#cancelRelease = undefined;
+    if (this.#releasePath === undefined || last === undefined) return;
     try {
       await this.#caller.call({
         method: "POST",
         path: this.#releasePath,
-        query: { upto },
+        query: { upto: last.id },
         patienceMs: 0,
         kind: "unlimited",
-        via: link,
+        via: last.link,
+        isUnhurried: () => true,
         signal: this.closed,
       });
     } catch (error) {
-      // A visitor may not confirm. After any other error, the next call covers these events.
+      // The token may not confirm. After any other error, the next call covers these events.
       if (error instanceof RolecastError && error.status === 403) this.#releasePath = undefined;
     }
   }
