@@ -1,8 +1,8 @@
 /** What a call to a node consists of, and how it is written as a request. */
 
 import { textOf } from "./bytes.js";
-import { foreign, malformed, parseObject } from "./errors.js";
-import type { Credit, Item } from "./frames.js";
+import { foreign, malformed, parseObject, type RolecastError } from "./errors.js";
+import { type Credit, encodeBatch, type Item } from "./frames.js";
 import type { Answer, Link, Request } from "./link.js";
 import type { Body } from "./payload.js";
 import type { Instant } from "./time.js";
@@ -52,7 +52,34 @@ export interface Call {
   isUnhurried?: (() => boolean) | undefined;
   /** Makes the call a stream. */
   stream?: { credit: Credit; onBatch(batch: Batch): void };
+  /** The calls that it stands for. They get its results, and its own promise can only reject. */
+  parts?: Parts;
   signal?: AbortSignal | undefined;
+}
+
+/** Calls of the program that travel as one. */
+export interface Parts {
+  readonly count: number;
+  /**
+   * Resolves the calls that have succeeded according to a response, and returns the others, in
+   * order. Without a response, it returns all. It throws if the response is not a node's.
+   */
+  split(answer?: Answer): Part[];
+}
+
+/** One of those calls, which goes on by itself. */
+export interface Part extends Resolvers {
+  call: Call;
+  /** Its place among all parts. */
+  index: number;
+  /** What the response has said about it. */
+  error: RolecastError | undefined;
+}
+
+/** Where the outcome of a call goes. */
+export interface Resolvers {
+  resolve(answer: Answer): void;
+  reject(reason: unknown): void;
 }
 
 /** What has arrived on a stream. */
@@ -124,6 +151,13 @@ export function targetOf({ path, query, limits }: Call, waitedMs: number): strin
 export function secondsLeft(limitMs: number, waitedMs: number): string {
   // A limit of 0 has a meaning of its own, so no other limit may shrink to that.
   return `${limitMs && Math.max(1, Math.round(limitMs - waitedMs)) / 1000}`;
+}
+
+/** Gives a call a batch as its body, from the JSON of the items and their payloads. */
+export function setBatch(call: Call, items: string[], payloads: Uint8Array[]): void {
+  const data = encodeBatch(items, payloads);
+  call.body = { data, length: data.length, headers: [] };
+  call.headers = { "content-type": "application/vnd.rolecast.batch" };
 }
 
 /** Says whether a call's body can be read again, which a stream cannot. */

@@ -6,6 +6,7 @@ import { RolecastError, StreamEnded } from "./errors.js";
 import type { Credit } from "./frames.js";
 import type { Answer } from "./link.js";
 import { checkOptions, type OptionNames } from "./options.js";
+import { Publisher } from "./publisher.js";
 import { env, nodeProcess, refusePrerender, scriptName } from "./runtime.js";
 import { Scheduler } from "./scheduler.js";
 import { CLOSE_WITHIN_MS, Condition, type Duration, sleep, toMs } from "./time.js";
@@ -75,6 +76,7 @@ export class Caller {
   readonly drainsOnSigterm: boolean;
   readonly warn: (message: string, cause?: unknown) => void;
   readonly dialer: Dialer;
+  readonly publisher = new Publisher((call) => this.#run(call));
   readonly #scheduler: Scheduler;
   readonly #answered = new Condition();
   readonly #warnedOf = new Set<string>();
@@ -106,8 +108,8 @@ export class Caller {
 
   /** Makes a call, and retries it for as long as that is safe and the client has patience. */
   call(call: Call): Promise<Answer> {
-    if (refusePrerender) return refusePrerender().then(() => this.#scheduler.run(call));
-    return this.#scheduler.run(call);
+    this.publisher.flush();
+    return this.#run(call);
   }
 
   /** Opens a stream once, and returns the error with which it has ended. */
@@ -180,6 +182,7 @@ export class Caller {
 
   /** Waits for the replies that are in flight, and for a limited time for the sends. */
   async flush(): Promise<void> {
+    this.publisher.flush();
     const answered = this.#answered.until(() => this.#answers === 0);
     const unfinished = await this.#scheduler.awaitSends(CLOSE_WITHIN_MS);
     if (unfinished > 0) {
@@ -211,6 +214,11 @@ export class Caller {
     if (this.#warnedOf.has(topic)) return;
     this.#warnedOf.add(topic);
     this.warn(message);
+  }
+
+  #run(call: Call): Promise<Answer> {
+    if (refusePrerender) return refusePrerender().then(() => this.#scheduler.run(call));
+    return this.#scheduler.run(call);
   }
 }
 

@@ -155,6 +155,11 @@ export class Connection implements Link {
     this.#transport = transport;
   }
 
+  /** A visitor may not send a batch, and a proxy may refuse a POST that is longer than each message. */
+  get takesBatches(): boolean {
+    return !this.isVisitor && !this.isHttp;
+  }
+
   get isSilent(): boolean {
     return this.#unansweredChecks > 1;
   }

@@ -37,8 +37,8 @@ export type {
   RequestOptions,
   SendManyOptions,
   SendOptions,
-  Sent,
 } from "./sending.js";
+export type { Sent } from "./sent.js";
 export type { Stream } from "./stream.js";
 export type { SubmitOptions } from "./submitting.js";
 export type { JobPhase, JobState, JobStatus, Result, Ticket } from "./ticket.js";

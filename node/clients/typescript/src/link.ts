@@ -70,6 +70,8 @@ export interface Link {
   readonly doubtedSince?: Instant | undefined;
   /** Whether a ping has not ended that doubt in time. */
   readonly isSilent?: boolean;
+  /** Whether publishes may share a call on it. */
+  readonly takesBatches?: boolean;
   /** Whether its streams are those of a visitor. */
   readonly isVisitor?: boolean;
   start(request: Request, receiver: Receiver): Exchange;

@@ -17,6 +17,7 @@ import {
   type Outgoing,
   type PublishManyOptions,
   type PublishOptions,
+  publish,
   type Reply,
   type RequestAllOptions,
   type RequestOptions,
@@ -24,10 +25,10 @@ import {
   requestAll,
   type SendManyOptions,
   type SendOptions,
-  type Sent,
   send,
   sendMany,
 } from "./sending.js";
+import type { Sent } from "./sent.js";
 import { type Closable, Stream } from "./stream.js";
 import { type SubmitOptions, submit } from "./submitting.js";
 import { type Result, Ticket } from "./ticket.js";
@@ -101,9 +102,13 @@ export class Mesh implements AsyncDisposable {
     return send(this.#caller, role, payload, options);
   }
 
-  /** Sends a message to every holder and subscriber of a role, and drops it if there is none. */
+  /**
+   * Sends a message to every holder and subscriber of a role, and drops it if there is none.
+   *
+   * Short messages to one role that are published in the same turn of the event loop share a call.
+   */
   publish(role: string, payload?: Payload, options: PublishOptions = {}): Promise<Sent> {
-    return send(this.#caller, role, payload, options, "drop");
+    return publish(this.#caller, role, payload, options);
   }
 
   /** Sends up to 10,000 messages in order and in one call, and returns a result or an error for each. */

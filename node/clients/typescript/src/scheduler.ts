@@ -4,13 +4,25 @@
  * The calls to one destination form a line. A call that has to be repeated returns to the front of
  * its line, and holds the later ones back.
  *
+ * A call with `parts` stands for several publishes. If its link takes no batches, or the node has
+ * not sent them all, the remaining publishes take its place in the line as calls of their own.
+ *
  * A node admits only so many calls, so each kind has a limit. One line gets about as much of it as
  * is still free (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
  * switches", 1998). A flood of requests therefore leaves room for those that its receivers make.
  */
 
 import { textOf } from "./bytes.js";
-import { type Call, type CallKind, canResend, isTimedByNode, requestOf } from "./call.js";
+import {
+  type Call,
+  type CallKind,
+  canResend,
+  isTimedByNode,
+  type Part,
+  type Parts,
+  type Resolvers,
+  requestOf,
+} from "./call.js";
 import type { Dialer } from "./dialer.js";
 import { cutOff, errorOfResponse, NotSent, type RolecastError } from "./errors.js";
 import { Fifo } from "./fifo.js";
@@ -61,8 +73,7 @@ export class Scheduler {
       if (call.signal?.aborted) throw call.signal.reason;
       const line = this.#lineTo(call.destination);
       const pending = new PendingCall(this, line, call, ++this.#lastNumber, { resolve, reject });
-      this.#calls.add(pending);
-      if (isSend(call)) this.#sends++;
+      this.track(pending);
       line.add(pending);
       if (pending.state === "queued") this.sweepBy(Math.min(pending.dueAt, this.#warnAt(pending)));
     });
@@ -76,13 +87,20 @@ export class Scheduler {
     return this.#sends + [...this.#calls].filter(isUnsentJob).length;
   }
 
+  /** Counts a call until it has ended. */
+  track(pending: PendingCall): void {
+    this.#calls.add(pending);
+    this.#sends += sendsIn(pending.call);
+  }
+
   /** Forgets a call that has ended, and its line if that is empty. */
   forget(pending: PendingCall, line: Line): void {
     const { call } = pending;
     this.#calls.delete(pending);
     if (line.size === 0 && call.destination !== undefined) this.#lines.delete(call.destination);
     if (line.isSpare) this.#spare = line;
-    if (isSend(call) && --this.#sends === 0) this.#changed.notify();
+    this.#sends -= sendsIn(call);
+    if (this.#sends === 0) this.#changed.notify();
     if (this.#calls.size === 0) this.dialer.abandon();
   }
 
@@ -136,8 +154,9 @@ export class Scheduler {
 /** A call, through all its attempts. */
 class PendingCall implements Receiver {
   readonly call: Call;
+  /** Its place among all calls. The parts of a call have fractions behind its number. */
   readonly number: number;
-  readonly began = now();
+  began = now();
   readonly quota: Quota | undefined;
   state: "queued" | "sent" | "ended" = "queued";
   dueAt: number;
@@ -197,9 +216,8 @@ class PendingCall implements Receiver {
   onAnswer(answer: Answer): void {
     const { status, link } = answer;
     if (status >= 200 && status < 300) {
-      this.#line.noteSuccess(this);
-      this.#promise.resolve(answer);
-      this.#end();
+      if (this.call.parts) this.#onResults(this.call.parts, answer);
+      else this.#succeed(answer);
       return;
     }
     const { dialer } = this.#scheduler;
@@ -210,6 +228,10 @@ class PendingCall implements Receiver {
     if (needsToken && !this.#hasRenewedToken && dialer.renewToken(link) && canResend(this.call)) {
       this.#hasRenewedToken = true;
       this.#repeat(error, 0);
+    } else if (this.call.parts && (error.type === "malformed" || error.type === "too-large")) {
+      // The node refuses a whole batch if one message is invalid.
+      for (const part of this.call.parts.split()) this.#detach(part).#repeat(error, 0);
+      this.#end();
     } else {
       this.onError(error);
     }
@@ -265,6 +287,53 @@ class PendingCall implements Receiver {
     this.#reject(error.mayHaveArrived ? error : (this.#doubt ?? error));
   }
 
+  /** Ends a call that waits for its turn, and returns its parts for the line to queue. */
+  dissolve(parts: Parts): PendingCall[] {
+    const calls = parts.split().map((part) => this.#detach(part));
+    this.#end();
+    return calls;
+  }
+
+  #succeed(answer: Answer): void {
+    this.#line.noteSuccess(this);
+    this.#promise.resolve(answer);
+    this.#end();
+  }
+
+  #onResults(parts: Parts, answer: Answer): void {
+    let failed: Part[];
+    try {
+      failed = parts.split(answer);
+    } catch (error) {
+      this.#reject(error);
+      return;
+    }
+    if (failed.length < parts.count) this.#line.noteSuccess(this);
+    const cause = failed[0]?.error;
+    if (cause?.type === "closed") this.#scheduler.dialer.leave(answer.link);
+    for (const part of failed) {
+      const pending = this.#detach(part);
+      const error = part.error as RolecastError;
+      // The node has not tried the messages behind the first failure, which may not concern them.
+      if (error === cause || error.mayHaveArrived) pending.onError(error);
+      else if (cause?.isTemporary && !cause.mayHaveArrived) pending.onError(cause);
+      else pending.#repeat(error, 0);
+    }
+    this.#end();
+  }
+
+  /** Makes a part a call of its own, with the age and the place of this call. It is not queued yet. */
+  #detach(part: Part): PendingCall {
+    const number = this.number + (part.index + 1) / ((this.call.parts as Parts).count + 1);
+    const pending = new PendingCall(this.#scheduler, this.#line, part.call, number, part);
+    pending.began = this.began;
+    pending.dueAt = this.dueAt;
+    pending.error = this.error;
+    this.#scheduler.track(pending);
+    this.#line.size++;
+    return pending;
+  }
+
   #reject(reason: unknown): void {
     if (this.state === "ended") return;
     this.#attempt?.exchange.cancel();
@@ -296,11 +365,6 @@ class PendingCall implements Receiver {
     if (this.#attempt && isTimedByNode(this.call, this.#attempt.link)) return Infinity;
     return this.#timeoutMs + Math.max(GRACE_MS.min, Math.min(this.#timeoutMs, GRACE_MS.max));
   }
-}
-
-interface Resolvers {
-  resolve(answer: Answer): void;
-  reject(reason: unknown): void;
 }
 
 /** The limit for one kind of call. */
@@ -465,6 +529,11 @@ class Line {
       const link = this.#dialer.linkFor(call);
       if (link === undefined) void this.#connect(call);
       if (link === undefined || this.#couldReorder(pending, link)) return;
+      if (call.parts && !link.takesBatches) {
+        this.#held = pending.dissolve(call.parts);
+        this.#requeue();
+        continue;
+      }
       const queue = this.#queueOf(pending);
       queue.calls.shift();
       queue.inFlight++;
@@ -518,7 +587,8 @@ class Line {
   }
 }
 
-/** Says whether a call delivers something, and does not wait for a worker or a job. */
-function isSend({ method, kind = "short" }: Call): boolean {
-  return method !== "GET" && (kind === "short" || kind === "request");
+/** Returns how many things a call delivers, or 0 if it waits for a worker or a job. */
+function sendsIn({ method, kind = "short", parts }: Call): number {
+  const isSend = method !== "GET" && (kind === "short" || kind === "request");
+  return isSend ? (parts?.count ?? 1) : 0;
 }

@@ -1,13 +1,22 @@
 /** Messages, batches and requests: their options and their results. */
 
 import { bytesOf } from "./bytes.js";
-import { type Call, parse, type Query, secondsLeft, segment } from "./call.js";
+import { type Call, parse, type Query, secondsLeft, segment, setBatch } from "./call.js";
 import type { Caller } from "./caller.js";
-import { errorOfProblem, type Problem, type RolecastError } from "./errors.js";
-import { encodeBatch } from "./frames.js";
+import type { Problem, RolecastError } from "./errors.js";
 import { headersOfReply, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
-import { bodyOf, contentOf, type Payload, Received, viewOf, type WirePayload } from "./payload.js";
+import {
+  type Body,
+  bodyOf,
+  contentOf,
+  type Payload,
+  Received,
+  viewOf,
+  type WirePayload,
+} from "./payload.js";
+import { isBatchable } from "./publisher.js";
+import { outcomesOf, type Sent, sentOf, type WireSent } from "./sent.js";
 import { type Abortable, type Duration, toMs, toSeconds } from "./time.js";
 
 /** Which holders of a role a call is for, and how long it may take. */
@@ -91,34 +100,6 @@ export interface Outgoing extends KeptIdentity {
   headers?: MessageHeaders | undefined;
 }
 
-/** What became of a message. */
-export interface Sent {
-  /** The message's id, if it has one. */
-  id: string | undefined;
-  /** How many holders it went to; 0 in total order and with `keep`, where that is not known. */
-  holders: number;
-  /** For one holder: the node that took it. */
-  node: string | undefined;
-  /** Its place in the role's total order, or in the store. */
-  position: number | undefined;
-  /** For a pattern: the number of holders of each role that matched. */
-  roles: Record<string, number>;
-  /** With `ack`: how many holders acknowledged it. */
-  acknowledged: number | undefined;
-  /** With `ack`: the nodes that did not acknowledge it. */
-  lost: string[];
-  /** With `ack`: the nodes at which a listener was too slow for it. */
-  skipped: string[];
-  /** With `keep` and `id`: whether this id was stored already. */
-  isDuplicate: boolean;
-  /** With `keep` and `id`: whether the keepers forgot an older id early, to make room. */
-  hasEvictedId: boolean;
-  /** With `keep` and `ack`: what became of it within the timeout. It was stored in any case. */
-  outcome: "taken" | "dead" | "expired" | "purged" | "waiting" | "unknown" | undefined;
-  /** If the outcome is `dead`: why its last attempt failed. */
-  reason: string | undefined;
-}
-
 /** The reply to a request. */
 export class Reply extends Received {
   /** The node that replied. */
@@ -148,13 +129,6 @@ interface WireReply extends WirePayload {
   headers?: MessageHeaders;
   problem?: string;
   may_have_arrived?: boolean;
-}
-
-interface WireSent extends Partial<Omit<Sent, "roles">> {
-  roles?: { role: string; holders: number }[];
-  duplicate?: boolean;
-  evicted_id?: boolean;
-  count?: number;
 }
 
 interface BatchItem {
@@ -209,21 +183,36 @@ const SEND_OPTIONS: OptionNames<SendOptions> = {
   order: true,
 };
 
-/** Sends one message. */
+/** Sends one message, which needs a receiver. */
 export async function send(
   caller: Caller,
   role: string,
   payload: Payload,
   options: SendOptions,
-  ifNobody?: IfNobody,
 ): Promise<Sent> {
-  if (ifNobody === "drop") checkOptions("publish", options, PUBLISH_OPTIONS);
-  else checkOptions("send", options, SEND_OPTIONS);
-  const call = messageCall(caller, role, options, ifNobody);
-  call.body = bodyOf(payload, options);
-  const sent = sentOf(parse(await caller.call(call)));
-  if (sent.holders === 0) warnOfPattern(caller, role);
-  return sent;
+  checkOptions("send", options, SEND_OPTIONS);
+  const call = messageCall(caller, role, options, undefined);
+  return sendAlone(caller, role, call, bodyOf(payload, options));
+}
+
+/** Publishes one message. It is not `async`, because a second promise costs as much as the rest. */
+export function publish(
+  caller: Caller,
+  role: string,
+  payload: Payload,
+  options: PublishOptions,
+): Promise<Sent> {
+  try {
+    checkOptions("publish", options, PUBLISH_OPTIONS);
+    const body = bodyOf(payload, options);
+    const joined = caller.publisher.join(role, options, body);
+    if (joined) return joined;
+    const call = messageCall(caller, role, options, "drop");
+    if (!isBatchable(role, options, body)) return sendAlone(caller, role, call, body);
+    return caller.publisher.begin(role, options, body, call);
+  } catch (error) {
+    return Promise.reject(error);
+  }
 }
 
 /** Sends a batch, and returns a result or an error for each message. */
@@ -249,17 +238,10 @@ export async function sendMany(
     payloads.push(isLazy ? new Uint8Array(bytes) : bytes);
     call.isRepeatable &&= hasId;
   }
-  const data = encodeBatch(items, payloads);
-  call.body = { data, length: data.length, headers: [] };
-  call.headers = { "content-type": "application/vnd.rolecast.batch" };
+  setBatch(call, items, payloads);
   const { results } = await caller.json<{ results: (WireSent | Problem)[] }>(call);
   if ((results[0] as WireSent | undefined)?.holders === 0) warnOfPattern(caller, role);
-  const outcomes: (Sent | RolecastError)[] = [];
-  for (const result of results) {
-    if ("status" in result) outcomes.push(errorOfProblem(result));
-    else addRun(outcomes, result);
-  }
-  return outcomes;
+  return outcomesOf(results);
 }
 
 /** Asks one holder. */
@@ -326,6 +308,13 @@ function warnOfPattern(caller: Caller, role: string): void {
     `a message to ${role} has reached nobody: a pattern stands for the roles that have a holder, ` +
       "and not for visitors or other subscribers of patterns; have those listen to a common role",
   );
+}
+
+async function sendAlone(caller: Caller, role: string, call: Call, body: Body): Promise<Sent> {
+  call.body = body;
+  const sent = sentOf(parse(await caller.call(call)));
+  if (sent.holders === 0) warnOfPattern(caller, role);
+  return sent;
 }
 
 function messageCall(caller: Caller, role: string, options: SendOptions, ifNobody: IfNobody): Call {
@@ -422,36 +411,4 @@ function itemOf(message: string | Uint8Array | Outgoing): BatchItem {
   if (!ArrayBuffer.isView(body.data)) throw new TypeError("a batch takes no stream or Blob");
   const item = { payload: body.length, headers: Object.fromEntries(body.headers), id, key, group };
   return { json: JSON.stringify(item), bytes: body.data, hasId: Boolean(id) };
-}
-
-/** Adds the messages for which one result stands. The last numbers of their ids count up. */
-function addRun(outcomes: (Sent | RolecastError)[], wire: WireSent): void {
-  outcomes.push(sentOf(wire));
-  const { id = "", count = 1 } = wire;
-  if (count === 1) return;
-  const prefix = id.slice(0, id.lastIndexOf("/") + 1);
-  const first = Number(id.slice(prefix.length));
-  for (let index = 1; index < count; index++) {
-    wire.id = `${prefix}${first + index}`;
-    outcomes.push(sentOf(wire));
-  }
-}
-
-function sentOf(wire: WireSent): Sent {
-  return {
-    id: wire.id ?? undefined,
-    holders: wire.holders ?? ("position" in wire ? 0 : 1),
-    node: wire.node ?? undefined,
-    position: wire.position ?? undefined,
-    roles: wire.roles
-      ? Object.fromEntries(wire.roles.map(({ role, holders }) => [role, holders]))
-      : {},
-    acknowledged: wire.acknowledged ?? undefined,
-    lost: wire.lost ?? [],
-    skipped: wire.skipped ?? [],
-    isDuplicate: wire.duplicate ?? false,
-    hasEvictedId: wire.evicted_id ?? false,
-    outcome: wire.outcome ?? undefined,
-    reason: wire.reason ?? undefined,
-  };
 }

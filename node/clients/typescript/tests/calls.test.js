@@ -12,6 +12,7 @@ test("calls share one listener on a long-lived signal, and leave none", async (t
   const { signal } = new AbortController();
   const listeners = () => getEventListeners(signal, "abort").length;
   const calls = Array.from({ length: 30 }, () => mesh.publish("chat", "x", { signal }));
+  calls.push(mesh.send("chat", "x", { signal }), mesh.send("chat", "x", { signal }));
   assert.equal(listeners(), 1);
   await Promise.all(calls);
   const stream = await mesh.listen("chat", { signal });

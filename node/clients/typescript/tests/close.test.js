@@ -88,7 +88,7 @@ test("close ends the wait for a role, and refuses later roles and streams", asyn
 
 test("close waits for the sends in flight", async (t) => {
   const { mesh, calls } = await connect(t);
-  for (let count = 0; count < 10; count++) void mesh.publish("chat");
+  for (let count = 0; count < 10; count++) void mesh.publish(`chat:${count}`);
   await mesh.close();
   assert.equal(calls.length, 10);
 });

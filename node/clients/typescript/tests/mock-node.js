@@ -117,6 +117,19 @@ function batch(items) {
   return Buffer.concat([sized(JSON.stringify(list)), ...payloads]);
 }
 
+/** Returns the `text` and the `headers` of each message of a call, which may be a batch. */
+export function messagesOf({ url, headers, body }) {
+  if (!url.includes("/batch")) {
+    const own = Object.fromEntries(new URLSearchParams(headers["rolecast-headers"]));
+    return [{ text: body.toString(), headers: own }];
+  }
+  let at = 4 + body.readUInt32BE(0);
+  return JSON.parse(body.subarray(4, at)).map(({ payload, headers = {} }) => {
+    at += payload;
+    return { text: body.toString("utf8", at - payload, at), headers };
+  });
+}
+
 /** Returns the JSON of an error after which nothing has arrived. */
 export function problem(status, type) {
   return JSON.stringify({ type: `urn:rolecast:${type}`, status, may_have_arrived: false });
@@ -173,6 +186,8 @@ export function simpleNode({
         response.sendBatch(Array.from({ length }, nextJob));
         onHandedOver?.(response);
       };
+    } else if (url.includes("/messages/batch")) {
+      sendJson(response, { results: messagesOf(request).map(() => ({ holders: 1 })) });
     } else if (!url.includes("/alive")) {
       sendJson(response, { holders: 1 });
     }

@@ -34,7 +34,7 @@ test("calls that are refused together share one call of the function", async (t)
   let calls = 0;
   const mesh = new Mesh({ url, token: () => `${++calls}` });
   assert.equal(calls, 0);
-  await Promise.all(Array.from({ length: 20 }, () => mesh.publish("chat")));
+  await Promise.all(Array.from({ length: 20 }, () => mesh.send("chat")));
   assert.equal(calls, 2);
 });
 
