@@ -17,6 +17,8 @@ def systems(options: Options) -> Systems:
     """The rows of `python`, with Node.js processes.
 
     Neither replier waits for a confirmation of its reply.
+    In the plain loop, the publisher waits only once, at the end. A row with "flush" in its name
+    waits more often: nats.js calls `flush`, and Rolecast awaits `publish` or `publishMany`.
     `cpu_us_each` includes the node or the server, and `clients_cpu_us_each` does not.
     """
     return {"rolecast": measure_rolecast, "nats.js": measure_nats}
@@ -61,9 +63,13 @@ def measure(lab: Trial, client: str, port: int) -> Iterator[Figure]:
         yield Figure(case, "p50_us", result["p50_us"])
         yield from costs
     thousands = lab.options.scaled(50)
-    for batch, count in ((1, 100 * thousands), (1000, 1000 * thousands)):
-        case = f"64 B, batches of {batch}"
-        processes = [start("subscribe", count), start("publish", count, batch)]
+    publishers = (
+        ("64 B, plain loop of publishes", "loop", 1000 * thousands, ()),
+        ("64 B, flush after each message", "publish", 100 * thousands, (1,)),
+        ("64 B, flush after each batch of 1000", "publish", 1000 * thousands, (1000,)),
+    )
+    for case, task, count, arguments in publishers:
+        processes = [start("subscribe", count), start(task, count, *arguments)]
         [received, published], costs = run(case, *processes)
         yield Figure(case, "published_per_s", published["per_s"])
         yield Figure(case, "received_per_s", received["per_s"])

@@ -4,6 +4,7 @@
  *     client.mjs rolecast|nats PORT reply
  *     client.mjs rolecast|nats PORT request AT_ONCE MILLISECONDS
  *     client.mjs rolecast|nats PORT publish COUNT BATCH
+ *     client.mjs rolecast|nats PORT loop COUNT
  *     client.mjs rolecast|nats PORT subscribe COUNT
  *     client.mjs rolecast|nats PORT drain COUNT
  */
@@ -26,6 +27,11 @@ function rolecast(port) {
       batch === 1
         ? mesh.publish("bulk", PAYLOAD)
         : mesh.publishMany("bulk", Array(batch).fill(PAYLOAD)),
+    loop(count) {
+      // The last result comes after all are sent, and an earlier failure ends the process.
+      for (let sent = 1; sent < count; sent++) void mesh.publish("bulk", PAYLOAD);
+      return mesh.publish("bulk", PAYLOAD);
+    },
     async store(count) {
       for (let stored = 0; stored < count; stored += STORED_AT_ONCE) {
         await mesh.sendMany("bulk", Array(STORED_AT_ONCE).fill(""), { keep: "1h" });
@@ -50,6 +56,10 @@ async function nats(port) {
   const client = await connect({ servers: `127.0.0.1:${port}`, noAsyncTraces: true });
   const stream = jetstream(client);
   const manager = await jetstreamManager(client);
+  const publishAndFlush = (count) => {
+    for (let sent = 0; sent < count; sent++) client.publish("bulk", PAYLOAD);
+    return client.flush();
+  };
   return {
     async listen(subject) {
       const subscription = client.subscribe(subject);
@@ -58,10 +68,8 @@ async function nats(port) {
     },
     request: async () => (await client.request("echo", PAYLOAD, { timeout: 10_000 })).data,
     reply: (message) => message.respond(message.data),
-    publish(batch) {
-      for (let sent = 0; sent < batch; sent++) client.publish("bulk", PAYLOAD);
-      return client.flush();
-    },
+    publish: publishAndFlush,
+    loop: publishAndFlush,
     async store(count) {
       await manager.streams.add({ name: "bulk", subjects: ["bulk"], retention: "workqueue" });
       for (let stored = 0; stored < count; stored += STORED_AT_ONCE) {
@@ -124,6 +132,10 @@ const tasks = {
       for (let sent = 0; sent < count; sent += batch) await client.publish(batch);
       return { count };
     });
+  },
+  async loop(client, count) {
+    await client.request();
+    await measure(() => client.loop(count).then(() => ({ count })));
   },
   async subscribe(client, count) {
     const messages = await client.listen("bulk");
