@@ -153,11 +153,12 @@ export function secondsLeft(limitMs: number, waitedMs: number): string {
   return `${limitMs && Math.max(1, Math.round(limitMs - waitedMs)) / 1000}`;
 }
 
-/** Gives a call a batch as its body, from the JSON of the items and their payloads. */
-export function setBatch(call: Call, items: string[], payloads: Uint8Array[]): void {
+/** Gives a call a batch as its body, from the JSON of the items and their payloads, and returns it. */
+export function setBatch(call: Call, items: string[], payloads: Uint8Array[]): Uint8Array {
   const data = encodeBatch(items, payloads);
   call.body = { data, length: data.length, headers: [] };
   call.headers = { "content-type": "application/vnd.rolecast.batch" };
+  return data;
 }
 
 /** Says whether a call's body can be read again, which a stream cannot. */

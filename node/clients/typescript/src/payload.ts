@@ -81,6 +81,11 @@ export function bodyOf(
   return { data, length: Symbol.asyncIterator in data ? undefined : data.size, headers };
 }
 
+/** Returns a body that shares the program's bytes, and so has to be used before the call returns. */
+export function borrowedBodyOf(view: ArrayBufferView): Body {
+  return { data: viewOf(view), length: view.byteLength, headers: [] };
+}
+
 /** Returns the text or the bytes of a payload in the node's JSON. */
 export function contentOf(wire: WirePayload): string | Uint8Array {
   const hex = wire.payload_hex;

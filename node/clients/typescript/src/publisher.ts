@@ -5,6 +5,7 @@
  * flushes the publishes before it, which keeps its place in the order.
  */
 
+import { allocate, NO_BYTES } from "./bytes.js";
 import { type Call, type Part, type Parts, parse, setBatch } from "./call.js";
 import { foreign, type Problem, RolecastError } from "./errors.js";
 import type { Answer } from "./link.js";
@@ -17,6 +18,11 @@ import { outcomesOf, type Sent, sentOf, type WireSent } from "./sent.js";
 const BATCH_BYTES_MAX = 32_000;
 /** A longer payload gains little from a batch. This is a guess. */
 const PAYLOAD_BYTES_MAX = 8 << 10;
+/** By this factor the buffer of a batch's payloads grows. */
+const GROWTH = 4;
+
+/** The item of the latest message without headers. The messages of a loop often have one length. */
+let plainItem = { length: 0, json: '{"payload":0}' };
 
 /**
  * Says whether a publish may share a call.
@@ -38,7 +44,7 @@ export class Publisher {
     this.#run = run;
   }
 
-  /** Adds a publish to the open batch of its role, if there is one that takes it. */
+  /** Adds a publish to the open batch of its role, if that takes it. It copies the payload. */
   join(role: string, options: PublishOptions, body: Body): Promise<Sent> | undefined {
     const batch = this.#open.get(role);
     if (batch === undefined || !batch.hasOptions(options) || !isShort(body)) return undefined;
@@ -73,12 +79,20 @@ export class Publisher {
 /** The result of a publish, or the promise of one that goes on by itself. */
 type Outcome = Sent | Promise<Sent>;
 
-/** Publishes to one role with the same options. */
+/**
+ * Publishes to one role with the same options.
+ *
+ * A loop may start a million before the first has its result, and the garbage collector copies what
+ * lives so long. A batch therefore keeps all payloads in one buffer, and no `Body` for each.
+ */
 class PublishBatch implements Parts {
   readonly #single: Call;
   readonly #options: RoleOptions;
   readonly #items: string[] = [];
-  readonly #bodies: Body[] = [];
+  #payloads = NO_BYTES;
+  /** Where each payload begins, and where the last one ends. */
+  readonly #offsets = [0];
+  readonly #headers: (Body["headers"] | undefined)[] = [];
   readonly #outcomes: Promise<Outcome[]>;
   #resolve!: (outcomes: Outcome[]) => void;
   #reject!: (reason: unknown) => void;
@@ -96,7 +110,7 @@ class PublishBatch implements Parts {
   }
 
   get count(): number {
-    return this.#bodies.length;
+    return this.#headers.length;
   }
 
   hasOptions(options: PublishOptions): boolean {
@@ -119,7 +133,8 @@ class PublishBatch implements Parts {
 
   add(item: string, body: Body): Promise<Sent> {
     this.#items.push(item);
-    this.#bodies.push(body);
+    this.#append(body.data as Uint8Array);
+    this.#headers.push(body.headers.length > 0 ? body.headers : undefined);
     this.#bytes += bytesIn(item, body);
     return this.#outcomes.then(this.#takeOutcome);
   }
@@ -127,30 +142,54 @@ class PublishBatch implements Parts {
   send(run: (call: Call) => Promise<Answer>): void {
     const call = this.#single;
     if (this.count === 1) {
-      call.body = this.#bodies[0];
+      call.body = this.#bodyAt(0);
       const onAnswer = (answer: Answer) => this.#resolve([sentOf(parse(answer))]);
       run(call).then(onAnswer).catch(this.#reject);
       return;
     }
     const path = `${call.path}/batch`;
     const batch: Call = { ...call, path, target: undefined, hasDefaultTimeout: false, parts: this };
-    const payloads = this.#bodies.map(({ data }) => data as Uint8Array);
-    setBatch(batch, this.#items.splice(0), payloads);
+    const length = this.#offsets[this.count] as number;
+    const data = setBatch(batch, this.#items.splice(0), [this.#payloads.subarray(0, length)]);
+    this.#payloads = data.subarray(data.length - length);
     run(batch).catch(this.#reject);
   }
 
   split(answer?: Answer): Part[] {
     const results = answer && this.#resultsOf(answer);
     const parts: Part[] = [];
-    const outcomes = this.#bodies.map((body, index): Outcome => {
+    const outcomes = this.#headers.map((_, index): Outcome => {
       const result = results?.[index];
       if (result !== undefined && !(result instanceof RolecastError)) return result;
+      const call = { ...this.#single, body: this.#bodyAt(index) };
       return new Promise<Answer>((resolve, reject) => {
-        parts.push({ call: { ...this.#single, body }, index, error: result, resolve, reject });
+        parts.push({ call, index, error: result, resolve, reject });
       }).then((own) => sentOf(parse(own)));
     });
     this.#resolve(outcomes);
     return parts;
+  }
+
+  #append(payload: Uint8Array): void {
+    const start = this.#offsets[this.count] as number;
+    const end = start + payload.length;
+    this.#offsets.push(end);
+    // The first body has its own copy of the bytes, so a lone publish needs no other buffer.
+    if (this.count === 0) {
+      this.#payloads = payload;
+      return;
+    }
+    if (end > this.#payloads.length) {
+      const longer = allocate(Math.min(GROWTH * end, BATCH_BYTES_MAX));
+      longer.set(this.#payloads);
+      this.#payloads = longer;
+    }
+    this.#payloads.set(payload, start);
+  }
+
+  #bodyAt(index: number): Body {
+    const data = this.#payloads.subarray(this.#offsets[index], this.#offsets[index + 1]);
+    return { data, length: data.length, headers: this.#headers[index] ?? [] };
   }
 
   #resultsOf(answer: Answer): (Sent | RolecastError)[] {
@@ -168,9 +207,12 @@ function isShort({ data }: Body): boolean {
   return ArrayBuffer.isView(data) && data.length <= PAYLOAD_BYTES_MAX;
 }
 
-function itemOf({ length, headers }: Body): string {
-  if (headers.length === 0) return `{"payload":${length}}`;
-  return `{"payload":${length},"headers":${JSON.stringify(Object.fromEntries(headers))}}`;
+function itemOf({ length = 0, headers }: Body): string {
+  if (headers.length > 0) {
+    return `{"payload":${length},"headers":${JSON.stringify(Object.fromEntries(headers))}}`;
+  }
+  if (length !== plainItem.length) plainItem = { length, json: `{"payload":${length}}` };
+  return plainItem.json;
 }
 
 /** Returns about how much a message adds to a batch, as it counts each character as one byte. */

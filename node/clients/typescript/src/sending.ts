@@ -9,6 +9,7 @@ import { checkOptions, type OptionNames } from "./options.js";
 import {
   type Body,
   bodyOf,
+  borrowedBodyOf,
   contentOf,
   type Payload,
   Received,
@@ -204,9 +205,12 @@ export function publish(
 ): Promise<Sent> {
   try {
     checkOptions("publish", options, PUBLISH_OPTIONS);
-    const body = bodyOf(payload, options);
+    // A batch copies the payload, so the program's bytes need a copy only if they join none.
+    const isBorrowed = ArrayBuffer.isView(payload) && options.headers === undefined;
+    let body = isBorrowed ? borrowedBodyOf(payload) : bodyOf(payload, options);
     const joined = caller.publisher.join(role, options, body);
     if (joined) return joined;
+    if (isBorrowed) body = bodyOf(payload);
     const call = messageCall(caller, role, options, "drop");
     if (!isBatchable(role, options, body)) return sendAlone(caller, role, call, body);
     return caller.publisher.begin(role, options, body, call);

@@ -130,6 +130,33 @@ test("a long loop is cut into short batches, in order, and close waits for them"
   assert.ok(lengths.length < 20 && Math.max(...lengths) <= 32 << 10, `${lengths}`);
 });
 
+test("payloads of any length keep their bytes and headers, in a batch and alone", async (t) => {
+  const lengths = [0, 0, 1, 0, 7, 8192, 3, 8192, 8192, 8192, 0, 500, 500];
+  const messages = lengths.map((length, index) => ({
+    text: String.fromCharCode(65 + index).repeat(length),
+    headers: index % 3 ? {} : { index: `${index}` },
+  }));
+  for (const token of [undefined, "rcv1.visitor"]) {
+    const { url, delivered } = await publishingNode(t);
+    const mesh = new Mesh({ url, token });
+    await Promise.all(messages.map(({ text, headers }) => mesh.publish("chat", text, { headers })));
+    assert.deepEqual(delivered, messages);
+  }
+});
+
+test("a loop may reuse its buffer for each publish", async (t) => {
+  const { url, texts } = await publishingNode(t);
+  const mesh = new Mesh(url);
+  const buffer = Buffer.alloc(1);
+  for (const beginsEmpty of [true, false]) {
+    const publishes = beginsEmpty ? [mesh.publish("chat")] : [];
+    for (const letter of "abc") publishes.push(mesh.publish("chat", buffer.fill(letter)));
+    buffer.fill("x");
+    await Promise.all(publishes);
+  }
+  assert.equal(texts(), " a b c a b c");
+});
+
 test("a publish that the client refuses does not fail its neighbours", async (t) => {
   const { url, calls } = await publishingNode(t);
   const mesh = new Mesh(url);
