@@ -18,6 +18,11 @@ import { outcomesOf, type Sent, sentOf, type WireSent } from "./sent.js";
 const BATCH_BYTES_MAX = 32_000;
 /** A longer payload gains little from a batch. This is a guess. */
 const PAYLOAD_BYTES_MAX = 8 << 10;
+/**
+ * Behind a slow holder, the node responds to a batch up to a second after its timeout. With a
+ * shorter timeout, the client could give up first, and not learn which messages were sent.
+ */
+const TIMEOUT_MS_MIN = 3000;
 /** By this factor the buffer of a batch's payloads grows. */
 const GROWTH = 4;
 
@@ -30,8 +35,8 @@ let plainItem = { length: 0, json: '{"payload":0}' };
  * With `ack`, each result would wait for the acknowledgements of the whole batch. A pattern stays
  * alone, so that it keeps its place among the publishes to the roles that it matches.
  */
-export function isBatchable(role: string, options: PublishOptions, body: Body): boolean {
-  return !options.ack && isShort(body) && !role.includes("*");
+export function isBatchable(role: string, { query, timeoutMs = 0 }: Call, body: Body): boolean {
+  return !query?.ack && timeoutMs >= TIMEOUT_MS_MIN && isShort(body) && !role.includes("*");
 }
 
 /** The publishes of one client that wait for the end of the turn. */

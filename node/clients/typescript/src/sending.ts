@@ -212,7 +212,7 @@ export function publish(
     if (joined) return joined;
     if (isBorrowed) body = bodyOf(payload);
     const call = messageCall(caller, role, options, "drop");
-    if (!isBatchable(role, options, body)) return sendAlone(caller, role, call, body);
+    if (!isBatchable(role, call, body)) return sendAlone(caller, role, call, body);
     return caller.publisher.begin(role, options, body, call);
   } catch (error) {
     return Promise.reject(error);

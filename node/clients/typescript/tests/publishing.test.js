@@ -110,12 +110,13 @@ test("a batch has the options that its publishes had when they began", async (t)
   assert.deepEqual(urls, ["/batch?if_nobody=drop&site=a", "/batch?if_nobody=drop&site=b"]);
 });
 
-test("publishes with ack or to a pattern do not share a call", async (t) => {
+test("publishes with ack, a pattern or a short timeout do not share a call", async (t) => {
   const { url, calls } = await publishingNode(t);
   const mesh = new Mesh(url);
   await Promise.all(publishAll(mesh, "a b", { ack: true }));
   await Promise.all([mesh.publish("user*", "c"), mesh.publish("user*", "d")]);
-  assert.deepEqual(calls, ["chat: a", "chat: b", "user*: c", "user*: d"]);
+  await Promise.all(publishAll(mesh, "e f", { timeout: 2999 }));
+  assert.deepEqual(calls, ["chat: a", "chat: b", "user*: c", "user*: d", "chat: e", "chat: f"]);
 });
 
 test("a long loop is cut into short batches, in order, and close waits for them", async (t) => {
