@@ -2,6 +2,7 @@
 
 pub(crate) mod body;
 pub(crate) mod budget;
+pub(crate) mod given_headers;
 pub(crate) mod headers;
 pub(crate) mod ids;
 pub(crate) mod problem;

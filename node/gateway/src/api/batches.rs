@@ -24,6 +24,7 @@ use crate::describe::sending::{SentToAll, SentToKeepers};
 use crate::frames::batch::{self, BATCH};
 use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::given_headers::GivenHeaders;
 use crate::http::problem::{Problem, ProblemObject};
 use crate::http::query::Query;
 use crate::http::turns::Turn;
@@ -48,7 +49,8 @@ struct OutgoingMessage {
     payload: Option<String>,
     /// The payload in hexadecimal, if it is not text.
     payload_hex: Option<String>,
-    headers: Option<BTreeMap<String, String>>,
+    #[schemars(with = "Option<BTreeMap<String, String>>")]
+    headers: Option<GivenHeaders>,
     /// With `keep`: an id for deduplication. If the same id is sent again within 24 hours, no second copy is stored.
     id: Option<String>,
     /// With `keep`: its key.
@@ -69,7 +71,7 @@ struct BinaryMessages(#[serde(deserialize_with = "bounded")] Vec<BinaryMessage>)
 struct BinaryMessage {
     /// Its length.
     payload: usize,
-    headers: Option<BTreeMap<String, String>>,
+    headers: Option<GivenHeaders>,
     id: Option<String>,
     key: Option<String>,
     group: Option<String>,
@@ -142,7 +144,8 @@ struct OneReply {
     payload: Option<String>,
     /// The payload in hexadecimal, if it is not text.
     payload_hex: Option<String>,
-    headers: Option<BTreeMap<String, String>>,
+    #[schemars(with = "Option<BTreeMap<String, String>>")]
+    headers: Option<GivenHeaders>,
 }
 
 /// A result for each job or reply, in their order: null if the node has taken it.
@@ -425,9 +428,9 @@ fn derive_ids(key: &str, messages: &mut [OutgoingMessage]) {
         let headers = message
             .headers
             .iter()
-            .flatten()
-            .filter(|(name, _)| !["traceparent", "tracestate", "baggage"].contains(&name.as_str()))
-            .flat_map(|(name, value)| [name.as_str(), value.as_str()]);
+            .flat_map(GivenHeaders::by_name)
+            .filter(|(name, _)| !["traceparent", "tracestate", "baggage"].contains(name))
+            .flat_map(|(name, value)| [name, value]);
         let texts = fields.into_iter().chain(headers).map(str::as_bytes);
         for part in texts.chain(message.bytes.as_deref()) {
             // The length keeps the boundaries between the fields, so that "ab", "c" differs from "a", "bc".
@@ -468,16 +471,8 @@ impl OutgoingMessage {
     }
 }
 
-fn headers(given: Option<BTreeMap<String, String>>) -> Result<Headers, String> {
-    let mut headers = Headers::new();
-    for (name, value) in given.into_iter().flatten() {
-        // The keys of the map may differ only in case.
-        if headers.get(&name).is_some() {
-            return Err(format!("the header {name} is given twice"));
-        }
-        (headers.insert(&name, &value)).map_err(|error| error.to_string())?;
-    }
-    Ok(headers)
+fn headers(given: Option<GivenHeaders>) -> Result<Headers, String> {
+    given.map_or(Ok(Headers::new()), GivenHeaders::check)
 }
 
 fn payload(text: Option<String>, hex: Option<String>) -> Result<Bytes, String> {
