@@ -215,7 +215,7 @@ impl Group {
             return;
         };
         if let Some(headers) = headers {
-            inboxes.extend(index.unconditional());
+            inboxes.extend(index.unindexed());
             for same in headers.chunk_by(Headers::eq) {
                 inboxes.extend(index.matching(|name| same[0].get(name)));
             }

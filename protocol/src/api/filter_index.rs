@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// So many keys are returned by every search, because an index for them would need more memory than it saves time.
+const UNINDEXED_MAX: usize = 2;
+
 /// Keys, each of which is filed under one condition of its [`Filter`](crate::Filter).
 ///
 /// A search takes time for each kind of condition, and not for each key.
 /// It returns every key whose filter accepts, and also those whose other conditions do not hold.
 #[derive(Debug)]
 pub struct FilterIndex<K> {
-    unconditional: BTreeSet<K>,
+    unindexed: BTreeSet<K>,
     /// The keys by the wanted value or prefix. No map or set is empty.
     conditional: BTreeMap<Kind, BTreeMap<String, BTreeSet<K>>>,
 }
@@ -24,7 +27,7 @@ struct Kind {
 impl<K> Default for FilterIndex<K> {
     fn default() -> Self {
         FilterIndex {
-            unconditional: BTreeSet::new(),
+            unindexed: BTreeSet::new(),
             conditional: BTreeMap::new(),
         }
     }
@@ -37,19 +40,20 @@ impl<K: Copy + Ord> FilterIndex<K> {
             let keys = self.conditional.get(kind).and_then(|all| all.get(*wanted));
             keys.map_or(0, BTreeSet::len)
         };
+        let conditions = conditions.filter(|_| self.unindexed.len() >= UNINDEXED_MAX);
         let keys = match conditions.map(Kind::of).min_by_key(sharers) {
             Some((kind, wanted)) => {
                 let values = self.conditional.entry(kind).or_default();
                 values.entry(wanted.to_owned()).or_default()
             }
-            None => &mut self.unconditional,
+            None => &mut self.unindexed,
         };
         keys.insert(key);
     }
 
     /// Removes a key, which was inserted with these conditions.
     pub fn remove<'a>(&mut self, key: K, conditions: impl Iterator<Item = (&'a str, &'a str)>) {
-        self.unconditional.remove(&key);
+        self.unindexed.remove(&key);
         for (kind, wanted) in conditions.map(Kind::of) {
             let Some(values) = self.conditional.get_mut(&kind) else {
                 continue;
@@ -69,18 +73,18 @@ impl<K: Copy + Ord> FilterIndex<K> {
     /// Whether it has no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.unconditional.is_empty() && self.conditional.is_empty()
+        self.unindexed.is_empty() && self.conditional.is_empty()
     }
 
     /// All keys, in no particular order.
     pub fn all(&self) -> impl Iterator<Item = K> {
         let sets = self.conditional.values().flat_map(BTreeMap::values);
-        self.unconditional().chain(sets.flatten().copied())
+        self.unindexed().chain(sets.flatten().copied())
     }
 
-    /// The keys without a condition.
-    pub fn unconditional(&self) -> impl Iterator<Item = K> {
-        self.unconditional.iter().copied()
+    /// The keys that every search includes: those without a condition, and the first few.
+    pub fn unindexed(&self) -> impl Iterator<Item = K> {
+        self.unindexed.iter().copied()
     }
 
     /// The keys whose indexed condition holds for a message, in no particular order. `value_of` looks a name up in the message.
@@ -124,7 +128,7 @@ mod tests {
             index.insert(user, [("kind", "mail"), ("user", &*name)].into_iter());
         }
         let found = index.matching(|name| Some(if name == "kind" { "mail" } else { "17" }));
-        assert_eq!(Vec::from_iter(found), [0, 17]);
+        assert_eq!(Vec::from_iter(found), [2, 17]);
     }
 
     proptest! {
@@ -147,7 +151,7 @@ mod tests {
                 index.insert(key, filter.conditions());
             }
             assert_eq!(index.all().count(), filters.len());
-            let found = Vec::from_iter(index.unconditional().chain(index.matching(|name| headers.get(name))));
+            let found = Vec::from_iter(index.unindexed().chain(index.matching(|name| headers.get(name))));
             for (key, filter) in filters.iter().enumerate() {
                 assert!(found.contains(&key) || !filter.accepts(&headers));
                 index.remove(key, filter.conditions());

@@ -35,7 +35,7 @@ impl Selections {
             ROLE => Some(role.as_str()),
             name => headers.get(name),
         };
-        self.0.unconditional().chain(self.0.matching(value_of))
+        self.0.unindexed().chain(self.0.matching(value_of))
     }
 }
 

@@ -330,7 +330,8 @@ fn a_holder_keeps_the_old_events_that_it_may_hand_back_or_frees_itself() {
 #[test]
 fn a_holder_that_changes_its_filter_gets_the_messages_of_the_new_one() {
     let mut backlog = holders();
-    let reader = backlog.add(1, &region("us"), false);
+    // The first few filters are not indexed.
+    let [.., reader] = [1, 2, 3, 4].map(|number| backlog.add(number, &region("us"), false));
     backlog.send(1..2);
     backlog.select(reader.reader, &region("e*"));
     backlog.send(2..3);
