@@ -32,7 +32,7 @@ impl Entry<'_> {
     /// Appends it to the body of a bundle.
     #[inline]
     pub(crate) fn write(&self, body: &mut Vec<u8>) {
-        varint::write(self.call, |byte| body.push(byte));
+        varint::append_long(self.call, body);
         if let Some(terms) = self.terms {
             varint::write(terms.time_left.0.into(), |byte| body.push(byte));
             varint::write(terms.sticky_key.into(), |byte| body.push(byte));

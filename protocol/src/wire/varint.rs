@@ -10,6 +10,25 @@ pub(super) fn write(mut value: u64, mut put: impl FnMut(u8)) {
     put(value as u8);
 }
 
+/// Appends a number that usually has more than 56 bits, such as the id of a call.
+#[inline]
+pub(super) fn append_long(mut value: u64, bytes: &mut Vec<u8>) {
+    if value >> 56 != 0 {
+        let continued = split_groups(value) | 0x8080_8080_8080_8080;
+        bytes.extend_from_slice(&continued.to_le_bytes());
+        value >>= 56;
+    }
+    write(value, |byte| bytes.push(byte));
+}
+
+/// Spreads the lowest 56 bits over eight bytes, and leaves the highest bit of each clear.
+#[inline]
+fn split_groups(value: u64) -> u64 {
+    let halves = value & 0x0fff_ffff | (value & 0x00ff_ffff_f000_0000) << 4;
+    let pairs = halves & 0x0000_3fff_0000_3fff | (halves & 0x0fff_c000_0fff_c000) << 2;
+    pairs & 0x007f_007f_007f_007f | (pairs & 0x3f80_3f80_3f80_3f80) << 1
+}
+
 /// Takes a number off the front; `None` if it is cut short or above 64 bits.
 #[inline]
 pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
@@ -80,6 +99,13 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_long_number_is_written_like_any_other(number: u64, shift in 0..12) {
+            let mut appended = Vec::new();
+            append_long(number >> shift, &mut appended);
+            prop_assert_eq!(appended, postcard::to_stdvec(&(number >> shift))?);
+        }
+
         #[test]
         fn it_agrees_with_postcard(number: u64, shift in 0..64, bytes in vec(any::<u8>(), 0..12)) {
             let number = number >> shift;
