@@ -70,8 +70,14 @@ static BY_LENGTH: LazyLock<Vec<Vec<&Route>>> = LazyLock::new(|| {
 /// Finds the route of a request. Where several paths match, the one with the fewest parameters counts.
 pub(crate) fn resolve(parts: &Parts) -> Result<Resolved<'_>, Problem> {
     let mut segments = Vec::with_capacity(8);
-    for segment in parts.uri.path().split('/').filter(|part| !part.is_empty()) {
-        segments.push(decode(segment)?);
+    let path = parts.uri.path();
+    let mut start = 0;
+    // Splitting the text would search for each short segment with a call.
+    for bytes in path.as_bytes().split(|byte| *byte == b'/') {
+        if !bytes.is_empty() {
+            segments.push(decode(&path[start..start + bytes.len()])?);
+        }
+        start += bytes.len() + 1;
     }
     let alike = BY_LENGTH.get(segments.len()).map_or(&[][..], Vec::as_slice);
     let Some(first) = alike.iter().position(|route| route.matches(&segments)) else {

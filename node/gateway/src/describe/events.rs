@@ -46,35 +46,21 @@ impl<'a> MessageLine<'a> {
     /// Describes a message. `origin` is the sender's id in hexadecimal, which callers can reuse for consecutive messages.
     #[must_use]
     pub fn new(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
-        let envelope = Envelope::new(message, None, unix_ms);
-        MessageLine::with_role(message.role(), &envelope, origin, Some(message.payload()))
-    }
-
-    pub(crate) fn of(envelope: &'a Envelope, origin: &'a str, payload: Option<&'a [u8]>) -> Self {
-        MessageLine::with_role(&envelope.role, envelope, origin, payload)
-    }
-
-    fn with_role(
-        role: &'a RoleName,
-        envelope: &Envelope,
-        origin: &'a str,
-        payload: Option<&'a [u8]>,
-    ) -> Self {
-        let text = payload.and_then(|bytes| str::from_utf8(bytes).ok());
+        let text = str::from_utf8(message.payload()).ok();
         MessageLine {
             event: "message",
-            kind: envelope.kind,
-            role: role.as_str(),
+            kind: kind(message),
+            role: message.role().as_str(),
             origin,
-            epoch: envelope.epoch,
-            seq: envelope.seq,
-            position: envelope.position,
-            request: envelope.request,
+            epoch: message.epoch().0,
+            seq: message.seq().map(|seq| seq.0),
+            position: message.position(),
+            request: None,
             redelivered: None,
-            headers: HeaderObject(envelope.headers.clone()),
+            headers: HeaderObject(message.headers().clone()),
             payload: text,
-            payload_hex: payload.filter(|_| text.is_none()).map(hex),
-            unix_ms: envelope.unix_ms,
+            payload_hex: text.is_none().then(|| hex(message.payload())),
+            unix_ms,
         }
     }
 

@@ -16,6 +16,14 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
+    /// An empty batch with room for a list of this length.
+    pub(crate) fn with_capacity(list_bytes: usize) -> Self {
+        Batch {
+            list: Vec::with_capacity(list_bytes),
+            payloads: Vec::new(),
+        }
+    }
+
     /// A batch of one item without a payload.
     pub(crate) fn of(item: &impl Serialize) -> Self {
         let mut batch = Batch::default();

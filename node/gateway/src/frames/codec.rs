@@ -13,6 +13,7 @@ pub(crate) const CONTENT_BYTES_MAX: usize = 64 << 10;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
 const HEADER_BYTES: usize = 9;
 const FIELDS_MAX: usize = 100;
+const UNHURRIED: &[u8] = b"rolecast-unhurried";
 /// Set in a frame's first byte if its content goes on in a continuation.
 const MORE: u8 = 0x80;
 
@@ -36,6 +37,15 @@ pub(crate) struct Frame {
     pub(crate) has_more: bool,
     pub(crate) id: u32,
     pub(crate) content: Bytes,
+}
+
+/// The content of a call's first frame.
+pub(crate) struct CallStart {
+    pub(crate) parts: Parts,
+    /// Whether its program is not waiting for its success.
+    pub(crate) is_unhurried: bool,
+    /// The start of its body.
+    pub(crate) body: Bytes,
 }
 
 /// The content of a credit frame.
@@ -131,30 +141,47 @@ impl Credit {
     }
 }
 
-/// Reads the head of a call, and returns it with the start of the body. Neither keeps the message in memory.
-pub(crate) fn parse_call(content: &[u8]) -> Result<(Parts, Bytes), Problem> {
-    let end = content.windows(2).position(|pair| pair == b"\n\n");
-    let parsed = end.and_then(|end| Some((parse_head(&content[..end])?, &content[end + 2..])));
-    let (parts, body) = parsed.ok_or_else(|| {
+/// Reads the first frame of a call. The result does not keep the message in memory.
+pub(crate) fn parse_call(content: &[u8]) -> Result<CallStart, Problem> {
+    try_parse_call(content).ok_or_else(|| {
         Problem::malformed(format!("the first frame of a call has a line such as `POST /v1/roles/chat/messages`, up to {FIELDS_MAX} lines `name: value`, and an empty line, each with a line feed alone at its end"))
-    })?;
-    Ok((parts, Bytes::copy_from_slice(body)))
+    })
 }
 
-fn parse_head(head: &[u8]) -> Option<Parts> {
-    let mut lines = str::from_utf8(head).ok()?.split('\n');
-    let (method, target) = lines.next()?.split_once(' ')?;
+fn try_parse_call(content: &[u8]) -> Option<CallStart> {
+    let (line, mut rest) = split_at_byte(content, b'\n')?;
+    let (method, target) = split_at_byte(line, b' ')?;
     let (mut parts, ()) = Request::new(()).into_parts();
-    parts.method = Method::from_bytes(method.as_bytes()).ok()?;
+    parts.method = Method::from_bytes(method).ok()?;
     parts.uri = Uri::try_from(target).ok()?;
-    for line in lines.by_ref().take(FIELDS_MAX) {
-        let (name, value) = line.split_once(':')?;
-        let value = HeaderValue::from_bytes(value.trim_matches(' ').as_bytes()).ok()?;
-        parts
-            .headers
-            .append(HeaderName::try_from(name).ok()?, value);
+    let mut is_unhurried = false;
+    for _ in 0..=FIELDS_MAX {
+        let line;
+        (line, rest) = split_at_byte(rest, b'\n')?;
+        if line.is_empty() {
+            return Some(CallStart {
+                parts,
+                is_unhurried,
+                body: Bytes::copy_from_slice(rest),
+            });
+        }
+        let (name, value) = split_at_byte(line, b':')?;
+        if name.eq_ignore_ascii_case(UNHURRIED) {
+            is_unhurried = true;
+        } else {
+            let value = str::from_utf8(value).ok()?.trim_matches(' ');
+            let value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
+            let name = HeaderName::from_bytes(name).ok()?;
+            parts.headers.append(name, value);
+        }
     }
-    lines.next().is_none().then_some(parts)
+    None
+}
+
+/// What comes before and after the first such byte.
+fn split_at_byte(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let at = text.iter().position(|byte| *byte == separator)?;
+    Some((&text[..at], &text[at + 1..]))
 }
 
 pub(crate) fn response_head(status: StatusCode, fields: &HeaderMap) -> BytesMut {
@@ -183,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_call_has_a_head_and_any_body() {
-        let (parts, body) = parse_call(CALL).unwrap();
+        let CallStart { parts, body, .. } = parse_call(CALL).unwrap();
         assert_eq!(parts.uri.query(), Some("to=one"));
         assert_eq!(
             parts.headers["rolecast-header-city"].as_bytes(),
@@ -219,7 +246,7 @@ mod tests {
             while let Ok(frame) = Frame::parse(&mut rest) {
                 frame.write(&mut written);
                 assert_eq!([&written[..], &rest].concat(), bytes);
-                if let Ok((_, body)) = parse_call(&frame.content) {
+                if let Ok(CallStart { body, .. }) = parse_call(&frame.content) {
                     assert!(frame.content.ends_with(&body));
                 }
                 if let Some((list, payloads)) = batch::split(frame.content.clone()) {

@@ -31,12 +31,23 @@ pub(crate) struct Outbox {
 #[derive(Default)]
 struct State {
     frames: BytesMut,
+    /// The length of the frames that left last, as an estimate for the next ones.
+    expected_bytes: usize,
     /// When they have to leave, while all of them are unhurried.
     due_at: Option<Instant>,
     /// How much of the window the frames since the last ping use, and the same for each unanswered ping.
     unpinged_bytes: usize,
     pings: VecDeque<usize>,
     is_closed: bool,
+}
+
+impl State {
+    fn write(&mut self, frame: &Frame) {
+        if self.frames.is_empty() {
+            self.frames.reserve(self.expected_bytes);
+        }
+        frame.write(&mut self.frames);
+    }
 }
 
 impl Outbox {
@@ -65,7 +76,7 @@ impl Outbox {
             state.due_at = Some(Instant::now() + UNHURRIED_FOR);
             self.filled.notify_one();
         }
-        frame.write(&mut state.frames);
+        state.write(frame);
     }
 
     /// Adds content of any length, in as many frames as it needs.
@@ -139,6 +150,7 @@ impl Outbox {
             Frame::new(Kind::Ping, 1, "").write(&mut state.frames);
         }
         state.due_at = None;
+        state.expected_bytes = state.frames.len().min(CONTENT_BYTES_MAX);
         self.emptied.notify_one();
         std::mem::take(&mut state.frames).freeze()
     }
@@ -158,7 +170,7 @@ impl Outbox {
     fn append(&self, frame: &Frame, window_bytes: usize) {
         let mut state = self.state();
         if !state.is_closed {
-            frame.write(&mut state.frames);
+            state.write(frame);
             state.unpinged_bytes += window_bytes;
             // This frame must not wait, and takes any unhurried ones along.
             state.due_at = None;

@@ -88,6 +88,9 @@ pub(crate) fn pieces(
 
 /// Refuses a compressed body, which its receiver would mistake for the payload.
 pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.is_empty() {
+        return Ok(());
+    }
     let values = [CONTENT_ENCODING, TRANSFER_ENCODING].map(|name| headers.get_all(name));
     let codings = values
         .iter()

@@ -15,7 +15,7 @@ use futures_util::future::{AbortHandle, BoxFuture, OptionFuture, abortable};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
-use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use rolecast::VisitorTokenError;
@@ -32,7 +32,9 @@ use crate::api::routes::resolve;
 use crate::api::standing::Standing;
 use crate::api::{ApiResult, Call, EVENT_STREAM};
 use crate::describe::ms;
-use crate::frames::codec::{CONTENT_BYTES_MAX, Credit, Frame, Kind, parse_call, response_head};
+use crate::frames::codec::{
+    CONTENT_BYTES_MAX, CallStart, Credit, Frame, Kind, parse_call, response_head,
+};
 use crate::frames::exchange::Exchange;
 use crate::frames::mover::{Hold, Mover, Registration};
 use crate::frames::outbox::Outbox;
@@ -54,8 +56,6 @@ const VISITOR_CALLS_MAX: usize = 512;
 const CALL_BYTES: usize = 4 << 10;
 /// How many frames are read before their calls run.
 const FRAMES_PER_PASS: usize = 256;
-/// Marks a call whose program is not waiting for its success.
-const UNHURRIED: HeaderName = HeaderName::from_static("rolecast-unhurried");
 
 /// What a transport has received.
 pub(super) enum Input {
@@ -335,7 +335,11 @@ impl Calls<'_> {
     fn begin(&mut self, frame: &Frame) -> Result<(), Problem> {
         let caller = self.caller;
         let memory = caller.admit(self.open.len(), frame.content.len())?;
-        let (parts, first) = parse_call(&frame.content)?;
+        let CallStart {
+            parts,
+            is_unhurried,
+            body: first,
+        } = parse_call(&frame.content)?;
         let id = frame.id;
         let exchange = Arc::new(Exchange::new(
             id,
@@ -357,8 +361,9 @@ impl Calls<'_> {
             (None, Incoming::whole(first))
         };
         caller.session.entry.begin_call(&exchange, &frame.content);
-        let call = caller.call(Arc::clone(&exchange), parts, body, memory);
-        let abort = run(&self.running, call);
+        let call = caller.call(Arc::clone(&exchange), parts, is_unhurried, body, memory);
+        // Boxed first, because each wrapper would copy the long future.
+        let abort = run(&self.running, Box::pin(call));
         self.open.insert(
             id,
             OpenCall {
@@ -482,12 +487,12 @@ impl Caller<'_> {
     async fn call(
         &self,
         exchange: Arc<Exchange>,
-        mut parts: Parts,
+        parts: Parts,
+        is_unhurried: bool,
         body: Incoming,
         memory: Permit,
     ) -> Step {
         let Connection { api, client, .. } = self.session.connection;
-        let is_unhurried = parts.headers.remove(UNHURRIED).is_some();
         let mut handoffs = Vec::new();
         // It lasts until the response has been queued.
         let mut hold = None;

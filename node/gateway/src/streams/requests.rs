@@ -32,7 +32,8 @@ pub(crate) struct Requests(Mutex<Tables>);
 
 #[derive(Default)]
 struct Tables {
-    open: BTreeMap<u64, OpenRequest>,
+    /// Boxed, because the numbers are random, so each change moves half of a node of the map.
+    open: BTreeMap<u64, Box<OpenRequest>>,
     /// The last request that each hanging reader has left unanswered. A late reply shows that it works again.
     unanswered: BTreeMap<u64, Weak<Load>>,
 }
@@ -139,7 +140,7 @@ impl Requests {
             replies: state.replies,
             _hold: hold,
         };
-        tables.open.insert(number, request);
+        tables.open.insert(number, Box::new(request));
         let requests = Arc::downgrade(self);
         tokio::spawn(async move {
             ended.await;
@@ -222,7 +223,7 @@ impl Requests {
     fn remove(&self, number: u64) -> Option<OpenRequest> {
         let request = lock(&self.0).open.remove(&number)?;
         lock(&request.load.0).open.remove(&number);
-        Some(request)
+        Some(*request)
     }
 }
 

@@ -3,14 +3,18 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use serde::Serialize;
 
 use super::event::{Data, Event, EventKind, Serialized};
 use super::event_log::Entry;
 use crate::describe::events::Envelope;
-use crate::describe::{MessageLine, hex};
+use crate::describe::hex;
+use crate::describe::values::HeaderObject;
 use crate::frames::batch::Batch;
 
+/// A long chunk is mostly payloads, so its list needs less room.
+const LIST_BYTES_RESERVED_MAX: usize = 8 << 10;
 const GROWS: &str = "writing to a Vec cannot fail";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +51,7 @@ impl<'a> EventWriter<'a> {
         let output = match format {
             Format::EventStream => Output::EventStream(Vec::with_capacity(capacity)),
             Format::Batches => Output::Batch {
-                batch: Batch::default(),
+                batch: Batch::with_capacity(capacity.min(LIST_BYTES_RESERVED_MAX)),
                 model: None,
             },
         };
@@ -132,20 +136,17 @@ fn write_id_line(text: &mut Vec<u8>, prefix: &[u8], number: u64) {
 /// Writes a server-sent event, after its id.
 fn write_lines(text: &mut Vec<u8>, event: &Event, own: &OwnMembers) {
     let start = text.len();
-    let payload = event.payload.as_deref();
     match &event.data {
         Data::Message(envelope) => {
             text.extend_from_slice(b"event: message\ndata: ");
-            write_unclosed(text, envelope, payload);
+            write_envelope(text, envelope);
+            write_payload(text, event);
+            write_member(text, "unix_ms", &envelope.unix_ms);
         }
         Data::Other(notice) => {
             write!(text, "event: {}\ndata: ", notice.name).expect(GROWS);
             text.extend_from_slice(unclosed(notice));
-            match payload.map(|bytes| str::from_utf8(bytes).map_err(|_| hex(bytes))) {
-                Some(Ok(payload)) => write_member(text, "payload", payload),
-                Some(Err(digits)) => write_member(text, "payload_hex", &digits),
-                None => {}
-            }
+            write_payload(text, event);
         }
     }
     own.write(text);
@@ -173,7 +174,8 @@ fn write_item<'a, 'b>(
             }
         }
         (Data::Message(envelope), _) => {
-            write_unclosed(item, envelope, None);
+            write_envelope(item, envelope);
+            write_member(item, "unix_ms", &envelope.unix_ms);
             *model = is_plain.then_some(envelope);
         }
         (Data::Other(notice), _) => {
@@ -206,11 +208,36 @@ impl OwnMembers {
     }
 }
 
-/// Writes the object of a message without its closing brace, so that members can follow.
-fn write_unclosed(text: &mut Vec<u8>, envelope: &Envelope, payload: Option<&[u8]>) {
-    let origin = envelope.origin.to_hex();
-    write_json(text, &MessageLine::of(envelope, &origin, payload));
-    text.pop();
+/// Writes the members of a [`MessageLine`](crate::describe::MessageLine) up to its payload. Serde would need four times as long, because it escapes every name.
+fn write_envelope(text: &mut Vec<u8>, envelope: &Envelope) {
+    text.extend_from_slice(b"{\"event\":\"message\",\"kind\":\"");
+    text.extend_from_slice(envelope.kind.as_bytes());
+    text.push(b'"');
+    write_member(text, "role", envelope.role.as_str());
+    let mut origin = [0; 64];
+    HEXLOWER.encode_mut(envelope.origin.as_bytes(), &mut origin);
+    text.extend_from_slice(b",\"origin\":\"");
+    text.extend_from_slice(&origin);
+    text.push(b'"');
+    write_member(text, "epoch", &envelope.epoch);
+    write_member(text, "seq", &envelope.seq);
+    if let Some(position) = &envelope.position {
+        write_member(text, "position", position);
+    }
+    if let Some(request) = &envelope.request {
+        write_member(text, "request", request);
+    }
+    write_member(text, "headers", &HeaderObject(envelope.headers.clone()));
+}
+
+/// Adds the payload of a server-sent event, as text or in hexadecimal.
+fn write_payload(text: &mut Vec<u8>, event: &Event) {
+    if let Some(payload) = &event.payload {
+        match str::from_utf8(payload) {
+            Ok(payload) => write_member(text, "payload", payload),
+            Err(_) => write_member(text, "payload_hex", &hex(payload)),
+        }
+    }
 }
 
 /// The object of a notice without its closing brace.
