@@ -37,6 +37,10 @@ use crate::wire::{DataHead, FlowKey, WireAnswer};
 pub(crate) struct Context {
     pub(crate) me: Identity,
     pub(crate) limits: Limits,
+    /// The window of all flows from and to this node. It is that of `limits`, unless memory is scarce.
+    pub(crate) window_bytes: usize,
+    /// How much more the engine may hold, as of the last [`Engine::fit_memory`](crate::Engine::fit_memory).
+    pub(crate) room_bytes: usize,
     pub(crate) rng: ChaCha8Rng,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
@@ -117,6 +121,8 @@ impl Context {
         Context {
             me,
             links: Links::new(limits.link_bytes_max),
+            window_bytes: limits.flow_window_bytes,
+            room_bytes: usize::MAX,
             limits,
             rng,
             lifecycle: Lifecycle {
@@ -215,7 +221,7 @@ impl Context {
     /// How many bytes of a flow may be in flight to a member.
     pub(crate) fn window_with(&self, node: NodeId) -> usize {
         let theirs = self.links.get(node).and_then(|peer| peer.window_bytes);
-        let own = self.limits.flow_window_bytes;
+        let own = self.window_bytes;
         theirs.map_or(own, |theirs| theirs.min(own))
     }
 

@@ -24,6 +24,7 @@ mod digests;
 mod frames;
 mod inboxes;
 mod may;
+pub(crate) mod memory;
 mod mesh;
 mod rounds;
 mod snapshot;
@@ -46,6 +47,7 @@ use crate::context::{Context, Notice, TICK};
 use crate::engine::absent::Absent;
 use crate::engine::announcing::Announcing;
 use crate::engine::barrier::Barriers;
+use crate::engine::memory::WindowNotices;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::{self, Repair};
@@ -67,6 +69,7 @@ pub struct Engine {
     repair: Repair,
     announcing: Announcing,
     barriers: Barriers,
+    window_notices: WindowNotices,
     absent: Absent,
 }
 
@@ -106,6 +109,7 @@ impl Engine {
             repair: Repair::default(),
             announcing: Announcing::default(),
             barriers: Barriers::default(),
+            window_notices: WindowNotices::default(),
             absent: Absent::new(now),
         };
         engine.cx.links.small_mesh_max = config.small_mesh_max;
@@ -408,6 +412,7 @@ impl Engine {
                 Notice::Released { key, upto } => receiver.on_forward_acked(cx, now, key, upto),
                 Notice::Dropped(frame) => repair.on_dropped(cx, receiver, frame),
                 Notice::Resumed(node, epoch) => {
+                    self.window_notices.send(cx, node, epoch);
                     receiver.repeat_acks(cx, node, epoch);
                     repair.digest_to(cx, sender, receiver, now, node);
                 }

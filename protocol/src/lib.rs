@@ -52,6 +52,7 @@ pub use crate::calls::table::CallTable;
 pub use crate::canary::Canary;
 pub use crate::engine::Engine;
 pub use crate::engine::absent::SEND_NOTED_FOR;
+pub use crate::engine::memory::MemoryFit;
 pub use crate::engine::view::Incarnation;
 pub use crate::engine::view::Usage;
 pub use crate::flow::LARGE_OPEN_MAX;

@@ -108,7 +108,7 @@ pub(crate) struct Peer {
     /// Since when this node has tried in vain to get a stable link to the peer.
     unlinked_since: Option<Time>,
     pub(crate) session: Option<Session>,
-    /// The peer's flow window, from its latest hello: how many bytes of one flow an origin may have in flight to it.
+    /// The peer's flow window, as it has last said: how many bytes of one flow an origin may have in flight to it.
     pub(crate) window_bytes: Option<usize>,
     /// The longest payload that the peer accepts in one piece, from its latest hello.
     pub(crate) payload_bytes: Option<usize>,

@@ -384,6 +384,10 @@ impl FlowOut {
         self.in_flight_bytes < window_bytes
     }
 
+    pub(crate) fn in_flight_bytes(&self) -> usize {
+        self.in_flight_bytes
+    }
+
     /// Records that a member has taken all messages up to `upto`; returns whether its acknowledgement advanced.
     pub(crate) fn acknowledge(
         &mut self,

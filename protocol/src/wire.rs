@@ -84,6 +84,12 @@ pub(crate) enum Control<'a> {
         from: Epoch,
         call: u64,
     },
+    /// Replaces the window of the sender's hello, for as long as its memory is scarce.
+    Window {
+        /// The sender's incarnation.
+        from: Epoch,
+        bytes: u64,
+    },
     /// A kind of frame from a later version.
     #[serde(skip)]
     Later,
@@ -580,7 +586,7 @@ pub(crate) const ROUND_BYTES_MAX: usize = 32 << 10;
 /// The tag of a [`Control::Round`].
 const ROUND_TAG: u32 = 10;
 /// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 12;
+const CONTROL_TAG_MAX: u32 = 13;
 /// The tag of a [`Control::Digest`].
 const DIGEST_TAG: u32 = 3;
 /// The tag of a [`Control::Pull`].

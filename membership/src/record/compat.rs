@@ -43,6 +43,8 @@ pub enum Capability {
     Barriers,
     /// The node's elector reads the action that moves a lock to another node.
     Adoptions,
+    /// The node follows the changes of a peer's window.
+    Windows,
 }
 
 impl Capability {
@@ -57,7 +59,11 @@ impl Capability {
             | Self::PackedFrames
             | Self::SideWeights => 1,
             Self::CallTerms | Self::ExpressFrames | Self::PassedOverReports => 2,
-            Self::ReplyNotices | Self::Rounds | Self::Barriers | Self::Adoptions => 3,
+            Self::ReplyNotices
+            | Self::Rounds
+            | Self::Barriers
+            | Self::Adoptions
+            | Self::Windows => 3,
         }
     }
 

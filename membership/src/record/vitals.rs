@@ -22,6 +22,9 @@ pub struct Vitals {
     /// A peer on the way to which many of its packets are lost.
     #[serde(deserialize_with = "or_none")]
     pub lossy: Option<NodeId>,
+    /// The name of the share that fills its memory, while that is nearly full. Release 0.1.4 lacks this field.
+    #[serde(deserialize_with = "or_none")]
+    pub short_of_memory: Option<String>,
 }
 
 /// Tells lasting packet loss on one link from a burst, and from the odd lost packet of an idle link.

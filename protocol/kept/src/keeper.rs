@@ -21,6 +21,7 @@ mod index;
 mod joining;
 mod leading;
 mod leases;
+mod memory;
 pub(crate) mod pace;
 mod peers;
 mod purging;

@@ -60,6 +60,8 @@ const ROLES_MAX: usize = 10_000;
 /// How long finished messages stay after a recovery, for the consumers that their workers create again.
 const HOLD_MS: u64 = 5 * 60 * 1_000;
 const LEADERS_MAX: usize = 64;
+/// A map's nodes are half full, and a checkpoint that is being written has a copy of the map.
+const MEMORY_PER_CHECKPOINT_BYTE: u64 = 4;
 /// The most messages that one entry removes, so that a keeper stays responsive.
 pub(crate) const REMOVED_MAX: usize = 50_000;
 
@@ -136,6 +138,8 @@ pub(crate) struct Size {
     /// The size of the messages and results.
     pub(crate) bytes: u64,
     pub(crate) checkpoint_bytes: u64,
+    /// An estimate of the memory that a leader needs for it.
+    pub(crate) memory_bytes: u64,
     /// How many of them this keeper has no intact copy of, and their size.
     pub(crate) missing: u64,
     pub(crate) missing_bytes: u64,
@@ -521,10 +525,13 @@ impl State {
                 + 16 * self.head.leaders.len() as u64,
             ..Size::default()
         };
+        size.memory_bytes = MEMORY_PER_CHECKPOINT_BYTE * size.checkpoint_bytes;
         for role in self.roles.values() {
+            let checkpoint_bytes = role.checkpoint_bytes();
             size.messages += role.messages.count();
             size.bytes += role.bytes();
-            size.checkpoint_bytes += role.checkpoint_bytes();
+            size.checkpoint_bytes += checkpoint_bytes;
+            size.memory_bytes += role.memory_bytes(checkpoint_bytes);
             size.missing += role.messages.missing() + role.results.missing();
             size.missing_bytes += role.messages.missing_bytes() + role.results.missing_bytes();
         }

@@ -140,6 +140,10 @@ pub(crate) struct Store {
     anchor: Anchor,
     anchor_file: &'static str,
     bytes_max: u64,
+    /// How much more memory the keeper may use.
+    pub(crate) memory_room: u64,
+    /// Whether the index has filled the keeper's memory, so that no further message is admitted.
+    pub(crate) is_index_full: bool,
     pub(crate) state: State,
     commit_index: LogIndex,
     tail: VecDeque<Uncommitted>,

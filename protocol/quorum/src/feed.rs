@@ -60,6 +60,11 @@ impl Lag {
 }
 
 impl Feed {
+    /// The size of the history.
+    pub(crate) fn bytes(&self) -> usize {
+        self.history.bytes()
+    }
+
     /// Adds a committed batch to the history.
     pub(crate) fn push(&mut self, now: Time, ordered: Ordered) {
         self.history.push(Moment::of(now), ordered);

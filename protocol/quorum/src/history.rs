@@ -29,6 +29,11 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// The size of the batches that are kept.
+    pub(crate) fn bytes(&self) -> usize {
+        self.kept_bytes
+    }
+
     /// The number of the first batch that is kept.
     pub(crate) fn first(&self) -> u64 {
         self.first

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, RoleName, Time};
 
 use crate::api::error::ReplyError;
 use crate::api::{
@@ -66,8 +66,10 @@ impl Calls {
         let bytes = payload.bytes.len() + payload.headers.encoded().len() + CALL_OVERHEAD;
         // An empty inbox accepts a call even if the call exceeds the inbox's limit.
         let full = kept.call_bytes > 0 && kept.call_bytes + bytes > cx.limits.inbox_bytes_max;
+        let is_short_of_memory = kept.call_bytes + bytes > cx.room_bytes / 2
+            && may_refuse_for_memory(role, kept.call_bytes + bytes);
         let too_many_pending = wants_reply && self.pending.are_too_many(from);
-        if full || too_many_pending {
+        if full || is_short_of_memory || too_many_pending {
             self.refuse(cx, from, call, Refusal::Busy);
             return;
         }
@@ -363,6 +365,17 @@ fn is_caller_alive(cx: &Context, Origin { node, epoch }: Origin) -> bool {
     let alive = member.is_some_and(|member| member.record.identity.epoch == epoch);
     node == cx.me.id || alive
 }
+
+/// Whether an inbox that would have so many bytes refuses a call when memory is scarce.
+///
+/// The library's own roles carry the work that frees memory, and their callers limit themselves.
+#[cold]
+fn may_refuse_for_memory(role: &RoleName, bytes: usize) -> bool {
+    bytes > INBOX_BYTES_MIN && !role.as_str().starts_with(INTERNAL_PREFIX)
+}
+
+/// An inbox takes this many bytes of calls, however scarce memory is.
+const INBOX_BYTES_MIN: usize = 64 << 10;
 
 /// The bytes that a call counts against its inbox's limit, in addition to its payload.
 const CALL_OVERHEAD: usize = 64;

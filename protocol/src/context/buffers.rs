@@ -143,6 +143,11 @@ impl Buffers {
         }
     }
 
+    /// What all buffers hold.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.values().map(|buffer| buffer.bytes).sum()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }

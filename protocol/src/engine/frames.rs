@@ -166,6 +166,9 @@ impl Engine {
                 let holder = Recipient { node, epoch: from };
                 self.calls.on_reply_notice(now, CallId(call), holder);
             }
+            Control::Window { from, bytes } => {
+                self.on_window(Recipient { node, epoch: from }, bytes)?;
+            }
             Control::Express(express) if matches!(carrier, Carrier::Link(_)) => {
                 self.on_express(now, node, express)?;
             }

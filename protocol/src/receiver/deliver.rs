@@ -94,7 +94,7 @@ impl Receiver {
     ) {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_taken(upto, bytes);
-            let much = flow.unacked_bytes >= cx.limits.flow_window_bytes / WINDOW_PARTS;
+            let much = flow.unacked_bytes >= cx.window_bytes / WINDOW_PARTS;
             let is_large = flow.large.is_some();
             let is_evicted = flow.evicted.is_some();
             self.ack_later(now, key);

@@ -262,7 +262,7 @@ impl Sender {
         }
         let max = cx.limits.session_bytes_max;
         // This runs for every batch, so one lookup of each member serves both the window and the sessions.
-        let mut window = cx.limits.flow_window_bytes;
+        let mut window = cx.window_bytes;
         let mut full = Vec::new();
         for (node, _) in flow.members() {
             let Some(peer) = cx.links.get(node) else {
@@ -294,7 +294,7 @@ impl Sender {
         let members = self.flows.get(&id).into_iter();
         let members = members.flat_map(|flow| flow.members());
         let windows = members.filter_map(|(node, _)| cx.links.get(node)?.window_bytes);
-        let window = windows.chain([cx.limits.flow_window_bytes]).min();
+        let window = windows.chain([cx.window_bytes]).min();
         window.expect("the windows include this node's own")
     }
 

@@ -203,6 +203,7 @@ impl Net {
                 Some(Control::Stopping { epoch }) => format!("stopping @{epoch}"),
                 Some(Control::Replying { call, .. }) => format!("replying to {call}"),
                 Some(Control::Round(round)) => format!("round {}", round.id),
+                Some(Control::Window { bytes, .. }) => format!("window of {bytes}"),
                 Some(Control::RoundAck { id }) => format!("has round {id}"),
                 Some(Control::Skips(skips)) => format!("skipped {:?}", skips.spans),
                 Some(Control::Idle { from, to }) => format!("may rest @{from} @{to}"),

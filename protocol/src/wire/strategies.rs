@@ -341,6 +341,7 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
             Control::Round(Round { id, from, to, copies: copies.collect() })
         }),
         1 => number().prop_map(|id| Control::RoundAck { id }),
+        1 => (epoch(), number()).prop_map(|(from, bytes)| Control::Window { from, bytes }),
         1 => (epoch(), 0..4_u32, 0..8_u64, any::<u64>()).prop_map(|(to, flow, first, last)| {
             let spans = vec![Span { first, last }];
             Control::Skips(Skips { to, flow: FlowId(flow), spans })

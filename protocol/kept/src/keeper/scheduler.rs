@@ -30,6 +30,12 @@ use crate::store::Store;
 
 /// The size at which a window takes no more messages.
 const WINDOW_BYTES: usize = 32 << 20;
+/// While memory is scarce, a window shrinks to no less than this.
+const WINDOW_BYTES_MIN: usize = 256 << 10;
+/// What the leader and its driver need for a message in a window, besides its bytes.
+const SELECTED_BYTES: u64 = 1 << 10;
+/// What the index needs for a message that is not due.
+const PAUSED_BYTES: u64 = 128;
 /// The size limit for all windows of a consumer together. The last `WINDOW_BYTES` are reserved for messages that any worker may take.
 const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
 /// How many messages one turn selects for one consumer, and how many bytes it reads or writes.
@@ -280,7 +286,7 @@ impl Scheduler {
         while std::mem::take(&mut has_selected) {
             for subqueue in self.index.subqueues() {
                 while !selection.is_unfinished
-                    && self.has_room_in(&subqueue)
+                    && self.has_room_in(&subqueue, store.memory_room)
                     && let Some(position) = self.index.take_from(&subqueue)
                 {
                     self.fetch(turn, store, position, &mut selection);
@@ -542,7 +548,21 @@ impl Scheduler {
         }
     }
 
-    fn has_room_in(&self, subqueue: &Subqueue) -> bool {
+    /// The memory of its windows.
+    pub(super) fn window_bytes(&self) -> u64 {
+        self.bytes as u64 + SELECTED_BYTES * self.selected.len() as u64
+    }
+
+    /// The memory for the messages that are not due.
+    pub(super) fn pause_bytes(&self) -> u64 {
+        let phases = [JobPhase::Scheduled, JobPhase::Retrying].into_iter();
+        PAUSED_BYTES
+            * phases
+                .map(|phase| self.index.count_paused(phase))
+                .sum::<u64>()
+    }
+
+    fn has_room_in(&self, subqueue: &Subqueue, memory_room: u64) -> bool {
         // Less urgent subqueues do not count, so they cannot keep this one out.
         let most_urgent = Subqueue {
             priority: Reverse(u8::MAX),
@@ -556,7 +576,9 @@ impl Scheduler {
         }
         let is_restricted = subqueue.restriction != Restriction::default();
         let bytes_max = ALL_WINDOWS_BYTES - usize::from(is_restricted) * WINDOW_BYTES;
-        count < self.window && bytes < WINDOW_BYTES && self.bytes < bytes_max
+        let affordable = usize::try_from(memory_room / 4).unwrap_or(usize::MAX);
+        let window_bytes = affordable.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES);
+        count < self.window && bytes < window_bytes && self.bytes < bytes_max
     }
 
     /// Selects the oldest message, if no other one has an attempt.

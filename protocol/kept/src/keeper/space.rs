@@ -1,7 +1,7 @@
-//! When a lack of disk space refuses sends.
+//! When a lack of disk space or memory refuses sends.
 //!
 //! Each keeper advertises, in every envelope, the size up to which its log can grow.
-//! If any keeper is at its configured limit, sends are refused, since all keepers hold the same messages.
+//! If any keeper is at its configured limit, or its index has filled its memory, sends are refused, since all keepers hold the same messages.
 //! A full disk is a failure of one machine: while a majority has room, its keeper falls behind and does not campaign. If it leads, it steps down when it has to refuse a batch.
 
 use std::io;
@@ -41,6 +41,9 @@ impl Keeper {
         if !matches!(self.phase, Phase::Voting(_)) {
             return NOT_VOTING;
         }
+        if self.store.is_index_full {
+            return self.store.log_bytes();
+        }
         let bytes = self
             .store
             .log_bytes()
@@ -76,12 +79,12 @@ impl Keeper {
 impl Leader<'_> {
     /// Allocates space for a batch; returns false if a keeper lacks the room.
     pub(super) fn admit(&mut self, bytes: u64) -> io::Result<bool> {
-        let have_peers_room = self.have_peers_room(bytes);
-        if have_peers_room && self.store.admit(bytes)? {
+        let is_allowed = self.may_log_grow(bytes);
+        if is_allowed && self.store.admit(bytes)? {
             self.state.refusal.take_if(|refusal| refusal.bytes <= bytes);
             return Ok(true);
         }
-        let room_bytes = if have_peers_room {
+        let room_bytes = if is_allowed {
             bytes.max(self.store.room_bytes() + 1)
         } else {
             bytes
@@ -95,12 +98,15 @@ impl Leader<'_> {
     /// Forgets a refusal once there is room for its batch.
     pub(super) fn review_refusal(&mut self) {
         self.state.refusal = self.state.refusal.filter(|refusal| {
-            self.store.room_bytes() < refusal.room_bytes || !self.have_peers_room(refusal.bytes)
+            self.store.room_bytes() < refusal.room_bytes || !self.may_log_grow(refusal.bytes)
         });
     }
 
-    /// Whether the other keepers let the log grow by this much.
-    fn have_peers_room(&self, bytes: u64) -> bool {
+    /// Whether this keeper's memory and the other keepers let the log grow by this much.
+    fn may_log_grow(&self, bytes: u64) -> bool {
+        if self.store.is_index_full {
+            return false;
+        }
         let until = self.store.log_bytes().saturating_add(bytes);
         let mut with_room = 1;
         let mut is_any_full = false;

@@ -187,6 +187,8 @@ impl Store {
             transient_error: None,
         };
         Store {
+            memory_room: u64::MAX,
+            is_index_full: false,
             journal: Journal::new(segments, 0),
             anchor,
             anchor_file: anchor::FILE,

@@ -244,6 +244,12 @@ impl Elector {
             .is_none_or(|why| why.awaits_others() && self.seat.has_finished_discovery())
     }
 
+    /// The size of the ordered messages that it retains.
+    #[must_use]
+    pub fn retained_bytes(&self) -> usize {
+        self.feed.bytes()
+    }
+
     /// This elector's view of itself and its group.
     pub fn status(&self) -> Status {
         let replica = self.seat.replica();
