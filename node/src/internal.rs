@@ -23,6 +23,7 @@ pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelli
 pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 pub use crate::node::state_dir::check_directory;
+pub use crate::runtime::memory::{Charge, Memory, Share};
 pub use crate::runtime::timeout::Timeout;
 pub use crate::runtime::watch;
 use crate::{
@@ -61,6 +62,8 @@ export! {
     trait NodeBuilderExt for NodeBuilder {
         /// Finds the errors that a start would meet, without changing anything.
         fn check(self: Self) -> Pin<Box<dyn Future<Output = Result<(), StartError>>>>;
+        /// Makes the node use the budget of another node in this process.
+        fn share_memory(self: Self, memory: Memory) -> Self;
         /// Replaces the system's DNS resolver, for tests.
         #[cfg(feature = "simulation")]
         fn resolver(self: Self, look_up: impl Fn(&str) -> Option<std::net::SocketAddr> + Send + Sync + 'static) -> Self;
@@ -103,6 +106,8 @@ export! {
         /// Cancel safe.
         fn schedule_page(self: &Self, after: &str, count_max: usize) -> impl Future<Output = Result<(Vec<ScheduleInfo>, bool), KeptError>> + Send;
 
+        /// The node's budget of memory.
+        fn memory(self: &Self) -> &Memory;
         /// Whether it is a fault if this node has no peers.
         fn expects_peers(self: &Self) -> bool;
         /// Measures how far an elector's wall clock is ahead of this node's.
@@ -225,6 +230,8 @@ export! {
     }
 
     trait SubmitExt for Submit {
+        /// Whether the node has memory for the job, so that submitting it would not wait.
+        fn has_room(self: &Self) -> bool;
         /// Runs the job, and returns `None` if it was recalled before a worker had begun it.
         /// Dropped before it resolved, the job is cancelled.
         fn unless_recalled(self: Self, recalled: impl Future<Output = ()> + Send) -> impl Future<Output = Option<Result<JobResult, JobError>>> + Send;

@@ -32,6 +32,7 @@
 mod announcing;
 mod attempt;
 mod backlog;
+mod capacity;
 mod compat;
 mod crew;
 mod detached;

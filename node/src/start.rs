@@ -198,6 +198,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     let shared = Shared::new(
         &record,
         limits,
+        builder.memory,
         clock.clone(),
         join_state,
         layers,

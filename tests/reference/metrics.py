@@ -11,6 +11,7 @@ CONFIGURATION = """
 attach = "host.sock"
 elector = "1/1"
 store = "store"
+memory-max = "1G"
 # A program that kept running would outlive the node.
 [program.broken]
 command = ["false"]
@@ -23,6 +24,7 @@ RARE = {
     "rolecast_expiry_seconds": ["kind", "name"],
     "rolecast_packet_loss": ["from", "to"],
     "rolecast_schedule_trouble": ["schedule", "queue", "trouble"],
+    "rolecast_short_of_memory": ["member", "share"],
     "rolecast_stuck_holder": ["role", "holder"],
 }
 # Each of these prefixes has a table, and the other metrics are in the table "node".

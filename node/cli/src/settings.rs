@@ -7,6 +7,7 @@ pub(crate) mod daemon_config;
 pub(crate) mod elector_number;
 pub(crate) mod http;
 pub(crate) mod http_tokens;
+pub(crate) mod memory_limit;
 pub(crate) mod node_options;
 pub(crate) mod own_key;
 pub(crate) mod secret_source;

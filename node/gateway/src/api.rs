@@ -28,7 +28,7 @@ use futures_util::stream::{Stream, StreamExt as _};
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use rolecast::internal::watch;
+use rolecast::internal::{NodeExt as _, Share, watch};
 use rolecast::{Headers, Node, NodeId, Right, RoleName};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -68,8 +68,6 @@ use crate::streams::readers::Readers;
 
 /// The longest that a request waits for a job or a ticket.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
-/// The limit on the backlogs of all roles together.
-const BACKLOG_BYTES_MAX: usize = 512 << 20;
 
 pub(crate) const EVENT_STREAM: &str = "text/event-stream; charset=utf-8";
 const NODE: HeaderName = HeaderName::from_static("rolecast-node");
@@ -193,6 +191,7 @@ pub(crate) struct Api {
     readers: Arc<Readers>,
     claims: Arc<Claims>,
     arrivals: Arc<Arrivals>,
+    /// The budget for replies and results.
     pub(crate) budget: MemoryBudget,
     /// The budget for outgoing jobs, requests and messages.
     pub(crate) new_work_budget: MemoryBudget,
@@ -240,14 +239,7 @@ impl Api {
             expects_others,
             programs,
             examiner,
-            ..Api::with_limits(
-                node,
-                MemoryBudget::new(),
-                Arc::default(),
-                callers,
-                public_url,
-                None,
-            )
+            ..Api::with_limits(node, Arc::default(), callers, public_url, None)
         }
     }
 
@@ -258,14 +250,7 @@ impl Api {
         let callers = Arc::clone(&self.callers);
         let is_restricted = tenant.is_restricted;
         let losses = Arc::clone(&self.arrivals.losses);
-        let mut api = Api::with_limits(
-            node,
-            self.budget.clone(),
-            losses,
-            callers,
-            None,
-            Some(tenant),
-        );
+        let mut api = Api::with_limits(node, losses, callers, None, Some(tenant));
         api.issuer = self.node.clone();
         api.former = former;
         api.lasting = Arc::clone(&self.lasting);
@@ -278,15 +263,15 @@ impl Api {
 
     fn with_limits(
         node: Node,
-        budget: MemoryBudget,
         losses: Arc<Losses>,
         callers: Arc<Semaphore>,
         public_url: Option<PublicUrl>,
         tenant: Option<Tenant>,
     ) -> Self {
         let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
+        let memory = node.memory().clone();
         let arrivals = Arc::new(Arrivals::new(
-            budget.clone(),
+            memory.clone(),
             losses,
             tenant.clone(),
             base_path,
@@ -294,14 +279,14 @@ impl Api {
         Api {
             readers: Arc::new(Readers::new(node.clone(), Arc::clone(&arrivals))),
             claims: Arc::new(Claims::new(node.clone(), Arc::clone(&arrivals))),
-            jobs: Arc::new(Jobs::new(node.clone(), budget.clone())),
+            jobs: Arc::new(Jobs::new(node.clone())),
             feeds: Feeds::default(),
-            tickets: Arc::default(),
+            tickets: Arc::new(Tickets::new(&memory)),
             ticket_node: node.clone(),
             issuer: node.clone(),
             examiner: Examiner::visiting(&node),
             rates: Rates::default(),
-            new_work_budget: budget.for_new_work(),
+            new_work_budget: MemoryBudget::new(&memory, Share::Payloads),
             arrivals,
             callers,
             lasting: Arc::new(Semaphore::new(0)),
@@ -309,7 +294,7 @@ impl Api {
             public_url,
             tenant,
             former: None,
-            budget,
+            budget: MemoryBudget::with_reserve(&memory, Share::Payloads),
             node,
             expects_others: false,
             standing: watch::Sender::default(),
@@ -391,18 +376,16 @@ impl Api {
     pub(crate) fn prune(&self) {
         let mut hubs = self.hubs();
         hubs.retain(|hub| !hub.is_at_rest());
-        let share = || {
-            let sizes = hubs.iter().map(|hub| hub.bytes()).collect();
-            fair_share(sizes, BACKLOG_BYTES_MAX)
-        };
+        let share_of = |room| fair_share(hubs.iter().map(|hub| hub.bytes()).collect(), room);
+        let allowance = self.node.memory().allowance(Share::Events);
         // Roles whose readers keep up leave room for those whose readers lag.
-        let sent_share = share() / 2;
+        let sent_share = share_of(allowance / 2);
         for hub in &hubs {
             hub.expire(Instant::now());
             hub.trim(sent_share, Trimmed::Sent);
         }
-        // The first pass has freed memory, so the shares are computed again.
-        let share = share();
+        // Unsent events are dropped only when even the reserve is used up.
+        let share = share_of(allowance / 7 * 8);
         for hub in &hubs {
             hub.trim(share, Trimmed::Any);
             hub.count_losses();

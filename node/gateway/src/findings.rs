@@ -374,6 +374,7 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         machine::unsaved_programs,
         addresses::wrongly_advertised,
         limits::nearly_reached,
+        limits::full_memory,
         seats::absent_electors,
         seats::absent_keepers,
         claims::two_stores,

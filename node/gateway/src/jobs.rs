@@ -19,8 +19,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use hyper::StatusCode;
-use rolecast::internal::{AttemptOutcome, ForeignAttempt, JobExt as _, WorkerExt as _, watch};
+use rolecast::internal::{
+    AttemptOutcome, ForeignAttempt, JobExt as _, NodeExt as _, Share, WorkerExt as _, watch,
+};
 use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -37,6 +40,9 @@ use crate::http::problem::Problem;
 
 /// The limit on workers, of all queues together.
 const WORKERS_MAX: usize = 16_384;
+/// Estimates of the memory of a worker with a queue of its own, and of a taken job without its payload.
+const WORKER_BYTES: usize = 48 << 10;
+const TAKEN_BYTES: usize = 6 << 10;
 /// How long a worker lasts after its last poll or job. One with an id stands for a single process, and retries wait for it meanwhile.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const PROCESS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,6 +64,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The queues that have workers over HTTP, and the jobs that these have taken.
 pub(crate) struct Jobs {
     node: Node,
+    /// For the payloads of the jobs that workers have taken.
     budget: MemoryBudget,
     /// The channel to each worker's task.
     workers: tokio::sync::Mutex<BTreeMap<WorkerKey, mpsc::Sender<Poller>>>,
@@ -157,10 +164,10 @@ impl Drop for Handoff {
 }
 
 impl Jobs {
-    pub(crate) fn new(node: Node, budget: MemoryBudget) -> Self {
+    pub(crate) fn new(node: Node) -> Self {
         Jobs {
+            budget: MemoryBudget::with_reserve(node.memory(), Share::Running),
             node,
-            budget,
             workers: tokio::sync::Mutex::default(),
             part_readers: Mutex::default(),
             shares: Shares::default(),
@@ -341,7 +348,9 @@ impl Jobs {
             return Err(Problem::draining());
         }
         // If the budget is exhausted, dropping the offer requeues the job.
-        let permit = self.budget.reserve(offer.job().payload().len())?;
+        let permit = self
+            .budget
+            .reserve(TAKEN_BYTES + offer.job().payload().len())?;
         let attempt = offer.job().share_attempt(options.time_limit);
         let is_detaching =
             (options.moves && attempt.is_some()).then(|| self.is_detaching.subscribe());
@@ -463,6 +472,8 @@ impl Jobs {
             );
             return Err(Problem::busy(detail));
         }
+        let memory = MemoryBudget::with_reserve(self.node.memory(), Share::Clients);
+        let memory = memory.reserve(WORKER_BYTES)?;
         let worker = self.node.worker(key.queue.as_str());
         let worker = match interval {
             Some(interval) => worker.rate_per(1, interval).await?,
@@ -473,14 +484,8 @@ impl Jobs {
         let idle_timeout = (key.id.as_ref()).map_or(IDLE_TIMEOUT, |_| PROCESS_IDLE_TIMEOUT);
         let closed = self.closed_to(&key.name);
         let siblings = self.part_readers_of(&key.queue);
-        tokio::spawn(serve(
-            worker,
-            interval,
-            idle_timeout,
-            poller_rx,
-            siblings,
-            closed,
-        ));
+        let serving = serve(worker, interval, idle_timeout, poller_rx, siblings, closed);
+        tokio::spawn(serving.map(|()| drop(memory)));
         workers.insert(key.clone(), pollers.clone());
         Ok(pollers)
     }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use rolecast::internal::{Memory, NodeExt as _, Share};
 use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleName};
 use serde_json::Value;
 
@@ -128,6 +129,7 @@ pub(crate) async fn text(
     };
     add_queues(&mut writer, &queues);
     add_programs(&mut writer, programs);
+    add_memory(&mut writer, node.memory());
     let expired = history.expired_credentials(node).await;
     members::add(&mut writer, &node.members().await, &expired);
     let lost = history.lost_seats();
@@ -203,6 +205,18 @@ fn add_electors(
     writer.add("rolecast_elector_state", Kind::Gauge, states);
     let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
     writer.add("rolecast_electors_leader", Kind::Gauge, leader);
+}
+
+fn add_memory(writer: &mut MetricWriter<'_, impl Display>, memory: &Memory) {
+    let row = |share: Share| {
+        (
+            vec![("share", share.name().to_owned())],
+            memory.used(share) as f64,
+        )
+    };
+    writer.add("rolecast_memory_bytes", Kind::Gauge, Share::ALL.map(row));
+    let limit = memory.limit().map(|bytes| (vec![], bytes as f64));
+    writer.add("rolecast_memory_limit_bytes", Kind::Gauge, limit);
 }
 
 /// Adds the metrics of the daemon's programs.
@@ -353,6 +367,13 @@ fn help(name: &str) -> &'static str {
         "keeper_limit_bytes" => "The keeper's limit for the size of its files.",
         "keeper_room_bytes" => "About how many more bytes of messages the keeper accepts.",
         "keeper_commit_index" => "How many entries of the log the keeper has applied.",
+        "memory_bytes" => {
+            "The memory that this node counts for one use, such as `jobs` or `events`."
+        }
+        "memory_limit_bytes" => "This node's `memory-max`, or the limit of its cgroup.",
+        "short_of_memory" => {
+            "1 while a member's memory is nearly full. `share` says what fills it."
+        }
         "build_info" => "Always 1. The label gives this node's version.",
         "members_by_version" => "Members that run this version of Rolecast.",
         "stuck_holder" => {

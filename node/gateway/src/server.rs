@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
+use rolecast::internal::{NodeExt as _, Share};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit, Semaphore, watch};
@@ -41,6 +42,7 @@ use crate::daemon::programs::{AskDaemon, LogRefusal, Programs};
 use crate::daemon::tenant::Host;
 use crate::findings::{Examiner, STOPPING_ROLE, StartCheck};
 use crate::history::History;
+use crate::http::budget::out_of_memory;
 use crate::http::problem::Problem;
 use crate::http::public_url::PublicUrl;
 use crate::metrics::rates;
@@ -56,6 +58,9 @@ const HEALTH_CONNECTIONS: usize = 8;
 const PROBE_SPEAKS_WITHIN: Duration = Duration::from_millis(100);
 /// Enough for all callers, and a reader of every role.
 const CONNECTIONS_MAX: usize = CALLERS_MAX + ROLES_MAX;
+/// Estimates of the memory of a connection, and of what TLS adds.
+const CONNECTION_BYTES: usize = 32 << 10;
+const TLS_BYTES: usize = 24 << 10;
 /// File descriptors that are left to the rest of the process.
 const RESERVED_FILES: usize = 128;
 /// The time allowed for writing the response to the last job's client.
@@ -339,7 +344,7 @@ impl Gateway {
         );
         let shared = Drain {
             api: Arc::new(api),
-            sessions: Arc::default(),
+            sessions: Arc::new(transports::Sessions::new(node.memory())),
             tenants,
             connected: Arc::default(),
         };
@@ -392,15 +397,20 @@ impl Listener {
         loop {
             match self.socket.accept().await {
                 Ok((stream, client)) => {
-                    if let Ok(slot) = Arc::clone(&slots).try_acquire_owned() {
-                        self.spawn_connection(stream, client, shared, slot, false);
+                    let memory = shared.api.node.memory();
+                    let problem = if !memory.admits(Share::Clients, self.connection_bytes()) {
+                        out_of_memory(memory, Share::Clients)
+                    } else if let Ok(slot) = Arc::clone(&slots).try_acquire_owned() {
+                        self.spawn_connection(stream, client, shared, slot, None);
                         continue;
-                    }
-                    history.note_refusal();
-                    if let Ok(slot) = Arc::clone(&health_slots).try_acquire_owned() {
-                        self.spawn_connection(stream, client, shared, slot, true);
                     } else {
-                        refusals.add(stream, self.tls.clone()).await;
+                        history.note_refusal();
+                        Problem::too_many_connections()
+                    };
+                    if let Ok(slot) = Arc::clone(&health_slots).try_acquire_owned() {
+                        self.spawn_connection(stream, client, shared, slot, Some(problem));
+                    } else {
+                        refusals.add(stream, self.tls.clone(), problem).await;
                     }
                 }
                 // There are too many open files, or the client has gone already.
@@ -409,13 +419,18 @@ impl Listener {
         }
     }
 
+    fn connection_bytes(&self) -> usize {
+        CONNECTION_BYTES + self.tls.as_ref().map_or(0, |_| TLS_BYTES)
+    }
+
+    /// A connection with a `refusal` is beyond a limit, and serves only a health check or a scrape.
     fn spawn_connection(
         &self,
         stream: TcpStream,
         client: SocketAddr,
         shared: &Drain,
         slot: OwnedSemaphorePermit,
-        is_beyond_limit: bool,
+        refusal: Option<Problem>,
     ) {
         shared.connected.notify_one();
         // Small responses must not wait for Nagle's algorithm.
@@ -430,7 +445,7 @@ impl Listener {
             sessions: Arc::clone(&shared.sessions),
             guard: self.guard.clone(),
             is_private: self.is_private,
-            is_beyond_limit,
+            refusal,
             owner: OnceCell::new(),
             grant: Mutex::default(),
             responding: Responding::default(),
@@ -438,14 +453,15 @@ impl Listener {
         };
         let tls = self.tls.clone();
         let within = connection.header_timeout();
+        let memory = (shared.api.node.memory()).charge(Share::Clients, self.connection_bytes());
         tokio::spawn(async move {
             // A client that writes late must still learn that nothing was sent.
-            if is_beyond_limit
+            if let Some(problem) = &connection.refusal
                 && timeout(PROBE_SPEAKS_WITHIN, stream.peek(&mut [0]))
                     .await
                     .is_err()
             {
-                return refuse(stream, tls).await;
+                return refuse(stream, tls, problem.clone()).await;
             }
             let stream = ClientSocket::new(stream, &connection.responding);
             match tls {
@@ -456,7 +472,7 @@ impl Listener {
                     }
                 }
             }
-            drop(slot);
+            drop((slot, memory));
         });
     }
 }
@@ -570,7 +586,7 @@ struct Refusals(VecDeque<JoinHandle<()>>);
 
 impl Refusals {
     /// Refuses a connection. At the limit, it first closes the oldest one.
-    async fn add(&mut self, stream: TcpStream, tls: Option<TlsAcceptor>) {
+    async fn add(&mut self, stream: TcpStream, tls: Option<TlsAcceptor>, problem: Problem) {
         self.0.retain(|refusal| !refusal.is_finished());
         if self.0.len() >= REFUSALS_MAX
             && let Some(mut oldest) = self.0.pop_front()
@@ -580,24 +596,27 @@ impl Refusals {
             // Its descriptor is free once the task has ended.
             let _ = oldest.await;
         }
-        self.0.push_back(tokio::spawn(refuse(stream, tls)));
+        self.0.push_back(tokio::spawn(refuse(stream, tls, problem)));
     }
 }
 
 /// Responds with 503 to a connection beyond the limit.
-async fn refuse(stream: TcpStream, tls: Option<TlsAcceptor>) {
+async fn refuse(stream: TcpStream, tls: Option<TlsAcceptor>, problem: Problem) {
     let responding = async {
         match tls {
-            Some(tls) => respond_busy(tls.accept(stream).await?).await,
-            None => respond_busy(stream).await,
+            Some(tls) => respond_busy(tls.accept(stream).await?, &problem).await,
+            None => respond_busy(stream, &problem).await,
         }
     };
     // The client may not read it.
     let _ = timeout(REFUSAL_TIMEOUT, responding).await;
 }
 
-async fn respond_busy(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<u64> {
-    let body = Problem::too_many_connections().body();
+async fn respond_busy(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    problem: &Problem,
+) -> io::Result<u64> {
+    let body = problem.body();
     let response = format!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nContent-Length: {}\r\nRetry-After: 1\r\nConnection: close\r\n\r\n{body}",
         body.len()
@@ -622,7 +641,10 @@ mod tests {
         let mut clients = Vec::new();
         for _ in 0..4 * REFUSALS_MAX {
             clients.push(TcpStream::connect(address).await.unwrap());
-            refusals.add(listener.accept().await.unwrap().0, None).await;
+            let stream = listener.accept().await.unwrap().0;
+            refusals
+                .add(stream, None, Problem::too_many_connections())
+                .await;
             let tasks = tokio::runtime::Handle::current()
                 .metrics()
                 .num_alive_tasks();

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rolecast::{Node, RoleName};
+use rolecast::{Node, NodeBuilder, RoleName};
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
@@ -215,7 +215,7 @@ impl Tenants {
     ///
     /// # Errors
     /// The node cannot start or attach.
-    pub async fn start_node(&self, mark: &str) -> Result<Node, String> {
+    pub async fn start_node(&self, mark: &str, builder: NodeBuilder) -> Result<Node, String> {
         let bind = || -> io::Result<_> {
             // The name is in the abstract namespace, so it needs no disk.
             let name = format!("\0rolecast-{}", HEXLOWER.encode(&random()?));
@@ -228,7 +228,7 @@ impl Tenants {
             Some(mark.to_owned()),
         ));
         let node = tokio::select! {
-            node = Node::builder().attach_to(name).start() => node.map_err(|error| error.to_string())?,
+            node = builder.attach_to(name).start() => node.map_err(|error| error.to_string())?,
             never = &mut serving => match never {},
         };
         let attached = node.clone();

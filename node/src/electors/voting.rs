@@ -27,6 +27,7 @@ use super::{Store, elector_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
+use crate::runtime::memory::{Charge, Share};
 use crate::runtime::watch::becomes_true;
 use crate::runtime::{decode, encode};
 use crate::{Channel, Inbox, InboxItem, Responder};
@@ -96,6 +97,7 @@ pub(super) struct ElectorTask<'a> {
     core: Core,
     own: Channel,
     elector: Elector,
+    memory: Charge,
     store: Option<&'a mut Store>,
     /// The write in flight.
     writing: FutureSet<Written>,
@@ -135,6 +137,7 @@ impl<'a> ElectorTask<'a> {
         reporter.is_expected_back = store.as_ref().is_some_and(|store| store.was_stopped);
         ElectorTask {
             core: core.clone(),
+            memory: core.memory().charge(Share::Mesh, 0),
             own,
             elector,
             store,
@@ -241,6 +244,7 @@ impl<'a> ElectorTask<'a> {
                 self.on_item(item);
             }
             self.carry_out();
+            self.memory.set(self.elector.retained_bytes());
             self.compare_sizes(now);
             self.advance_leaving(now);
             self.reporter

@@ -18,11 +18,12 @@ use rolecast_queue::{
     Decision, Demand, FailedWorkers, Grants, HEADS_MAX, JobInfo, JobKey, LISTED_ERROR_BYTES_MAX,
     LISTED_RETRIES_MAX, Lifecycle, Outcome, QueueHead, Restriction, WorkerId, truncate,
 };
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
 use super::attempt::jitter;
+use super::capacity::Capacity;
 use super::compat::LegacyWorkers;
 use super::crew::Crews;
 use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
@@ -40,11 +41,6 @@ const LISTED_EVERY: Duration = Duration::from_millis(200);
 /// A slot that is being reused is renewed when it has less than this left, and no more often than this.
 const RENEWED_AHEAD: Duration = Duration::from_millis(8);
 
-/// The capacity of all backlogs of one node, in units of [`UNIT_BYTES`]: a million small jobs, or 1 GiB.
-const CAPACITY: usize = 1 << 20;
-/// Each job costs at least one unit, which covers its overhead.
-const UNIT_BYTES: usize = 1_024;
-
 /// Orders the backlog: by priority, then by age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BacklogKey {
@@ -54,42 +50,22 @@ pub(crate) struct BacklogKey {
 }
 
 /// The backlogs of all queues to which this node submits, and its workers.
+#[derive(Default)]
 pub(crate) struct Backlogs {
     queues: Mutex<BTreeMap<RoleName, Weak<Backlog>>>,
-    /// Bounds the jobs that have not ended.
-    capacity: Arc<Semaphore>,
     pub(super) totals: SeenTotals,
     pub(super) crews: Crews,
     pub(super) leases: Leases,
 }
 
-impl Default for Backlogs {
-    fn default() -> Self {
-        Backlogs {
-            queues: Mutex::default(),
-            leases: Leases::default(),
-            capacity: Arc::new(Semaphore::new(CAPACITY)),
-            totals: SeenTotals::default(),
-            crews: Crews::default(),
-        }
-    }
-}
-
 impl Backlogs {
-    /// Reserves capacity for a job of this size, until the permit is dropped. Cancel safe.
-    pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        // The semaphore is never closed.
-        Arc::clone(&self.capacity)
-            .acquire_many_owned(cost(bytes))
-            .await
-            .ok()
-    }
-
-    /// Reserves capacity without waiting.
-    pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.capacity)
-            .try_acquire_many_owned(cost(bytes))
-            .ok()
+    /// Whether a job of this size would find room in a queue's backlog.
+    pub(super) fn has_room(&self, core: &Core, queue: &RoleName, bytes: usize) -> bool {
+        let backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        match backlogs.get(queue).and_then(Weak::upgrade) {
+            Some(backlog) => backlog.capacity.admits(bytes),
+            None => Capacity::new(core.memory()).admits(bytes),
+        }
     }
 
     /// The backlogs that are in use.
@@ -108,6 +84,7 @@ impl Backlogs {
         let backlog = Arc::new(Backlog {
             workers: super::workers_channel(core, queue),
             queue: queue.clone(),
+            capacity: Capacity::new(core.memory()),
             state: Mutex::default(),
             changed: Notify::new(),
             announcement: Announcement::default(),
@@ -116,10 +93,6 @@ impl Backlogs {
         backlogs.insert(queue.clone(), Arc::downgrade(&backlog));
         backlog
     }
-}
-
-fn cost(bytes: usize) -> u32 {
-    (1 + bytes / UNIT_BYTES).min(CAPACITY) as u32
 }
 
 /// Permission to send one job to a worker.
@@ -172,6 +145,7 @@ impl Slot {
 pub(crate) struct Backlog {
     pub(super) workers: Channel,
     pub(crate) queue: RoleName,
+    pub(super) capacity: Capacity,
     state: Mutex<BacklogState>,
     changed: Notify,
     pub(super) announcement: Announcement,

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use rolecast_membership::NodeId;
 use rolecast_queue::{Decision, JobPhase, Lifecycle, Outcome, RetryPolicy};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
 use super::attempt::{Attempt, Holder, is_dropped};
 use super::backlog::Paused;
+use super::capacity::JobPermit;
 use super::job::Content;
 use super::packet::{JobHeader, JobReply, Retries, WorkerRequest, pack, send_reply, unpack};
 use super::worker::{Client, ReadyJob, WorkerState};
 use crate::Responder;
-use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
 /// How long another worker may take to adopt a job.
@@ -35,13 +34,13 @@ pub(super) struct Detached {
     /// No attempt begins after this.
     end_by: Instant,
     /// Reserved before the job is accepted, so that a retry never lacks capacity.
-    _permit: OwnedSemaphorePermit,
+    _permit: JobPermit,
 }
 
 impl Detached {
     /// Returns `None` if this node has no capacity for the job.
     fn new(
-        core: &Core,
+        worker: &WorkerState,
         header: JobHeader,
         retries: Retries,
         content: Content,
@@ -49,8 +48,9 @@ impl Detached {
         let bytes = content.payload.len() + content.headers.encoded().len();
         let policy = RetryPolicy::in_memory(Some(retries.attempts), Some(retries.back_off));
         let failures = header.attempt.saturating_sub(1);
+        let backlog = worker.core.backlogs().of(&worker.core, &worker.queue);
         Some(Box::new(Detached {
-            _permit: core.backlogs().try_reserve(bytes)?,
+            _permit: JobPermit::try_new(backlog, bytes).ok()?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
             lifecycle: Lifecycle::resume(
                 policy,
@@ -217,7 +217,7 @@ impl WorkerState {
         now: Instant,
     ) {
         let from = retries.origin;
-        let Some(detached) = Detached::new(&self.core, header, retries, content.clone()) else {
+        let Some(detached) = Detached::new(self, header, retries, content.clone()) else {
             self.lock().on_arrived(header, &content);
             self.changed.notify_one();
             return send_reply(responder, &JobReply::Busy);
@@ -240,7 +240,7 @@ impl WorkerState {
         content: Content,
         responder: Responder,
     ) {
-        let job = Detached::new(&self.core, header, retries, content);
+        let job = Detached::new(self, header, retries, content);
         let Some(job) = job.filter(|_| !*self.is_stopped.borrow()) else {
             return send_reply(responder, &JobReply::Busy);
         };

@@ -12,11 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_queue::{BackOff, Decision, FailedWorkers, Lifecycle, Outcome, RetryPolicy};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::attempt::{Attempt, Holder};
 use super::backlog::{Backlog, Paused, Slot};
+use super::capacity::JobPermit;
 use super::packet::{HEADER_BYTES_MAX, LONG_HEADER_BYTES_MAX, Retries};
 use super::result::{JobError, JobResult};
 use crate::error::NotSent;
@@ -217,12 +217,19 @@ impl Submit {
         report: impl Fn(&Lifecycle, Option<Instant>),
     ) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
-        // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
-        let _permit = match self.queue.core.backlogs().try_reserve(self.bytes()) {
-            Some(permit) => permit,
-            None => self.reserve(submitted).await?,
+        // Waiting uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
+        let permit = match self.try_reserve()? {
+            Ok(permit) => permit,
+            Err(backlog) => self.reserve(backlog, submitted).await?,
         };
-        self.run_attempts(submitted, report).await
+        self.run_attempts(&permit.backlog, submitted, report).await
+    }
+
+    /// For a gateway: whether the job would not have to wait for memory. An invalid job fails when it is submitted.
+    pub(crate) fn has_room(&self) -> bool {
+        let Queue { core, name } = &self.queue;
+        let has_room = |name| core.backlogs().has_room(core, name, self.bytes());
+        name.as_ref().map_or(true, has_room)
     }
 
     /// For a gateway: runs the job, unless `recalled` has resolved while no worker has begun it. Then it returns `None`, and the job has not run.
@@ -257,17 +264,17 @@ impl Submit {
     /// Sends the job to workers until it has ended. `report` gets each change of its lifecycle, and when a back-off is over.
     pub(super) async fn run_attempts(
         &self,
+        backlog: &Arc<Backlog>,
         submitted: Instant,
         report: impl Fn(&Lifecycle, Option<Instant>),
     ) -> Result<JobResult, JobError> {
         let core = &self.queue.core;
-        let backlog = core.backlogs().of(core, self.check()?);
         // A million jobs may wait at a time, so all that only a job with an attempt needs is boxed.
-        let live = |slot| Box::pin(self.live(&backlog, submitted, slot, &report));
+        let live = |slot| Box::pin(self.live(backlog, submitted, slot, &report));
         let living = match backlog.take_free().map(live) {
             Some(living) => living,
-            None => match self.wait_for_slot(&backlog, submitted, None).await {
-                Some(Some(slot)) => Box::pin(self.live(&backlog, submitted, *slot, &report)),
+            None => match self.wait_for_slot(backlog, submitted, None).await {
+                Some(Some(slot)) => Box::pin(self.live(backlog, submitted, *slot, &report)),
                 Some(None) => return Err(closed(core)),
                 None => return Err(Box::pin(self.too_late()).await),
             },
@@ -446,16 +453,23 @@ impl Submit {
         submitted + self.timeout.unwrap_or(FOREVER).min(FOREVER)
     }
 
-    /// Waits until the backlogs of this node have capacity for the job.
+    /// Checks the job, and counts it in its queue's backlog. Returns that backlog instead if it has no room.
+    pub(super) fn try_reserve(&self) -> Result<Result<JobPermit, Arc<Backlog>>, JobError> {
+        let core = &self.queue.core;
+        let backlog = core.backlogs().of(core, self.check()?);
+        Ok(JobPermit::try_new(backlog, self.bytes()))
+    }
+
+    /// Waits until a backlog has room for the job.
     pub(super) async fn reserve(
         &self,
+        backlog: Arc<Backlog>,
         submitted: Instant,
-    ) -> Result<OwnedSemaphorePermit, JobError> {
-        let core = &self.queue.core;
-        let permit = core.backlogs().reserve(self.bytes());
+    ) -> Result<JobPermit, JobError> {
+        let permit = JobPermit::wait(backlog, self.bytes());
         let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOREVER);
-        let permit = Box::pin(core.timeout_at(begin_by, permit)).await;
-        permit.flatten().ok_or_else(|| NotSent::Full.into())
+        let permit = Box::pin(self.queue.core.timeout_at(begin_by, permit)).await;
+        permit.ok_or_else(|| NotSent::Full.into())
     }
 
     /// The error for a job that no worker started in time.

@@ -37,21 +37,28 @@ impl Submit {
     /// Nothing was submitted: the name of the queue is invalid, the payload is too large, a header is invalid, or the node is closed.
     pub async fn later(self) -> Result<Ticket, JobError> {
         let core = self.queue.core.clone();
-        self.check()?;
+        let reserved = self.try_reserve()?;
         if *core.watch_closed().borrow() {
             return Err(closed(&core));
         }
         let submitted = Instant::now();
-        let permit = self.reserve(submitted).await?;
+        let permit = match reserved {
+            Ok(permit) => permit,
+            Err(backlog) => self.reserve(backlog, submitted).await?,
+        };
+        // A loop that submits must let the jobs' tasks run.
+        tokio::task::coop::consume_budget().await;
         let (sender, ticket) = TicketSender::with_ticket();
         core.spawn(async move {
-            let mut running =
-                pin!(self.run_attempts(submitted, |lifecycle, due| sender.report(lifecycle, due)));
-            let result = poll_fn(|cx| match sender.poll_cancelled(cx) {
-                Some(cancelled) => Poll::Ready(Err(cancelled)),
-                None => running.as_mut().poll(cx),
-            });
-            let result = result.await;
+            let result = {
+                let report = |lifecycle: &_, due| sender.report(lifecycle, due);
+                let mut running = pin!(self.run_attempts(&permit.backlog, submitted, report));
+                poll_fn(|cx| match sender.poll_cancelled(cx) {
+                    Some(cancelled) => Poll::Ready(Err(cancelled)),
+                    None => running.as_mut().poll(cx),
+                })
+                .await
+            };
             drop(permit);
             sender.end(result);
         });

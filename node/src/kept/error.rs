@@ -29,9 +29,9 @@ pub enum KeptError {
         /// What they wait for.
         reason: String,
     },
-    /// Nothing was stored: a keeper is at its limit, or no majority of the keepers has room on its disks.
+    /// Nothing was stored: a keeper is at its limit of disk space or memory, or no majority of the keepers has room on its disks.
     #[error(
-        "the store is full: let consumers catch up, purge messages, free space on the keepers' disks, or raise `--store-max`"
+        "the store is full: let consumers catch up, purge messages, free space on the keepers' disks, or raise `--store-max` or `--memory-max`; `rolecast doctor` says which"
     )]
     Full,
     /// Nothing was stored: the role is at its [limit](crate::Kept::limit).

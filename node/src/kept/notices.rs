@@ -103,7 +103,7 @@ impl Notices {
         {
             tracing::warn!(
                 bytes,
-                "the store is full, and refuses messages: let consumers catch up, free disk space, or raise `--store-max`"
+                "the store is full, and refuses messages: let consumers catch up, free disk space, or raise `--store-max` or `--memory-max`"
             );
         }
         let sync = status.health.recent_sync;

@@ -31,6 +31,7 @@ use crate::electors::{KeeperNeeds, OwnSeat, Seating};
 use crate::error::StartError;
 use crate::node::layer::{Core, check_directory};
 use crate::runtime::decode;
+use crate::runtime::memory::{Charge, Share};
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
 const WAITING_BYTES_MAX: usize = 64 << 20;
@@ -303,6 +304,7 @@ pub(super) fn spawn(
     core.keepers().pulse().meter = Arc::clone(&store.meter);
     let mut thread = KeeperThread {
         store,
+        memory: core.memory().charge(Share::Store, 0),
         core: core.clone(),
         inputs,
         waiting_bytes: Arc::clone(&waiting_bytes),
@@ -349,6 +351,7 @@ pub(super) fn spawn(
 /// The thread's state. Fields are dropped in order, so the directory is unlocked before the task sees `events` close.
 struct KeeperThread {
     store: OpenStore,
+    memory: Charge,
     core: Core,
     inputs: mpsc::Receiver<Input>,
     waiting_bytes: Arc<AtomicUsize>,
@@ -691,8 +694,17 @@ impl KeeperThread {
         }
     }
 
+    /// Counts the keeper's memory in the node's budget, and tells the keeper how much it may have.
+    fn review_memory(&mut self) {
+        let allowance = self.memory.allowance() as u64;
+        let keeper = self.store.keeper.as_mut();
+        let bytes = keeper.map_or(0, |keeper| keeper.fit_memory(allowance));
+        self.memory.set(bytes as usize);
+    }
+
     /// Shows the keeper's state to its node, and logs what an operator should know.
     fn publish(&mut self) {
+        self.review_memory();
         let status = self.status();
         self.published_at = self.now().time;
         if self.store.keeper.is_some() {

@@ -14,6 +14,7 @@ use rolecast_transport::{Credential, MeshSecret, MeshSecrets, ParseSecretError};
 use crate::node::simulation::Environment;
 use crate::node::surroundings::Surroundings;
 use crate::node::trust::TrustSource;
+use crate::runtime::memory::Memory;
 
 /// Configures and starts a node; see [`Node::builder`](crate::Node::builder).
 ///
@@ -51,6 +52,7 @@ pub struct NodeBuilder {
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) profile: Profile,
     pub(crate) limits: Limits,
+    pub(crate) memory: Memory,
     pub(crate) own_thread: bool,
     pub(crate) elector: Option<(u8, u8)>,
     pub(crate) store: Option<PathBuf>,
@@ -94,6 +96,7 @@ impl NodeBuilder {
             state_dir: None,
             profile: Profile::default(),
             limits: Limits::default(),
+            memory: Memory::default(),
             own_thread: false,
             elector: None,
             store: None,
@@ -229,6 +232,31 @@ impl NodeBuilder {
     /// ```
     pub fn limits(self, limits: Limits) -> Self {
         NodeBuilder { limits, ..self }
+    }
+
+    /// Keeps the node's memory below this many bytes, which should be at least 64 MiB. By default, each buffer has its own limit, and their sum has none.
+    ///
+    /// Near the limit, senders wait sooner for holders that do not read, [`submit`](crate::Queue::submit) waits for room, and a keeper refuses messages with [`KeptError::Full`](crate::KeptError::Full).
+    /// Nothing that was accepted is dropped. The limit includes 48 MiB for code and connections, but not the memory that your program uses itself.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let builder = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0");
+    /// let node = builder.memory_max(256 << 20).start().await?;
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn memory_max(self, bytes: u64) -> Self {
+        self.share_memory(Memory::with_limit(bytes))
+    }
+
+    /// Makes the node use the budget of another node in this process.
+    pub(crate) fn share_memory(self, memory: Memory) -> Self {
+        NodeBuilder { memory, ..self }
     }
 
     /// Runs the node on a thread and in a runtime of its own, instead of the current runtime.

@@ -40,6 +40,7 @@ mod inboxes;
 mod join;
 mod large;
 mod links;
+mod memory;
 mod mesh;
 mod observers;
 mod opening;
@@ -75,6 +76,7 @@ use crate::node::driver::inboxes::Inboxes;
 use crate::node::driver::join::JoinPhase;
 use crate::node::driver::large::{Downloads, Uploads};
 use crate::node::driver::links::{Dials, RoundTripCheck};
+use crate::node::driver::memory::MemoryReview;
 use crate::node::driver::mesh::IncarnationWatches;
 use crate::node::driver::observers::Counters;
 use crate::node::driver::opening::Blocked;
@@ -120,6 +122,7 @@ pub(crate) struct Driver {
     dials: Dials,
     access: Access,
     stuck: StuckReports,
+    memory: MemoryReview,
     /// Whether [`Shared::silent_peers`] has any.
     has_silent_peers: bool,
     losses: vitals::Losses,
@@ -176,6 +179,7 @@ impl Driver {
             .saw(&engine, || Sight::Started { everyone });
         let join = JoinPhase::at_start(now, shared.join_state.is_advancing());
         Driver {
+            memory: MemoryReview::new(&shared.memory, now),
             shared,
             engine,
             clock,
@@ -384,6 +388,9 @@ impl Driver {
             self.downloads.report_deadlock(self.now);
             self.engine.handle(self.now, Input::Timeout);
             self.report_stuck();
+        }
+        if self.now >= self.memory.due_at {
+            self.review_memory();
         }
         if self.has_silent_peers {
             self.review_silent_peers();

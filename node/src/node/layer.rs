@@ -36,6 +36,7 @@ use crate::messaging::inbox::arrival::{Arrival, InboxQueue};
 use crate::messaging::on_demand::{ensure_holder, request_start};
 use crate::runtime::clock::Clock;
 use crate::runtime::line::Line;
+use crate::runtime::memory::Memory;
 use crate::runtime::watch;
 
 /// A layer's handle on its node. Unlike a [`Node`], it does not keep the node running.
@@ -156,6 +157,10 @@ impl Node {
     pub(crate) fn core(&self) -> Core {
         Core::new(self.shared())
     }
+
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.shared().memory
+    }
 }
 
 impl Channel {
@@ -238,6 +243,10 @@ impl Core {
 
     pub(crate) fn limits(&self) -> &Limits {
         &self.0.limits
+    }
+
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.0.memory
     }
 
     pub(crate) fn clock(&self) -> &Clock {

@@ -89,6 +89,8 @@ pub struct MemberInfo {
     pub profile: Option<Profile>,
     /// A member on the way to which more than a tenth of its packets have been lost for half a minute.
     pub loses_packets_to: Option<NodeId>,
+    /// What fills its memory while that is nearly full, such as `jobs`; see [`NodeBuilder::memory_max`](crate::NodeBuilder::memory_max).
+    pub short_of_memory: Option<String>,
     /// The address at the other end of this node's direct link to it. It can differ from `addr` if the member has dialled.
     pub link_addr: Option<SocketAddr>,
     /// Whether it answers.
@@ -150,6 +152,7 @@ impl MemberInfo {
             waits_for: vitals.stuck.map(|(role, node)| StuckHolder { role, node }),
             profile: vitals.profile,
             loses_packets_to: vitals.lossy,
+            short_of_memory: vitals.short_of_memory,
             link_addr: None,
             unreachable: record.unreachable.iter().copied().collect(),
             takes_service: record.roles.contains_key(&service),

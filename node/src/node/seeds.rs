@@ -355,6 +355,7 @@ mod tests {
         Shared::new(
             &rolecast_membership::Record::new(identity),
             Limits::default(),
+            crate::runtime::memory::Memory::default(),
             Clock::start(None),
             crate::node::joining::JoinState::new(false, Vec::new()),
             layers,

@@ -37,12 +37,14 @@ use crate::node::restrictions::Restrictions;
 use crate::node::trust::OwnTrust;
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::line::Line;
+use crate::runtime::memory::Memory;
 use crate::runtime::watch;
 
 pub(crate) struct Shared {
     pub(crate) id: NodeId,
     epoch: AtomicU64,
     pub(crate) limits: Limits,
+    pub(crate) memory: Memory,
     pub(crate) clock: Clock,
     queue: Mutex<WorkQueue>,
     registry: Mutex<Registry>,
@@ -156,6 +158,7 @@ impl Shared {
     pub(crate) fn new(
         record: &Record,
         limits: Limits,
+        memory: Memory,
         clock: Clock,
         join_state: JoinState,
         layers: Layers,
@@ -166,6 +169,7 @@ impl Shared {
             id: identity.id,
             epoch: AtomicU64::new(identity.epoch.0),
             limits,
+            memory,
             clock,
             queue: Mutex::default(),
             registry: Mutex::default(),

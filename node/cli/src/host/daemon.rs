@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
-use rolecast::Node;
+use rolecast::{Node, NodeBuilder};
 use rolecast_gateway::findings::Examiner;
 use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, Request};
@@ -189,8 +189,12 @@ impl Host for Instances {
         Ok(self.0.by_connection(client, server)?.map(tenant))
     }
 
-    fn start_node<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Node, String>> {
-        Box::pin(self.0.start_node(&tenant.mark))
+    fn start_node<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        builder: NodeBuilder,
+    ) -> BoxFuture<'a, Result<Node, String>> {
+        Box::pin(self.0.start_node(&tenant.mark, builder))
     }
 }
 

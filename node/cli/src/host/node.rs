@@ -517,8 +517,8 @@ A configuration file, whose paths are relative to its directory:
 
 Other keys of the node:
   site, host, service, instance, labels, state-dir, profile, links-max,
-  elector, store, store-max, store-format, http, http-token-file, http-tokens,
-  http-cert, http-key, http-public-url, http-allow-origin
+  memory-max, elector, store, store-max, store-format, http, http-token-file,
+  http-tokens, http-cert, http-key, http-public-url, http-allow-origin
   credential, or ca, cert and key: alternatives to secret-file
   attach: the socket where local processes join without a seed or secret
   attach-users: the users who may attach, besides the node's own

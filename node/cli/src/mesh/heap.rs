@@ -6,16 +6,22 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use rolecast::internal::Memory;
+use tokio::time::{sleep, timeout};
 
 /// A guess: rare enough that a busy node loses little time in faulting the pages in again.
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between two trims.
+const TRIM_PAUSE: Duration = Duration::from_millis(100);
 
 /// Trims the heap for as long as the runtime runs.
-pub(super) async fn keep_trimmed() {
+///
+/// Each thread has a heap of its own, so what one share of a node's memory has freed would not serve another.
+pub(super) async fn keep_trimmed(memory: Memory) {
     loop {
-        sleep(TRIM_INTERVAL).await;
+        let _ = timeout(TRIM_INTERVAL, memory.shrunk()).await;
         trim();
+        sleep(TRIM_PAUSE).await;
     }
 }
 
@@ -54,7 +60,7 @@ mod tests {
             index % 20 == 0
         });
         let before = resident_kb();
-        tokio::spawn(keep_trimmed());
+        tokio::spawn(keep_trimmed(Memory::default()));
         sleep(2 * TRIM_INTERVAL).await;
         let returned_kb = before - resident_kb();
         assert!(returned_kb > 60_000, "{returned_kb} kB");

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture, join};
 use rolecast::Node;
+use rolecast::internal::NodeExt as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -74,7 +75,6 @@ fn run_session(
     in_runtime(async {
         let mut interrupt = Interrupt::install()?;
         tokio::spawn(orphans::collect());
-        tokio::spawn(super::heap::keep_trimmed());
         let (node, _own_key) = tokio::select! {
             biased;
             started = settings.start() => started?,
@@ -85,6 +85,7 @@ fn run_session(
                 };
             }
         };
+        tokio::spawn(super::heap::keep_trimmed(node.memory().clone()));
         let result = {
             let mut work = work(node.clone(), interrupt.clone());
             tokio::select! {

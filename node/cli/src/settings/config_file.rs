@@ -19,6 +19,7 @@ use crate::settings::config_programs::programs;
 use crate::settings::config_text::{decode, line_at, syntax_problem};
 use crate::settings::elector_number::ElectorNumber;
 use crate::settings::http::HttpOptions;
+use crate::settings::memory_limit;
 use crate::settings::node_options::MeshProfile;
 use crate::settings::store_options::{StoreOptions, parse_format};
 use crate::settings::trust::TrustFiles;
@@ -52,6 +53,8 @@ pub(crate) struct ConfigFile {
     pub(crate) profile: Option<MeshProfile>,
     /// Of more idle links than this, the longest idle ones are closed.
     pub(crate) links_max: Option<usize>,
+    /// The limit on the node's memory.
+    pub(crate) memory_max: Option<u64>,
     /// Which elector `rolecast node` is.
     pub(crate) elector: Option<ElectorNumber>,
     /// Where that elector keeps messages, and how many.
@@ -185,14 +188,8 @@ impl ConfigFile {
                 let format = parse_format(&number.to_string());
                 self.store.format = Some(format.map_err(|problem| format!("`{key}`: {problem}"))?);
             }
-            "store-max" => {
-                let text = match value.get_ref().as_str() {
-                    Some(text) => text.to_owned(),
-                    None => typed::<u64>(key, value, "a size, such as \"10G\"")?.to_string(),
-                };
-                let bytes = parse_bytes(&text).map_err(|problem| format!("`{key}`: {problem}"))?;
-                self.store.bytes_max = Some(bytes);
-            }
+            "store-max" => self.store.bytes_max = Some(size(key, value, parse_bytes)?),
+            "memory-max" => self.memory_max = Some(size(key, value, memory_limit::parse)?),
             // `["db:master"]`: Roles that the node holds itself. It prints the messages sent to them.
             "roles" => self.roles = typed(key, value, TEXTS)?,
             "http" => self.http.address = Some(typed(key, value, TEXT)?),
@@ -290,7 +287,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 33] = [
+pub(crate) const KEYS: [&str; 34] = [
     "advertise",
     "attach",
     "attach-users",
@@ -312,6 +309,7 @@ pub(crate) const KEYS: [&str; 33] = [
     "labels",
     "links-max",
     "listen",
+    "memory-max",
     "operators",
     "profile",
     "program",
@@ -325,6 +323,19 @@ pub(crate) const KEYS: [&str; 33] = [
     "store-format",
     "store-max",
 ];
+
+/// Reads a size, which is a text with a unit, or a number of bytes.
+fn size(
+    key: &str,
+    value: Value<'_>,
+    parse: fn(&str) -> Result<u64, String>,
+) -> Result<u64, String> {
+    let text = match value.get_ref().as_str() {
+        Some(text) => text.to_owned(),
+        None => typed::<u64>(key, value, "a size, such as \"10G\"")?.to_string(),
+    };
+    parse(&text).map_err(|problem| format!("`{key}`: {problem}"))
+}
 
 /// Reads a file that is not longer than a configuration can be.
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
@@ -365,6 +376,7 @@ mod tests {
             state-dir = "state"
             profile = "wan"
             links-max = 64
+            memory-max = "1G"
             elector = "2/3"
             store = "store"
             store-format = 2
@@ -386,6 +398,7 @@ mod tests {
         assert_eq!(file.instance, Some(2));
         assert_eq!(file.profile, Some(MeshProfile::Wan));
         assert_eq!(file.links_max, Some(64));
+        assert_eq!(file.memory_max, Some(1 << 30));
         assert_eq!(file.elector.map(|n| (n.seat, n.seats)), Some((2, 3)));
         let written: toml::Table = text.parse().unwrap();
         assert!(KEYS.into_iter().eq(written.keys().map(String::as_str)));

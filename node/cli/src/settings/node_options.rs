@@ -13,6 +13,7 @@ use crate::settings::config_file::ConfigFile;
 use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::ElectorNumber;
 use crate::settings::http::HttpOptions;
+use crate::settings::memory_limit;
 use crate::settings::own_key::OwnKey;
 use crate::settings::secret_source::{SECRET_FILE_VARIABLE, SECRET_VARIABLE};
 use crate::settings::store_options::StoreOptions;
@@ -69,6 +70,9 @@ pub(crate) struct NodeOptions {
     /// When the node has more idle links than this, close those that have been idle longest. They reopen on demand [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     links_max: Option<usize>,
+    /// Keep the memory of this process below this size, such as 512M or 2G. Near it, senders wait and new work is refused [default: the limit of its cgroup, if it has one]
+    #[arg(long, value_name = "SIZE", value_parser = memory_limit::parse)]
+    memory_max: Option<u64>,
 }
 
 /// How patient failure detection is.
@@ -269,6 +273,9 @@ impl NodeOptions {
             large_bytes_max: u64::MAX,
             ..limits
         };
+        if let Some(bytes) = own.memory_max.or_else(memory_limit::of_cgroup) {
+            builder = builder.memory_max(bytes);
+        }
         if let Some(advertise) = own.advertise {
             check_address("--advertise", &advertise)?;
             builder = builder.advertise(advertise);
@@ -382,6 +389,7 @@ impl NodeOptions {
             state_dir: self.state_dir.clone().or(file.state_dir),
             profile: self.profile.or(file.profile),
             links_max: self.links_max.or(file.links_max),
+            memory_max: self.memory_max.or(file.memory_max),
             elector: file.elector,
             store: file.store,
             labels,

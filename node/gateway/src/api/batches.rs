@@ -9,7 +9,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_util::future::{join_all, maybe_done};
 use hyper::header::CONTENT_TYPE;
-use rolecast::internal::{KeepOptions, MessageIdExt as _, MulticastExt as _, Spelling};
+use rolecast::internal::{Charge, KeepOptions, MessageIdExt as _, MulticastExt as _, Spelling};
 use rolecast::{Channel, Headers, MessageId, Receipt, RoleName, SendError, Unknown};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -23,7 +23,7 @@ use super::{Api, ApiResult, Call, unsorted_object};
 use crate::describe::sending::{SentToAll, SentToKeepers};
 use crate::frames::batch::{self, BATCH};
 use crate::http::body::{self, BODY_BYTES_MAX};
-use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::budget::MemoryBudget;
 use crate::http::given_headers::GivenHeaders;
 use crate::http::problem::{Problem, ProblemObject};
 use crate::http::query::Query;
@@ -502,7 +502,7 @@ fn each_checked<T, U>(
 async fn read<T: DeserializeOwned>(
     body: body::Incoming,
     budget: &MemoryBudget,
-) -> Result<(T, Permit), Problem> {
+) -> Result<(T, Charge), Problem> {
     let (text, permit) = body::read(body, BODY_BYTES_MAX, budget).await?;
     let malformed =
         |error| Problem::malformed(format!("nothing was done: the body is no batch: {error}"));

@@ -22,12 +22,17 @@ use crate::describe::sending::{
 use crate::describe::values::{HeaderObject, Hex, Payload};
 use crate::frames::exchange::Exchange;
 use crate::http::body::{self, BODY_BYTES_MAX, Incoming};
+use crate::http::budget::MemoryBudget;
 use crate::http::headers::{add_sticky_key, from_fields};
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 
 /// A longer multicast is streamed.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
+/// A longer multicast counts against the node's memory while it waits for its turn and for room.
+const UNCOUNTED_BYTES_MAX: u64 = 2 << 10;
+/// An estimate of the buffers of a multicast that is streamed.
+const STREAM_BYTES: u64 = 512 << 10;
 /// The timeout of a message or a request that does not set one.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a multicast's id before responding without it.
@@ -143,7 +148,8 @@ impl Api {
         let refusal = match (query.text("order"), to) {
             (None, None) => {
                 let began = Instant::now();
-                let receipt = multicast(&channel, limit, headers, body, options.publishes).await?;
+                let receipt =
+                    multicast(&channel, options, headers, body, &self.new_work_budget).await?;
                 let outcome = options.outcome(&receipt, Deadlines::new(limit, began));
                 let sent = outcome.await;
                 exchange.inspect(|own| own.hold_until_numbered(&receipt, role));
@@ -276,9 +282,10 @@ impl Api {
         let mut all = Vec::new();
         let mut held = self.budget.reserve(0)?;
         while let Some(answer) = answers.next().await {
-            let permit = self.budget.reserve(answer_bytes(&answer));
+            let bytes = held.bytes() + answer_bytes(&answer);
             // The request has been sent, so a lack of memory must not look like a refusal.
-            held.merge(permit.map_err(|problem| problem.may_have_arrived(true))?);
+            (self.budget.grow(&mut held, bytes))
+                .map_err(|problem| problem.may_have_arrived(true))?;
             all.push((&answer).into());
         }
         Ok(object(&Answers { answers: all }))
@@ -351,12 +358,31 @@ fn check_choice(query: &Query, is_chosen: bool) -> Result<(), Problem> {
 /// Sends a short body as one message, and streams a longer one.
 async fn multicast(
     channel: &Channel,
-    limit: Timeout,
+    Multicasting {
+        limit, publishes, ..
+    }: Multicasting,
     headers: &Headers,
     mut body: Incoming,
-    publishes: bool,
+    budget: &MemoryBudget,
 ) -> Result<Receipt, Problem> {
     let length = body.length();
+    let reserved = match length {
+        // The memory of its call or its connection covers it.
+        Some(..=UNCOUNTED_BYTES_MAX) => None,
+        _ => Some(length.map_or(STREAM_BYTES, |bytes| {
+            (2 * bytes.min(STREAM_BYTES)).min(STREAM_BYTES)
+        })),
+    };
+    let _memory = match reserved
+        .map(|bytes| budget.reserve(bytes as usize))
+        .transpose()
+    {
+        Ok(memory) => memory,
+        Err(problem) => {
+            Box::pin(body::discard(body)).await;
+            return Err(problem);
+        }
+    };
     let turn = body.take_turn();
     let mut start = Vec::new();
     while start.len() <= BUFFERED_BYTES_MAX {

@@ -12,7 +12,7 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::Response;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
-use rolecast::internal::{JobOptions, Spelling, SubmitExt as _};
+use rolecast::internal::{JobOptions, NodeExt as _, Share, Spelling, SubmitExt as _};
 use rolecast::{Headers, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Submit};
 use rolecast_usage::units::parse_back_off;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -29,6 +29,7 @@ use crate::describe::values::{Hex, Payload};
 use crate::frames::mover::Mover;
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body, Incoming};
+use crate::http::budget::out_of_memory;
 use crate::http::headers::from_fields;
 use crate::http::problem::{PART_NOT_KEPT, Problem};
 use crate::http::query::Query;
@@ -84,25 +85,28 @@ impl Api {
                 let (payload, permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let caller = self.admit_job(&name, &submission)?;
-                let submit = |payload| submission.job(&queue, payload);
+                let job = match submission.wait {
+                    Some(_) => submission.job(&queue, compact(&payload)),
+                    None => submission.job(&queue, payload.clone()),
+                };
+                // From here on, the library counts the payload.
+                drop((payload, permit));
+                let memory = node.memory();
+                if !job.has_room() {
+                    return Err(out_of_memory(memory, Share::Jobs));
+                }
                 if submission.wait.is_none() {
                     let Some(mover) = exchange.and_then(|own| own.mover.as_ref()) else {
-                        return result(headers, submit(payload).await);
+                        return result(headers, job.await);
                     };
                     // A client that has switched submits the job again at its new node.
-                    let ended = submit(payload).unless_recalled(mover.switched()).await;
+                    let ended = job.unless_recalled(mover.switched()).await;
                     return result(headers, ended.ok_or_else(Problem::draining)?);
                 }
-                let later = timeout(ADMISSION_TIMEOUT, submit(compact(&payload)).later()).await;
-                let ticket =
-                    later.map_err(|_| Problem::busy("too many jobs wait at this node"))??;
+                let later = timeout(ADMISSION_TIMEOUT, job.later()).await;
+                let ticket = later.map_err(|_| out_of_memory(memory, Share::Jobs))??;
                 let ticket_for_task = ticket.clone();
-                let outcome = async move {
-                    // The payload outlives this request, and counts against the budget until the job ends.
-                    let _permit = permit;
-                    ticket_for_task.result().await
-                };
-                let outcome = outcome.boxed();
+                let outcome = async move { ticket_for_task.result().await }.boxed();
                 let handle = JobHandle::Plain(ticket);
                 (PendingJob { outcome, handle }, caller)
             }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::internal::NodeExt as _;
+use rolecast::internal::{NodeExt as _, Share};
 use rolecast::{Right, VisitorToken};
 use rolecast_usage::units::parse_rate;
 use schemars::JsonSchema;
@@ -17,6 +17,7 @@ use super::access::Client;
 use super::{Api, ApiResult, Call, object};
 use crate::describe::mesh::IssuedToken;
 use crate::http::body;
+use crate::http::budget::out_of_memory;
 use crate::http::problem::Problem;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -165,6 +166,11 @@ pub(super) struct VisitorRights {
 impl Api {
     /// Counts a visitor's connection: one of the client protocol, or an event stream.
     pub(crate) fn admit_visitor(&self, token: &VisitorToken) -> Result<Admitted, Problem> {
+        // However many visitors come, programs still find memory for their connections.
+        let memory = self.node.memory();
+        if !memory.admits(Share::Clients, memory.used(Share::Clients) / 8) {
+            return Err(out_of_memory(memory, Share::Clients));
+        }
         self.visitors
             .admit(token, Some(self.admit_lasting_caller()?))
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
-use rolecast::{Node, RoleName};
+use rolecast::{Node, NodeBuilder, RoleName};
 use tokio::sync::watch;
 
 /// What the gateway needs of a daemon to serve its instances.
@@ -20,7 +20,11 @@ pub trait Host: Send + Sync + 'static {
     fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>>;
 
     /// Starts a node that acts for an instance, or returns an error message.
-    fn start_node<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Node, String>>;
+    fn start_node<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        builder: NodeBuilder,
+    ) -> BoxFuture<'a, Result<Node, String>>;
 }
 
 /// One instance of a program.

@@ -78,6 +78,9 @@ pub(crate) struct Member {
     /// Another member, if more than a tenth of this member's packets to it are lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) loses_packets_to: Option<Hex>,
+    /// The share that fills its memory, while that is nearly full.
+    #[serde(skip)]
+    pub(crate) short_of_memory: Option<String>,
     /// The other end of this node's direct link to it.
     #[serde(skip)]
     pub(crate) link_addr: Option<SocketAddr>,
@@ -411,6 +414,7 @@ impl From<&MemberInfo> for Member {
                 Profile::Fast => "fast",
             }),
             loses_packets_to: member.loses_packets_to.map(Hex),
+            short_of_memory: member.short_of_memory.clone(),
             link_addr: member.link_addr,
             waits_for: member.waits_for.as_ref().map(|stuck| StuckHolder {
                 role: stuck.role.as_str().to_owned(),

@@ -1,7 +1,10 @@
-//! The rule for the fixed limits of a mesh and of its store, at which further calls are refused.
+//! The rules for the limits of a mesh, of its store and of each node's memory, at which further calls are refused.
 
+use rolecast::internal::Share;
+
+use super::members::{id, names};
 use super::{Finding, Survey};
-use crate::describe::mesh::Elector;
+use crate::describe::mesh::{Elector, Member};
 
 /// One limit, and how much of it is in use.
 struct Limit {
@@ -31,6 +34,45 @@ pub(super) fn nearly_reached(survey: &Survey) -> Vec<Finding> {
     all.filter(|limit| limit.used > limit.max - limit.max / 10)
         .map(describe)
         .collect()
+}
+
+pub(super) fn full_memory(survey: &Survey) -> Vec<Finding> {
+    let describe = |member: &Member| {
+        let name = member.short_of_memory.as_deref()?;
+        // A later release may have further shares.
+        let share = Share::ALL.into_iter().find(|share| share.name() == name);
+        let problem = format!(
+            "The memory of {} is nearly full of {}, so it refuses or delays more of them.",
+            names(survey, &[id(member)]),
+            share.map_or("buffers", Share::contents)
+        );
+        let finding = Finding::warning("memory", problem, remedy_for(share));
+        Some(
+            finding
+                .about(share.map_or("", Share::name))
+                .at(vec![id(member)]),
+        )
+    };
+    survey.members.iter().filter_map(describe).collect()
+}
+
+fn remedy_for(share: Option<Share>) -> &'static str {
+    match share {
+        Some(Share::Jobs) => {
+            "Start workers for the longest queue in `rolecast queues`, submit its jobs with `keep`, or raise the node's `memory-max`."
+        }
+        Some(Share::Running) => {
+            "Let the workers take fewer jobs at once, or raise the node's `memory-max`."
+        }
+        Some(Share::Events | Share::Large | Share::Mesh) => {
+            "Restart or stop the programs that do not read their messages, or raise the node's `memory-max`."
+        }
+        Some(Share::Store) => {
+            "Let the consumers in `rolecast kept` catch up, or raise `memory-max` on all keepers."
+        }
+        Some(Share::Results | Share::Payloads | Share::Calls | Share::Posts | Share::Clients)
+        | None => "Spread the clients over more nodes, or raise the node's `memory-max`.",
+    }
 }
 
 fn of_mesh(survey: &Survey) -> [Limit; 5] {

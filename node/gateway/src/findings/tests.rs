@@ -41,6 +41,7 @@ fn member(seat: u8) -> Member {
         unreachable: Vec::new(),
         profile: Some("lan"),
         loses_packets_to: None,
+        short_of_memory: None,
         link_addr: Some(([10, 0, 0, seat], 7400).into()),
         state: "alive",
         link: "direct",
@@ -544,6 +545,12 @@ fn addresses_profiles_and_packet_loss() {
         },
         &[
             "Warning: The nodes have different profiles, so some may be declared failed while they run: lan on 0101010101 at 10.0.0.1:7400; wan on 0303030303 at 10.0.0.3:7400.",
+        ],
+    );
+    check(
+        |mesh| mesh.members[0].short_of_memory = Some("jobs".to_owned()),
+        &[
+            "Warning: The memory of 0101010101 at 10.0.0.1:7400 is nearly full of jobs that wait for a worker, so it refuses or delays more of them.",
         ],
     );
     check(

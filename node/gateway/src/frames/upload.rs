@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures_util::stream;
+use rolecast::internal::Charge;
 use tokio::sync::mpsc;
 
 use super::codec::{Credit, Frame};
 use super::exchange::Exchange;
 use crate::http::body::Chunks;
-use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::budget::MemoryBudget;
 use crate::http::problem::Problem;
 
 /// The credit with which each call begins.
@@ -29,7 +30,7 @@ pub(crate) struct Upload {
 struct Piece {
     bytes: Bytes,
     is_last: bool,
-    _memory: Permit,
+    _memory: Charge,
 }
 
 impl Upload {

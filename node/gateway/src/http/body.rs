@@ -12,9 +12,10 @@ use hyper::StatusCode;
 use hyper::body::{Body as _, Frame};
 use hyper::header::{CONTENT_ENCODING, HeaderMap, TRANSFER_ENCODING};
 use rolecast::PayloadError;
+use rolecast::internal::Charge;
 use tokio::time::timeout;
 
-use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::budget::MemoryBudget;
 use crate::http::problem::Problem;
 use crate::http::turns::Turn;
 
@@ -115,12 +116,13 @@ pub(crate) async fn read(
     mut body: Incoming,
     bytes_max: usize,
     budget: &MemoryBudget,
-) -> Result<(Bytes, Permit), Problem> {
+) -> Result<(Bytes, Charge), Problem> {
     // An unknown length compares as less, and is checked below as the body arrives.
     if body.length > Some(bytes_max as u64) {
         discard(body).await;
         return Err(Problem::too_large(bytes_max));
     }
+    let length = body.length;
     let mut permit = budget.reserve(0)?;
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
@@ -131,13 +133,19 @@ pub(crate) async fn read(
             discard(body).await;
             return Err(Problem::too_large(bytes_max));
         }
-        budget.grow(&mut permit, bytes)?;
+        if let Err(problem) = budget.grow(&mut permit, bytes) {
+            drop((first, all, piece, permit));
+            discard(body).await;
+            return Err(problem);
+        }
         // Most bodies come in one piece, which is not copied.
         if first.is_empty() && all.is_empty() {
             first = piece;
             continue;
         }
         if all.is_empty() {
+            // Growing in steps would leave as much again behind in the heap.
+            all.reserve(length.unwrap_or(0) as usize);
             all.extend_from_slice(&std::mem::take(&mut first));
         }
         all.extend_from_slice(&piece);

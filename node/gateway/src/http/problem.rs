@@ -20,7 +20,7 @@ use crate::http::body::{Body, full};
 pub(crate) const PART_NOT_KEPT: std::io::ErrorKind = std::io::ErrorKind::NotSeekable;
 
 /// An error response.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
     /// Its stable name for programs, such as `no-holder`.

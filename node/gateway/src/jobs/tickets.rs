@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
+use rolecast::internal::{Charge, Memory, Share};
 use rolecast::{JobError, JobPhase, JobResult, JobStatus, KeyedJob, Ticket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -19,7 +20,9 @@ use crate::http::problem::Problem;
 
 /// The limit on unfinished jobs with tickets, and on stored outcomes.
 const TICKETS_MAX: usize = 65_536;
-const RESULT_BYTES_MAX: usize = 256 << 20;
+/// Estimates of the memory of an unfinished ticket without its job, and of an outcome without its payload.
+const UNFINISHED_BYTES: usize = 1 << 10;
+const OUTCOME_BYTES: usize = 384;
 const RETENTION: Duration = Duration::from_secs(3_600);
 /// A node that is about to leave waits this long for the jobs.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,16 +58,14 @@ pub(crate) enum TicketStatus {
     Unfinished(JobStatus),
 }
 
-#[derive(Default)]
 pub(crate) struct Tickets(Mutex<Table>);
 
-#[derive(Default)]
 struct Table {
     unfinished: BTreeMap<u64, Unfinished>,
     outcomes: BTreeMap<u64, Ended>,
     /// The tickets of `outcomes`, and some that were deleted, in the order of their ends.
     ended: VecDeque<(Instant, u64)>,
-    result_bytes: usize,
+    results: Charge,
     is_closed: bool,
 }
 
@@ -74,6 +75,7 @@ struct Unfinished {
     task: AbortHandle,
     /// Closes with this entry.
     waiters: watch::Sender<()>,
+    _memory: Charge,
 }
 
 impl Drop for Unfinished {
@@ -86,6 +88,16 @@ impl Drop for Unfinished {
 }
 
 impl Tickets {
+    pub(crate) fn new(memory: &Memory) -> Self {
+        Tickets(Mutex::new(Table {
+            unfinished: BTreeMap::new(),
+            outcomes: BTreeMap::new(),
+            ended: VecDeque::new(),
+            results: memory.charge(Share::Results, 0),
+            is_closed: false,
+        }))
+    }
+
     /// Refuses another job if too many are unfinished.
     pub(crate) fn admit(&self) -> Result<(), Problem> {
         if self.unfinished() < TICKETS_MAX {
@@ -122,6 +134,7 @@ impl Tickets {
             handle: job.handle,
             task: task.abort_handle(),
             waiters: watch::Sender::new(()),
+            _memory: (table.results.memory()).charge(Share::Jobs, UNFINISHED_BYTES),
         };
         table.unfinished.insert(number, unfinished);
         number
@@ -234,17 +247,19 @@ impl Table {
     }
 
     fn remember(&mut self, now: Instant, number: u64, ended: Ended) {
-        self.result_bytes += bytes_of(&ended);
+        self.results.add(bytes_of(&ended));
         self.outcomes.insert(number, ended);
         self.ended.push_back((now, number));
         self.trim(now);
     }
 
     fn trim(&mut self, now: Instant) {
+        // Outcomes stay for long, so they leave half of their share to other work. The newest one has to be fetched first.
+        let bytes_max = self.results.allowance() / 2;
         while let Some(&(ended_at, number)) = self.ended.front()
             && (ended_at + RETENTION <= now
                 || self.ended.len() > TICKETS_MAX
-                || self.result_bytes > RESULT_BYTES_MAX)
+                || (self.results.bytes() > bytes_max && self.ended.len() > 1))
         {
             self.ended.pop_front();
             self.forget(number);
@@ -253,16 +268,17 @@ impl Table {
 
     fn forget(&mut self, number: u64) {
         let outcome = self.outcomes.remove(&number);
-        self.result_bytes -= outcome.as_ref().map_or(0, bytes_of);
+        self.results.remove(outcome.as_ref().map_or(0, bytes_of));
     }
 }
 
 fn bytes_of(ended: &Ended) -> usize {
-    match &ended.outcome {
+    let content = match &ended.outcome {
         Some(Ok(result)) => result.payload.len(),
         Some(Err(JobError::Failed { reason, .. })) => reason.len(),
         Some(Err(_)) | None => 0,
-    }
+    };
+    OUTCOME_BYTES + content
 }
 
 /// Copies a short payload out of the far larger buffer in which it arrived, so that keeping it costs only its length.
@@ -289,7 +305,7 @@ mod tests {
     async fn outcomes_are_kept_for_an_hour_and_within_their_byte_limit() {
         let node = rolecast::Node::builder().secret(rolecast::MeshSecret::generate());
         let node = node.listen("127.0.0.1:0").start().await.unwrap();
-        let tickets = Arc::new(Tickets::default());
+        let tickets = Arc::new(Tickets::new(&Memory::default()));
         let end = async |reason_bytes| {
             let failed = JobError::Failed {
                 worker: "0".repeat(64).parse().unwrap(),
@@ -309,10 +325,10 @@ mod tests {
         let is_kept = |number| tickets.table().outcomes.contains_key(&number);
         let first = end(1).await;
         let second = end(1).await;
-        let large = end(RESULT_BYTES_MAX - 1).await;
+        let large = end((256 << 20) - 2 * OUTCOME_BYTES - 1).await;
         assert_eq!([first, second, large].map(is_kept), [false, true, true]);
         tickets.table().trim(Instant::now() + RETENTION);
         assert_eq!([second, large].map(is_kept), [false, false]);
-        assert_eq!(tickets.table().result_bytes, 0);
+        assert_eq!(tickets.table().results.bytes(), 0);
     }
 }

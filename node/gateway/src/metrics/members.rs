@@ -52,6 +52,15 @@ pub(super) fn add(
     });
     writer.add("rolecast_packet_loss", Kind::Gauge, lossy);
 
+    let short = members.iter().filter_map(|member| {
+        let share = member.short_of_memory.clone()?;
+        Some((
+            vec![("member", member.id.to_string()), ("share", share)],
+            1.0,
+        ))
+    });
+    writer.add("rolecast_short_of_memory", Kind::Gauge, short);
+
     let now = SystemTime::now();
     let mut expiries = expiries(members);
     // The alert must not end when the client is shut out.

@@ -57,15 +57,15 @@ pub(crate) struct Connection {
     pub(crate) expires_at: watch::Sender<Option<Instant>>,
     /// Whether it was accepted by the listener for instances.
     pub(crate) is_private: bool,
-    /// Whether it serves only one health check or scrape.
-    pub(crate) is_beyond_limit: bool,
+    /// Present if it is beyond a limit. It then serves only one health check or scrape, and answers anything else with this.
+    pub(crate) refusal: Option<Problem>,
     /// The instance that owns the client's end, once that was looked up.
     pub(crate) owner: OnceCell<Option<Tenant>>,
 }
 
 impl Connection {
     pub(crate) fn header_timeout(&self) -> Duration {
-        if self.is_beyond_limit {
+        if self.refusal.is_some() {
             HEALTH_HEADER_TIMEOUT
         } else {
             HEADER_TIMEOUT
@@ -88,7 +88,7 @@ impl Connection {
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.header_timeout())
-            .keep_alive(!self.is_beyond_limit)
+            .keep_alive(self.refusal.is_none())
             .max_buf_size(2 * HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades();
@@ -138,7 +138,7 @@ impl Connection {
         let mut handoffs = Vec::new();
         let is_session = parts.uri.path() == transports::PATH
             && !origins::is_preflight(&parts)
-            && !self.is_beyond_limit;
+            && self.refusal.is_none();
         let answer = if is_session {
             Box::pin(self.carry_frames(&mut parts, body.into(), opening)).await
         } else {
@@ -175,9 +175,11 @@ impl Connection {
         // An unknown path is reported only after the client has been authenticated.
         let resolved = resolve(parts);
         let route = resolved.as_ref().ok().map(|resolved| resolved.route);
-        if self.is_beyond_limit && !route.is_some_and(|route| route.is_for_monitoring) {
+        if let Some(problem) = &self.refusal
+            && !route.is_some_and(|route| route.is_for_monitoring)
+        {
             body::discard(body).await;
-            return Err(Problem::too_many_connections());
+            return Err(problem.clone());
         }
         let client = self.authenticate(parts, route)?;
         let expires_at = match &client {

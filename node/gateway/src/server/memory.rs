@@ -47,7 +47,7 @@ impl InMemory {
             sessions: Arc::clone(&self.0.sessions),
             guard: Guard::new(Tokens::default(), None),
             is_private: false,
-            is_beyond_limit: false,
+            refusal: None,
             owner: OnceCell::new(),
             grant: Mutex::default(),
             responding: Responding::default(),

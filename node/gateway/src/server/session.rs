@@ -19,6 +19,7 @@ use hyper::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use rolecast::VisitorTokenError;
+use rolecast::internal::{Charge, NodeExt as _, Share};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::watch;
@@ -40,7 +41,7 @@ use crate::frames::mover::{Hold, Mover, Registration};
 use crate::frames::outbox::Outbox;
 use crate::frames::upload::Upload;
 use crate::http::body::{Body, Incoming};
-use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::budget::MemoryBudget;
 use crate::http::problem::Problem;
 use crate::http::query::NAME_CHARS_MAX;
 use crate::http::turns::Turns;
@@ -54,6 +55,8 @@ const CALLS_MAX: usize = 32_768;
 const VISITOR_CALLS_MAX: usize = 512;
 /// An estimate of the memory that a call needs besides its frames.
 const CALL_BYTES: usize = 4 << 10;
+/// The same for a session, besides its connection.
+const SESSION_BYTES: usize = 16 << 10;
 /// How many frames are read before their calls run.
 const FRAMES_PER_PASS: usize = 256;
 
@@ -114,7 +117,7 @@ enum Step {
 /// All that a stream of events needs of its call. It may last for days, so it does not keep the handler's state.
 struct EventStream {
     body: Body,
-    _memory: Permit,
+    _memory: Charge,
     _hold: Option<Hold>,
 }
 
@@ -215,7 +218,7 @@ impl<'a> Session<'a> {
             hello.moves && !self.connection.is_private && !matches!(client, Client::Instance(_));
         Ok(Caller {
             registration: moves.then(|| self.connection.api.movers.register()),
-            payload_budget: self.connection.sessions.budget.for_new_work(),
+            payload_budget: MemoryBudget::new(self.connection.api.node.memory(), Share::Calls),
             session: self,
             client: watch::Sender::new(Arc::new(client)),
             program: program.map(Arc::from),
@@ -230,7 +233,14 @@ impl Calls<'_> {
         mut message: Bytes,
         mut inputs: impl Stream<Item = Input> + Unpin,
     ) -> Result<(), Problem> {
-        let outbox = self.caller.session.outbox;
+        let Session {
+            connection, outbox, ..
+        } = self.caller.session;
+        let mut buffers = connection
+            .api
+            .node
+            .memory()
+            .charge(Share::Clients, SESSION_BYTES);
         loop {
             let next = async {
                 // A client that does not read its responses must not be able to queue more of them.
@@ -254,6 +264,10 @@ impl Calls<'_> {
                 Some(Input::Refused(problem)) => return Err(problem),
                 Some(Input::Closed) | None => return Ok(()),
             };
+            // A WebSocket's buffer keeps the size of its longest message.
+            if SESSION_BYTES + message.len() > buffers.bytes() {
+                buffers.set(SESSION_BYTES + message.len());
+            }
             for _ in 0..FRAMES_PER_PASS {
                 if message.is_empty() {
                     break;
@@ -460,7 +474,7 @@ impl Caller<'_> {
     }
 
     /// Reserves the memory for a call whose first frame has this length, beside so many open ones.
-    fn admit(&self, open: usize, bytes: usize) -> Result<Permit, Problem> {
+    fn admit(&self, open: usize, bytes: usize) -> Result<Charge, Problem> {
         let is_visitor = self.is_visitor();
         let calls_max = if is_visitor {
             VISITOR_CALLS_MAX
@@ -490,7 +504,7 @@ impl Caller<'_> {
         parts: Parts,
         is_unhurried: bool,
         body: Incoming,
-        memory: Permit,
+        memory: Charge,
     ) -> Step {
         let Connection { api, client, .. } = self.session.connection;
         let mut handoffs = Vec::new();

@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
+use rolecast::Node;
+use rolecast::internal::{NodeBuilderExt as _, NodeExt as _};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -88,7 +90,8 @@ impl Tenants {
         if main.jobs.is_draining() {
             return Err(Problem::draining());
         }
-        let started = timeout(START_TIMEOUT, self.host.start_node(tenant)).await;
+        let builder = Node::builder().share_memory(main.node.memory().clone());
+        let started = timeout(START_TIMEOUT, self.host.start_node(tenant, builder)).await;
         let node = started
             .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
             .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
@@ -134,7 +137,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::future::{BoxFuture, join_all};
-    use rolecast::Node;
 
     use super::*;
 
@@ -157,7 +159,11 @@ mod tests {
             Ok(None)
         }
 
-        fn start_node<'a>(&'a self, _: &'a Tenant) -> BoxFuture<'a, Result<Node, String>> {
+        fn start_node<'a>(
+            &'a self,
+            _: &'a Tenant,
+            _: rolecast::NodeBuilder,
+        ) -> BoxFuture<'a, Result<Node, String>> {
             unreachable!("no connection belongs to an instance")
         }
     }

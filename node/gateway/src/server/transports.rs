@@ -19,6 +19,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{Method, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use rolecast::internal::{Memory, Share};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
@@ -161,18 +162,15 @@ impl Connection {
     }
 }
 
-impl Default for Sessions {
-    fn default() -> Self {
-        let budget = MemoryBudget::new();
+impl Sessions {
+    pub(super) fn new(memory: &Memory) -> Self {
         Sessions {
-            post_budget: budget.for_spools(),
-            budget,
+            budget: MemoryBudget::with_reserve(memory, Share::Calls),
+            post_budget: MemoryBudget::new(memory, Share::Posts),
             streams: Mutex::default(),
         }
     }
-}
 
-impl Sessions {
     /// Begins a session over HTTP, which gets its messages from later POSTs.
     fn stream(self: &Arc<Self>, outbox: &Arc<Outbox>) -> (Transport, Response<Body>) {
         let (posts, messages) = mpsc::channel(1);

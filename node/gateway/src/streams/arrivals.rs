@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use rolecast::internal::{DeferredAck, LargeMessageExt as _, MessageExt as _};
+use rolecast::internal::{
+    Charge, DeferredAck, LargeMessageExt as _, Memory, MessageExt as _, Share,
+};
 use rolecast::{InboxItem, LargeMessage, Message, RoleName};
 
 use crate::daemon::tenant::Tenant;
 use crate::describe::events::{Envelope, LargeContent, NoticeKind};
 use crate::describe::unix_ms;
 use crate::describe::values::{HeaderObject, Hex};
-use crate::http::budget::{MemoryBudget, Permit};
 use crate::metrics::Losses;
 use crate::streams::event::{Data, Event, EventKind, Serialized};
 use crate::streams::marks::Mark;
@@ -30,7 +31,7 @@ pub(crate) struct Arrivals {
     pub(crate) requests: Arc<Requests>,
     pub(crate) payloads: Arc<Payloads>,
     pub(crate) losses: Arc<Losses>,
-    budget: MemoryBudget,
+    pub(crate) memory: Memory,
     tenant: Option<Tenant>,
     is_marking: AtomicBool,
 }
@@ -38,7 +39,7 @@ pub(crate) struct Arrivals {
 impl Arrivals {
     /// `base_path` is the path under which a proxy serves the gateway; empty without a proxy.
     pub(crate) fn new(
-        budget: MemoryBudget,
+        memory: Memory,
         losses: Arc<Losses>,
         tenant: Option<Tenant>,
         base_path: String,
@@ -47,7 +48,7 @@ impl Arrivals {
             requests: Arc::default(),
             payloads: Arc::new(Payloads::new(base_path)),
             losses,
-            budget,
+            memory,
             tenant,
             is_marking: AtomicBool::new(false),
         }
@@ -63,9 +64,11 @@ impl Arrivals {
     }
 
     /// Reserves the memory to put a large payload into its event, if it is short enough.
-    pub(super) fn reserve_for(&self, large: &LargeMessage) -> Option<Permit> {
-        large.length().filter(|bytes| *bytes <= LARGE_BYTES_MAX)?;
-        self.budget.reserve(LARGE_BYTES_MAX as usize).ok()
+    pub(super) fn reserve_for(&self, large: &LargeMessage) -> Option<Charge> {
+        let bytes = large.length().filter(|bytes| *bytes <= LARGE_BYTES_MAX)? as usize;
+        // Each reader gets a copy, which may be twice as long. A payload that is fetched needs none.
+        let has_room = 8 * bytes <= self.memory.headroom(Share::Events);
+        has_room.then(|| self.memory.charge(Share::Events, bytes))
     }
 
     /// The event of a payload that readers have to fetch. Their time for that begins when `reached` resolves.
@@ -76,7 +79,7 @@ impl Arrivals {
         reached: impl Future<Output = ()> + Send + 'static,
     ) -> Event {
         let event = describer(&large)(LargeContent::default());
-        let payload = self.payloads.insert(large, audience, reached, &self.budget);
+        let payload = self.payloads.insert(large, audience, reached, &self.memory);
         Event {
             fetched: Some(payload),
             ..event

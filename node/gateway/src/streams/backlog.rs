@@ -13,11 +13,10 @@ mod selections;
 mod succession;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use rolecast::internal::Memory;
 use rolecast::{Headers, RoleName};
 use tokio::time::Instant;
 
@@ -25,7 +24,7 @@ use self::moving::Move;
 use self::receipts::Receipts;
 use self::selections::Selections;
 use crate::streams::event::{Event, EventKind, Selection, Serialized};
-use crate::streams::event_log::{BYTES_MAX, Entry, EventId, EventLog};
+use crate::streams::event_log::{BYTES_MIN, Entry, EventId, EventLog, EventMemory};
 use crate::streams::writer::{EventWriter, Format};
 
 /// The approximate size of one chunk of a response.
@@ -84,8 +83,7 @@ pub(crate) struct Backlog {
     /// An empty list that saves an allocation for each event.
     spare_keys: Vec<u64>,
     last_serial: u64,
-    /// The length of the events in all logs.
-    memory: Arc<AtomicUsize>,
+    memory: EventMemory,
     /// How many events readers have missed, since that was last counted.
     skipped: u64,
     is_closed: bool,
@@ -129,9 +127,10 @@ impl Reader {
 }
 
 impl Backlog {
-    pub(crate) fn new(readership: Readership) -> Self {
+    pub(crate) fn new(readership: Readership, memory: &Memory) -> Self {
         Backlog {
             readership,
+            memory: EventMemory::new(memory),
             ..Backlog::default()
         }
     }
@@ -358,7 +357,7 @@ impl Backlog {
 
     pub(crate) fn bytes(&self) -> usize {
         let entries: usize = self.logs.values().map(|log| log.len()).sum();
-        self.memory.load(Ordering::Relaxed) + entries * ENTRY_BYTES
+        self.memory.bytes() + entries * ENTRY_BYTES
     }
 
     /// Drops the oldest events of the longest logs until all are within this limit, but keeps the last one of each.
@@ -397,9 +396,8 @@ impl Backlog {
 
     /// Frees its spare memory and returns true if it has no event, and nothing else that ends with time.
     pub(crate) fn rest(&mut self) -> bool {
-        let is_at_rest = self.memory.load(Ordering::Relaxed) == 0
-            && self.absences.is_empty()
-            && self.moves.is_empty();
+        let is_at_rest =
+            self.memory.bytes() == 0 && self.absences.is_empty() && self.moves.is_empty();
         if is_at_rest {
             self.logs.values_mut().for_each(|log| log.shrink());
         }
@@ -408,7 +406,7 @@ impl Backlog {
 
     /// Drops old events of a full log. Returns false if a connected holder needs them, and has chosen to skip.
     fn make_room(&mut self, key: u64) -> bool {
-        while self.logs[&key].bytes() >= BYTES_MAX {
+        while self.is_too_much(self.logs[&key].bytes()) {
             let first = self.logs[&key].first();
             if self.readership.are_holders && self.first_needed(key).is_some_and(|own| own <= first)
             {
@@ -418,6 +416,11 @@ impl Backlog {
             self.drop_oldest(key);
         }
         true
+    }
+
+    /// Whether one reader may have no more than this many bytes of events.
+    pub(crate) fn is_too_much(&self, bytes: usize) -> bool {
+        bytes >= BYTES_MIN && bytes >= self.memory.lag_bytes_max()
     }
 
     /// The first event that a connected reader of a log still needs.

@@ -18,7 +18,6 @@ use crate::frames::mover::Stake;
 use crate::http::ids::next_id;
 use crate::streams::arrivals::{Arrivals, message_event};
 use crate::streams::backlog::{Backlog, Progress};
-use crate::streams::event_log::BYTES_MAX;
 use crate::streams::marks::Marks;
 use crate::streams::requests::{Load, Requests, Workload};
 
@@ -184,7 +183,7 @@ impl ReaderCalls {
         } else {
             0
         };
-        self.is_full = ahead >= AHEAD_BYTES_MAX || lag_bytes >= BYTES_MAX;
+        self.is_full = ahead >= AHEAD_BYTES_MAX || backlog.is_too_much(lag_bytes);
         (!self.is_full).then_some(Turn {
             hangs,
             lags: lag_bytes >= AHEAD_BYTES_MAX,

@@ -5,17 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast::internal::{Charge, Memory, Share};
 
 use crate::streams::event::{Event, Selection};
 use crate::streams::marks::Marks;
 
 /// How many bytes a reader may fall behind.
 pub(crate) const BYTES_MAX: usize = 16 << 20;
+/// The same when most of the memory for events is taken, and when all of it is.
+const SCARCE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const BYTES_MIN: usize = 16 << 10;
+/// What a stored event needs beyond [`Event::bytes`], with its entry in one log.
+const STORED_BYTES: usize = 192;
 /// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// A comment. It has no blank line behind it, which some clients take for an empty event.
@@ -28,9 +33,12 @@ pub(crate) struct Stored {
     pub(crate) event: Event,
     /// Orders the events of all logs of a program.
     pub(crate) serial: u64,
-    /// The length of all that program's events.
-    memory: Arc<AtomicUsize>,
+    memory: EventMemory,
 }
+
+/// The memory of all events of one program.
+#[derive(Clone)]
+pub(crate) struct EventMemory(Arc<Charge>);
 
 #[derive(Clone)]
 pub(crate) struct Entry {
@@ -69,13 +77,41 @@ pub(crate) struct EventId {
     pub(crate) number: u64,
 }
 
+impl EventMemory {
+    pub(crate) fn new(memory: &Memory) -> Self {
+        EventMemory(Arc::new(memory.charge(Share::Events, 0)))
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    /// How many bytes a reader may fall behind at present.
+    ///
+    /// Each log may have half of what is free, so the logs that fill together end up equal. The last quarter goes in small parts to the readers that come later.
+    pub(crate) fn lag_bytes_max(&self) -> usize {
+        let memory = self.0.memory();
+        let allowance = memory.allowance(Share::Events);
+        let free = allowance.saturating_sub(memory.used(Share::Events));
+        let ample = free.saturating_sub(allowance / 4) / 2;
+        let scarce = (free / 32).min(SCARCE_BYTES_MAX);
+        ample.max(scarce).clamp(BYTES_MIN, BYTES_MAX)
+    }
+}
+
+impl Default for EventMemory {
+    fn default() -> Self {
+        EventMemory::new(&Memory::default())
+    }
+}
+
 impl Entry {
-    pub(crate) fn new(event: Event, serial: u64, memory: &Arc<AtomicUsize>) -> Self {
-        memory.fetch_add(event.bytes(), Ordering::Relaxed);
+    pub(crate) fn new(event: Event, serial: u64, memory: &EventMemory) -> Self {
+        memory.0.add(STORED_BYTES + event.bytes());
         let stored = Stored {
             event,
             serial,
-            memory: Arc::clone(memory),
+            memory: memory.clone(),
         };
         Entry {
             stored: Some(Arc::new(stored)),
@@ -90,7 +126,7 @@ impl Entry {
 
 impl Drop for Stored {
     fn drop(&mut self) {
-        self.memory.fetch_sub(self.event.bytes(), Ordering::Relaxed);
+        self.memory.0.remove(STORED_BYTES + self.event.bytes());
     }
 }
 

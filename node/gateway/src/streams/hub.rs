@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use rolecast::internal::InboxExt as _;
+use rolecast::internal::{Charge, InboxExt as _, Share};
 use rolecast::{Inbox, LockGuard, RoleName};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +43,10 @@ const LINGER: Duration = Duration::from_secs(3);
 const CALLS_GRACE: Duration = Duration::from_secs(5);
 /// How many logs without a connected reader a role keeps when a further one begins. Each costs time for every message.
 const UNREAD_LOGS_MAX: usize = 256;
+/// An estimate of the memory of a reader, with its subscriptions and without its events.
+pub(super) const READER_BYTES: usize = 8 << 10;
+/// A longer chunk counts against the node's memory until it is written. The connection's estimate covers shorter ones.
+const UNCOUNTED_CHUNK_BYTES_MAX: usize = 4 << 10;
 
 /// The encoded events of one connection.
 pub(crate) type Events = BoxStream<'static, Bytes>;
@@ -90,6 +94,8 @@ pub(crate) struct Hub {
     pub(crate) role: RoleName,
     audience: Audience,
     arrivals: Arc<Arrivals>,
+    /// The memory of its readers.
+    memory: Charge,
     /// Ensures that a program subscribes once when several of its readers connect at the same time.
     pub(super) opening: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -158,6 +164,7 @@ impl Hub {
         Arc::new(Hub {
             role,
             audience,
+            memory: arrivals.memory.charge(Share::Clients, 0),
             arrivals,
             opening: tokio::sync::Mutex::default(),
             state: Mutex::default(),
@@ -178,12 +185,18 @@ impl Hub {
                 name: name.to_owned(),
                 calls: BTreeMap::new(),
                 multicasts: None,
-                backlog: Backlog::new(Readership {
-                    are_holders: matches!(self.audience, Audience::Holders | Audience::Claimant(_)),
-                    are_visitors: self.audience == Audience::Visitors,
-                    reads_pattern: self.role.is_pattern(),
-                    is_named: !name.is_empty(),
-                }),
+                backlog: Backlog::new(
+                    Readership {
+                        are_holders: matches!(
+                            self.audience,
+                            Audience::Holders | Audience::Claimant(_)
+                        ),
+                        are_visitors: self.audience == Audience::Visitors,
+                        reads_pattern: self.role.is_pattern(),
+                        is_named: !name.is_empty(),
+                    },
+                    &self.arrivals.memory,
+                ),
                 joiners: 0,
                 obstacles: 0,
                 catching_up: 0,
@@ -468,6 +481,7 @@ impl Hub {
             .readers
             .remove(&reader)
             .expect("the caller has found the reader under this lock");
+        self.memory.remove(READER_BYTES);
         let program = state
             .programs
             .get_mut(&number)
@@ -538,6 +552,7 @@ impl Joiner {
             .is_some_and(|id| state.program_with(id).is_none());
         let reader = state.next_number();
         state.readers.insert(reader, self.program);
+        hub.memory.add(READER_BYTES);
         let program = state
             .program_of(reader)
             .expect("a program outlives its joiners");
@@ -693,7 +708,30 @@ impl Connection {
         if (was_full && next.is_ready()) || program.backlog.has_arrived(reader) {
             state.wake();
         }
-        next
+        next.map(|chunk| Some(self.count(chunk?)))
+    }
+
+    fn count(&self, chunk: Bytes) -> Bytes {
+        if chunk.len() <= UNCOUNTED_CHUNK_BYTES_MAX {
+            return chunk;
+        }
+        let memory = self.hub.arrivals.memory.charge(Share::Events, chunk.len());
+        Bytes::from_owner(CountedChunk {
+            chunk,
+            _memory: memory,
+        })
+    }
+}
+
+/// Encoded events that count against the node's memory while a slow connection holds them.
+struct CountedChunk {
+    chunk: Bytes,
+    _memory: Charge,
+}
+
+impl AsRef<[u8]> for CountedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.chunk
     }
 }
 

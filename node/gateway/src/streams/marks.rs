@@ -4,12 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use rolecast::internal::Charge;
 use rolecast::{
     Epoch, FlowId, Gap, InboxItem, LargeMessage, Message, NodeId, Origin, RoleName, Seq,
 };
 use serde::{Deserialize, Serialize};
-
-use crate::http::budget::Permit;
 
 /// The most sequences that are recorded for one reader, in the seconds for which its node stops.
 const SEQUENCES_MAX: usize = 65_536;
@@ -25,7 +24,7 @@ pub(crate) struct Bookmark {
     /// For a claim that owns its role: the ticket with which the new node adopts the lock.
     pub(super) ticket: Option<String>,
     #[serde(skip)]
-    pub(crate) memory: Option<Permit>,
+    pub(crate) memory: Option<Charge>,
 }
 
 /// The last position that a reader has had of each sequence.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode, Version};
+use rolecast::internal::{Memory, Share};
 use rolecast::{Headers, LargeMessage, PayloadError};
 
 use crate::http::body::BODY_BYTES_MAX;
@@ -87,7 +88,7 @@ impl Payloads {
         large: LargeMessage,
         audience: Audience,
         reached: impl Future<Output = ()> + Send + 'static,
-        budget: &MemoryBudget,
+        memory: &Memory,
     ) -> Arc<Payload> {
         let payload = Arc::new(Payload {
             spool: Spool::new(audience.readers),
@@ -101,7 +102,7 @@ impl Payloads {
         } else {
             LATECOMER_WAIT
         };
-        let budget = budget.for_spools();
+        let budget = MemoryBudget::new(memory, Share::Large);
         let own = Arc::clone(&payload);
         tokio::spawn(async move {
             let expiry = async {

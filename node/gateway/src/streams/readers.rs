@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
 use hyper::StatusCode;
-use rolecast::internal::{InboxExt as _, NodeExt as _, Relayed};
+use rolecast::internal::{InboxExt as _, NodeExt as _, Relayed, Share};
 use rolecast::{Inbox, Node, RegisterError, RoleName};
 use tokio::time::timeout;
 
 use crate::describe::events::NoticeKind;
 use crate::describe::values::Hex;
+use crate::http::budget::MemoryBudget;
 use crate::http::problem::Problem;
 use crate::streams::arrivals::Arrivals;
 use crate::streams::event::Serialized;
-use crate::streams::hub::{Audience, Events, Hub, Joiner, Reading, Status};
+use crate::streams::hub::{Audience, Events, Hub, Joiner, READER_BYTES, Reading, Status};
 
 /// The limit on roles that are held for readers. At the limit, the role that has been without a reader for longest is released.
 pub(crate) const ROLES_MAX: usize = 16_384;
@@ -66,6 +67,7 @@ impl Readers {
         if let Some(events) = self.hub(key).and_then(|hub| hub.resume(reading, &greeting)) {
             return Ok(events);
         }
+        MemoryBudget::new(&self.arrivals.memory, Share::Clients).check(READER_BYTES)?;
         let joiner = self.enter(key, reading.program)?;
         let opening = joiner.hub.opening.lock().await;
         let (multicasts, calls) = loop {
@@ -245,14 +247,13 @@ mod tests {
     use rolecast::MeshSecret;
 
     use super::*;
-    use crate::http::budget::MemoryBudget;
     use crate::streams::event::Selection;
 
     #[tokio::test]
     async fn at_the_limit_the_role_that_has_been_unread_for_longest_gives_way() {
         let node = Node::builder().secret(MeshSecret::generate());
         let node = node.listen("127.0.0.1:0").start().await.unwrap();
-        let arrivals = Arrivals::new(MemoryBudget::new(), Arc::default(), None, String::new());
+        let arrivals = Arrivals::new(node.memory().clone(), Arc::default(), None, String::new());
         let readers = Arc::new(Readers {
             roles_max: 3,
             ..Readers::new(node.clone(), Arc::new(arrivals))

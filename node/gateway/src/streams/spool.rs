@@ -11,10 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use rolecast::PayloadError;
+use rolecast::internal::Charge;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::http::budget::{MemoryBudget, Permit};
+use crate::http::budget::MemoryBudget;
 
 /// How long a spool without room waits for its other readers, once one has begun.
 pub(crate) const LATECOMER_WAIT: Duration = Duration::from_secs(2);
@@ -28,7 +29,7 @@ pub(crate) struct Spool(watch::Sender<State>);
 #[derive(Default)]
 struct State {
     /// A chunk without a permit is the only one.
-    chunks: VecDeque<(Bytes, Option<Permit>)>,
+    chunks: VecDeque<(Bytes, Option<Charge>)>,
     /// The number of the first chunk that is still there.
     first: usize,
     end: Option<Result<(), PayloadError>>,
@@ -98,7 +99,7 @@ impl Spool {
         bytes: usize,
         budget: &MemoryBudget,
         first_by: Instant,
-    ) -> Option<Permit> {
+    ) -> Option<Charge> {
         if let Ok(permit) = budget.reserve(bytes) {
             return Some(permit);
         }
@@ -180,6 +181,8 @@ impl Drop for Reader {
 mod tests {
     use futures_util::TryStreamExt as _;
 
+    use rolecast::internal::{Memory, Share};
+
     use super::*;
 
     fn source() -> impl Stream<Item = Result<Bytes, PayloadError>> {
@@ -193,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn a_payload_beyond_the_room_reaches_the_readers_that_have_begun() {
         for room in [0, 3 << 10] {
-            let budget = MemoryBudget::new().for_spools();
+            let budget = MemoryBudget::new(&Memory::default(), Share::Large);
             let _others = budget.reserve((256 << 20) - room).unwrap();
             let spool = Spool::new(2);
             let [one, other] = [(); 2].map(|()| first_bytes(spool.read().unwrap()));
@@ -212,7 +215,11 @@ mod tests {
         let spool = Spool::new(1);
         let broken = source().chain(stream::iter([Err(PayloadError::CutShort)]));
         spool
-            .fill(broken, &MemoryBudget::new(), Duration::ZERO)
+            .fill(
+                broken,
+                &MemoryBudget::new(&Memory::default(), Share::Large),
+                Duration::ZERO,
+            )
             .await;
         assert_eq!(
             first_bytes(spool.read().unwrap()).await,

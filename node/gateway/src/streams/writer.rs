@@ -273,7 +273,6 @@ fn escape_line_ends(json: &mut Vec<u8>, from: usize) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use rolecast::{Headers, NodeId};
     use serde_json::{Value, json};
@@ -300,7 +299,11 @@ mod tests {
             kind: EventKind::Call,
             ..Event::new(Data::Message(envelope))
         };
-        Entry::new(event, seq, &Arc::default())
+        Entry::new(
+            event,
+            seq,
+            &crate::streams::event_log::EventMemory::default(),
+        )
     }
 
     fn encode(format: Format, entries: &[Entry]) -> Bytes {

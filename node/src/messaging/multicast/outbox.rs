@@ -38,6 +38,8 @@ pub(crate) struct Outbox {
     /// The senders that could not append their messages at once.
     pub(crate) line: Line,
     room: Semaphore,
+    /// The room that the driver has taken away until the flow goes on.
+    withheld: AtomicUsize,
     /// One permit for each large payload that may be in flight.
     large_permits: Arc<Semaphore>,
     /// How many senders wait for such a permit.
@@ -101,6 +103,7 @@ impl Outbox {
             node,
             line: Line::default(),
             room: Semaphore::new(CAPACITY_BYTES),
+            withheld: AtomicUsize::new(0),
             large_permits: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
             large_waiters: AtomicUsize::new(0),
             open: AtomicBool::new(false),
@@ -323,7 +326,24 @@ impl Outbox {
 
     /// Releases the room of messages that the engine has taken.
     pub(crate) fn release(&self, cost: usize) {
-        self.room.add_permits(cost);
+        // Only the driver uses `withheld`.
+        let withheld = self.withheld.load(Ordering::Relaxed);
+        self.withheld.store(0, Ordering::Relaxed);
+        self.room.add_permits(cost + withheld);
+    }
+
+    /// How much of its room is in use.
+    pub(crate) fn bytes(&self) -> usize {
+        let unused = self.room.available_permits() + self.withheld.load(Ordering::Relaxed);
+        CAPACITY_BYTES.saturating_sub(unused)
+    }
+
+    /// Withholds the unused room beyond this size, until the next [`release`](Self::release).
+    pub(crate) fn narrow(&self, bytes: usize) {
+        let withheld = self.withheld.load(Ordering::Relaxed);
+        let excess = CAPACITY_BYTES.saturating_sub(bytes + withheld);
+        let taken = self.room.forget_permits(excess);
+        self.withheld.store(withheld + taken, Ordering::Relaxed);
     }
 
     /// The flow of the engine, while it is open.

@@ -181,6 +181,22 @@ impl Flows {
         self.full.iter().copied().filter(matches).collect()
     }
 
+    /// What waits in the outboxes of the flows without room.
+    pub(super) fn blocked_bytes(&self) -> usize {
+        self.blocked_outboxes().map(Outbox::bytes).sum()
+    }
+
+    /// Lets no more into those outboxes than a window, until their flows go on.
+    pub(super) fn narrow_blocked(&self, window_bytes: usize) {
+        self.blocked_outboxes()
+            .for_each(|outbox| outbox.narrow(window_bytes));
+    }
+
+    fn blocked_outboxes(&self) -> impl Iterator<Item = &Outbox> {
+        let blocked = self.full.iter().filter_map(|id| self.flows.get(id));
+        blocked.map(|flow| &*flow.outbox)
+    }
+
     /// Requeues an entry for which the engine has no room.
     fn requeue(&mut self, id: FlowId, entry: OutboxEntry) {
         if let Some(flow) = self.flows.get_mut(&id) {

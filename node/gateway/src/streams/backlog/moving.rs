@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast::internal::Charge;
 use tokio::time::Instant;
 
 use super::{Backlog, Cursor};
-use crate::http::budget::Permit;
 use crate::streams::event::Serialized;
 use crate::streams::event_log::Entry;
 use crate::streams::marks::{Bookmark, Marks};
@@ -25,7 +25,7 @@ pub(super) enum Move {
         since: Instant,
         /// Whether it has yet to be told that it may have missed messages.
         may_have_missed: bool,
-        _memory: Option<Permit>,
+        _memory: Option<Charge>,
     },
 }
 

@@ -93,10 +93,11 @@ impl Backlog {
         let mut awaited = receipts.awaited.iter();
         awaited.any(|&number| {
             let reader = &self.readers[&number];
+            let unconfirmed = self.log_of(number).bytes_since(self.position_of(number));
             reader.unconfirmed.is_some()
                 && (receipts.loading > 0
-                    || self.log_of(number).bytes_since(self.position_of(number))
-                        >= UNCONFIRMED_BYTES_MAX
+                    || unconfirmed >= UNCONFIRMED_BYTES_MAX
+                    || self.is_too_much(unconfirmed)
                     || self.first_serial(number) <= receipts.fetched_serial)
         })
     }

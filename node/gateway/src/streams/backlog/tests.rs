@@ -7,22 +7,29 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::frames::batch;
+use crate::streams::event_log::BYTES_MAX;
 
 /// How many large events fill a log.
 const LARGE_MAX: u64 = 16;
 
 fn holders() -> Backlog {
-    Backlog::new(Readership {
-        are_holders: true,
-        ..Readership::default()
-    })
+    Backlog::new(
+        Readership {
+            are_holders: true,
+            ..Readership::default()
+        },
+        &Memory::default(),
+    )
 }
 
 fn named_holders() -> Backlog {
-    Backlog::new(Readership {
-        is_named: true,
-        ..holders().readership
-    })
+    Backlog::new(
+        Readership {
+            is_named: true,
+            ..holders().readership
+        },
+        &Memory::default(),
+    )
 }
 
 fn region(name: &str) -> Selection {
@@ -229,10 +236,13 @@ fn a_reader_that_returns_from_another_node_gets_nothing_twice_without_a_mark() {
 #[test]
 fn a_visitor_gets_nothing_from_before_its_first_subscription() {
     for is_first_connected in [true, false] {
-        let mut backlog = Backlog::new(Readership {
-            are_visitors: true,
-            ..Readership::default()
-        });
+        let mut backlog = Backlog::new(
+            Readership {
+                are_visitors: true,
+                ..Readership::default()
+            },
+            &Memory::default(),
+        );
         let first = backlog.add_plain(1);
         backlog.send(1..3);
         if !is_first_connected {
