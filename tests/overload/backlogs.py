@@ -1,0 +1,88 @@
+"""Overloads with jobs and kept messages whose workers have stopped."""
+
+import asyncio
+from collections.abc import Iterator
+
+from capped import OFFERED, Mesh, check_finding, check_refusal, check_status, shares
+from harness import Failure, Node
+from wire import Http
+
+
+async def large_jobs(mesh: Mesh) -> str:
+    return await _jobs(mesh, 500_000)
+
+
+async def small_jobs(mesh: Mesh) -> str:
+    return await _jobs(mesh, 10_000)
+
+
+async def _jobs(mesh: Mesh, size: int) -> str:
+    node = mesh.start()
+    numbers = iter(range(OFFERED // size))
+    accepted: set[int] = set()
+
+    async def submit() -> None:
+        http = Http(node)
+        for number in numbers:
+            answer = await http.post("/v1/queues/stopped/jobs?wait=0", _payload(number, size))
+            if answer.status == 202:
+                accepted.add(number)
+            else:
+                check_refusal(answer)
+
+    await asyncio.gather(*(submit() for _ in range(8)))
+    await check_finding(node, "jobs")
+    full = shares(node)
+    http = Http(node)
+    check_status(await http.post("/v1/queues/other/jobs?wait=0", _payload(0, size)), 202)
+    await _drain(node, "other/take/batch?", {0})
+    count = len(accepted)
+    await _drain(node, "stopped/take/batch?", accepted)
+    await check_finding(node, None)
+    check_status(await http.post("/v1/queues/stopped/jobs?wait=0", _payload(0, size)), 202)
+    return f"{count} jobs fit, {full}"
+
+
+async def kept_groups(mesh: Mesh) -> str:
+    node = mesh.start("--elector", "1/1", "--store", "store")
+    http = Http(node)
+    check_status(await http.post("/v1/kept/orders/consumers/billing"), 200, 201)
+    path = "/v1/roles/orders/messages/batch?keep=1h"
+    accepted: set[int] = set()
+    for numbers in _batches():
+        messages = [{"payload": f"{number} ", "group": str(number)} for number in numbers]
+        answer = check_status(await http.post(path, {"messages": messages}), 200)
+        results = answer.json()["results"]
+        stored = [number for number, own in zip(numbers, results) if "position" in own]
+        accepted.update(stored)
+        if len(stored) < len(numbers):
+            check_refusal(answer)
+        if numbers.stop > 10 * len(accepted):
+            break
+    await check_finding(node, "store")
+    full, count = shares(node), len(accepted)
+    await _drain(node, "orders/take/batch?as=billing&", accepted)
+    await check_finding(node, None)
+    check_status(await http.post("/v1/roles/orders/messages?keep=1h"), 200)
+    return f"{count} messages fit, {full}"
+
+
+def _batches() -> Iterator[range]:
+    return (range(first, first + 2_000) for first in range(0, 20_000_000, 2_000))
+
+
+def _payload(number: int, size: int) -> bytes:
+    return f"{number} ".encode().ljust(size, b"x")
+
+
+async def _drain(node: Node, path: str, missing: set[int]) -> None:
+    """Do jobs until each of these numbers has come."""
+    http = Http(node)
+    while missing:
+        answer = await http.post(f"/v1/queues/{path}count=1000&wait=20")
+        if answer.status != 200:
+            raise Failure(f"{len(missing)} accepted jobs are missing: {answer}")
+        jobs = answer.json()["jobs"]
+        missing.difference_update(int(job["payload"].split()[0]) for job in jobs)
+        ends = [{"job": job["job"], "end": "done"} for job in jobs]
+        check_status(await http.post("/v1/jobs/batch", {"jobs": ends}), 200)
