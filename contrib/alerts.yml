@@ -94,6 +94,14 @@ groups:
         annotations:
           summary: More than a tenth of the packets to {{ $labels.to }} are lost.
 
+      - alert: RolecastShortOfMemory
+        expr: max by (job, member, share) (rolecast_short_of_memory) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The memory of {{ $labels.member }} is nearly full, mostly of {{ $labels.share }}.
+
       - alert: RolecastKeptSendsFailing
         expr: increase(rolecast_kept_sends_failed_total[5m]) > 0
         labels:

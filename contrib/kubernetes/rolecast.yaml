@@ -157,6 +157,9 @@ spec:
             requests:
               cpu: 250m
               memory: 512Mi
+            # The node finds this limit in its cgroup, and refuses work before it reaches it.
+            limits:
+              memory: 512Mi
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

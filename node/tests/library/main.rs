@@ -19,6 +19,7 @@ mod large;
 mod lifecycle;
 mod locks;
 mod may;
+mod memory;
 mod mesh;
 mod misuse;
 mod multicast;

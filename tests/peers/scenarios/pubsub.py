@@ -1,17 +1,15 @@
-"""Publish/subscribe and requests: Rolecast, and NATS with its C client."""
+"""Publish/subscribe and requests: Rolecast, and NATS with async-nats."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
-from harness import HOST, Json
+from harness import Json
 from options import Options
 from report import Figure, Systems
-from systems import BENCH_TIMEOUT_S, Nats, run_bench
-from trial import Trial, find_program
+from systems import BENCH_TIMEOUT_S, Nats, run_bench, run_clients
+from trial import Trial
 
-CLIENT = Path(__file__).resolve().parents[1] / "pubsub.c"
 # The server drops a connection for which more than this waits, and nothing is to be lost here.
 NATS_PATIENCE = 'max_pending: 4GB\nwrite_deadline: "60s"'
 REQUEST_SIZE = 64
@@ -64,22 +62,25 @@ def measure_rolecast(lab: Trial) -> Iterator[Figure]:
 
 
 def measure_nats(lab: Trial, has_tls: bool) -> Iterator[Figure]:
-    lab.run(find_program("gcc"), "-O2", "-o", "pubsub", CLIENT, "-lnats")
-    [port] = Nats(lab, 1, allows_tls=has_tls, settings=NATS_PATIENCE).ports
-
-    def run_client(kind: str, subs: int, size: int, count: int, names: int = 1) -> Json:
-        command = ["./pubsub", kind, f"nats://{HOST}:{port}", subs, size, scaled(lab, count)]
-        certificates = ["."] if has_tls else []
-        client = lab.start(*command, *certificates, env={"NAMES": str(names)})
-        result = client.event(within=BENCH_TIMEOUT_S)
-        if client.wait():
-            raise client.failure("has failed")
-        return result
-
+    nats = Nats(lab, 1, allows_tls=has_tls, settings=NATS_PATIENCE)
     for case in FANOUTS:
-        result = run_client("fanout", case.subs, case.size, case.count, case.names)
-        yield Figure(str(case), "deliveries_per_s", result["deliveries_per_s"])
-    yield from times(run_client("reqrep", 1, REQUEST_SIZE, REQUESTS))
+        count = scaled(lab, case.count)
+        clients = [
+            nats.start_client(part, size=case.size, count=count, names=case.names)
+            for part in ["publish"] + ["subscribe"] * case.subs
+        ]
+        for client in clients:
+            client.expect("ready")
+        clients[0].tell("go")
+        results = [client.event(within=BENCH_TIMEOUT_S) for client in clients]
+        for client in clients:
+            client.kill()
+        took_ns = max(result["ended_ns"] for result in results) - results[0]["began_ns"]
+        yield Figure(str(case), "deliveries_per_s", case.subs * count * 1e9 / took_ns)
+    nats.start_client("reply").expect("ready")
+    sender = nats.start_client("request", size=REQUEST_SIZE, inflight=1, ms=lab.options.scaled(2000))
+    sender.expect("ready")
+    yield from times(run_clients([sender])[0])
 
 
 def times(result: Json) -> Iterator[Figure]:

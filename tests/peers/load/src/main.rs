@@ -5,6 +5,8 @@
 //! It ends when its standard input does.
 //! JetStream is spoken over its subjects, as its clients do underneath, so that the client costs as little as it can.
 
+mod fanout;
+
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -761,6 +763,8 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
         "work" => work(args).await?,
         "request" => request(args, orders).await?,
         "reply" => reply(args).await?,
+        "publish" => fanout::publish(args, orders).await?,
+        "subscribe" => fanout::subscribe(args).await?,
         "drain" => drain(args, orders).await?,
         "send" => send(args, orders).await?,
         "read" => read(args, orders).await?,
@@ -790,7 +794,7 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
             }
         }
         _ => {
-            let parts = "ask|work|request|reply|send|drain|read|idle|api";
+            let parts = "ask|work|request|reply|publish|subscribe|send|drain|read|idle|api";
             return Err(format!("usage: layers-load {parts} key=value ..").into());
         }
     }

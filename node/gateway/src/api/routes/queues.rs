@@ -112,7 +112,7 @@ fn submit() -> Route {
 fn follow_ticket() -> Route {
     Route::get("/v1/tickets/{ticket}", |api, call| Box::pin(api.follow_ticket(call)))
         .named("followTicket", "Fetch a job's result by its ticket")
-        .details("You can fetch a result repeatedly. For jobs in memory, the node retains each result for an hour, up to the last 65,536 results and 256 MiB, and forgets all tickets when it restarts. An unknown, cancelled or forgotten ticket gets status 404. The ticket of a kept job works at every node until the job's time to live ends.")
+        .details("You can fetch a result repeatedly. For jobs in memory, the node retains each result for an hour, up to the last 65,536 results and as far as its memory allows, and forgets all tickets when it restarts. An unknown, cancelled or forgotten ticket gets status 404. The ticket of a kept job works at every node until the job's time to live ends.")
         .access(Need::Ticket(Right::Send), Scope::Instance)
         .takes([
             TICKET,
