@@ -11,6 +11,8 @@
 
 pub mod attach;
 mod authority;
+#[cfg(any(target_os = "linux", target_os = "android"))]
+mod bursts;
 mod coarse_timers;
 mod config;
 mod counters;

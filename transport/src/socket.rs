@@ -1,6 +1,6 @@
 //! The system's UDP socket.
 //!
-//! It is read and written as `quinn` does it, with three differences.
+//! It is read and written as `quinn` does it, with three differences, and it joins batches of packets into [bursts](crate::bursts).
 //! The first two each save a system call per packet when packets come one by one.
 //! A read that does not fill all its buffers is the last one until more arrives, where `quinn` reads once more to find nothing.
 //! And no task is woken when a packet has left the machine: only a sender that found the socket full waits for room.
@@ -14,11 +14,12 @@
 //! (After one packet that Linux refuses as invalid, `quinn-udp` stops marking IPv4 packets for congestion notification; this module does not change that.)
 
 use std::fmt;
+use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
@@ -26,6 +27,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::bursts::{Bursts, held_packet_bytes};
 use crate::dials::Dials;
 use crate::quic::PACKET_BYTES_MAX;
 
@@ -52,6 +54,10 @@ pub(crate) struct SystemSocket {
     busy: AtomicBool,
     /// The dials in progress, which are told of a missing route.
     dials: Arc<Dials>,
+    bursts: Mutex<Bursts>,
+    /// Whether a task is going to flush `bursts`. It changes only under their lock.
+    is_flushing: AtomicBool,
+    this: Weak<SystemSocket>,
 }
 
 impl SystemSocket {
@@ -63,7 +69,7 @@ impl SystemSocket {
         // This makes it non-blocking too.
         let state = UdpSocketState::new((&socket).into())?;
         let readable = watch(socket, Interest::READABLE)?;
-        Ok(Arc::new(SystemSocket {
+        Ok(Arc::new_cyclic(|this| SystemSocket {
             readable,
             segments: state.max_gso_segments(),
             state,
@@ -71,11 +77,47 @@ impl SystemSocket {
             full: AtomicBool::new(false),
             busy: AtomicBool::new(false),
             dials,
+            bursts: Mutex::default(),
+            is_flushing: AtomicBool::new(false),
+            this: Weak::clone(this),
         }))
     }
 
     fn socket(&self) -> &UdpSocket {
         self.readable.get_ref()
+    }
+
+    /// As [`send`](Self::send), but it may hold the packets back until the runtime's other tasks have run.
+    fn send_in_burst(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let mut bursts = self.bursts();
+        if !self.is_flushing.swap(true, Ordering::AcqRel) {
+            let socket = self.this.upgrade().expect("its caller has an `Arc` of it");
+            tokio::spawn(socket.flush());
+        }
+        bursts.push(transmit, |burst| self.send(burst))
+    }
+
+    async fn flush(self: Arc<Self>) {
+        tokio::task::yield_now().await;
+        let mut room = Arc::clone(&self).create_io_poller();
+        while !self.try_flush() {
+            self.full.store(true, Ordering::Relaxed);
+            // The wait itself never fails.
+            let _ = poll_fn(|cx| room.as_mut().poll_writable(cx)).await;
+        }
+    }
+
+    /// Returns false if the socket is full.
+    fn try_flush(&self) -> bool {
+        let mut bursts = self.bursts();
+        let is_done = bursts.flush(|burst| self.send(burst)).is_ok();
+        self.is_flushing.store(!is_done, Ordering::Release);
+        is_done
+    }
+
+    fn bursts(&self) -> MutexGuard<'_, Bursts> {
+        // They are well-formed at every point.
+        self.bursts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends one packet, or several in one go; fails only if there is no room.
@@ -139,7 +181,13 @@ impl AsyncUdpSocket for SystemSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let sent = self.send(transmit);
+        let joins =
+            self.is_flushing.load(Ordering::Acquire) || held_packet_bytes(transmit).is_some();
+        let sent = if joins {
+            self.send_in_burst(transmit)
+        } else {
+            self.send(transmit)
+        };
         if matches!(&sent, Err(error) if error.kind() == io::ErrorKind::WouldBlock) {
             self.full.store(true, Ordering::Relaxed);
         }
@@ -260,7 +308,6 @@ impl fmt::Debug for Room {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
     use std::os::fd::OwnedFd;
     use std::os::unix::net::UnixDatagram;
     use std::time::Duration;
@@ -352,6 +399,30 @@ mod tests {
         assert_eq!(sender.max_transmit_segments(), segments);
     }
 
+    #[tokio::test]
+    async fn a_batch_that_is_held_back_leaves_although_none_follows() {
+        let [reader, sender] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let destination = reader.local_addr().unwrap();
+        reader.set_nonblocking(true).unwrap();
+        let reader = tokio::net::UdpSocket::from_std(reader).unwrap();
+        let sender = SystemSocket::over(sender, Arc::default()).unwrap();
+        let batch = Transmit {
+            destination,
+            ecn: None,
+            contents: &[7; 12_000],
+            segment_size: Some(1_200),
+            src_ip: None,
+        };
+        for _ in 0..2 {
+            sender.try_send(&batch).unwrap();
+            for _ in 0..10 {
+                let mut packet = [0; 2_000];
+                let read = tokio::time::timeout(Duration::from_secs(10), reader.recv(&mut packet));
+                assert_eq!(read.await.unwrap().unwrap(), 1_200);
+            }
+        }
+    }
+
     /// A full socket and its other end. They are Unix sockets, because UDP packets leave loopback at once.
     fn full() -> (Arc<SystemSocket>, UnixDatagram) {
         let (near, far) = UnixDatagram::pair().unwrap();
@@ -367,6 +438,9 @@ mod tests {
             full: AtomicBool::new(true),
             busy: AtomicBool::new(false),
             dials: Arc::default(),
+            bursts: Mutex::default(),
+            is_flushing: AtomicBool::new(false),
+            this: Weak::new(),
         };
         (Arc::new(socket), far)
     }
