@@ -2,12 +2,13 @@
 //!
 //! An origin numbers its flows consecutively and closes the oldest first, so the distance from the newest id mostly tells where a flow is.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::{Index, Range, RangeInclusive};
 
 use rolecast_membership::Epoch;
 
 use crate::api::{FlowId, Origin};
+use crate::vec_map::VecMap;
 use crate::wire::FlowKey;
 
 /// A value for each flow of one origin, in the order of the ids.
@@ -18,7 +19,7 @@ pub struct FlowTable<V>(VecDeque<(FlowId, Box<V>)>);
 #[derive(Debug)]
 pub(crate) struct FlowsByOrigin<V> {
     /// No table is empty.
-    tables: BTreeMap<Origin, FlowTable<V>>,
+    tables: VecMap<Origin, FlowTable<V>>,
     len: usize,
 }
 
@@ -134,7 +135,7 @@ impl<V> Index<&FlowId> for FlowTable<V> {
 impl<V> Default for FlowsByOrigin<V> {
     fn default() -> Self {
         FlowsByOrigin {
-            tables: BTreeMap::new(),
+            tables: VecMap::default(),
             len: 0,
         }
     }
@@ -162,7 +163,14 @@ impl<V> FlowsByOrigin<V> {
     }
 
     pub(crate) fn insert(&mut self, key: FlowKey, value: V) {
-        let table = self.tables.entry(key.origin()).or_default();
+        let origin = key.origin();
+        if self.tables.get(&origin).is_none() {
+            self.tables.insert(origin, FlowTable::default());
+        }
+        let table = self
+            .tables
+            .get_mut(&origin)
+            .expect("it has just been inserted");
         self.len += usize::from(table.insert(key.flow, value));
     }
 
@@ -177,7 +185,7 @@ impl<V> FlowsByOrigin<V> {
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
-        self.tables.values().flat_map(FlowTable::values)
+        self.tables.iter().flat_map(|(_, table)| table.values())
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
@@ -218,7 +226,7 @@ impl<V> FlowsByOrigin<V> {
     ) -> impl Iterator<Item = &V> {
         let node = key.origin;
         let [first, last] = [*epochs.start(), *epochs.end()].map(|epoch| Origin { node, epoch });
-        let tables = self.tables.range(first..);
+        let tables = self.tables.iter_from(&first);
         let tables = tables.take_while(move |(origin, _)| **origin <= last);
         tables.filter_map(move |(_, table)| table.get(&key.flow))
     }
@@ -228,12 +236,14 @@ impl<V> Index<&FlowKey> for FlowsByOrigin<V> {
     type Output = V;
 
     fn index(&self, key: &FlowKey) -> &V {
-        &self.tables[&key.origin()][&key.flow]
+        self.get(key).expect("the flow exists")
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::collection::vec;
     use proptest::prelude::*;
     use rolecast_membership::NodeId;
@@ -282,7 +292,13 @@ mod tests {
             for id in 1..4_096 {
                 table.remove(&key(1, 1, id));
             }
-            assert!(table.tables.values().all(|own| own.0.capacity() < 8));
+            assert!(
+                table
+                    .tables
+                    .iter()
+                    .map(|(_, table)| table)
+                    .all(|own| own.0.capacity() < 8)
+            );
             table.remove(&key(1, 1, 0));
             assert!(table.tables.is_empty());
         }

@@ -41,10 +41,17 @@ pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
             *rest = tail;
             Some(u64::from(low & 0x7f) | u64::from(high) << 7)
         }
-        _ => take_long(rest),
+        _ => {
+            // A call with `rest` itself would keep it out of the registers on the short paths too.
+            let mut long = *rest;
+            let value = take_long(&mut long);
+            *rest = long;
+            value
+        }
     }
 }
 
+#[inline(never)]
 fn take_long(rest: &mut &[u8]) -> Option<u64> {
     let Some(word) = rest.first_chunk().copied().map(u64::from_le_bytes) else {
         return take_bytewise(rest, 0, 0);

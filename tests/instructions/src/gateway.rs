@@ -114,7 +114,8 @@ pub(crate) fn subscribe_idly(count: u32) -> Result<(), Failure> {
             let target = format!("/v1/roles/user:{user}/messages");
             receiver.subscribe(&target).await?;
         }
-        Ok(())
+        // Closing the node would put an item into each inbox, which would count towards the peak.
+        std::process::exit(0)
     })
 }
 
