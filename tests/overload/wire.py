@@ -13,7 +13,7 @@ from harness import HOST, Node
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
-HELLO, CALL, RESPONSE, BATCH = 1, 2, 3, 4
+HELLO, CALL, RESPONSE, BATCH, CREDIT, PING, PONG = 1, 2, 3, 4, 7, 8, 9
 
 
 @dataclass(frozen=True)
@@ -108,6 +108,7 @@ class Session:
         for role in roles:
             self._calls += 1
             self._send(CALL, self._calls, f"GET /v1/roles/{role}/messages\n\n".encode())
+            self._send(CREDIT, self._calls, struct.pack(">II", 1 << 20, 0))
         for _ in roles:
             await self.next_batch()
 
@@ -132,11 +133,13 @@ class Session:
                     extended = await self._reader.readexactly(2 if length == 126 else 8)
                     length = int.from_bytes(extended, "big")
                 self._frames = await self._reader.readexactly(length)
-            kind, _, length = struct.unpack_from(">BII", self._frames)
+            kind, number, length = struct.unpack_from(">BII", self._frames)
             content, self._frames = self._frames[9 : 9 + length], self._frames[9 + length :]
             if kind == wanted:
                 return content
-            if content:
+            if kind == PING:
+                self._send(PONG, number, b"")
+            elif content:
                 raise Refused(Answer(503, content, time.monotonic() - began))
 
 
@@ -144,6 +147,7 @@ async def _connect(node: Node) -> Streams:
     own = socket.socket()
     # The kernel would otherwise read megabytes for a client that has stopped reading.
     own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+    own.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     own.setblocking(False)
     await asyncio.get_running_loop().sock_connect(own, (HOST, node.port))
     return await asyncio.open_connection(sock=own)

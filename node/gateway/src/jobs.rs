@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use hyper::StatusCode;
 use rolecast::internal::{
     AttemptOutcome, ForeignAttempt, JobExt as _, NodeExt as _, Share, WorkerExt as _, watch,
@@ -484,8 +483,16 @@ impl Jobs {
         let idle_timeout = (key.id.as_ref()).map_or(IDLE_TIMEOUT, |_| PROCESS_IDLE_TIMEOUT);
         let closed = self.closed_to(&key.name);
         let siblings = self.part_readers_of(&key.queue);
-        let serving = serve(worker, interval, idle_timeout, poller_rx, siblings, closed);
-        tokio::spawn(serving.map(|()| drop(memory)));
+        let serving = serve(
+            worker,
+            interval,
+            idle_timeout,
+            poller_rx,
+            siblings,
+            closed,
+            memory,
+        );
+        tokio::spawn(serving);
         workers.insert(key.clone(), pollers.clone());
         Ok(pollers)
     }

@@ -14,6 +14,7 @@ use rolecast_queue::{
 use tokio::time::Instant;
 
 use super::backlog::{Backlog, Slot};
+use super::capacity::PacketPermit;
 use super::compat::{Form, strip_leaving};
 use super::packet::{
     Address, JobHeader, KeptJob, Leasing, Marks, Retries, WorkerRequest, outcome_in, pack,
@@ -28,6 +29,8 @@ use crate::{Channel, Headers, HolderChange};
 const SEEN_WITHIN: Duration = Duration::from_millis(500);
 /// The pause after a worker refuses a detached job, which it does while its node has no capacity for retries.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+/// The copy of a longer payload counts against the node's memory while its attempt runs.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 /// The timeout of a leader's short requests to a worker.
 pub(super) const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 /// The failure reason of a job that the program dropped.
@@ -90,6 +93,11 @@ impl Attempt<'_> {
             reserves_slot: may_reuse_slot
                 && (!self.slot.is_granted || self.slot.may_be_used_again()),
         };
+        let _packet = if self.payload.len() > UNCOUNTED_BYTES_MAX {
+            Some(Box::pin(self.reserve_packet()).await)
+        } else {
+            None
+        };
         let outcome = self.conclude(self.send(header).await);
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
@@ -99,6 +107,18 @@ impl Attempt<'_> {
             _ => {}
         }
         outcome
+    }
+
+    /// Waits for the memory for a copy of the payload, but not beyond the job's deadline. A keeper's windows bound its attempts already.
+    async fn reserve_packet(&self) -> PacketPermit<'_> {
+        let capacity = &self.backlog.capacity;
+        let room = capacity.room_to_send(self.payload.len());
+        match (&self.holder, self.begin_by.or(self.end_by)) {
+            (Holder::Keepers { .. }, _) => {}
+            (_, Some(deadline)) => drop(self.core.timeout_at(deadline, room).await),
+            (_, None) => room.await,
+        }
+        capacity.count_packet(self.payload.len())
     }
 
     fn conclude(&self, mut reply: Result<Bytes, SendError>) -> Outcome {

@@ -14,6 +14,15 @@ pub(super) struct Capacity {
     /// The jobs that wait for room, in their order. Only the first one watches the memory.
     line: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
+    /// How many attempts have a [`PacketPermit`].
+    sending: AtomicUsize,
+}
+
+/// Counts the copy of a long payload that an attempt sends, until it is dropped.
+pub(super) struct PacketPermit<'a> {
+    // This is dropped first, so that the attempts which the charge wakes see it.
+    _counted: Counted<'a>,
+    _charge: Charge,
 }
 
 /// Counts a job until it is dropped.
@@ -28,12 +37,27 @@ impl Capacity {
             charge: memory.charge(Share::Jobs, 0),
             line: tokio::sync::Mutex::default(),
             waiting: AtomicUsize::new(0),
+            sending: AtomicUsize::new(0),
         }
     }
 
     /// Whether a job of this size would not have to wait.
     pub(super) fn admits(&self, bytes: usize) -> bool {
         self.waiting.load(Ordering::Relaxed) == 0 && self.has_room_for(bytes)
+    }
+
+    /// Waits until an attempt may copy a payload. Each queue may always have one attempt, because a running job may wait for a job of another queue. Cancel safe.
+    pub(super) async fn room_to_send(&self, bytes: usize) {
+        let memory = self.charge.memory();
+        let is_first = || self.sending.load(Ordering::SeqCst) == 0;
+        (memory.until(|| is_first() || memory.admits(Share::Running, bytes))).await;
+    }
+
+    pub(super) fn count_packet(&self, bytes: usize) -> PacketPermit<'_> {
+        PacketPermit {
+            _counted: Counted::new(&self.sending),
+            _charge: self.charge.memory().charge(Share::Running, bytes),
+        }
     }
 
     fn has_room_for(&self, bytes: usize) -> bool {

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 pub enum Share {
     /// Jobs in memory that have not ended.
     Jobs,
-    /// The jobs that the gateway's workers have taken.
+    /// The attempts that this node has sent, and the jobs that the gateway's workers have taken.
     Running,
     /// The outcomes of tickets.
     Results,
@@ -134,8 +134,9 @@ impl Share {
             Share::Jobs => (1 << 30) / 15 * 16,
             // With their reserve, these have 1 GiB.
             Share::Running | Share::Payloads | Share::Calls => 896 << 20,
-            Share::Results | Share::Events => 512 << 20,
-            Share::Posts | Share::Large => 256 << 20,
+            // Results and large payloads use half of this.
+            Share::Results | Share::Events | Share::Large => 512 << 20,
+            Share::Posts => 256 << 20,
             // Each of their parts has a limit of its own.
             Share::Clients | Share::Mesh | Share::Store => usize::MAX / 2,
         }

@@ -66,7 +66,8 @@ impl Calls {
         let bytes = payload.bytes.len() + payload.headers.encoded().len() + CALL_OVERHEAD;
         // An empty inbox accepts a call even if the call exceeds the inbox's limit.
         let full = kept.call_bytes > 0 && kept.call_bytes + bytes > cx.limits.inbox_bytes_max;
-        let is_short_of_memory = kept.call_bytes + bytes > cx.room_bytes / 2
+        // A gateway needs up to four times a call's size to pass it on.
+        let is_short_of_memory = kept.call_bytes + bytes > cx.room_bytes / 4
             && may_refuse_for_memory(role, kept.call_bytes + bytes);
         let too_many_pending = wants_reply && self.pending.are_too_many(from);
         if full || is_short_of_memory || too_many_pending {

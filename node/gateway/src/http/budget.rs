@@ -9,8 +9,15 @@ use crate::http::problem::Problem;
 pub(crate) struct MemoryBudget {
     memory: Memory,
     share: Share,
-    /// Whether it is for what ends work, such as results and renewals.
-    uses_reserve: bool,
+    reach: Reach,
+}
+
+/// How much of its share a handle may use.
+#[derive(Clone, Copy, Debug)]
+enum Reach {
+    Half,
+    Allowance,
+    Reserve,
 }
 
 impl MemoryBudget {
@@ -19,15 +26,23 @@ impl MemoryBudget {
         MemoryBudget {
             memory: memory.clone(),
             share,
-            uses_reserve: false,
+            reach: Reach::Allowance,
         }
     }
 
     /// A handle for what ends work. It finds room even when new work has filled the share.
     pub(crate) fn with_reserve(memory: &Memory, share: Share) -> Self {
         MemoryBudget {
-            uses_reserve: true,
+            reach: Reach::Reserve,
             ..MemoryBudget::new(memory, share)
+        }
+    }
+
+    /// A handle for large payloads that no reader has begun to fetch. They can wait at their senders too, so they leave half of the room to other work.
+    pub(crate) fn for_spools(memory: &Memory) -> Self {
+        MemoryBudget {
+            reach: Reach::Half,
+            ..MemoryBudget::new(memory, Share::Large)
         }
     }
 
@@ -51,10 +66,11 @@ impl MemoryBudget {
 
     /// Fails with `busy` if there is no room for `bytes`.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), Problem> {
-        let has_room = if self.uses_reserve {
-            self.memory.admits_into_reserve(self.share, bytes)
-        } else {
-            self.memory.admits(self.share, bytes)
+        let MemoryBudget { memory, share, .. } = self;
+        let has_room = match self.reach {
+            Reach::Half => memory.admits(*share, memory.used(*share) + 2 * bytes),
+            Reach::Allowance => memory.admits(*share, bytes),
+            Reach::Reserve => memory.admits_into_reserve(*share, bytes),
         };
         if has_room || bytes == 0 {
             Ok(())

@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rolecast::internal::{JobExt as _, WorkerExt as _};
+use rolecast::internal::{Charge, JobExt as _, Share, WorkerExt as _};
 use rolecast::{Job, Worker};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
+
+use super::TAKEN_BYTES;
 
 /// How long a keyed job waits for a poll that reads parts, after the last such poll.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,6 +47,29 @@ impl Rate {
             self.interval = interval;
             self.until = now + RATE_TTL;
         }
+    }
+}
+
+/// The size to expect of a worker's next jobs. A job arrives as soon as it has a slot, so the slots have to fit into the memory.
+#[derive(Default)]
+struct JobSizes {
+    /// The largest recent size; `None` before the first job.
+    bytes: Option<usize>,
+}
+
+impl JobSizes {
+    /// What the first jobs are assumed to have.
+    const UNKNOWN_BYTES: usize = 512 << 10;
+
+    fn record(&mut self, bytes: usize) {
+        let earlier = self.bytes.map_or(0, |earlier| earlier - earlier / 16);
+        self.bytes = Some(bytes.max(earlier));
+    }
+
+    /// How many further jobs may come, if there is this much room. Half of it stays for other workers.
+    fn count_in(&self, room: usize) -> usize {
+        let each = TAKEN_BYTES + self.bytes.unwrap_or(Self::UNKNOWN_BYTES);
+        (room / 2 / each).max(1)
     }
 }
 
@@ -132,7 +157,7 @@ impl Drop for RunningGuard {
     }
 }
 
-/// Hands jobs to pollers in arrival order, until the idle timeout passes or the node closes.
+/// Hands jobs to pollers in arrival order, until the idle timeout passes or the node closes. `memory` is the worker's own.
 pub(crate) async fn serve(
     mut worker: Worker,
     interval: Option<Duration>,
@@ -140,6 +165,7 @@ pub(crate) async fn serve(
     mut pollers: mpsc::Receiver<Poller>,
     part_readers: Arc<PartReaders>,
     closed: impl Future<Output = ()>,
+    memory: Charge,
 ) {
     let mut closed = std::pin::pin!(closed);
     let jobs = Arc::new(RunningJobs::default());
@@ -152,6 +178,7 @@ pub(crate) async fn serve(
     let mut unclaimed: Vec<Job> = Vec::new();
     let mut adopted = None;
     let mut newcomer: Option<Poller> = None;
+    let mut sizes = JobSizes::default();
     loop {
         // A poll that replaces another has to count at once, or the jobs that are in flight for it would be refused.
         let newcomers = std::iter::from_fn(|| pollers.try_recv().ok());
@@ -173,6 +200,7 @@ pub(crate) async fn serve(
             unclaimed.extend(close(adopted));
         }
         for job in std::mem::take(&mut unclaimed) {
+            sizes.record(job.payload().len());
             match hand_out(job, &jobs, &mut waiting) {
                 Some(job) if has_reader => unclaimed.push(job),
                 Some(job) => part_readers.pass_on(job),
@@ -184,6 +212,7 @@ pub(crate) async fn serve(
         }
         let running = jobs.count.load(Ordering::Relaxed);
         let wanted: usize = waiting.iter().map(|poller| poller.wanted).sum();
+        let wanted = wanted.min(sizes.count_in(memory.memory().headroom(Share::Running)));
         worker.at_once(running.saturating_add(u32::try_from(wanted).unwrap_or(u32::MAX)));
         let is_idle = waiting.is_empty() && running == 0;
         // The worker outlasts its interval, because a successor would know nothing of it and start a job at once.
@@ -272,6 +301,7 @@ mod tests {
             polls,
             Arc::default(),
             std::future::pending(),
+            rolecast::internal::Memory::default().charge(Share::Clients, 0),
         ));
         let poll = |reads_parts| {
             let (offers, offered) = mpsc::unbounded_channel();
@@ -322,6 +352,7 @@ mod tests {
             polls,
             part_readers,
             closed,
+            rolecast::internal::Memory::default().charge(Share::Clients, 0),
         ));
         let (offers, _offered) = mpsc::unbounded_channel();
         let poller = Poller {

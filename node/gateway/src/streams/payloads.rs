@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode, Version};
-use rolecast::internal::{Memory, Share};
+use rolecast::internal::Memory;
 use rolecast::{Headers, LargeMessage, PayloadError};
 
 use crate::http::body::BODY_BYTES_MAX;
@@ -102,7 +102,7 @@ impl Payloads {
         } else {
             LATECOMER_WAIT
         };
-        let budget = MemoryBudget::new(memory, Share::Large);
+        let budget = MemoryBudget::for_spools(memory);
         let own = Arc::clone(&payload);
         tokio::spawn(async move {
             let expiry = async {

@@ -181,7 +181,7 @@ impl Drop for Reader {
 mod tests {
     use futures_util::TryStreamExt as _;
 
-    use rolecast::internal::{Memory, Share};
+    use rolecast::internal::Memory;
 
     use super::*;
 
@@ -196,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn a_payload_beyond_the_room_reaches_the_readers_that_have_begun() {
         for room in [0, 3 << 10] {
-            let budget = MemoryBudget::new(&Memory::default(), Share::Large);
+            let budget = MemoryBudget::for_spools(&Memory::default());
             let _others = budget.reserve((256 << 20) - room).unwrap();
             let spool = Spool::new(2);
             let [one, other] = [(); 2].map(|()| first_bytes(spool.read().unwrap()));
@@ -217,7 +217,7 @@ mod tests {
         spool
             .fill(
                 broken,
-                &MemoryBudget::new(&Memory::default(), Share::Large),
+                &MemoryBudget::for_spools(&Memory::default()),
                 Duration::ZERO,
             )
             .await;

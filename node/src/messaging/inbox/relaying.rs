@@ -202,7 +202,7 @@ impl LargeMessage {
     pub(crate) async fn into_unacknowledged(
         mut self,
     ) -> Result<(Bytes, Option<DeferredAck>), PayloadError> {
-        let mut payload = Vec::new();
+        let mut payload = Vec::with_capacity(self.length.unwrap_or(0).min(8 << 20) as usize);
         let mut last = None;
         while let Some(next) = poll_fn(|cx| self.reader.poll_untaken(cx)).await {
             let (chunk, ticket) = next?;
