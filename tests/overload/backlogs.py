@@ -1,11 +1,12 @@
 """Overloads with jobs and kept messages whose workers have stopped."""
 
 import asyncio
-from collections.abc import Iterator
 
 from capped import OFFERED, Mesh, check_finding, check_refusal, check_status, shares
 from harness import Failure, Node
 from wire import Http
+
+BATCH = 5_000
 
 
 async def large_jobs(mesh: Mesh) -> str:
@@ -49,26 +50,31 @@ async def kept_groups(mesh: Mesh) -> str:
     check_status(await http.post("/v1/kept/orders/consumers/billing"), 200, 201)
     path = "/v1/roles/orders/messages/batch?keep=1h"
     accepted: set[int] = set()
-    for numbers in _batches():
-        messages = [{"payload": f"{number} ", "group": str(number)} for number in numbers]
-        answer = check_status(await http.post(path, {"messages": messages}), 200)
-        results = answer.json()["results"]
-        stored = [number for number, own in zip(numbers, results) if "position" in own]
-        accepted.update(stored)
-        if len(stored) < len(numbers):
-            check_refusal(answer)
-        if numbers.stop > 10 * len(accepted):
-            break
+    batches = (range(first, first + BATCH) for first in range(0, 1 << 30, BATCH))
+    has_refused = False
+
+    async def send() -> None:
+        nonlocal has_refused
+        http = Http(node)
+        for numbers in batches:
+            messages = [{"payload": f"{number} ", "group": str(number)} for number in numbers]
+            answer = await http.post(path, {"messages": messages})
+            results = answer.json().get("results", [])
+            stored = [number for number, own in zip(numbers, results) if "position" in own]
+            accepted.update(stored)
+            if len(stored) < BATCH:
+                check_refusal(answer)
+                has_refused |= answer.status == 200
+            if has_refused and numbers.stop > 10 * len(accepted):
+                return
+
+    await asyncio.gather(*(send() for _ in range(16)))
     await check_finding(node, "store")
     full, count = shares(node), len(accepted)
     await _drain(node, "orders/take/batch?as=billing&", accepted)
     await check_finding(node, None)
     check_status(await http.post("/v1/roles/orders/messages?keep=1h"), 200)
     return f"{count} messages fit, {full}"
-
-
-def _batches() -> Iterator[range]:
-    return (range(first, first + 2_000) for first in range(0, 20_000_000, 2_000))
 
 
 def _payload(number: int, size: int) -> bytes:

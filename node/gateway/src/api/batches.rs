@@ -31,6 +31,9 @@ use crate::http::turns::Turn;
 
 /// The most items in one batch.
 const ITEMS_MAX: usize = 10_000;
+/// Estimates of what a message of a batch needs besides its bytes, until the batch is answered.
+const ITEM_BYTES: usize = 256;
+const KEPT_ITEM_BYTES: usize = 3 << 10;
 
 /// Messages to one role.
 #[derive(Deserialize, JsonSchema)]
@@ -170,13 +173,16 @@ impl Api {
         let turn = call.body.take_turn();
         let kind = call.parts.headers.get(CONTENT_TYPE);
         let is_binary = kind.is_some_and(|kind| kind == BATCH);
-        let (mut batch, _permit) = if is_binary {
+        let (mut batch, mut permit) = if is_binary {
             let (bytes, permit) =
                 body::read(call.body, BODY_BYTES_MAX, &self.new_work_budget).await?;
             (OutgoingMessages::from_binary(bytes)?, permit)
         } else {
             read::<OutgoingMessages>(call.body, &self.new_work_budget).await?
         };
+        let each = keep.time_to_live.map_or(ITEM_BYTES, |_| KEPT_ITEM_BYTES);
+        let bytes = permit.bytes() + each * batch.messages.len();
+        self.new_work_budget.grow(&mut permit, bytes)?;
         if let Some(key) = keep.id.take() {
             derive_ids(&key, &mut batch.messages);
         }
