@@ -231,9 +231,11 @@ impl Backlog {
         }
         let log = &self.logs[&key];
         let sent = log.readers.iter().map(|reader| self.readers[reader].next);
-        let is_read = log.readers.iter().any(|reader| self.is_connected(*reader));
-        let inherits = newcomer.inherits() && !self.readership.are_visitors && !is_read;
-        (key, sent.max().filter(|_| inherits).unwrap_or(log.end()))
+        let is_read = || log.readers.iter().any(|reader| self.is_connected(*reader));
+        // Thousands of visitors may share the log, so joining must not look at each.
+        let inherits = newcomer.inherits() && !self.readership.are_visitors && !is_read();
+        let inherited = if inherits { sent.max() } else { None };
+        (key, inherited.unwrap_or(log.end()))
     }
 
     /// Begins a holder's log with what its predecessors have not handled. Returns the number of its first event.
