@@ -78,7 +78,9 @@ def measure_nats(lab: Trial, has_tls: bool) -> Iterator[Figure]:
         took_ns = max(result["ended_ns"] for result in results) - results[0]["began_ns"]
         yield Figure(str(case), "deliveries_per_s", case.subs * count * 1e9 / took_ns)
     nats.start_client("reply").expect("ready")
-    sender = nats.start_client("request", size=REQUEST_SIZE, inflight=1, ms=lab.options.scaled(2000))
+    sender = nats.start_client(
+        "request", size=REQUEST_SIZE, inflight=1, ms=lab.options.scaled(2000)
+    )
     sender.expect("ready")
     yield from times(run_clients([sender])[0])
 
