@@ -237,7 +237,7 @@ impl NodeBuilder {
     /// Keeps the node's memory below this many bytes, which should be at least 64 MiB. By default, each buffer has its own limit, and their sum has none.
     ///
     /// Near the limit, senders wait sooner for holders that do not read, [`submit`](crate::Queue::submit) waits for room, and a keeper refuses messages with [`KeptError::Full`](crate::KeptError::Full).
-    /// Nothing that was accepted is dropped. The limit includes 48 MiB for code and connections, but not the memory that your program uses itself.
+    /// Nothing that was accepted is dropped. The limit includes 56 MiB for code and connections, but not the memory that your program uses itself.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -232,7 +232,7 @@ impl Memory {
         };
         let total = self.total();
         let peak = self.0.peak.fetch_max(total, SeqCst);
-        if peak > room / 4 && total + room / SLACK_DIVISOR < peak {
+        if peak > room / 4 && total + room / SHRUNK_DIVISOR < peak {
             self.0.peak.store(total, SeqCst);
             self.0.shrunk.notify_one();
         }
@@ -331,9 +331,11 @@ impl Drop for Counted<'_> {
 }
 
 /// What is set aside for the code, the threads' stacks, and the buffers of QUIC.
-const BASE_BYTES: usize = 48 << 20;
+const BASE_BYTES: usize = 56 << 20;
 /// This part of the limit is set aside for the gaps in the heap, and for what arrives between two measurements.
-const SLACK_DIVISOR: usize = 16;
+const SLACK_DIVISOR: usize = 8;
+/// The heap is trimmed when the use has fallen by this part of the room.
+const SHRUNK_DIVISOR: usize = 16;
 /// Each share may always have this part of the room.
 const GUARANTEE_DIVISOR: usize = 64;
 /// Below this, a node could not serve its first client.
