@@ -77,6 +77,21 @@ async def kept_groups(mesh: Mesh) -> str:
     return f"{count} messages fit, {full}"
 
 
+async def late_consumers(mesh: Mesh) -> str:
+    """Consumers begin on a stored backlog, and would each index all of it."""
+    node = mesh.start("--elector", "1/1", "--store", "store")
+    http = Http(node)
+    count = 250_000
+    for first in range(0, count, BATCH):
+        messages = [{"payload": f"{n} ", "group": str(n)} for n in range(first, first + BATCH)]
+        await http.post("/v1/roles/orders/messages/batch?keep=1h", {"messages": messages})
+    for number in range(50):
+        check_status(await http.post(f"/v1/queues/orders/take?as=late-{number}&wait=20"), 200)
+    full = shares(node)
+    await _drain(node, "orders/take/batch?as=last&", set(range(count // 10)))
+    return str(full)
+
+
 def _payload(number: int, size: int) -> bytes:
     return f"{number} ".encode().ljust(size, b"x")
 

@@ -107,6 +107,7 @@ pub(crate) struct Gauges<'a> {
     pub(crate) requests: usize,
     /// Tickets of unfinished jobs.
     pub(crate) tickets: usize,
+    pub(crate) evicted_results: u64,
     pub(crate) losses: &'a Losses,
 }
 
@@ -158,10 +159,12 @@ pub(crate) async fn text(
         Kind::Counter,
         [(vec![], skipped)],
     );
-    let evictions = [("role", roles), ("filter", filters)].map(|(kind, count)| {
-        let count = count.load(Ordering::Relaxed) as f64;
-        (vec![("kind", kind.to_owned())], count)
-    });
+    let evictions = [
+        ("role", roles.load(Ordering::Relaxed)),
+        ("filter", filters.load(Ordering::Relaxed)),
+        ("result", gauges.evicted_results),
+    ];
+    let evictions = evictions.map(|(kind, count)| (vec![("kind", kind.to_owned())], count as f64));
     writer.add("rolecast_http_evictions_total", Kind::Counter, evictions);
     for (name, value) in [
         ("rolecast_http_connections", gauges.connections),
@@ -403,7 +406,7 @@ fn help(name: &str) -> &'static str {
             "Events that HTTP readers missed while slow or disconnected."
         }
         "http_evictions_total" => {
-            "Roles and filters of disconnected readers that were released early to make room."
+            "Roles and filters of disconnected readers, and results of jobs, that were released early to make room."
         }
         "http_connections" => "Open HTTP connections.",
         "http_readers" => "Open event streams on which HTTP clients receive messages.",

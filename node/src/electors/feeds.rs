@@ -14,10 +14,13 @@ use super::agent::AgentCommand;
 use crate::error::RegisterError;
 use crate::node::layer::{Access, Core, OrderedSink, OrderedWindow};
 use crate::runtime::clock::deadline_in;
+use crate::runtime::memory::{Charge, Memory, Share};
 use crate::{Filter, Headers, Inbox};
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
+/// The same while the node is short of memory.
+const WAITING_BYTES_MIN: usize = 16 << 10;
 
 /// What happens to a registration when the electors are at their limit of roles.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,7 +77,7 @@ pub(super) async fn register_role(
     registering.role = None;
     let feed = Feed {
         sink: OrderedSink::of(&inbox),
-        waiting_bytes: WaitingBytes::new(role.clone(), agent.clone(), access),
+        waiting_bytes: WaitingBytes::new(role.clone(), agent.clone(), access, core.memory()),
         buffer_bytes: access.buffer_bytes(),
         skipped: BTreeMap::new(),
         filter,
@@ -125,9 +128,9 @@ impl Drop for Registering<'_> {
 #[derive(Debug)]
 struct WaitingBytes {
     role: RoleName,
-    bytes: AtomicUsize,
+    charge: Charge,
     /// Below this, the inbox gets messages again.
-    resumes_below: usize,
+    resumes_below: AtomicUsize,
     agent: mpsc::UnboundedSender<AgentCommand>,
 }
 
@@ -136,25 +139,36 @@ impl WaitingBytes {
         role: RoleName,
         agent: mpsc::UnboundedSender<AgentCommand>,
         access: Access,
+        memory: &Memory,
     ) -> Arc<Self> {
         let half = access.buffer_bytes().map(|bytes| (bytes / 2).max(1));
         Arc::new(WaitingBytes {
             role,
-            bytes: AtomicUsize::new(0),
-            resumes_below: half.unwrap_or(WAITING_BYTES_MAX),
+            charge: memory.charge(Share::Mesh, 0),
+            resumes_below: AtomicUsize::new(half.unwrap_or(WAITING_BYTES_MAX)),
             agent,
         })
     }
 
     fn is_full(&self) -> bool {
-        self.bytes.load(Ordering::Acquire) >= self.resumes_below
+        self.charge.bytes() >= self.resumes_below.load(Ordering::SeqCst)
+    }
+
+    /// Adapts the limit to the node's free memory. A full inbox keeps its limit, because only falling below that resumes it.
+    fn fit_memory(&self) {
+        if !self.is_full() {
+            let affordable = self.charge.memory().headroom(Share::Mesh) / 16;
+            let limit = affordable.clamp(WAITING_BYTES_MIN, WAITING_BYTES_MAX);
+            self.resumes_below.store(limit, Ordering::SeqCst);
+        }
     }
 }
 
 impl OrderedWindow for WaitingBytes {
     fn on_taken(&self, bytes: usize) {
-        let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        if before >= self.resumes_below && before - bytes < self.resumes_below {
+        let before = self.charge.fetch_remove(bytes);
+        let limit = self.resumes_below.load(Ordering::SeqCst);
+        if before >= limit && before - bytes < limit {
             // A closed node fetches nothing.
             let _ = self.agent.send(AgentCommand::Resume(self.role.clone()));
         }
@@ -188,7 +202,7 @@ impl Feed {
     }
 
     fn is_skipping(&self) -> bool {
-        let waiting = self.waiting_bytes.bytes.load(Ordering::Acquire);
+        let waiting = self.waiting_bytes.charge.bytes();
         !self.skipped.is_empty() || self.buffer_bytes.is_some_and(|max| waiting >= max.max(1))
     }
 
@@ -418,8 +432,11 @@ fn deliver(feed: &mut Feed, delivery: Delivery) -> bool {
         Delivery::Messages(ordered, known) => {
             let window = Arc::clone(&feed.waiting_bytes);
             let bytes = ordered.batch.len_bytes();
+            if feed.buffer_bytes.is_none() {
+                window.fit_memory();
+            }
             // The bytes are counted first, because the program may take and subtract them at once.
-            window.bytes.fetch_add(bytes, Ordering::AcqRel);
+            window.charge.add(bytes);
             feed.sink.deliver(ordered, known, window)
         }
         Delivery::Missed(role, positions) => feed.sink.report_missed(role, positions),

@@ -34,7 +34,7 @@ pub enum Share {
     Large,
     /// The gateway's connections, subscriptions and workers.
     Clients,
-    /// The messages and calls that the engine holds, and the total order that an elector retains.
+    /// The messages and calls that the engine holds, and those in total order.
     Mesh,
     /// A keeper's index, and the messages that it delivers.
     Store,
@@ -177,7 +177,11 @@ impl Memory {
             return share.default_allowance();
         };
         let others = self.total().saturating_sub(self.used(share));
-        (room.saturating_sub(others) / 8 * 7).max(room / GUARANTEE_DIVISOR)
+        let guaranteed = match share {
+            Share::Clients | Share::Calls | Share::Running => WORKERS_BYTES_MIN,
+            _ => 0,
+        };
+        (room.saturating_sub(others) / 8 * 7).max(guaranteed.max(room / GUARANTEE_DIVISOR))
     }
 
     /// By how many bytes a share may grow for new work.
@@ -294,8 +298,15 @@ impl Charge {
     /// Releases bytes that were added.
     #[inline]
     pub fn remove(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, SeqCst);
+        self.fetch_remove(bytes);
+    }
+
+    /// As [`remove`](Self::remove), and returns its size before.
+    #[inline]
+    pub(crate) fn fetch_remove(&self, bytes: usize) -> usize {
+        let before = self.bytes.fetch_sub(bytes, SeqCst);
         self.memory.release(self.share, bytes);
+        before
     }
 
     /// Sets its size, whether or not its share has room.
@@ -338,6 +349,8 @@ const SLACK_DIVISOR: usize = 8;
 const SHRUNK_DIVISOR: usize = 16;
 /// Each share may always have this part of the room.
 const GUARANTEE_DIVISOR: usize = 64;
+/// The shares that workers need in order to drain a backlog may have this much, however low the limit is.
+const WORKERS_BYTES_MIN: usize = 3 << 20;
 /// Below this, a node could not serve its first client.
 const ROOM_BYTES_MIN: usize = 8 << 20;
 

@@ -141,3 +141,23 @@ async fn a_keeper_whose_index_fills_its_memory_refuses_messages_and_drains() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn unread_messages_in_total_order_count_and_arrive() {
+    within(async {
+        let node = builder(&MeshSecret::generate()).memory_max(LIMIT);
+        let node = node.elector(1, 1).start().await.unwrap();
+        let mut inbox = node.register("log").await.unwrap();
+        let _taken = exhaust(&node);
+        let channel = node.channel("log").total_order();
+        for _ in 0..20 {
+            channel.multicast(vec![7; PAYLOAD_BYTES]).await.unwrap();
+        }
+        // The elector retains all of them, and the inbox has at least one.
+        until(async || node.memory().used(Share::Mesh) > 21 * PAYLOAD_BYTES).await;
+        for _ in 0..20 {
+            message(&mut inbox).await;
+        }
+    })
+    .await;
+}

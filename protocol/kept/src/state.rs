@@ -138,8 +138,10 @@ pub(crate) struct Size {
     /// The size of the messages and results.
     pub(crate) bytes: u64,
     pub(crate) checkpoint_bytes: u64,
-    /// An estimate of the memory that a leader needs for it.
+    /// An estimate of its memory.
     pub(crate) memory_bytes: u64,
+    /// How many entries a leader's schedulers may need for the messages with a group or a priority.
+    pub(crate) tagged: u64,
     /// How many of them this keeper has no intact copy of, and their size.
     pub(crate) missing: u64,
     pub(crate) missing_bytes: u64,
@@ -532,6 +534,7 @@ impl State {
             size.bytes += role.bytes();
             size.checkpoint_bytes += checkpoint_bytes;
             size.memory_bytes += role.memory_bytes(checkpoint_bytes);
+            size.tagged += (role.tags.len() * role.consumers.len()) as u64;
             size.missing += role.messages.missing() + role.results.missing();
             size.missing_bytes += role.messages.missing_bytes() + role.results.missing_bytes();
         }

@@ -107,6 +107,7 @@ impl Api {
             readers: hubs.iter().map(|hub| hub.readers()).sum(),
             requests: self.arrivals.requests.count(),
             tickets: self.tickets.unfinished(),
+            evicted_results: self.tickets.evicted(),
             losses: &self.arrivals.losses,
         };
         let programs = self.programs.all().await.unwrap_or_default();

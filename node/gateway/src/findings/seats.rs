@@ -198,7 +198,7 @@ pub(super) fn without_room(survey: &Survey) -> Vec<Finding> {
 
 fn full_disk(keeper: &Keeper, how: &str) -> Finding {
     let problem = format!("The store of keeper {} is {how}.", keeper.seat);
-    let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`.";
+    let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`. If a keeper is short of memory, raise `memory-max` instead.";
     let finding = Finding::warning("store-full", problem, remedy);
     finding.about(&keeper.seat).at([keeper.node.0])
 }

@@ -28,6 +28,7 @@ const RETENTION: Duration = Duration::from_secs(3_600);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// It gives up sooner if no worker has had any of them for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const LOGGED_EVERY: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) type Outcome = Result<JobResult, JobError>;
@@ -66,6 +67,9 @@ struct Table {
     /// The tickets of `outcomes`, and some that were deleted, in the order of their ends.
     ended: VecDeque<(Instant, u64)>,
     results: Charge,
+    /// How many outcomes were dropped for lack of room, and when the log last said so.
+    evicted: u64,
+    logged_at: Option<Instant>,
     is_closed: bool,
 }
 
@@ -94,6 +98,8 @@ impl Tickets {
             outcomes: BTreeMap::new(),
             ended: VecDeque::new(),
             results: memory.charge(Share::Results, 0),
+            evicted: 0,
+            logged_at: None,
             is_closed: false,
         }))
     }
@@ -176,6 +182,11 @@ impl Tickets {
 
     pub(crate) fn unfinished(&self) -> usize {
         self.table().unfinished.len()
+    }
+
+    /// How many outcomes were dropped for lack of memory.
+    pub(crate) fn evicted(&self) -> u64 {
+        self.table().evicted
     }
 
     /// Forgets old outcomes.
@@ -261,8 +272,22 @@ impl Table {
                 || self.ended.len() > TICKETS_MAX
                 || (self.results.bytes() > bytes_max && self.ended.len() > 1))
         {
+            let lacks_memory = ended_at + RETENTION > now && self.ended.len() <= TICKETS_MAX;
+            if lacks_memory && self.outcomes.contains_key(&number) {
+                self.count_eviction(now);
+            }
             self.ended.pop_front();
             self.forget(number);
+        }
+    }
+
+    fn count_eviction(&mut self, now: Instant) {
+        self.evicted += 1;
+        if self.logged_at.is_none_or(|at| now >= at + LOGGED_EVERY) {
+            self.logged_at = Some(now);
+            tracing::warn!(
+                "the results of jobs fill their memory, so the oldest ones are dropped before their hour is over: delete each ticket after fetching its result, or raise `--memory-max`"
+            );
         }
     }
 
@@ -291,7 +316,7 @@ pub(crate) fn compact(payload: &Bytes) -> Bytes {
 }
 
 fn gone() -> Problem {
-    let detail = "this node does not know the ticket: it was deleted, its outcome was too old to keep, another node gave it out, or this one has restarted";
+    let detail = "this node does not know the ticket: it was deleted, its outcome was too old to keep or did not fit into the node's `memory-max`, another node gave it out, or this one has restarted";
     Problem::new(StatusCode::NOT_FOUND, "gone", detail).may_have_arrived(true)
 }
 
@@ -328,6 +353,7 @@ mod tests {
         let large = end((256 << 20) - 2 * OUTCOME_BYTES - 1).await;
         assert_eq!([first, second, large].map(is_kept), [false, true, true]);
         tickets.table().trim(Instant::now() + RETENTION);
+        assert_eq!(tickets.evicted(), 1);
         assert_eq!([second, large].map(is_kept), [false, false]);
         assert_eq!(tickets.table().results.bytes(), 0);
     }

@@ -114,10 +114,13 @@ impl ConsumerView<'_> {
 
 impl Index {
     /// Indexes new messages, and resumes those whose pause is over. Returns false if work is left for another turn.
+    ///
+    /// It stops at `grouped_max` messages with a group, not counting the paused ones.
     pub(super) fn catch_up(
         &mut self,
         view: ConsumerView<'_>,
         is_selected: impl Fn(u64) -> bool,
+        grouped_max: usize,
     ) -> bool {
         for _ in 0..TURN_MESSAGES {
             if let Some(&(due_ms, position)) = self.by_due_time.first()
@@ -125,6 +128,8 @@ impl Index {
             {
                 self.unpause(position);
                 self.place(view, position);
+            } else if self.groups.len().saturating_sub(self.paused.len()) >= grouped_max {
+                return true;
             } else if let Some(position) = view.consumer.pending.first_from(self.cursor) {
                 self.cursor = position + 1;
                 if !is_selected(position) {
@@ -135,6 +140,10 @@ impl Index {
             }
         }
         false
+    }
+
+    pub(super) fn grouped_count(&self) -> usize {
+        self.groups.len()
     }
 
     /// The subqueues that have messages. Of those with one restriction, the most urgent one comes first.

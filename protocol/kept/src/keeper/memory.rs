@@ -2,24 +2,31 @@
 //!
 //! A keeper applies whatever was committed, so its index is bounded where sends are admitted: see `space.rs`.
 //! The windows of the consumers shrink as the memory fills, but never so far that a store cannot drain.
+//! A consumer may begin on a backlog that is already stored. While the memory is full, it looks only so far ahead among the grouped messages.
 
 use super::Keeper;
 use super::scheduler::Scheduler;
+
+/// What a scheduler needs for a message that has a group, or is not due.
+const ENTRY_BYTES: u64 = 128;
 
 impl Keeper {
     /// Estimates the keeper's memory, and adapts to an allowance. Until the first call, there is no limit.
     pub fn fit_memory(&mut self, allowance: u64) -> u64 {
         // The size at the last tick is exact enough while the limit is far.
-        let mut index_bytes = self.store.size().memory_bytes;
-        if index_bytes > allowance / 2 {
-            index_bytes = self.store.state.size().memory_bytes;
+        let mut size = self.store.size();
+        if size.memory_bytes + ENTRY_BYTES * size.tagged > allowance / 2 {
+            size = self.store.state.size();
         }
         let schedulers = || (self.leading.iter()).flat_map(|own| own.schedulers.values());
-        index_bytes += schedulers().map(Scheduler::pause_bytes).sum::<u64>();
-        let used = index_bytes + schedulers().map(Scheduler::window_bytes).sum::<u64>();
+        let paused: u64 = schedulers().map(Scheduler::paused_count).sum();
+        let grouped: u64 = schedulers().map(Scheduler::grouped_count).sum();
+        let windows: u64 = schedulers().map(Scheduler::window_bytes).sum();
+        let used = size.memory_bytes + ENTRY_BYTES * (paused + grouped) + windows;
         self.store.memory_room = allowance.saturating_sub(used);
-        // The last eighth is left to the windows, and to the sends that are on their way.
-        self.store.is_index_full = index_bytes > allowance / 8 * 7;
+        // A follower counts what it would need as the leader. The last eighth is left to the windows, and to the sends that are on their way.
+        let needed = size.memory_bytes + ENTRY_BYTES * (paused + size.tagged);
+        self.store.is_index_full = needed > allowance / 8 * 7;
         used
     }
 }

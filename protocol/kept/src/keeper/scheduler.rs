@@ -34,8 +34,8 @@ const WINDOW_BYTES: usize = 32 << 20;
 const WINDOW_BYTES_MIN: usize = 256 << 10;
 /// What the leader and its driver need for a message in a window, besides its bytes.
 const SELECTED_BYTES: u64 = 1 << 10;
-/// What the index needs for a message that is not due.
-const PAUSED_BYTES: u64 = 128;
+/// How many messages with a group a consumer indexes while the keeper's memory is full.
+const GROUPED_MIN: usize = 8_192;
 /// The size limit for all windows of a consumer together. The last `WINDOW_BYTES` are reserved for messages that any worker may take.
 const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
 /// How many messages one turn selects for one consumer, and how many bytes it reads or writes.
@@ -269,8 +269,13 @@ impl Scheduler {
         let view = turn.view(&store.state, &self.restrictions);
         let is_in_order = view.is_in_order();
         let is_selected = |position| self.selected.contains_key(&position);
+        let grouped_max = if store.is_index_full {
+            GROUPED_MIN
+        } else {
+            usize::MAX
+        };
         let mut selection = Selection {
-            is_unfinished: !self.index.catch_up(view, is_selected),
+            is_unfinished: !self.index.catch_up(view, is_selected, grouped_max),
             ..Selection::default()
         };
         // Until the index has caught up, it may lack the most urgent message.
@@ -553,13 +558,14 @@ impl Scheduler {
         self.bytes as u64 + SELECTED_BYTES * self.selected.len() as u64
     }
 
-    /// The memory for the messages that are not due.
-    pub(super) fn pause_bytes(&self) -> u64 {
-        let phases = [JobPhase::Scheduled, JobPhase::Retrying].into_iter();
-        PAUSED_BYTES
-            * phases
-                .map(|phase| self.index.count_paused(phase))
-                .sum::<u64>()
+    /// How many of its messages are not due.
+    pub(super) fn paused_count(&self) -> u64 {
+        self.index.count_paused(JobPhase::Scheduled) + self.index.count_paused(JobPhase::Retrying)
+    }
+
+    /// How many of the messages that it has indexed have a group.
+    pub(super) fn grouped_count(&self) -> u64 {
+        self.index.grouped_count() as u64
     }
 
     fn has_room_in(&self, subqueue: &Subqueue, memory_room: u64) -> bool {

@@ -17,8 +17,6 @@ use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
 
 const CONSUMERS_MAX: usize = 64;
-/// What a consumer's scheduler needs for a message with a group or a priority.
-const TAGGED_BYTES: u64 = 128;
 /// Why a job is a dead letter although it has not failed.
 const TIMED_OUT: &str = "its timeout has passed before it was done";
 
@@ -123,12 +121,11 @@ impl Role {
         self.messages.bytes() + self.results.bytes()
     }
 
-    /// An estimate of a leader's memory for the role, whose checkpoint has this size. Followers count the same, because each may have to lead.
+    /// An estimate of the memory of the role, whose checkpoint has this size.
     pub(super) fn memory_bytes(&self, checkpoint_bytes: u64) -> u64 {
         let slots = self.messages.count() + self.results.count();
         let in_maps = checkpoint_bytes - 20 * slots;
-        let in_schedulers = (self.tags.len() * self.consumers.len()) as u64 * TAGGED_BYTES;
-        32 * slots + super::MEMORY_PER_CHECKPOINT_BYTE * in_maps + in_schedulers
+        32 * slots + super::MEMORY_PER_CHECKPOINT_BYTE * in_maps
     }
 
     /// Gives a message the next position.
