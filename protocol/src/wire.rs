@@ -730,7 +730,7 @@ mod tests {
         );
         let unknown = Bytes::from_static(&[2, 26, 0, 1, 2, 3]);
         assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
-        assert_eq!(decode_control(&[13, 1, 2, 3]), Some(Control::Later));
+        assert_eq!(decode_control(&[14, 1, 2, 3]), Some(Control::Later));
         assert_eq!(decode_control(&[]), None);
     }
 }

@@ -116,6 +116,13 @@ impl ReferenceModel {
         self
     }
 
+    /// Says that an inbox has got a call, or has been emptied. Round robin may pass over a holder that does not read.
+    pub(crate) fn set_unread(&mut self, now: Time, inbox: (ProcessId, InboxId), is_unread: bool) {
+        if let Some(steady) = &mut self.steady {
+            steady.set_unread(now, inbox, is_unread);
+        }
+    }
+
     /// Adds the check that no message is delivered before `k_safe` members have it.
     /// The caller has to report what arrives at each engine, with [`ReferenceModel::arrived`].
     #[must_use]

@@ -530,6 +530,9 @@ impl<'a> World<'a> {
             self.check_succession(process, &observation)
                 .map_err(|broken| self.violation(now, process, broken))?;
         }
+        if let Observation::Called(called) = &observation {
+            self.model.set_unread(now, (process, called.inbox), true);
+        }
         self.aim_at_observation(process, &observation);
         self.note_for_state(now, process, &observation);
         let delivered = self.model.observe(now, process, observation)?;

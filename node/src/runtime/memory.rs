@@ -224,7 +224,9 @@ impl Memory {
         nearly_full.max_by_key(|share| self.used(*share))
     }
 
-    /// Resolves when so much has been freed that the allocator should return it to the system. Cancel safe.
+    /// Resolves when so much has been freed that the allocator should return it to the system.
+    ///
+    /// Cancel safe.
     pub async fn shrunk(&self) {
         self.0.shrunk.notified().await;
     }

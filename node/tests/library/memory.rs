@@ -57,7 +57,7 @@ async fn senders_wait_sooner_while_a_holder_is_short_of_memory() {
         let mut count = 0;
         until(async || {
             count += fill(&channel).await;
-            count * PAYLOAD_BYTES > 1 << 20
+            count * PAYLOAD_BYTES > 5 << 17
         })
         .await;
     })

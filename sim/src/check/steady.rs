@@ -1,4 +1,4 @@
-//! Steady times: while nothing changes, every call arrives, and round robin reaches every holder.
+//! Steady times: while nothing changes, every call arrives, and round robin reaches every holder that reads its inbox.
 //!
 //! The fault plan says what breaks and heals; observations say which nodes run and which roles they hold.
 //! Only calls that begin and end within one steady time count: around a change, a node may be declared down or not yet known.
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rolecast_membership::{Profile, RoleName, Time};
-use rolecast_protocol::{Answer, CallId, Pick, Refusal, Target};
+use rolecast_protocol::{Answer, CallId, InboxId, Pick, Refusal, Target};
 
 use super::calls::{Callee, Calling, SingleCall};
 use super::incarnations::{Incarnations, ProcessId};
@@ -32,6 +32,10 @@ pub(crate) struct Steady {
     turns: BTreeMap<(ProcessId, RoleName), VecDeque<Turn>>,
     /// Calls that a holder refused: they go to another holder, and use up its turn.
     refused: BTreeSet<(ProcessId, CallId)>,
+    /// Since when each inbox has had unread calls without a break.
+    unread_since: BTreeMap<(ProcessId, InboxId), Time>,
+    /// When each holder last emptied an inbox that had stalled.
+    stalled_until: BTreeMap<ProcessId, Time>,
 }
 
 /// A period of time.
@@ -56,6 +60,8 @@ const LEAVES_US: u64 = 5_000_000;
 const PROVEN: Duration = Duration::from_secs(20);
 /// A call with a shorter timeout may end before it arrives.
 const ARRIVES: Duration = Duration::from_secs(2);
+/// Calls avoid a holder that has left one unread for this long.
+const STALLS: Duration = Duration::from_millis(500);
 /// Each holder gets at least one call in this many rounds: it is skipped while its idle-closed link reopens.
 const ROUNDS: usize = 4;
 
@@ -69,6 +75,8 @@ impl Steady {
             made: BTreeMap::new(),
             turns: BTreeMap::new(),
             refused: BTreeSet::new(),
+            unread_since: BTreeMap::new(),
+            stalled_until: BTreeMap::new(),
         };
         for fault in faults {
             steady.expect(scenario, fault);
@@ -143,6 +151,9 @@ impl Steady {
 
     /// Takes in what happened at the edge of an engine.
     pub(crate) fn see(&mut self, now: Time, process: ProcessId, observation: &Observation) {
+        if let Observation::Dropped { inbox, .. } = observation {
+            self.set_unread(now, (process, *inbox), false);
+        }
         match observation {
             Observation::Started { .. }
             | Observation::Crashed
@@ -213,6 +224,24 @@ impl Steady {
         self.start_over(caller);
     }
 
+    /// A holder's inbox has got a call, or has been emptied.
+    pub(crate) fn set_unread(&mut self, now: Time, inbox: (ProcessId, InboxId), is_unread: bool) {
+        if is_unread {
+            self.unread_since.entry(inbox).or_insert(now);
+        } else if let Some(since) = self.unread_since.remove(&inbox)
+            && now.since(since) >= STALLS
+        {
+            self.stalled_until.insert(inbox.0, now);
+        }
+    }
+
+    /// Whether a holder has left calls unread for long, at any time from `from` on.
+    fn has_stalled(&self, holder: ProcessId, from: Time, now: Time) -> bool {
+        let mut unread = self.unread_since.iter();
+        unread.any(|((process, _), since)| *process == holder && now.since(*since) >= STALLS)
+            || (self.stalled_until.get(&holder)).is_some_and(|until| *until >= from)
+    }
+
     /// A call was put into an inbox.
     pub(crate) fn arrive(
         &mut self,
@@ -239,7 +268,8 @@ impl Steady {
             return Ok(());
         };
         let first = turns.pop_front().expect("there are holders");
-        let left_out = holders.into_iter().find(|holder| !got.contains(holder));
+        let left_out = (holders.into_iter())
+            .find(|holder| !got.contains(holder) && !self.has_stalled(*holder, first.made_at, now));
         let Some(left_out) = left_out else {
             return Ok(());
         };

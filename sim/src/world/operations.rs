@@ -332,6 +332,9 @@ impl World<'_> {
             self.schedule.put(again, Happening::Take { process, inbox });
         }
         for item in taken {
+            if again.is_none() {
+                self.model.set_unread(now, (process, item.seen_in), false);
+            }
             if let Some((origin, flow)) = item.announces {
                 self.read(
                     now,
