@@ -29,6 +29,8 @@ use crate::streams::writer::{EventWriter, Format};
 
 /// The approximate size of one chunk of a response.
 const CHUNK_BYTES: usize = 64 << 10;
+/// A log takes this much however scarce memory is, so that a short burst costs a healthy reader nothing.
+const BURST_BYTES: usize = 128 << 10;
 /// What a log needs for an event that it shares with others.
 const ENTRY_BYTES: usize = size_of::<(usize, Entry)>();
 
@@ -406,7 +408,9 @@ impl Backlog {
 
     /// Drops old events of a full log. Returns false if a connected holder needs them, and has chosen to skip.
     fn make_room(&mut self, key: u64) -> bool {
-        while self.is_too_much(self.logs[&key].bytes()) {
+        while let bytes @ BURST_BYTES.. = self.logs[&key].bytes()
+            && self.is_too_much(bytes)
+        {
             let first = self.logs[&key].first();
             if self.readership.are_holders && self.first_needed(key).is_some_and(|own| own <= first)
             {
