@@ -59,14 +59,14 @@ async def kept_groups(mesh: Mesh) -> str:
         http = Http(node)
         for numbers in batches:
             messages = [{"payload": f"{number} ", "group": str(number)} for number in numbers]
-            # Until the store is full, a batch also waits while those of other senders are stored.
+            # The time of a batch that is partly stored, or waits behind one, is not that of a refusal.
             was_full = has_refused
             answer = await http.post(path, {"messages": messages})
             results = answer.json().get("results", [])
             stored = [number for number, own in zip(numbers, results) if "position" in own]
             accepted.update(stored)
             if len(stored) < BATCH:
-                check_refusal(answer if was_full else replace(answer, seconds=0))
+                check_refusal(answer if was_full and not stored else replace(answer, seconds=0))
                 has_refused |= answer.status == 200
             if has_refused and numbers.stop > 10 * len(accepted):
                 return
