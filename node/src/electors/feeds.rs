@@ -19,7 +19,7 @@ use crate::{Filter, Headers, Inbox};
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// The same while the node is short of memory.
+/// An inbox takes this many bytes of ordered messages, however short of memory the node is.
 const WAITING_BYTES_MIN: usize = 16 << 10;
 
 /// What happens to a registration when the electors are at their limit of roles.

@@ -55,7 +55,7 @@ const CALLS_MAX: usize = 32_768;
 const VISITOR_CALLS_MAX: usize = 512;
 /// An estimate of the memory that a call needs besides its frames.
 const CALL_BYTES: usize = 4 << 10;
-/// The same for a session, besides its connection.
+/// An estimate of the memory that a session needs besides its connection.
 const SESSION_BYTES: usize = 16 << 10;
 /// How many frames are read before their calls run.
 const FRAMES_PER_PASS: usize = 256;

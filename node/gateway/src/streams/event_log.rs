@@ -16,8 +16,9 @@ use crate::streams::marks::Marks;
 
 /// How many bytes a reader may fall behind.
 pub(crate) const BYTES_MAX: usize = 16 << 20;
-/// The same when most of the memory for events is taken, and when all of it is.
+/// How many bytes a reader may fall behind when most of the memory for events is taken.
 const SCARCE_BYTES_MAX: usize = 1 << 20;
+/// How many bytes of events a reader may have even when all of that memory is taken.
 pub(crate) const BYTES_MIN: usize = 16 << 10;
 /// What a stored event needs beyond [`Event::bytes`], with its entry in one log.
 const STORED_BYTES: usize = 192;
