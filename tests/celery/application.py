@@ -38,6 +38,11 @@ def repeat(text: str, times: int) -> str:
 
 
 @shared_task
+def lengths(texts: list[str]) -> list[int]:
+    return [len(text) for text in texts]
+
+
+@shared_task
 def fail(text: str) -> None:
     raise ValueError(text)
 

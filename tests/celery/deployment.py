@@ -33,14 +33,19 @@ class Deployment:
         if len(self.nodes) > 1:
             eventually(lambda: node.call("GET /readyz?restart=true").status == 200, "all keepers")
 
-    def start_worker(self, name: str, *flags: object, alive: float = 30) -> Process:
-        """Start a worker, by default with two processes, and wait until it is ready."""
+    def start_worker(
+        self, name: str, *flags: object, alive: float = 30, client: Path | None = None
+    ) -> Process:
+        """Start a worker, by default with two processes, and wait until it is ready.
+
+        `client` is a folder with another version of the Python client.
+        """
         command = [sys.executable, "-m", "celery", "--app", "application", "worker"]
         command += ["--hostname", f"{name}@test", "--loglevel", "info"]
         env = {
             "CELERY_URL": self.url,
             "CELERY_ALIVE": str(alive),
-            "PYTHONPATH": str(Path(__file__).parent),
+            "PYTHONPATH": ":".join(str(path) for path in (client, Path(__file__).parent) if path),
         }
         worker = self.lab.start(*command, "--concurrency", 2, *flags, name=name, env=env)
         self.workers[name] = worker

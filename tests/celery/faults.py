@@ -10,19 +10,22 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from operator import not_
+from pathlib import Path
 from threading import Event
 from typing import Any
 from unittest import TestCase
 
 from celery import chord
 from celery.app.task import Context
+from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from kombu.exceptions import OperationalError
 
 from application import make_app
 from deployment import Deployment, result_of
 from features import raises
-from harness import HOST, PATIENCE_S, Lab, eventually
+from harness import HOST, PATIENCE_S, Lab, eventually, run
+from sizes import LARGE, MIB, await_no_chunks
 
 
 def a_long_task_runs_once(lab: Lab, seconds: float) -> None:
@@ -135,7 +138,7 @@ def a_worker_is_replaced(lab: Lab) -> None:
 
 
 def queues_take_turns(lab: Lab) -> None:
-    """Each task outlasts the second after which the other queue's task goes back to the node."""
+    """Each task outlasts the time after which a full worker stops asking the other queue."""
     it = Deployment(lab)
     for n in range(8):
         it.task("note_late", f"bulk-{n}", f"gate-{n}").delay()
@@ -149,6 +152,85 @@ def queues_take_turns(lab: Lab) -> None:
         if it.runs("other"):
             return
     raise AssertionError("the backlog of one queue has starved the other")
+
+
+def slow_tasks_are_not_handed_back(lab: Lab) -> None:
+    """Each task outlasts the time for which a task beyond the prefetch count would wait."""
+    for pool in ("prefork", "solo"):
+        with Lab(lab.rolecast) as own_lab:
+            it = Deployment(own_lab)
+            for n in range(6):
+                for queue in ("celery", "other"):
+                    it.task("note_late", f"{queue}-{n}", f"gate-{queue}-{n}", queue=queue).delay()
+            it.start_worker("first", "--pool", pool, "--concurrency", 1, "--prefetch-multiplier", 2)
+            for count in range(1, 6):
+                name = it.await_runs("", count)[-1]["name"]
+                time.sleep(4)
+                it.open_gate(f"gate-{name}")
+            runs = it.await_runs("", 6)
+            for queue in ("celery", "other"):
+                names = [run["name"] for run in it.runs(queue)]
+                assert len(names) >= 2, f"{queue} starves: {runs}"
+                assert names == [f"{queue}-{n}" for n in range(len(names))], runs
+            assert not any(run["redelivered"] for run in runs), runs
+
+
+def the_largest_payloads(lab: Lab) -> None:
+    it = Deployment(lab)
+    it.start_worker("first")
+    text = os.urandom(8 * MIB).hex()
+    assert result_of(it.task("echo", text).delay()) == text
+
+    def join(count: int) -> Any:
+        header = [it.task("repeat", "x", MIB) for _ in range(count)]
+        return result_of(chord(header, it.task("lengths"), app=it.app)())
+
+    assert join(16) == [MIB] * 16
+    with raises(ChordError, "limit is 16 MiB"):
+        join(17)
+
+
+def large_tasks_drain_from_a_full_store(lab: Lab) -> None:
+    it = Deployment(lab, store_max="16M")
+    it.start_worker("first").stop()
+    it.task("echo", LARGE, ignore_result=True).delay()
+    for text in (LARGE, "x" * 100_000, "x" * 3_000, "x"):
+        with suppress(OperationalError):
+            while True:
+                it.task("echo", text, ignore_result=True).delay()
+    it.start_worker("second")
+    it.await_empty()
+    await_no_chunks(it)
+
+
+def the_released_adapter_works_beside_this_one(lab: Lab) -> None:
+    """A task that the released worker cannot read becomes a dead letter, and is not lost."""
+    if not hasattr(make_app("rolecast://").backend, "chord_expires"):
+        return  # The released adapter needs Celery 5.7.
+    archive, root = lab.folder / "released.tar", Path(__file__).parents[2]
+    run("git", "-C", root, "archive", "--output", archive, "e98587a1", "node/clients/python")
+    lab.run("tar", "-xf", archive)
+    released = lab.folder / "node/clients/python"
+    it = Deployment(lab)
+    it.start_worker("old", "--queues", "celery", client=released)
+    it.start_worker("new", "--queues", "other")
+    program = """if True:
+        import celery, application
+        queues = ["celery", "other"]
+        for last in queues:
+            header = [application.echo.s(n).set(queue=it) for n, it in enumerate(queues * 2)]
+            print(celery.chord(header, application.echo.s().set(queue=last))().get())
+    """
+    for client in (released, root / "node/clients/python"):
+        env = {"CELERY_URL": it.url, "PYTHONPATH": f"{client}:{Path(__file__).parent}"}
+        assert lab.run(sys.executable, "-c", program, env=env).stdout == "[0, 1, 2, 3]\n" * 2
+
+    result = it.task("echo", LARGE).delay()
+    eventually(lambda: it.queue().get("dead") == 1, "the dead letter")
+    it.workers["old"].stop()
+    it.app.control.add_consumer("celery", destination=["new@test"])
+    it.nodes[0].call("POST /v1/kept/celery:queue:celery/again")
+    assert result_of(result) == LARGE
 
 
 def a_chord_outlasts_its_results(lab: Lab) -> None:

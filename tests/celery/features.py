@@ -1,6 +1,7 @@
 # mypy: disable-error-code="import-not-found"
 """Celery's features with one node and the worker `first`, which these tests share one at a time."""
 
+import sys
 import time
 from collections.abc import Callable
 from threading import Thread
@@ -9,7 +10,7 @@ from unittest import TestCase
 from unittest.mock import patch
 
 from celery import chain, chord, group
-from celery.exceptions import BackendStoreError, ChordError, TaskRevokedError
+from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from application import make_app
@@ -29,10 +30,6 @@ def results(it: Deployment) -> None:
         result_of(it.task("fail", "no luck").delay())
     assert result_of(it.task("echo", "ü\n" * 50_000).delay()) == "ü\n" * 50_000
     assert result_of(it.task("echo", "packed", compression="zlib").delay()) == "packed"
-    with raises(Exception, "1048576|1 MiB"):
-        it.task("echo", "x" * 2_000_000).delay()
-    with raises(BackendStoreError, "cannot be stored"):
-        result_of(it.task("repeat", "x", 2_000_000).delay())
 
 
 def waiting_callers_are_told(it: Deployment) -> None:
@@ -208,6 +205,25 @@ def events(it: Deployment) -> None:
         eventually(lambda: result_of(it.task("echo", 1).delay()) and succeeded, "an event")
         receiver.should_stop = True
         reader.join()
+    stored = [role for role in it.stored_roles() if "pidbox" in role or "celeryev" in role]
+    assert not stored, "events or replies are stored"
+
+
+def old_versions_are_refused(it: Deployment) -> None:
+    metadata = it.lab.folder / "old" / "celery-5.4.0.dist-info" / "METADATA"
+    metadata.parent.mkdir(parents=True)
+    metadata.write_text("Name: celery\nVersion: 5.4.0\n")
+    program = f"""if True:
+        import celery
+        app = celery.Celery(broker={it.url!r}, backend={it.url!r})
+        for start in (lambda: app.backend, lambda: app.connection().connect()):
+            try:
+                start()
+            except RuntimeError as error:
+                print(error)
+    """
+    said = it.lab.run(sys.executable, "-c", program, env={"PYTHONPATH": "old"}).stdout
+    assert said.count('5.4.0 is installed: run pip install --upgrade "celery>=5.5') == 2, said
 
 
 def a_worker_dies(it: Deployment) -> None:
@@ -244,6 +260,7 @@ TESTS: list[Callable[[Deployment], None]] = [
     routing,
     shuffled_nodes,
     events,
+    old_versions_are_refused,
     a_worker_dies,
     dead_letters,
 ]

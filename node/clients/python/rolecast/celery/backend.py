@@ -3,6 +3,7 @@
 A task's state is a kept message with a key, which each later state replaces. The worker also
 publishes it to the task's sender, which so need not wait for its next poll. A chord has a role of its own, in
 which each finished task stores its result, and the task that has stored the last one starts the body.
+A value that exceeds one kept message is stored in chunks.
 """
 
 from __future__ import annotations
@@ -22,9 +23,13 @@ from celery.canvas import maybe_signature
 from celery.exceptions import BackendError, BackendStoreError, ChordError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import GroupResult, allow_join_result
+from celery.utils.time import get_exponential_backoff_interval
+from kombu.utils.encoding import str_to_bytes
 from kombu.utils.url import maybe_sanitize_url
 
 from .. import Events, Message, RolecastError
+from . import chunks
+from .chunks import MissingChunk, Reference, TooLarge
 from .subscriptions import Subscriptions
 from .urls import FOR_EVER_S, PATIENCE_S, Location, stored_key
 
@@ -64,6 +69,8 @@ class Backend(KeyValueStoreBackend):
         shuffle = self.app.conf.broker_failover_strategy == "shuffle"
         self._mesh = self._location.mesh(PATIENCE_S, shuffle)
         self._subscriptions = Subscriptions(self._mesh)
+        self._chunked_key: bytes | None = None
+        """The key of the latest value that this backend has stored in chunks."""
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
@@ -83,12 +90,12 @@ class Backend(KeyValueStoreBackend):
 
     def set(self, key: bytes, value: str | bytes) -> None:
         """Store a value until `result_expires`."""
-        self._store(self._shard(key), key.decode(), value, self.expires)
+        self._replace(key, str_to_bytes(value), self._stored(key, _OUTAGE_MAX_S))
 
     def delete(self, key: bytes) -> None:
         """Replace a value by an empty one that expires at once."""
         self._subscriptions.followed.pop(key.decode(), None)
-        self._store(self._shard(key), key.decode(), b"", 1)
+        self._replace(key, b"", self._stored(key, _OUTAGE_MAX_S))
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Listen for the states of a task that is about to be sent."""
@@ -202,9 +209,10 @@ class Backend(KeyValueStoreBackend):
     def _end_part(self, request: Any, state: str, result: Any) -> None:
         role, key = self._chord_role(request.group), f"{_PART_PREFIX}{request.id}"
         part = [request.group_index, request.id, state, self.encode_result(result, state)]
-        self._store_for_chord(role, key, self.encode(part))
+        chunk_role = self._location.role("chunks", f"chord:{request.group}")
+        self._store_for_chord(role, key, self.encode(part), chunk_role)
         check = partial(self._parts_if_last, request.group, key)
-        parts = self._ensure_retryable(_despite_outage, check, _OUTAGE_MAX_S)
+        parts = self._with_retries(partial(_despite_outage, check, _OUTAGE_MAX_S))
         if parts is None:
             return
         body = maybe_signature(request.chord, app=self.app)
@@ -216,8 +224,10 @@ class Backend(KeyValueStoreBackend):
             self.chord_error_from_stack(body, failure)
         # An error would fail this task, and with it the chord whose body has started.
         try:
-            self.delete(self.get_key_for_chord(request.group))
+            self._replace(self.get_key_for_chord(request.group), b"", None)
             _despite_outage(self._mesh.kept(role).purge, _OUTAGE_MAX_S)
+            if any(map(Reference.parse, parts)):
+                _despite_outage(self._mesh.kept(chunk_role).purge, _OUTAGE_MAX_S)
         except (BackendError, RolecastError) as error:
             logger.warning("the parts of the chord %s stay stored: %s", request.group, error)
 
@@ -232,12 +242,20 @@ class Backend(KeyValueStoreBackend):
     ) -> Any:
         """Store a state and publish it. Only another success replaces a success."""
         key = self.get_key_for_task(task_id)
-        former = None if state == states.SUCCESS else self._load(key, _OUTAGE_MAX_S)
-        if former and self.decode(former)["status"] == states.SUCCESS:
-            return result
         meta = self._get_result_meta(result, state, traceback, request)
-        value = self.encode({**meta, "task_id": task_id})
-        self.set(key, value)
+        value = str_to_bytes(self.encode({**meta, "task_id": task_id}))
+        former = None
+        # The usual success saves a read, because it replaces no chunks.
+        may_replace_chunks = (
+            key == self._chunked_key
+            or len(value) > chunks.CHUNK_BYTES
+            or getattr(request, "retries", 0)
+        )
+        if state != states.SUCCESS or may_replace_chunks:
+            former = self._stored(key, _OUTAGE_MAX_S)
+        if state != states.SUCCESS and former and self._is_success(former):
+            return result
+        self._replace(key, value, former)
         if sender := getattr(request, "reply_to", None):
             role = self._location.role("sender", sender)
             published = value if len(value) <= _PUBLISHED_BYTES_MAX else b""
@@ -324,7 +342,7 @@ class Backend(KeyValueStoreBackend):
             if value := self.get(key.encode()):
                 yield key, value
 
-    def _parts_if_last(self, group_id: str, key: str) -> list[Any] | None:
+    def _parts_if_last(self, group_id: str, key: str) -> list[bytes] | None:
         """Give a chord's parts if they are complete, and the one with this key was stored last."""
         kept = self._mesh.kept(self._chord_role(group_id))
         size = self._load(self.get_key_for_chord(group_id), 0)
@@ -336,10 +354,15 @@ class Backend(KeyValueStoreBackend):
         added = sum((it.key or "").startswith(_ADDED_PREFIX) for it in messages)
         if len(parts) < int(size) + added or parts[-1].key != stored_key(key):
             return None
-        return [self.decode(part.payload) for part in parts]
+        return [part.payload for part in parts]
 
-    def _join(self, group_id: str, parts: list[Any]) -> Any:
+    def _join(self, group_id: str, stored: list[bytes]) -> Any:
         """Give the argument of a chord's body, or raise `ChordError`."""
+        try:
+            values = [self._with_retries(partial(self._whole, it, _OUTAGE_MAX_S)) for it in stored]
+        except MissingChunk as error:
+            raise ChordError(f"the result of a dependency cannot be read: {error}") from error
+        parts = [self.decode(value) for value in values]
         parts.sort(key=lambda part: inf if part[0] is None else part[0])
         for _, task_id, state, result in parts:
             if state in states.PROPAGATE_STATES:
@@ -350,26 +373,102 @@ class Backend(KeyValueStoreBackend):
         with allow_join_result():
             return header.join_native(timeout=self.app.conf.result_chord_join_timeout)
 
-    def _store(self, role: str, key: str, value: str | bytes, keep_s: float | None) -> None:
+    def _is_success(self, stored: bytes) -> bool:
+        try:
+            return bool(self.decode(self._whole(stored, _OUTAGE_MAX_S))["status"] == states.SUCCESS)
+        except MissingChunk:
+            return False
+
+    def _replace(self, key: bytes, value: bytes, former: bytes | None) -> None:
+        """Store a value, or delete it if it is empty. Then remove the chunks of the former one."""
+        self._store(self._shard(key), key.decode(), value, self.expires if value else 1)
+        if len(value) > chunks.CHUNK_BYTES:
+            self._chunked_key = key
+        if former and (reference := Reference.parse(former)):
+            reference.remove(self._mesh)
+
+    def _store(
+        self, role: str, key: str, value: bytes, keep_s: float | None, chunk_role: str | None = None
+    ) -> None:
         """Replace a key's value, which is safe to repeat after an unknown outcome."""
         keep_s = keep_s or FOR_EVER_S
-        send = partial(self._mesh.send, role, value, keep=keep_s, key=stored_key(key), replace=True)
+        reference = None
         try:
+            if len(value) > chunks.CHUNK_BYTES:
+                chunk_role = chunk_role or self._location.role("chunks", "results")
+                store = partial(chunks.store, self._mesh, chunk_role, value, keep_s)
+                reference = _despite_outage(store, _OUTAGE_MAX_S)
+                value = reference.encode()
+            send = partial(
+                self._mesh.send, role, value, keep=keep_s, key=stored_key(key), replace=True
+            )
             _despite_outage(send, _OUTAGE_MAX_S)
-        except RolecastError as error:
+        except (RolecastError, TooLarge) as error:
+            if reference is not None:
+                self._remove_if_unused(reference, role, key)
             raise BackendStoreError(f"{key} cannot be stored: {error}") from error
 
-    def _store_for_chord(self, role: str, key: str, value: str | bytes) -> None:
-        keep_s = self.chord_expires and max(self.chord_expires, _CHORD_KEPT_MIN_S)
-        self._ensure_retryable(self._store, role, key, value, keep_s)
+    def _remove_if_unused(self, reference: Reference, role: str, key: str) -> None:
+        """Clean up after a failed store, of which an earlier try may have succeeded."""
+        with contextlib.suppress(RolecastError):
+            kept = self._mesh.kept(role).last(stored_key(key))
+            if kept is None or kept.payload != reference.encode():
+                reference.remove(self._mesh)
+
+    def _store_for_chord(
+        self, role: str, key: str, value: str | bytes, chunk_role: str | None = None
+    ) -> None:
+        # Celery has this setting since 5.7.
+        expires = getattr(self, "chord_expires", self.expires)
+        keep_s = expires and max(expires, _CHORD_KEPT_MIN_S)
+        self._with_retries(partial(self._store, role, key, str_to_bytes(value), keep_s, chunk_role))
+
+    def _with_retries(self, call: Callable[[], T]) -> T:
+        """Follow `result_backend_always_retry`, for which Celery has a method only since 5.7."""
+        retries = 0
+        while True:
+            try:
+                return call()
+            except (BackendError, RolecastError) as error:
+                if not (self.always_retry and _is_temporary(error)) or retries >= self.max_retries:
+                    raise
+                logger.warning("the result backend tries again: %s", error)
+            retries += 1
+            first_ms, most_ms = (
+                self.base_sleep_between_retries_ms,
+                self.max_sleep_between_retries_ms,
+            )
+            time.sleep(get_exponential_backoff_interval(first_ms, retries, most_ms, True) / 1000)
 
     def _load(self, key: bytes, outage_s: float) -> bytes | None:
+        stored = self._stored(key, outage_s)
+        while stored is not None:
+            try:
+                return self._whole(stored, outage_s)
+            except MissingChunk as error:
+                # The value may have been replaced or deleted while its chunks were read.
+                former, stored = stored, self._stored(key, outage_s)
+                if stored == former:
+                    raise BackendError(f"{key.decode()} cannot be read: {error}") from error
+        return None
+
+    def _stored(self, key: bytes, outage_s: float) -> bytes | None:
+        """Read a value, or the reference to its chunks."""
         last = partial(self._mesh.kept(self._shard(key)).last, stored_key(key.decode()))
         try:
             kept = _despite_outage(last, outage_s)
         except RolecastError as error:
             raise BackendError(f"{key.decode()} cannot be read: {error}") from error
         return kept.payload if kept and kept.payload else None
+
+    def _whole(self, stored: bytes, outage_s: float) -> bytes:
+        """Give a stored value, with its chunks put together, or raise `MissingChunk`."""
+        if (reference := Reference.parse(stored)) is None:
+            return stored
+        try:
+            return _despite_outage(partial(reference.load, self._mesh), outage_s)
+        except RolecastError as error:
+            raise BackendError(f"the chunks of a result cannot be read: {error}") from error
 
     def _sender_role(self) -> str:
         return self._location.role("sender", self.app.thread_oid)

@@ -9,41 +9,44 @@ from __future__ import annotations
 
 import itertools
 import logging
-import threading
+import re
 import time
 import uuid
 import warnings
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from .. import Job, Prefetcher
-from . import envelope
+from .. import Job, Mesh, Prefetcher, RolecastError
+from ..jobs import ConsumerOptions, WorkerConfig
+from . import chunks, envelope
 from .bindings import Binding
 from .envelope import Envelope
 from .mailbox import Mailbox
+from .prefetch import UNLIMITED, SharedCount, acknowledge
 
 if TYPE_CHECKING:
     from .transport import Transport
 
 logger = logging.getLogger("rolecast")
 
-# What a prefetch count of 0 stands for. All workers of a node hold at most 4,096 jobs.
-_PREFETCH_MAX = 1_000
 # How long `basic_get` waits for a job that the keepers have counted. This is a guess.
 _GET_WITHIN_S = 2.0
-# How long a queue keeps its turn while its job is on the way from the node. This is a guess.
-_TURN_S = 0.5
 _EXPIRY_ARGUMENTS = {"x-expires", "x-message-ttl"}
 # kombu passes the same properties when it repeats a publication, which so keeps its id.
 _ID_PROPERTY = "rolecast_id"
 _TRANSIENT = 1
+# Before 5.7, Celery's queues for remote control and for events are not declared as exclusive.
+_CELERYS_OWN = re.compile(r"\.pidbox$|^celeryev\.")
+# An event queue with another `event_queue_prefix` still ends with a random id.
+_ENDS_WITH_UUID = re.compile(r"\.[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")
 
 
 @dataclass
@@ -53,8 +56,6 @@ class _Consumer:
     source: Prefetcher | Mailbox
     no_ack: bool
     callback: Callable[[Any], object]
-    awaited_until: float = 0.0
-    """Until then, the other consumers do not overtake it."""
 
 
 @dataclass
@@ -75,7 +76,7 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         self._mesh = connection.mesh
         self._role = connection.location.role
-        self._prefetch_count = 0
+        self._shared = SharedCount(self._mesh, connection.wake)
         self._turns: deque[_Consumer] = deque()
         """The consumers, of which the first is asked first."""
         self._prefetchers: list[Prefetcher] = []
@@ -92,8 +93,7 @@ class Channel(virtual.Channel):
     ) -> None:
         """Bind a queue. With its first binding, it turns out to be a mailbox or not."""
         transport, binding = self.connection, self._binding(queue, exchange, routing_key)
-        declared = transport.declared_queues.get(queue, {})
-        if declared.get("exclusive") or (declared.get("auto_delete") and binding.type == "fanout"):
+        if self._is_private(queue, binding.type):
             mailbox = transport.mailboxes.setdefault(queue, Mailbox(queue, transport.wake))
             role = self._role("exchange", binding.exchange)
             mailbox.subscribe(
@@ -131,6 +131,11 @@ class Channel(virtual.Channel):
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         message = {**message, "properties": properties}
         payload = envelope.encode(message)
+        try:
+            chunks.check_size(payload)
+        except chunks.TooLarge as error:
+            # Unlike an error of the connection, this one is not retried.
+            raise OperationalError(f"the message cannot be sent: {error}") from error
         if exchange:
             for queue in self._route(message, payload, exchange, routing_key or ""):
                 self._submit(queue, message, payload, job_id)
@@ -141,10 +146,10 @@ class Channel(virtual.Channel):
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
         """Limit the unacknowledged messages of all queues of this channel together."""
-        self._prefetch_count = prefetch_count
+        self._shared.resize(prefetch_count)
         for consumer in self._turns:
-            if isinstance(consumer.source, Prefetcher):
-                consumer.source.resize(prefetch_count or _PREFETCH_MAX)
+            if consumer.no_ack and isinstance(consumer.source, Prefetcher):
+                consumer.source.resize(prefetch_count or UNLIMITED)
         self.connection.wake()
 
     def basic_consume(
@@ -159,7 +164,8 @@ class Channel(virtual.Channel):
         source: Prefetcher | Mailbox | None = self.connection.mailboxes.get(queue)
         if source is None:
             self._warn_of_expiry(queue)
-            source = self._prefetch(queue, self._prefetch_count or _PREFETCH_MAX)
+            # The count limits only unacknowledged messages.
+            source = self._prefetch(queue, (self._shared.count or UNLIMITED) if no_ack else None)
         self._turns.append(_Consumer(consumer_tag, queue, source, no_ack, callback))
         self.connection.wake()
 
@@ -190,7 +196,7 @@ class Channel(virtual.Channel):
         for tag in tags:
             delivery = self._settle(tag)
             if delivery and delivery.job and isinstance(delivery.source, Prefetcher):
-                delivery.source.done(delivery.job)
+                acknowledge(delivery.source, delivery.job)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         """Put a message back, or make it a dead letter."""
@@ -211,18 +217,14 @@ class Channel(virtual.Channel):
 
     def deliver_one(self) -> bool:
         """Pass a message that has arrived to its consumer, and say whether there was one."""
+        self._shared.start()
         has_room = not self._is_full()
-        if has_room and len(self._turns) > 1:
-            self._await_returned_jobs()
         for _ in range(len(self._turns)):
             consumer, message = self._turns[0], None
             if consumer.no_ack or has_room:
                 message = self._take(consumer.source, consumer.no_ack)
-                if message is None and time.monotonic() < consumer.awaited_until:
-                    return False
             self._turns.rotate(-1)
             if message is not None:
-                consumer.awaited_until = 0.0
                 consumer.callback(message)
                 return True
         return False
@@ -244,7 +246,7 @@ class Channel(virtual.Channel):
         """Count the unfinished messages, including those that are delayed or with a consumer."""
         if (mailbox := self.connection.mailboxes.get(queue)) is not None:
             return len(mailbox)
-        if self.connection.declared_queues.get(queue, {}).get("exclusive"):
+        if self._is_private(queue):
             return 0
         status = self._mesh.kept(self._role("queue", queue)).status()
         return int(status["waiting"]) if status else 0
@@ -252,14 +254,35 @@ class Channel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         if (mailbox := self.connection.mailboxes.get(queue)) is not None:
             return mailbox.purge()
-        return self._mesh.kept(self._role("queue", queue)).purge()
+        began = time.monotonic()
+        count = self._mesh.kept(self._role("queue", queue)).purge()
+        try:
+            # The chunks of messages that have been sent meanwhile stay.
+            self._mesh.kept(self._chunk_role(queue)).purge(older=time.monotonic() - began)
+        except RolecastError as error:
+            logger.warning("the chunks of %s, if any, stay until they expire: %s", queue, error)
+        return count
+
+    def _is_private(self, queue: str, exchange_type: str | None = None) -> bool:
+        """Say whether only this connection reads a queue, if it is bound to such an exchange."""
+        declared = self.connection.declared_queues.get(queue, {})
+        if declared.get("exclusive"):
+            return True
+        if not declared.get("auto_delete"):
+            return False
+        is_for_events = exchange_type == "topic" and _ENDS_WITH_UUID.search(queue)
+        is_celerys = not declared.get("durable") and (is_for_events or _CELERYS_OWN.search(queue))
+        return exchange_type == "fanout" or bool(is_celerys)
+
+    def _chunk_role(self, queue: str) -> str:
+        return self._role("chunks", f"queue:{queue}")
 
     def _warn_of_expiry(self, queue: str) -> None:
         arguments = self.connection.declared_queues.get(queue, {}).get("arguments") or {}
         if _EXPIRY_ARGUMENTS & arguments.keys():
             warnings.warn(
                 "Rolecast's stored queues do not expire, so unread messages fill the store: use "
-                "rolecast:// instead of rpc://, and leave Celery's own queues exclusive",
+                "rolecast:// instead of rpc://, and do not make Celery's own queues durable",
                 stacklevel=1,
             )
 
@@ -286,50 +309,43 @@ class Channel(virtual.Channel):
             mailbox.put(envelope.decode(payload))
             return
         options, delay_s = self.connection.options, _delay_s(message)
-        self._mesh.submit(
-            self._role("queue", queue),
-            payload,
-            wait=False,
-            id=job_id,
-            keep=envelope.expiration_s(message) or options.keep + delay_s,
-            delay=delay_s or None,
-            priority=envelope.priority_of(message) or None,
-            attempts=options.attempts,
-        )
+        keep_s = envelope.expiration_s(message) or options.keep + delay_s
+        reference = None
+        if len(payload) > chunks.CHUNK_BYTES:
+            reference = chunks.store(self._mesh, self._chunk_role(queue), payload, keep_s)
+            payload = replace(reference, task_id=envelope.task_id_of(message)).encode()
+        try:
+            self._mesh.submit(
+                self._role("queue", queue),
+                payload,
+                wait=False,
+                id=job_id,
+                keep=keep_s,
+                delay=delay_s or None,
+                priority=envelope.priority_of(message) or None,
+                attempts=options.attempts,
+            )
+        except RolecastError as error:
+            if reference is not None and not error.may_have_arrived:
+                reference.remove(self._mesh)
+            raise
 
-    def _await_returned_jobs(self) -> None:
-        """Reserve a turn for each queue whose job has gone back while the channel was full.
-
-        Such a queue has to reopen its stream, so a queue with a backlog would always be faster.
-        """
-        until = time.monotonic() + _TURN_S
-        resumed = [
-            consumer
-            for consumer in self._turns
-            if isinstance(consumer.source, Prefetcher) and consumer.source.resume()
-        ]
-        for consumer in resumed:
-            consumer.awaited_until = until
-        if resumed:
-            timer = threading.Timer(_TURN_S, self.connection.wake)
-            timer.daemon = True
-            timer.start()
-
-    def _prefetch(self, queue: str, at_once: int) -> Prefetcher:
-        prefetcher = self._mesh.prefetch(
-            self._role("queue", queue),
-            at_once,
-            on_ready=self.connection.wake,
-            alive=self.connection.options.alive,
-            kept_as="default",
-            keep_results=0,
-        )
+    def _prefetch(self, queue: str, at_once: int | None) -> Prefetcher:
+        """Start a prefetcher with a size of its own, or else with a share of the count."""
+        role, alive = self._role("queue", queue), self.connection.options.alive
+        consumer: ConsumerOptions = {"kept_as": "default", "keep_results": 0}
+        prefetcher: Prefetcher
+        if at_once is None:
+            prefetcher = self._shared.prefetch(WorkerConfig(role, alive, None, None, consumer))
+        else:
+            wake = self.connection.wake
+            prefetcher = self._mesh.prefetch(role, at_once, on_ready=wake, alive=alive, **consumer)
         self._prefetchers = [former for former in self._prefetchers if not former.has_ended]
         self._prefetchers.append(prefetcher)
         return prefetcher
 
     def _take(self, source: Prefetcher | Mailbox, no_ack: bool, timeout: float = 0) -> Any:
-        delivery = _next_delivery(source, timeout)
+        delivery = _next_delivery(self._mesh, source, timeout)
         if delivery is None:
             return None
         tag = delivery.message["properties"]["delivery_tag"] = next(self._tags)
@@ -339,7 +355,7 @@ class Channel(virtual.Channel):
         return self.Message(delivery.message, channel=self)
 
     def _is_full(self) -> bool:
-        return 0 < self._prefetch_count <= len(self._unacked)
+        return 0 < self._shared.count <= len(self._unacked)
 
     def _settle(self, tag: int) -> _Delivery | None:
         """Forget a delivery, and make use of the room that it leaves."""
@@ -350,20 +366,43 @@ class Channel(virtual.Channel):
         return delivery
 
 
-def _next_delivery(source: Prefetcher | Mailbox, timeout: float) -> _Delivery | None:
+def _next_delivery(mesh: Mesh, source: Prefetcher | Mailbox, timeout: float) -> _Delivery | None:
     if isinstance(source, Mailbox):
         message = source.take()
         return None if message is None else _Delivery(message, source)
     while job := source.take(timeout):
         try:
-            message = envelope.decode(job.payload)
+            reference = chunks.Reference.parse(job.payload)
+            message = envelope.decode(reference.load(mesh) if reference else job.payload)
         except ValueError as error:
             logger.warning("a job of %s is not kombu's, and is a dead letter: %s", job.queue, error)
             source.reject(job, f"it is no message of kombu: {error}")
-            continue
-        message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
-        return _Delivery(message, source, job)
+        except chunks.MissingChunk as error:
+            logger.error("a job of %s is incomplete, and is a dead letter: %s", job.queue, error)
+            source.reject(job, str(error))
+            if reference and reference.task_id:
+                _fail_task(reference.task_id, f"the task's message cannot be read: {error}")
+        except RolecastError as error:
+            logger.warning("the chunks of a job of %s cannot be read: %s", job.queue, error)
+            if error.is_temporary:
+                source.give_back(job)
+            else:
+                source.failed(job, f"its chunks cannot be read: {error}")
+        else:
+            message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
+            return _Delivery(message, source, job)
     return None
+
+
+def _fail_task(task_id: str, reason: str) -> None:
+    """Record the failure of a task that Celery never sees, or its caller would wait for ever."""
+    try:
+        # A program may use kombu without Celery.
+        from celery import current_app
+
+        current_app.backend.mark_as_failure(task_id, OperationalError(reason))
+    except Exception as error:
+        logger.error("the failure of the task %s is not recorded: %s", task_id, error)
 
 
 def _delay_s(message: Envelope) -> float:

@@ -34,6 +34,12 @@ def priority_of(message: Envelope) -> int:
     return max(0, min(int(message["properties"].get("priority") or 0), _PRIORITY_MAX))
 
 
+def task_id_of(message: Envelope) -> str | None:
+    """Give the id of its task, if it is one."""
+    headers = message.get("headers") or {}
+    return str(headers["id"]) if "task" in headers and "id" in headers else None
+
+
 def expiration_s(message: Envelope) -> float | None:
     """Say after how long it is dropped. A task has to reach a worker, which records it as revoked."""
     expiration_ms = message["properties"].get("expiration")

@@ -8,12 +8,15 @@ from __future__ import annotations
 import heapq
 import itertools
 import logging
-import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from math import inf
 
-from .. import Mesh, Messages, RolecastError
+from .. import Mesh, Message, RolecastError
+from ..events import Event, RoleParser, log_event
+from ..frames import Item
+from ..subscription import Subscription
 from . import envelope
 from .envelope import Envelope
 
@@ -24,7 +27,7 @@ _MESSAGES_MAX = 10_000
 
 
 class Mailbox:
-    """The unread messages of such a queue. A thread for each exchange fills it."""
+    """The unread messages of such a queue. The client's thread fills it."""
 
     def __init__(self, name: str, on_ready: Callable[[], object]) -> None:
         self._name = name
@@ -32,7 +35,7 @@ class Mailbox:
         self._unread: list[tuple[int, int, float, Envelope]] = []
         """A heap by priority and arrival, with the time at which each message expires."""
         self._arrivals = itertools.count()
-        self._subscriptions: dict[str, Messages] = {}
+        self._subscriptions: dict[str, Subscription] = {}
         self._is_overflowing = False
         self._error: RolecastError | None = None
 
@@ -41,11 +44,20 @@ class Mailbox:
 
     def subscribe(self, mesh: Mesh, role: str, matches: Callable[[str], bool]) -> None:
         """Collect from now on the messages to a role whose routing key `matches`."""
-        if role not in self._subscriptions:
-            messages = self._subscriptions[role] = mesh.listen(role, release=True)
-            threading.Thread(
-                target=self._collect, args=(messages, matches), name="rolecast-mailbox", daemon=True
-            ).start()
+        if role in self._subscriptions:
+            return
+        caller = mesh._blocking
+        subscription = Subscription.of_role(caller, role, release=True)
+        try:
+            subscription.until(subscription.poll_open)
+        except BaseException:
+            subscription.finish()
+            raise
+        self._subscriptions[role] = subscription
+        parse = RoleParser(Message, caller.reply)
+        collect = partial(self._collect, role, subscription, parse, matches)
+        subscription.wakers.add(collect)
+        caller.driver.post(collect)
 
     def put(self, message: Envelope) -> None:
         """Add a message, unless it is full."""
@@ -79,19 +91,29 @@ class Mailbox:
 
     def close(self) -> None:
         """End its subscriptions."""
-        for messages in self._subscriptions.values():
-            messages.close()
+        for subscription in self._subscriptions.values():
+            subscription.finish()
 
-    def _collect(self, messages: Messages, matches: Callable[[str], bool]) -> None:
+    def _collect(
+        self,
+        role: str,
+        subscription: Subscription,
+        parse: Callable[[Item], Event],
+        matches: Callable[[str], bool],
+    ) -> None:
+        """Take what has arrived. This runs in the session's turns, and so must not wait."""
         try:
-            for received in messages:
-                try:
-                    message = envelope.decode(received.payload)
-                except ValueError as error:
-                    logger.warning("a message to %s is not kombu's: %s", received.role, error)
+            while item := subscription.poll():
+                if not isinstance(event := parse(item), Message):
+                    log_event(role, event)
                     continue
-                if matches(message["properties"]["delivery_info"].get("routing_key") or ""):
-                    self.put(message)
+                try:
+                    message = envelope.decode(event.payload)
+                    if matches(message["properties"]["delivery_info"].get("routing_key") or ""):
+                        self.put(message)
+                except Exception as error:
+                    # An exception in a turn would end the connection that all queues share.
+                    logger.warning("a message to %s is not kombu's: %s", role, error)
         except RolecastError as error:
             self._error = error
             self._on_ready()

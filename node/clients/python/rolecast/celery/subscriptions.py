@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from .. import Events, Mesh, Message, RolecastError
 
@@ -38,13 +38,14 @@ class Subscriptions:
         self._idle: dict[str, Events] = {}
         self._used: set[str] = set()
         self._pid = os.getpid()
-        self._sweeper: threading.Timer | None = None
+        self._is_sweep_planned = False
 
     def has(self, role: str) -> bool:
         """Say whether `borrow` is likely to cost nothing."""
         # A forked child that resumed an inherited stream would take it from its parent.
         if self._pid != os.getpid():
             self._pid, self._idle, self.followed = os.getpid(), {}, {}
+            self._is_sweep_planned = False
         return role in self._idle
 
     def follow(self, role: str, key: str) -> None:
@@ -74,17 +75,17 @@ class Subscriptions:
         finally:
             if self._idle.setdefault(role, events) is not events:
                 events.close()
-            # A forked child has lost the timer's thread.
-            if self._sweeper is None or not self._sweeper.is_alive():
-                self._sweep_later()
+            self._sweep_later()
 
     def _sweep_later(self) -> None:
-        self._sweeper = threading.Timer(_SWEEP_EVERY_S, self._sweep)
-        self._sweeper.daemon = True
-        self._sweeper.start()
+        """Use a timer of the client's thread, because each thread has a backend of its own."""
+        if not self._is_sweep_planned:
+            driver = self._mesh._blocking.driver
+            self._is_sweep_planned = True
+            driver.post(partial(driver.session.call_later, _SWEEP_EVERY_S, self._sweep))
 
     def _sweep(self) -> None:
-        self._sweeper = None
+        self._is_sweep_planned = False
         for key, task in self.followed.copy().items():
             if task.sent_at < time.monotonic() - _SWEEP_EVERY_S:
                 self.followed.pop(key, None)
@@ -92,5 +93,5 @@ class Subscriptions:
         for role in set(self._idle) - used:
             if (events := self._idle.pop(role, None)) is not None:
                 events.close()
-        if (self._idle or self.followed) and self._sweeper is None:
+        if self._idle or self.followed:
             self._sweep_later()
