@@ -216,6 +216,7 @@ def the_released_adapter_works_beside_this_one(lab: Lab) -> None:
     it.start_worker("new", "--queues", "other")
     program = """if True:
         import celery, application
+        application.app.set_default()
         queues = ["celery", "other"]
         for last in queues:
             header = [application.echo.s(n).set(queue=it) for n, it in enumerate(queues * 2)]
