@@ -137,11 +137,15 @@ groups:
           summary: The role {{ $labels.role }} has dead letters.
 
       - alert: RolecastKeptExpired
-        expr: max by (job, role, consumer) (increase(rolecast_kept_consumer_expired_total[15m])) > 0
+        expr: >-
+          max by (job, role, consumer) (increase(rolecast_kept_consumer_expired_total[15m])) > 0
+          or on (job) max by (job) (increase(rolecast_kept_expired_total[15m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: Messages for {{ $labels.role }} expired before the consumer {{ $labels.consumer }} finished them.
+          summary: >-
+            {{ if $labels.role }}Messages for {{ $labels.role }} expired before the consumer {{ $labels.consumer }} finished them.
+            {{- else }}Kept messages expired unprocessed. The log of the leading keeper names their roles.{{ end }}
 
       - alert: RolecastRoleAlmostFull
         expr: max by (job, role) (rolecast_kept_bytes / rolecast_kept_limit_bytes) > 0.8

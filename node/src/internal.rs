@@ -19,6 +19,8 @@ use rolecast_transport::Trust;
 
 pub use crate::electors::handover::Handover;
 pub use crate::electors::lock::LockWait;
+pub use rolecast_kept::Ticket;
+
 pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelling};
 pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
@@ -105,6 +107,9 @@ export! {
         /// One page of [`Node::schedules`], and whether more follow.
         /// Cancel safe.
         fn schedule_page(self: &Self, after: &str, count_max: usize) -> impl Future<Output = Result<(Vec<ScheduleInfo>, bool), KeptError>> + Send;
+        /// The first of the schedules that are due on other days than under cron.
+        /// Cancel safe.
+        fn schedules_unlike_cron(self: &Self) -> impl Future<Output = Result<Vec<ScheduleInfo>, KeptError>> + Send;
 
         /// The node's budget of memory.
         fn memory(self: &Self) -> &Memory;
@@ -113,6 +118,9 @@ export! {
         /// Measures how far an elector's wall clock is ahead of this node's.
         /// Cancel safe.
         fn elector_clock_ahead_ms(self: &Self, seat: u8) -> impl Future<Output = Option<i64>> + Send;
+        /// The number of seats in an elector's setting, if that is stale.
+        /// Cancel safe.
+        fn stale_elector_setting(self: &Self, seat: u8, node: NodeId) -> impl Future<Output = Option<u8>> + Send;
 
         /// The node's certificate and CAs, for admitting processes and visitors.
         fn trust(self: &Self) -> Trust;

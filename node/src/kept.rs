@@ -128,15 +128,19 @@ fn keeper_channel(core: &Core, seat: Option<u8>) -> Channel {
     core.channel(Ok(keeper_role(seat)))
 }
 
-/// The id of a message whose sender has given it none, and of its ticket.
-fn ticket_id(role: &RoleName, position: u64) -> String {
-    format!("{role}@{position}")
+fn ticket_id(queue: &RoleName, position: u64, stored_ms: Option<u64>) -> String {
+    let ticket = rolecast_kept::Ticket {
+        queue: queue.as_str(),
+        position,
+        stored_ms,
+    };
+    ticket.to_string()
 }
 
-/// A message's id: the sender's id for it, or its ticket's id if that is empty.
+/// A message's id: the sender's id for it, or its role and position if that is empty.
 fn message_id(role: &RoleName, position: u64, own: &str) -> String {
     match own {
-        "" => ticket_id(role, position),
+        "" => ticket_id(role, position, None),
         own => own.to_owned(),
     }
 }

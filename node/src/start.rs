@@ -382,7 +382,7 @@ fn store_config(
     let Some(format_max) = Format::from_setting(builder.store_format) else {
         return Err(unusable_store(
             path,
-            "a store can stay on format 2, that of release 0.1.3, or have format 3",
+            "a store can stay on format 2 for release 0.1.3 or on format 3 for release 0.1.4, or have format 4",
         ));
     };
     Ok(rolecast_kept::Config {
@@ -390,6 +390,8 @@ fn store_config(
         seats: size.seats,
         format_max,
         bytes_max: builder.store_bytes_max,
+        ids_max: rolecast_kept::ids_max(builder.store_bytes_max, builder.memory.limit()),
+        turn_work: rolecast_kept::TURN_WORK,
         seed: 0,
     })
 }

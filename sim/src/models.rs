@@ -19,6 +19,8 @@ mod calls;
 #[cfg(feature = "models")]
 mod disruption;
 #[cfg(feature = "models")]
+mod fairness;
+#[cfg(feature = "models")]
 #[doc(hidden)]
 pub mod gateway;
 #[cfg(feature = "models")]
@@ -69,6 +71,7 @@ pub enum Model {
     Jobs,
     Disruption,
     Moves,
+    Fairness,
 }
 
 /// One run of a model. Its replay line encodes these two fields.
@@ -96,7 +99,7 @@ pub fn ensure_built() -> Result<(), NotBuilt> {
 
 impl Model {
     /// Every model, in the order in which the command lists and sweeps them.
-    pub const ALL: [Model; 14] = [
+    pub const ALL: [Model; 15] = [
         Model::Programs,
         Model::Uploads,
         Model::Gateway,
@@ -111,6 +114,7 @@ impl Model {
         Model::Jobs,
         Model::Disruption,
         Model::Moves,
+        Model::Fairness,
     ];
 
     /// Finds a model by its [name](Model::name).
@@ -137,6 +141,7 @@ impl Model {
             Model::Jobs => "jobs",
             Model::Disruption => "disruption",
             Model::Moves => "moves",
+            Model::Fairness => "fairness",
         }
     }
 
@@ -164,6 +169,7 @@ impl Model {
             Model::Jobs => "Jobs in memory with all options keep exact times on a fast network.",
             Model::Disruption => "Restarts go unnoticed, and a failure delays no bystander.",
             Model::Moves => "Clients move from node to node, while these restart or crash.",
+            Model::Fairness => "Workers give jobs back, which keep their places in a backlog.",
         }
     }
 

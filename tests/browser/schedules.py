@@ -49,7 +49,7 @@ def check_actions(browser: Browser, url: str) -> None:
     browser.click(action(1))
     browser.shows("#schedule-table td:nth-child(2)", "paused")
     browser.click(action(2))
-    browser.shows("#schedule-outcome", "Submitted the job report@1.")
+    browser.shows("#schedule-outcome", "Submitted the job report@1-")
     job = call(url, "POST v1/queues/report/take?wait=30")["job"]
     call(url, f"POST v1/jobs/{job}/reject", MARKUP, 204)
     browser.click(action(1))

@@ -76,7 +76,7 @@ def shares(node: Node) -> dict[str, int]:
 
 def check_refusal(answer: Answer) -> None:
     if b"memory" not in answer.body or answer.seconds > REFUSED_WITHIN_S:
-        raise Failure(f"a refusal is slow, or does not name the memory: {answer}")
+        raise Failure(f"a refusal is slow, or does not name the memory: {str(answer)[-600:]}")
 
 
 def check_status(answer: Answer, *expected: int) -> Answer:

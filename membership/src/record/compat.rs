@@ -45,6 +45,8 @@ pub enum Capability {
     Adoptions,
     /// The node follows the changes of a peer's window.
     Windows,
+    /// The node reads tickets that have a time, and its keeper knows store format 4.
+    TimedTickets,
 }
 
 impl Capability {
@@ -63,7 +65,8 @@ impl Capability {
             | Self::Rounds
             | Self::Barriers
             | Self::Adoptions
-            | Self::Windows => 3,
+            | Self::Windows
+            | Self::TimedTickets => 3,
         }
     }
 

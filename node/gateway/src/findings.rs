@@ -106,6 +106,8 @@ struct Survey {
     electors: Vec<Elector>,
     /// For each elector that has said it: its seat, and by how many milliseconds its clock is ahead.
     clocks: Vec<(u8, i64)>,
+    /// For each elector whose setting is stale: its seat, and the number of seats in that setting.
+    stale_settings: Vec<(u8, u8)>,
     keepers: Vec<Keeper>,
     /// What the leading keeper had committed a moment before.
     earlier_commit_index: u64,
@@ -113,7 +115,7 @@ struct Survey {
     /// The counts of the queues up to a minute ago, if somebody has looked then.
     earlier_attempts: BTreeMap<String, Attempts>,
     kept: Vec<KeptRole>,
-    /// Those that are in trouble.
+    /// Those that are in trouble, or due on other days than under cron.
     schedules: Vec<Schedule>,
     lost_seats: Seats,
     /// The names of credentials that expired while clients used them.
@@ -196,8 +198,12 @@ impl Examiner {
         );
         let seats = survey.electors.iter().map(|elector| elector.seat);
         let clock = async |seat| Some((seat, node.elector_clock_ahead_ms(seat).await?));
-        let (clocks, kept, schedules, undialable) = tokio::join!(
+        let setting = async |&Elector { seat, node: id, .. }: &Elector| {
+            Some((seat, node.stale_elector_setting(seat, id.0).await?))
+        };
+        let (clocks, settings, kept, schedules, undialable) = tokio::join!(
             join_all(seats.map(clock)),
+            join_all(survey.electors.iter().map(setting)),
             self.ask_kept(&survey.keepers),
             self.ask_schedules(&survey.keepers),
             addresses::undialable(&survey.members)
@@ -205,6 +211,7 @@ impl Examiner {
         survey.undialable = undialable;
         survey.held_roles = self.count_held_roles().await;
         survey.clocks = clocks.into_iter().flatten().collect();
+        survey.stale_settings = settings.into_iter().flatten().collect();
         survey.kept = kept;
         survey.schedules = schedules;
         self.history.sample(&queues);
@@ -295,12 +302,17 @@ impl Examiner {
     }
 
     async fn ask_schedules(&self, keepers: &[Keeper]) -> Vec<Schedule> {
-        if keepers.iter().any(|keeper| keeper.state == "leads")
-            && let Ok(Ok(all)) = timeout(ROLES_WITHIN, self.node.troubled_schedules()).await
-        {
-            return all.iter().map(Schedule::from).collect();
+        if !keepers.iter().any(|keeper| keeper.state == "leads") {
+            return Vec::new();
         }
-        Vec::new()
+        let (troubled, unlike_cron) = tokio::join!(
+            timeout(ROLES_WITHIN, self.node.troubled_schedules()),
+            timeout(ROLES_WITHIN, self.node.schedules_unlike_cron())
+        );
+        let answers = [troubled, unlike_cron].map(|answer| answer.ok().and_then(Result::ok));
+        let all = answers.iter().flatten().flatten();
+        let by_name = BTreeMap::from_iter(all.map(|info| (&info.name, Schedule::from(info))));
+        by_name.into_values().collect()
     }
 
     fn inspect_machine(&self, members: &[Member], start: StartVerdict) -> Machine {
@@ -381,7 +393,9 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         claims::seats_claimed_twice,
         claims::retired_keepers,
         claims::spare_seats,
+        claims::stale_settings,
         seats::held_back_format,
+        seats::evicted_ids,
         seats::full_disks,
         seats::slow_disks,
         seats::wrong_clocks,
@@ -405,6 +419,7 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         schedules::failing,
         schedules::refused,
         schedules::overrunning,
+        schedules::other_days,
     ];
     let mut found = Vec::from_iter(rules.iter().flat_map(|rule| limited(rule(survey))));
     found.sort_by_key(|finding| finding.severity);

@@ -389,6 +389,9 @@ fn help(name: &str) -> &'static str {
         "kept_bytes" => "The size of the role's kept messages and results.",
         "kept_limit_bytes" => "The size at which the role refuses new kept messages.",
         "kept_oldest_seconds" => "The age of the oldest waiting message.",
+        "kept_expired_total" => {
+            "Messages of all roles that expired unprocessed, with or without a consumer."
+        }
         "kept_dead" => "Dead letters of all consumers.",
         "kept_consumer_waiting" => "Kept messages that the consumer has not finished.",
         "kept_consumer_oldest_seconds" => "The age of the consumer's oldest waiting message.",

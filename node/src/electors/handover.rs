@@ -18,9 +18,18 @@ impl Node {
     /// Whether this node may adopt locks, and all electors understand that. Cancel safe.
     pub(crate) async fn can_adopt_locks(&self) -> bool {
         let core = self.core();
-        let seats = core.electors().seats().into_iter().map(elector_role);
+        let Some(earlier) = core.members_without(Capability::Adoptions).await else {
+            return false;
+        };
+        if !earlier.is_empty() {
+            for seat in core.electors().seats() {
+                let holders = core.channel(Ok(elector_role(seat))).holders().await;
+                if holders.iter().flatten().any(|node| earlier.contains(node)) {
+                    return false;
+                }
+            }
+        }
         core.is_unrestricted()
-            && (core.do_holders_support(seats.collect(), Capability::Adoptions)).await
     }
 
     /// The ticket with which another node adopts a lock of this node; `None` if this node cannot sign.

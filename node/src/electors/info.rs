@@ -7,9 +7,10 @@ use rolecast_quorum::{Counts, Query, Request, Seats, Status};
 
 use super::elector_role;
 use super::queries::statuses;
-use super::size::claim_role;
+use super::size::{SizeQuery, SizeReply, ask_claimant, claim_role};
 use crate::Node;
 use crate::error::JoinError;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 
 /// A status query with this header asks for the elector's wall clock instead. The reply has the time in the same header.
@@ -132,6 +133,21 @@ impl Node {
         let theirs_ms: u64 = reply.header(CLOCK_HEADER)?.parse().ok()?;
         let nearest_ms = theirs_ms.min(core.clock().wall_ms()).max(asked_ms);
         i64::try_from(i128::from(theirs_ms) - i128::from(nearest_ms)).ok()
+    }
+
+    /// The number of seats with which an elector was started, if a resize has made that stale.
+    ///
+    /// Cancel safe.
+    pub(crate) async fn stale_elector_setting(&self, seat: u8, node: NodeId) -> Option<u8> {
+        let core = self.core();
+        let reply = ask_claimant(&core, seat, node, SizeQuery::StaleFlag);
+        match core
+            .timeout_at(deadline_in(Duration::from_secs(1)), reply)
+            .await??
+        {
+            SizeReply::StaleFlag(seats) => seats,
+            _ => None,
+        }
     }
 
     /// Whether it is a fault if this node has no peers.

@@ -47,12 +47,14 @@ pub(crate) struct Size {
     earlier: u8,
 }
 
-/// A query from `resize_electors` to a node that claims a seat. Only append variants.
+/// A query from `resize_electors` or `doctor` to a node that claims a seat. Only append variants.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum SizeQuery {
     /// Asks whether the node has a state directory in which to store another number.
     Check,
     Request(u8),
+    /// Asks for the node's flag, if that is stale.
+    StaleFlag,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +62,7 @@ pub(crate) enum SizeReply {
     Accepted,
     NoStateDirectory,
     CannotWrite(String),
+    StaleFlag(Option<u8>),
 }
 
 impl Size {
@@ -183,6 +186,7 @@ pub(super) async fn follow(core: Core, seat: u8, size: Size, store: Option<Store
             core,
             seat,
             size,
+            seats_at_start: size.seats,
             store,
         }
         .run(inbox)
@@ -194,6 +198,7 @@ struct SizeTask {
     core: Core,
     seat: u8,
     size: Size,
+    seats_at_start: u8,
     store: Option<Store>,
 }
 
@@ -232,6 +237,7 @@ impl SizeTask {
             return;
         };
         let reply = match (query, &self.store) {
+            (SizeQuery::StaleFlag, _) => SizeReply::StaleFlag(self.stale_flag()),
             (_, None) => SizeReply::NoStateDirectory,
             (SizeQuery::Check, Some(_)) => SizeReply::Accepted,
             (SizeQuery::Request(seats), Some(_)) if SeatNumber::new(1, seats).is_err() => return,
@@ -250,6 +256,15 @@ impl SizeTask {
         };
         // If the reply is lost, the resize repeats the query.
         let _ = responder.send_reply(encode(&reply));
+    }
+
+    /// The flag, if the group has another size.
+    ///
+    /// After a resize, the configuration may have been corrected without a restart. So a flag that was right at the start counts only if it is 1, with which an empty machine founds a group by itself.
+    fn stale_flag(&self) -> Option<u8> {
+        let Size { flag, seats, .. } = self.size;
+        let is_stale = flag != seats && (flag == 1 || flag != self.seats_at_start);
+        (is_stale && !self.size.is_requested).then_some(flag)
     }
 
     /// Publishes a size, and then stores it. A failed write is tolerated, because the group or the flag gives the same size after a restart.

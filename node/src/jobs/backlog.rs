@@ -46,6 +46,8 @@ const RENEWED_AHEAD: Duration = Duration::from_millis(8);
 pub(crate) struct BacklogKey {
     priority: Reverse<u8>,
     submitted: Instant,
+    /// Orders the jobs of one age: kept jobs by their positions, and a plain job that has come back before new ones.
+    rank: u64,
     number: u64,
 }
 
@@ -234,20 +236,21 @@ impl Backlog {
         (state.waiting == 0).then(|| state.take_free())?
     }
 
-    /// Queues a job that was submitted at this time.
+    /// Queues a job that was submitted at this time. It has a restriction, if only an empty one, once it has had a slot.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         priority: u8,
         submitted: Instant,
         restriction: Option<&Restriction>,
     ) -> QueuedJob {
+        let rank = u64::from(restriction.is_none());
         let restriction = restriction.filter(|own| **own != Restriction::default());
         let (slot_sender, slot_receiver) = oneshot::channel();
         QueuedJob {
             backlog: Arc::clone(self),
             key: self.insert(
                 priority,
-                submitted,
+                (submitted, rank),
                 restriction,
                 SlotSender::Job(slot_sender),
             ),
@@ -267,7 +270,7 @@ impl Backlog {
     ) -> BacklogKey {
         let restriction = Some(restriction).filter(|own| **own != Restriction::default());
         let slot_sender = SlotSender::Kept(slots.clone(), position);
-        self.insert(priority, submitted, restriction, slot_sender)
+        self.insert(priority, (submitted, position), restriction, slot_sender)
     }
 
     /// Takes a job out, unless it has got a slot.
@@ -280,7 +283,7 @@ impl Backlog {
     fn insert(
         self: &Arc<Self>,
         priority: u8,
-        submitted: Instant,
+        (submitted, rank): (Instant, u64),
         restriction: Option<&Restriction>,
         slot_sender: SlotSender,
     ) -> BacklogKey {
@@ -289,6 +292,7 @@ impl Backlog {
         let key = BacklogKey {
             priority: Reverse(priority),
             submitted,
+            rank,
             number: state.jobs,
         };
         if state.waiting == 0
@@ -668,6 +672,7 @@ impl BacklogState {
         let first_of_each_priority = self.subqueues.values().flat_map(|subqueue| {
             std::iter::successors(subqueue.keys().next().copied(), |key| {
                 let after = BacklogKey {
+                    rank: 0,
                     priority: key.priority,
                     submitted: Instant::now(),
                     number: u64::MAX,

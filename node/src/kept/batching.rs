@@ -50,14 +50,23 @@ pub(super) struct Unsent {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Placed {
     pub(super) position: u64,
+    /// The time for the ticket of a job.
+    pub(super) stored_ms: Option<u64>,
     pub(super) is_duplicate: bool,
     pub(super) has_evicted_id: bool,
+}
+
+/// The options that all messages of a batch share.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct BatchOptions {
+    pub(super) store: StoreOptions,
+    pub(super) frees_ids: bool,
 }
 
 struct Outgoing {
     role: RoleName,
     message: Message,
-    options: StoreOptions,
+    options: BatchOptions,
     began: Instant,
     timeout: Timeout,
     deadline: Instant,
@@ -82,7 +91,7 @@ pub(super) async fn store(
     core: &Core,
     role: RoleName,
     message: Message,
-    options: StoreOptions,
+    options: BatchOptions,
     timeout: Timeout,
 ) -> Result<Placed, KeptError> {
     let unsent = &core.keepers().unsent;
@@ -225,7 +234,7 @@ impl Batcher {
             let needs_next_batch = |first: &Outgoing| {
                 bytes > BatchBuilder::BYTES_MAX
                     || first.options != next.options
-                    || next.options.reschedules && first.role != next.role
+                    || next.options.store.reschedules && first.role != next.role
             };
             if batch.first().is_some_and(needs_next_batch) {
                 self.waiting.push_front(next);
@@ -276,10 +285,10 @@ impl Batcher {
             } else {
                 attempts.next(&self.core, &query, deadline).await
             };
-            error = match reply {
-                Ok(Reply::Stored(outcomes)) => return self.answer(batch, outcomes),
-                Ok(Reply::FullWithRepeats(known)) => {
-                    answer_repeats(&mut batch, known);
+            error = match reply.map(Reply::split_times) {
+                Ok((Reply::Stored(outcomes), times)) => return self.answer(batch, outcomes, times),
+                Ok((Reply::FullWithRepeats(known), times)) => {
+                    answer_repeats(&mut batch, known.into_iter().zip(times));
                     KeptError::Full
                 }
                 Ok(_) => KeptError::unexpected(),
@@ -379,32 +388,44 @@ impl Batcher {
         let sender = self.sender;
         let number = self.number;
         let batch = builder.finish();
-        encode(&if let Some(options) = options {
-            Query::StoreWith {
+        encode(&match options {
+            Some(options) if options.frees_ids => Query::StoreFreeingIds {
                 sender,
                 number,
                 batch,
-                options,
-            }
-        } else {
-            Query::Store {
+                options: options.store,
+            },
+            Some(options) => Query::StoreWith {
                 sender,
                 number,
                 batch,
-            }
+                options: options.store,
+            },
+            None => Query::Store {
+                sender,
+                number,
+                batch,
+            },
         })
     }
 
-    fn answer(&mut self, batch: Vec<Outgoing>, outcomes: Vec<Stored>) {
+    fn answer(
+        &mut self,
+        batch: Vec<Outgoing>,
+        outcomes: Vec<Stored>,
+        times: impl Iterator<Item = Option<u64>>,
+    ) {
         self.stored_at = Instant::now();
         let unsent = &self.core.keepers().unsent;
         unsent.progress.fetch_add(1, Ordering::Relaxed);
         // The errors by role and group. The group is `None` if the whole role is refused.
         let mut refusals = BTreeMap::new();
-        for (outgoing, outcome) in batch
-            .into_iter()
-            .zip(outcomes.into_iter().flat_map(results_per_message))
-        {
+        let outcomes = outcomes.into_iter().flat_map(results_per_message);
+        for (outgoing, (outcome, stored_ms)) in batch.into_iter().zip(outcomes.zip(times)) {
+            let outcome = outcome.map(|placed| Placed {
+                stored_ms,
+                ..placed
+            });
             let role = outgoing.role;
             if outcome.is_ok_and(|placed| placed.has_evicted_id) {
                 self.log_eviction(&role);
@@ -453,7 +474,7 @@ impl Batcher {
             tracing::warn!(
                 target: "rolecast::kept::ids",
                 %role,
-                "the keepers hold 100,000 ids, and forget this role's oldest ones before 24 hours are over: a message that is sent again with such an id is stored twice"
+                "the keepers hold as many ids as they can, and forget this role's oldest ones before 24 hours are over: a message that is sent again with such an id is stored twice; a higher `--store-max` raises the limit"
             );
         }
     }
@@ -477,7 +498,7 @@ impl Outgoing {
     }
 
     fn needs_upgrade(&self) -> bool {
-        compat::needs_store_with(&self.message, self.options)
+        self.options.frees_ids || compat::needs_store_with(&self.message, self.options.store)
     }
 
     fn is_awaited(&self) -> bool {
@@ -495,14 +516,16 @@ fn expire_total_timeouts<'a>(messages: impl Iterator<Item = &'a mut Outgoing>, e
     }
 }
 
-fn answer_repeats(batch: &mut [Outgoing], known: Vec<Option<u64>>) {
-    for (outgoing, position) in batch.iter_mut().zip(known) {
+/// Answers the senders of the messages that were stored before. `known` has the position and the time of each.
+fn answer_repeats(batch: &mut [Outgoing], known: impl Iterator<Item = (Option<u64>, Option<u64>)>) {
+    for (outgoing, (position, stored_ms)) in batch.iter_mut().zip(known) {
         if let Some(position) = position
             && let Some(done) = outgoing.done.take()
         {
             // The sender may have gone.
             let _ = done.send(Ok(Placed {
                 position,
+                stored_ms,
                 is_duplicate: true,
                 has_evicted_id: false,
             }));
@@ -522,6 +545,7 @@ fn results_per_message(outcome: Stored) -> impl Iterator<Item = Result<Placed, L
     let placed = positions.map(move |position| {
         Ok(Placed {
             position,
+            stored_ms: None,
             is_duplicate,
             has_evicted_id,
         })

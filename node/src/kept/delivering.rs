@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
+use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order, Properties, SCHEDULED_FOR_HEADER};
 use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, Fence, Outcome};
 use tokio::sync::mpsc;
@@ -27,7 +27,7 @@ use crate::jobs::{
 };
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::{Channel, HolderChange, KeptJob};
+use crate::{Channel, Headers, HolderChange, KeptJob};
 
 /// The smallest and the largest window while there are workers.
 const WINDOW_MIN: usize = 8;
@@ -41,6 +41,7 @@ const DEFERRED_FOR: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stopping leader waits for replies. An attempt without a reply by then has reached its worker, and is left to the next leader.
 const DRAINS_WITHIN: Duration = Duration::from_millis(50);
+const SCHEDULE_TIMEOUT_HEADER: &str = "schedule-timeout-ms";
 
 struct DeliveryTask {
     context: Arc<AttemptContext>,
@@ -84,8 +85,9 @@ struct Throughput {
 /// A message that goes to one free worker after another, until one has begun it or it is retracted.
 struct Offer {
     delivery: Arc<Delivery>,
-    /// Determines the message's place in the queue's backlog.
     offered_at: Instant,
+    /// The time by which the queue's backlog orders the message. Messages with the same time are ordered by position.
+    place: Instant,
     stage: OfferStage,
 }
 
@@ -300,18 +302,19 @@ impl DeliveryTask {
         let position = delivery.attempt.position;
         // A worker may have ended the previous attempt by a report.
         self.retract(position);
-        // A message that a worker returns is queued again with this time.
-        // Distinct times put it back in its place.
-        self.last_offered = Instant::now().max(self.last_offered + Duration::from_nanos(1));
-        self.enqueue(Arc::new(delivery), self.last_offered);
+        self.last_offered = Instant::now();
+        // A message that comes back from the keeper goes ahead of the later ones in the window.
+        let next = self.offers.range(position + 1..).next();
+        let place = next.map_or(self.last_offered, |(_, next)| next.place);
+        self.enqueue(Arc::new(delivery), self.last_offered, place);
     }
 
-    fn enqueue(&mut self, delivery: Arc<Delivery>, offered_at: Instant) {
+    fn enqueue(&mut self, delivery: Arc<Delivery>, offered_at: Instant, place: Instant) {
         let position = delivery.attempt.position;
         let key = self.context.backlog.enqueue_kept(
             position,
             priority_of(&delivery),
-            offered_at,
+            place,
             &delivery.restriction,
             &self.slot_sender,
         );
@@ -321,6 +324,7 @@ impl DeliveryTask {
             Offer {
                 delivery,
                 offered_at,
+                place,
                 stage,
             },
         );
@@ -393,7 +397,7 @@ impl DeliveryTask {
             let offer = entry.remove();
             if end.outcome == Outcome::Returned && !is_last_try {
                 self.events.push((attempt, AttemptEvent::Unassigned));
-                return self.enqueue(offer.delivery, offer.offered_at);
+                return self.enqueue(offer.delivery, offer.offered_at, offer.place);
             }
         }
         self.note_end(attempt, end.outcome);
@@ -511,7 +515,7 @@ async fn send(
             leaving: &leaving,
         },
         payload,
-        headers: &properties.decoded_headers(),
+        headers: &headers_for_worker(&properties),
         end_by: None,
     }
     .run()
@@ -521,6 +525,18 @@ async fn send(
         outcome,
         leaving: leaving.into_inner(),
     }
+}
+
+/// A schedule's job names its timeout, so that a client can tell a handler that hangs from one that takes long.
+fn headers_for_worker(properties: &Properties<'_>) -> Headers {
+    let mut headers = properties.decoded_headers();
+    if headers.get(SCHEDULED_FOR_HEADER).is_some()
+        && let Some(timeout_ms) = properties.timeout_ms()
+    {
+        // It takes the room of the stored timeout, whose name is as long.
+        let _ = headers.insert(SCHEDULE_TIMEOUT_HEADER, &timeout_ms.to_string());
+    }
+    headers
 }
 
 fn priority_of(delivery: &Delivery) -> u8 {

@@ -132,6 +132,10 @@ pub struct KeeperInfo {
     pub disk_wait: Option<Duration>,
     /// How often it has seen the leader change since it started.
     pub leader_changes: u64,
+    /// How many messages have expired unprocessed since its store got format 4. A message counts once for each consumer that had not finished it, or once if there was none.
+    pub expired: u64,
+    /// The age of the last [id](crate::KeptMulticast::id) that its store has forgotten to make room, if that was within the last day.
+    pub evicted_id_age: Option<Duration>,
     /// The other keepers that claim its seat.
     pub others: Vec<KeeperInfo>,
 }
@@ -442,6 +446,8 @@ impl KeeperInfo {
             recent_sync: Duration::ZERO,
             disk_wait: None,
             leader_changes: 0,
+            expired: 0,
+            evicted_id_age: None,
             others: Vec::new(),
         };
         status.map_or_else(silent, |status| KeeperInfo::of(node, status))
@@ -468,6 +474,8 @@ impl KeeperInfo {
             recent_sync: status.health.recent_sync,
             disk_wait: status.health.disk_wait,
             leader_changes: status.health.leader_changes,
+            expired: status.losses.map_or(0, |losses| losses.expired),
+            evicted_id_age: status.losses.and_then(|losses| losses.evicted_id_age),
             others: Vec::new(),
             seat: status.seat,
             seats: status.seats,

@@ -3,7 +3,7 @@
 //! A leader's entries travel as a request, and the follower's next packet as the reply. As two unicasts, each would cost a further datagram for its confirmation.
 //! The reply is empty if another such request comes first. All other packets, and all for keepers of earlier releases, are unicasts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::delivering;
 use super::finding::keepers_in_mesh;
@@ -66,6 +66,7 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             delivery_tasks: JoinSet::new(),
             status_query: encode(&Query::Status),
             is_hang_logged: false,
+            has_earlier_members: None,
         };
         task.run(stopping(task.core.clone(), &mut shutdown_guard))
             .await;
@@ -89,6 +90,8 @@ struct KeeperTask {
     delivery_tasks: JoinSet<()>,
     status_query: Bytes,
     is_hang_logged: bool,
+    /// What the keeper was last told.
+    has_earlier_members: Option<bool>,
 }
 
 struct Peer {
@@ -117,6 +120,7 @@ impl KeeperTask {
             ));
         }
         self.find_peers().await;
+        let mut review = std::pin::pin!(sleep(compat::RELEASES_REVIEWED_EVERY));
         let mut own_seat = self.core.electors().watch_own_seat();
         // The seat may have changed since the thread was started with it.
         own_seat.mark_changed();
@@ -134,6 +138,10 @@ impl KeeperTask {
                 Some(changed) = changes.join_next() => {
                     changes.spawn(next_change(changed.ok()??));
                     self.find_peers().await;
+                }
+                () = &mut review => {
+                    review.as_mut().reset(deadline_in(compat::RELEASES_REVIEWED_EVERY));
+                    self.review_releases().await;
                 }
                 _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
                 event = self.events.recv() => self.on_event(event?).await?,
@@ -169,10 +177,12 @@ impl KeeperTask {
     async fn find_peers(&mut self) {
         let mut nodes = BTreeMap::new();
         self.peers.clear();
-        for (address, _) in keepers_in_mesh(&self.core).await {
+        let keepers = keepers_in_mesh(&self.core).await;
+        let earlier = self.review_releases().await;
+        for (address, _) in keepers {
             let node = address.node;
             if node != self.core.id() && self.core.rights_of(node).is_all() {
-                let release = compat::release_at(address);
+                let release = compat::release_at(address, &earlier);
                 nodes.insert(node, release);
                 let peer = Peer {
                     channel: keeper_channel(&self.core, address.seat),
@@ -183,6 +193,16 @@ impl KeeperTask {
             }
         }
         self.inputs.send(Input::Nodes(nodes));
+    }
+
+    /// Tells the keeper whether any members run earlier releases, and returns those.
+    async fn review_releases(&mut self) -> BTreeSet<NodeId> {
+        let earlier = compat::earlier_members(&self.core).await;
+        let has_any = !earlier.is_empty();
+        if self.has_earlier_members.replace(has_any) != Some(has_any) {
+            self.inputs.send(Input::EarlierMembers(has_any));
+        }
+        earlier
     }
 
     fn on_item(&mut self, item: InboxItem) {

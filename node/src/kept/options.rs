@@ -35,6 +35,8 @@ pub struct KeepOptions {
     pub replaces: bool,
     /// See [`KeptSubmit::reschedule`](crate::KeptSubmit::reschedule).
     pub reschedules: bool,
+    /// See [`KeptSubmit::free_id`](crate::KeptSubmit::free_id).
+    pub frees_id: bool,
 }
 
 /// The options of a job of any kind.
@@ -117,6 +119,13 @@ impl KeepOptions {
                 name("id")
             ));
         }
+        if self.frees_id && self.id.is_none() {
+            return Err(format!(
+                "{} frees the id when the job ends, and this one has no id: add {}",
+                name("free_id"),
+                name("id")
+            ));
+        }
         check_name("id", self.id.as_deref())?;
         check_name("key", self.key.as_deref())?;
         check_name("group", self.group.as_deref())
@@ -130,6 +139,7 @@ impl KeepOptions {
             ("group", self.group.is_some()),
             ("replace", self.replaces),
             ("reschedule", self.reschedules),
+            ("free_id", self.frees_id),
             ("delay", self.delay.is_some()),
         ];
         options

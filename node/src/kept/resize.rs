@@ -438,7 +438,7 @@ impl Survey {
                 }
                 // The seat is being removed, and the others can do that without its node.
                 None if seat > seats => continue,
-                None => "does not answer".to_owned(),
+                None | Some(SizeReply::StaleFlag(_)) => "does not answer".to_owned(),
             };
             return Err(format!("elector {seat}, at node {node}, {problem}"));
         }

@@ -61,6 +61,8 @@ pub struct ScheduleInfo {
     pub last: Option<ScheduledJob>,
     /// What an operator should look into.
     pub trouble: Option<ScheduleTrouble>,
+    /// Says why its expression is due on other days than under cron or Quartz, if it is.
+    pub warning: Option<String>,
 }
 
 /// A job that a schedule has submitted.
@@ -76,7 +78,8 @@ pub struct ScheduledJob {
 }
 
 impl ScheduleInfo {
-    pub(super) fn new(status: ScheduleStatus) -> Self {
+    /// `stored_ms` is the time for the ticket of its last job.
+    pub(super) fn new(status: ScheduleStatus, stored_ms: Option<u64>) -> Self {
         let spec = status.spec;
         let stored = Headers::decode(spec.headers.as_bytes()).unwrap_or_default();
         let mut headers = Headers::new();
@@ -87,6 +90,7 @@ impl ScheduleInfo {
             }
         }
         let timeout_ms = stored.get(TIMEOUT_HEADER).and_then(|ms| ms.parse().ok());
+        let warning = spec.timing.warning().map(str::to_owned);
         let zone = spec.timing.zone().to_owned();
         let (cron, every) = match spec.timing {
             Timing::Cron { expression, .. } => (Some(expression), None),
@@ -114,10 +118,11 @@ impl ScheduleInfo {
             skips: status.skips,
             last: status.last.map(|(run, status)| ScheduledJob {
                 time: time_at(run.time_ms),
-                ticket: ticket_id(&run.queue, run.position),
+                ticket: ticket_id(&run.queue, run.position, stored_ms),
                 status,
             }),
             trouble: status.trouble,
+            warning,
         }
     }
 

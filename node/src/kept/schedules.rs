@@ -287,6 +287,16 @@ impl Node {
     pub async fn troubled_schedules(&self) -> Result<Vec<ScheduleInfo>, KeptError> {
         Ok(select(&self.core(), ScheduleSelection::Troubled).await?.0)
     }
+
+    /// The first of the schedules that release 0.1.4 has stored, and that are due on other days than under cron.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The keepers do not answer, or run that release.
+    pub(crate) async fn schedules_unlike_cron(&self) -> Result<Vec<ScheduleInfo>, KeptError> {
+        Ok(select(&self.core(), ScheduleSelection::UnlikeCron).await?.0)
+    }
 }
 
 /// One schedule; see [`Node::schedule`]. Using it takes the right to send to its queue.
@@ -340,8 +350,8 @@ impl Schedule {
         // The nonce stays the same while the query is repeated, so the call gives one job.
         let nonce = self.core.unique_number() ^ sender_id(self.core.id(), self.core.epoch());
         match self.change(ScheduleChange::RunNow(nonce)).await? {
-            ScheduleReply::Submitted(queue, position) => {
-                Ok(KeptTicket::at(&self.core, queue, position))
+            (ScheduleReply::Submitted(queue, position), stored_ms) => {
+                Ok(KeptTicket::at(&self.core, queue, position, stored_ms))
             }
             _ => Err(KeptError::unexpected()),
         }
@@ -369,7 +379,9 @@ impl Schedule {
     }
 
     async fn update(&self, change: ScheduleChange) -> Result<ScheduleUpdate, KeptError> {
-        let (status, is_changed, former_queue) = match self.change(change).await? {
+        let is_setting = matches!(change, ScheduleChange::Set(_));
+        let (reply, stored_ms) = self.change(change).await?;
+        let (status, is_changed, former_queue) = match reply {
             ScheduleReply::Changed(status) => (status, true, None),
             ScheduleReply::Unchanged(status) => (status, false, None),
             ScheduleReply::Moved(status, former) => {
@@ -381,7 +393,10 @@ impl Schedule {
             }
             _ => return Err(KeptError::unexpected()),
         };
-        let schedule = ScheduleInfo::new(*status);
+        let schedule = ScheduleInfo::new(*status, stored_ms);
+        if let Some(warning) = schedule.warning.as_ref().filter(|_| is_setting) {
+            tracing::warn!(schedule = self.name, "{warning}");
+        }
         Ok(ScheduleUpdate {
             schedule,
             is_changed,
@@ -389,8 +404,11 @@ impl Schedule {
         })
     }
 
-    /// Sends a change to the keepers, and turns a refusal into an error.
-    async fn change(&self, change: ScheduleChange) -> Result<ScheduleReply, KeptError> {
+    /// Sends a change to the keepers, and turns a refusal into an error. The reply comes with the time for the ticket that it names.
+    async fn change(
+        &self,
+        change: ScheduleChange,
+    ) -> Result<(ScheduleReply, Option<u64>), KeptError> {
         let name = self.name.clone();
         check_schedule_name(&name).map_err(KeptError::invalid)?;
         let query = Query::Schedule(ScheduleRequest {
@@ -398,18 +416,19 @@ impl Schedule {
             change,
             only_for: self.only_for.clone(),
         });
-        let Reply::Schedule(reply) = client::change(&self.core, &query, DEFAULT_TIMEOUT).await?
-        else {
+        let reply = client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
+        let (Reply::Schedule(reply), mut times) = reply.split_times() else {
             return Err(KeptError::unexpected());
         };
+        let stored_ms = times.next().flatten();
         Err(match reply {
             ScheduleReply::Missing => KeptError::NoSchedule { name },
             ScheduleReply::Foreign => KeptError::ForeignSchedule { name },
             ScheduleReply::Unfinished(queue, position) => KeptError::Overlap {
-                ticket: ticket_id(&queue, position),
+                ticket: ticket_id(&queue, position, stored_ms),
             },
             ScheduleReply::Invalid(reason) => KeptError::Invalid { reason },
-            done => return Ok(done),
+            done => return Ok((done, stored_ms)),
         })
     }
 }
@@ -427,9 +446,14 @@ async fn select(
     core: &Core,
     selection: ScheduleSelection,
 ) -> Result<(Vec<ScheduleInfo>, bool), KeptError> {
-    match client::read(core, &Query::Schedules(selection)).await? {
-        Reply::Schedules(page, has_more) => {
-            Ok((page.into_iter().map(ScheduleInfo::new).collect(), has_more))
+    match client::read(core, &Query::Schedules(selection))
+        .await?
+        .split_times()
+    {
+        (Reply::Schedules(page, has_more), times) => {
+            let page = page.into_iter().zip(times);
+            let page = page.map(|(status, stored_ms)| ScheduleInfo::new(status, stored_ms));
+            Ok((page.collect(), has_more))
         }
         _ => Err(KeptError::unexpected()),
     }

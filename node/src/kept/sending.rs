@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rolecast_kept::{GROUP_HEADER, Kind, Message, Properties, StoreOptions, TIMEOUT_HEADER};
 use rolecast_membership::{RoleName, RoleNameError};
 
-use super::batching::{Placed, store};
+use super::batching::{BatchOptions, Placed, store};
 use super::client::checked_role;
 use super::consumer::millis;
 use super::options::{JobOptions, KeepOptions, Spelling};
@@ -115,7 +115,7 @@ macro_rules! draft_setters {
 
         /// Sets the id, of up to 256 bytes. A role stores one message for each id, so sending again is safe.
         ///
-        /// The keepers remember an id for 24 hours, and at most 100,000 ids. Beyond that, the role with the most ids loses its oldest, and [`has_evicted_id`](crate::KeptReceipt::has_evicted_id) tells its sender.
+        /// The keepers remember an id for 24 hours, and one id for each KiB of the [store](crate::NodeBuilder::store_max), but at least 100,000. Beyond that, the role with the most ids loses its oldest, and [`has_evicted_id`](crate::KeptReceipt::has_evicted_id) tells its sender.
         /// A job that waits never loses its id, and a message that is cancelled or purged before it has run frees it.
         pub fn id(mut self, id: impl Into<String>) -> Self {
             self.draft.options.id = Some(id.into());
@@ -296,6 +296,14 @@ impl KeptSubmit {
         self
     }
 
+    /// Frees the job's [id](Self::id) as soon as the job is done, a dead letter, cancelled or expired. The id then only prevents a second unfinished job.
+    ///
+    /// So a job that is submitted again after an unknown outcome may run twice.
+    pub fn free_id(mut self) -> Self {
+        self.draft.options.frees_id = true;
+        self
+    }
+
     /// Sets how long the job may take once it is due. The command and the gateway pass `None` if their timeout only limits the wait for the result.
     pub(crate) fn done_within(mut self, timeout: Option<Duration>) -> Self {
         self.draft.done_within = timeout;
@@ -379,9 +387,12 @@ impl MessageDraft {
     async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
         let message = self.encode(core, kind)?;
         let timeout = self.timeout;
-        let options = StoreOptions {
-            replaces: self.options.replaces,
-            reschedules: self.options.reschedules,
+        let options = BatchOptions {
+            store: StoreOptions {
+                replaces: self.options.replaces,
+                reschedules: self.options.reschedules,
+            },
+            frees_ids: self.options.frees_id,
         };
         // The message has its own copy of the payload, and storing it may take long.
         drop(self);

@@ -79,6 +79,8 @@ pub(super) enum Input {
     Seat(OwnSeat),
     /// The other nodes that have a keeper.
     Nodes(BTreeMap<NodeId, Release>),
+    /// Whether the mesh has members of earlier releases.
+    EarlierMembers(bool),
     Stop,
 }
 
@@ -312,6 +314,7 @@ pub(super) fn spawn(
         queries: 0,
         seat: *core.electors().watch_own_seat().borrow(),
         nodes: BTreeMap::new(),
+        has_earlier_members: true,
         stands_for_seat: false,
         is_stopping: false,
         is_deleted: false,
@@ -359,6 +362,7 @@ struct KeeperThread {
     queries: u64,
     seat: OwnSeat,
     nodes: BTreeMap<NodeId, Release>,
+    has_earlier_members: bool,
     stands_for_seat: bool,
     is_stopping: bool,
     is_deleted: bool,
@@ -447,6 +451,7 @@ impl KeeperThread {
             keeper.set_seats(self.seat.seats);
             keeper.set_seated(self.seat.seating == Seating::Seated);
             keeper.set_nodes(&self.nodes);
+            keeper.set_earlier_nodes(self.has_earlier_members);
             if self.seat.is_leaving {
                 keeper.announce_leaving();
             }
@@ -481,7 +486,7 @@ impl KeeperThread {
             if let Err(error) = self.handle(input) {
                 self.fail(&error);
             }
-            if bytes < TURN_BYTES {
+            if bytes < TURN_BYTES && self.store.keeper.as_ref().is_none_or(Keeper::takes_inputs) {
                 next = self.inputs.try_recv().ok();
             }
         }
@@ -528,6 +533,7 @@ impl KeeperThread {
         match &input {
             Input::Seat(seat) => self.seat = *seat,
             Input::Nodes(nodes) => self.nodes.clone_from(nodes),
+            Input::EarlierMembers(has_any) => self.has_earlier_members = *has_any,
             _ => {}
         }
         let has_looked_for_mesh = self.has_looked_for_mesh();
@@ -568,7 +574,7 @@ impl KeeperThread {
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
             Input::Window(consumer, count) => keeper.set_window(&consumer, count),
             Input::Attempts(consumer, events) => keeper.handle_attempt_events(&consumer, events),
-            Input::Seat(_) | Input::Nodes(_) => self.describe_mesh(),
+            Input::Seat(_) | Input::Nodes(_) | Input::EarlierMembers(_) => self.describe_mesh(),
             Input::Stop => keeper.hand_over()?,
         }
         Ok(())
@@ -690,6 +696,7 @@ impl KeeperThread {
                 commit_index: 0,
                 affiliation: None,
                 health: Health::default(),
+                losses: None,
             },
         }
     }
@@ -758,13 +765,14 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::Last(role, _)
         | Query::Read(role, _)
         | Query::Dead(role, _) => (!may.hold(role)).then_some((Right::Hold, role)),
-        Query::Outcome { role, .. } | Query::Job(role, _) => {
+        Query::Outcome { role, .. } | Query::Job(role, ..) => {
             (!may.send_to(role)).then_some((Right::Send, role))
         }
         Query::Status
         | Query::Roles { .. }
         | Query::Store { .. }
         | Query::StoreWith { .. }
+        | Query::StoreFreeingIds { .. }
         | Query::Limit(..)
         | Query::Backup(_)
         | Query::Attempt { .. }

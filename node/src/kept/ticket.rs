@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rolecast_kept::{Kind, Message, Outcome, Query, Reply};
+use rolecast_kept::{Kind, Message, Outcome, Query, Reply, Ticket};
 use rolecast_membership::RoleName;
 use rolecast_queue::{JobPhase, JobStatus};
 
@@ -58,7 +58,7 @@ impl KeptReceipt {
     /// # Errors
     /// [`KeptError::Expired`], [`KeptError::Purged`] or [`KeptError::Dead`]; or the node is closed.
     pub async fn taken(&self) -> Result<(), KeptError> {
-        let outcome = wait(&self.core, &self.role, self.placed.position, false).await?;
+        let outcome = wait(&self.core, &self.role, self.placed.position, None, false).await?;
         interpret(outcome).map(drop)
     }
 }
@@ -97,22 +97,25 @@ impl KeptTicket {
     pub(super) fn new(core: &Core, queue: RoleName, placed: Placed) -> Self {
         KeptTicket {
             core: core.clone(),
-            id: ticket_id(&queue, placed.position),
+            id: ticket_id(&queue, placed.position, placed.stored_ms),
             placed: Some(placed),
         }
     }
 
     /// The ticket of a job that the keepers have just stored by themselves.
-    pub(super) fn at(core: &Core, queue: RoleName, position: u64) -> Self {
+    pub(super) fn at(core: &Core, queue: RoleName, position: u64, stored_ms: Option<u64>) -> Self {
         let placed = Placed {
             position,
+            stored_ms,
             is_duplicate: false,
             has_evicted_id: false,
         };
         KeptTicket::new(core, queue, placed)
     }
 
-    /// The text for [`Node::ticket`]: the queue and the job's position, such as `resize@17`.
+    /// The text for [`Node::ticket`]: the queue, the job's position and the time at which it was stored, such as `resize@17-mxk2c9a1`.
+    ///
+    /// Without the time, as in `resize@17`, it names whichever job has that position. After a restore, that may be another one.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
@@ -142,8 +145,8 @@ impl KeptTicket {
         {
             return Ok(result);
         }
-        let (queue, position) = self.parse()?;
-        self.result_of(wait(&self.core, &queue, position, true).await?)
+        let (queue, position, stored_ms) = self.parse()?;
+        self.result_of(wait(&self.core, &queue, position, stored_ms, true).await?)
     }
 
     /// Where the job is in its lifecycle, and why its last attempt has failed.
@@ -155,8 +158,8 @@ impl KeptTicket {
     /// # Errors
     /// The job is [unknown](KeptError::Forgotten), or the keepers do not answer.
     pub async fn job_status(&self) -> Result<JobStatus, KeptError> {
-        let (role, position) = self.parse()?;
-        match client::read(&self.core, &Query::Job(role, position)).await {
+        let (role, position, stored_ms) = self.parse()?;
+        match client::read(&self.core, &Query::Job(role, position, stored_ms)).await {
             Ok(Reply::Job(status)) => Ok(status),
             Ok(Reply::Outcome(outcome)) => status_of(outcome),
             Ok(_) => Err(KeptError::unexpected()),
@@ -200,8 +203,9 @@ impl KeptTicket {
 
     /// The outcome as a job, or as a message at all consumers.
     async fn outcome_as(&self, is_job: bool) -> Result<Outcome, KeptError> {
-        let (role, position) = self.parse()?;
+        let (role, position, stored_ms) = self.parse()?;
         let query = Query::Outcome {
+            stored_ms,
             role,
             position,
             is_job,
@@ -222,8 +226,12 @@ impl KeptTicket {
     /// # Errors
     /// The id is malformed, or the keepers do not answer.
     pub async fn cancel(&self) -> Result<bool, KeptError> {
-        let (role, position) = self.parse()?;
+        let (role, position, stored_ms) = self.parse()?;
         let before = self.outcome().await?;
+        // The position may be another job's.
+        if stored_ms.is_some() && before == Outcome::Unknown {
+            return Ok(false);
+        }
         let is_done = matches!(before, Outcome::Taken(_));
         if is_done
             && matches!(
@@ -249,19 +257,16 @@ impl KeptTicket {
         Ok(matches!(after, Outcome::Purged | Outcome::Unknown))
     }
 
-    fn parse(&self) -> Result<(RoleName, u64), KeptError> {
-        let parts = self.id.rsplit_once('@');
-        let parts = parts.and_then(|(queue, position)| Some((queue, position.parse().ok()?)));
-        let Some((queue, position)) = parts else {
+    /// The queue, the position and the time.
+    fn parse(&self) -> Result<(RoleName, u64, Option<u64>), KeptError> {
+        let Some(ticket) = Ticket::parse(&self.id) else {
             let shown: String = self.id.chars().take(160).collect();
             return Err(KeptError::invalid(format!(
-                "{shown:?} is not the ticket of a kept job, which looks like resize@17"
+                "{shown:?} is not the ticket of a kept job, which looks like resize@17-mxk2c9a1"
             )));
         };
-        Ok((
-            checked_role(&self.core, &RoleName::new(queue), crate::Right::Send)?,
-            position,
-        ))
+        let queue = checked_role(&self.core, &RoleName::new(ticket.queue), crate::Right::Send)?;
+        Ok((queue, ticket.position, ticket.stored_ms))
     }
 }
 
@@ -278,11 +283,13 @@ async fn wait(
     core: &Core,
     role: &RoleName,
     position: u64,
+    stored_ms: Option<u64>,
     is_job: bool,
 ) -> Result<Outcome, KeptError> {
     let query = Query::Outcome {
         role: role.clone(),
         position,
+        stored_ms,
         is_job,
         wait_ms: WAIT.as_millis() as u32,
     };

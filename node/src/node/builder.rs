@@ -328,7 +328,7 @@ impl NodeBuilder {
 
     /// Keeps the [store](Self::store) from changing to a later format than this, so that its keepers can be rolled back.
     ///
-    /// Release 0.1.3 reads format 2. One keeper with this setting holds back all of them.
+    /// Release 0.1.3 reads format 2, and release 0.1.4 format 3. One keeper with this setting holds back all of them.
     /// Format 2 does not record its members, so it can be [resized](crate::Node::resize_electors) only with a stop, and does not retire a replaced keeper.
     /// The node refuses to start if its store has a later format already.
     pub fn store_format(self, format: u8) -> Self {

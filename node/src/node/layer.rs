@@ -344,19 +344,11 @@ impl Core {
             .unwrap_or_else(|_| Err(self.closed_reason().into()))
     }
 
-    /// Whether all holders of these roles have a capability.
-    pub(crate) async fn do_holders_support(
-        &self,
-        roles: Vec<RoleName>,
-        capability: Capability,
-    ) -> bool {
-        let (done, is_supported) = oneshot::channel();
-        let command = Command::Supports {
-            roles,
-            capability,
-            done,
-        };
-        self.0.submit(command).is_ok() && is_supported.await == Ok(true)
+    /// The members that lack a capability; `None` if the node is closed.
+    pub(crate) async fn members_without(&self, capability: Capability) -> Option<BTreeSet<NodeId>> {
+        let (done, lacking) = oneshot::channel();
+        self.0.submit(Command::Lacking { capability, done }).ok()?;
+        lacking.await.ok()
     }
 
     /// Gives up the role of an inbox that the program may still have.

@@ -71,7 +71,7 @@ pub enum BackupError {
     Unreadable,
     /// See the text.
     #[error(
-        "it had to start over too often: another backup is running, or the store changes faster than it can be copied"
+        "it had to start over too often: many other backups are running, or the store changes faster than it can be copied"
     )]
     Overtaken,
 }
@@ -107,7 +107,7 @@ impl Backup {
     /// What to ask the leader next, and in which format. It may be repeated.
     #[must_use]
     pub fn query(&self) -> Query {
-        let want = postcard::to_stdvec(&(&self.want, Format::LATEST))
+        let want = postcard::to_stdvec(&(&self.want, Format::backup_trailer()))
             .expect("writing to a Vec cannot fail");
         Query::Backup(want.into())
     }

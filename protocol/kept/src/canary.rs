@@ -15,4 +15,6 @@ rolecast_membership::canaries! {
     RetiredKeeperReturns,
     /// A schedule does not remember the times that it has run.
     ForgetsScheduledRuns,
+    /// A turn does all the work that waits.
+    IgnoresTurnBudget,
 }

@@ -198,15 +198,25 @@ pub(crate) enum Command {
     PurgeFinished(RoleName, Vec<Range<u64>>),
     /// Changes schedules. The entry's body is a batch with their jobs.
     Recur(Vec<Step>),
+    /// Sets how many ids the store remembers. It begins format 4, and the variants below occur only after it.
+    LimitIds(u64),
+    /// Stores a batch in which the id of each job is free as soon as that job has ended.
+    StoreFreeingIds {
+        sender: u64,
+        number: u64,
+        replaces: bool,
+        /// Set if the jobs replace those with the same ids, as with `Reschedule`.
+        running: Option<Vec<u64>>,
+    },
 }
 
 impl Command {
     /// Whether the body of its entry is a batch of messages.
     pub(crate) fn stores_batch(&self) -> bool {
-        use Command::{Recur, Replace, Reschedule, Store};
+        use Command::{Recur, Replace, Reschedule, Store, StoreFreeingIds};
         matches!(
             self,
-            Store { .. } | Replace { .. } | Reschedule { .. } | Recur(_)
+            Store { .. } | Replace { .. } | Reschedule { .. } | StoreFreeingIds { .. } | Recur(_)
         )
     }
 }

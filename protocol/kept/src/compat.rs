@@ -9,9 +9,9 @@
 //! | --- | --- |
 //! | `compat/format.rs` | the formats and their capabilities |
 //! | `compat/supplement.rs` | the encoding that keeps replies readable for earlier clients |
-//! | `keeper/compat.rs` | earlier keepers and clients, and the upgrade from format 1 |
+//! | `keeper/compat.rs` | earlier keepers and clients, and the upgrades of the format |
 //! | `keeper/compat/workers.rs` | attempts at workers that have no leases |
-//! | `state/compat.rs` | how the entries of formats 1 and 2 are applied |
+//! | `state/compat.rs` | how the entries of earlier formats are applied |
 
 mod format;
 mod supplement;

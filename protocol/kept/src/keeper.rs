@@ -2,7 +2,7 @@
 //!
 //! A driver repeats these steps:
 //!
-//! 1. It hands in all messages and queries that have arrived, so that they share one sync.
+//! 1. It hands in all messages and queries that have arrived, so that they share one sync. It leaves the rest for the next turn once [`Keeper::takes_inputs`] is false.
 //! 2. It calls [`Keeper::advance`] and carries out the outputs. A leader's entries leave now, and its followers write them while it does.
 //! 3. It calls [`Keeper::flush`], which blocks on the disk, and carries out the outputs. Every other message to a peer leaves only now.
 //! 4. It reports how long the disk has taken, with [`Keeper::handle_syncs`].
@@ -16,6 +16,7 @@ mod bootstrap;
 mod clock;
 pub(crate) mod compat;
 mod contact;
+mod early_start;
 mod ending;
 mod index;
 mod joining;
@@ -33,6 +34,7 @@ mod schedule_status;
 mod scheduler;
 mod space;
 mod stores;
+mod tickets;
 pub(crate) mod transfer;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -54,6 +56,7 @@ use self::leading::{Leader, LeaderState};
 use self::pace::Pace;
 use self::peers::Peers;
 use self::transfer::Transfers;
+use crate::budget::Budget;
 use crate::canary::planted;
 use crate::command::ConsumerId;
 use crate::compat::Format;
@@ -89,6 +92,10 @@ pub struct Config {
     pub format_max: Format,
     /// The limit for the size of the keeper's files.
     pub bytes_max: u64,
+    /// How many ids the store remembers while this keeper leads; see [`ids_max`](crate::ids_max).
+    pub ids_max: u64,
+    /// The budget of work for one turn; see [`TURN_WORK`](crate::TURN_WORK).
+    pub turn_work: usize,
     /// The seed of the random generator, which has to differ from that of every other process.
     pub seed: u64,
 }
@@ -166,6 +173,7 @@ pub struct Keeper {
     /// Whether the elector on this node holds the keeper's seat.
     is_seated: bool,
     is_leaving: bool,
+    has_earlier_nodes: bool,
     latest: Option<LatestConfiguration>,
     /// The id of the last rival store that the keeper has met.
     rival: Option<u64>,
@@ -201,10 +209,11 @@ impl Keeper {
     /// Reads and verifies the store on a disk, or creates one.
     pub fn open(now: Now, config: Config, disk: Box<dyn Disk>) -> Result<Self, OpenError> {
         let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
-        let store = Store::open(disk, config.bytes_max, rng.random(), now.wall_ms)?;
+        let mut store = Store::open(disk, config.bytes_max, rng.random(), now.wall_ms)?;
         if !config.format_max.includes(store.format()) {
             return Err(OpenError::Upgraded(store.format()));
         }
+        store.budget = Budget::new(config.turn_work);
         let mut keeper = Keeper {
             config,
             rng,
@@ -215,6 +224,7 @@ impl Keeper {
             peers: Peers::default(),
             is_seated: false,
             is_leaving: false,
+            has_earlier_nodes: false,
             latest: None,
             rival: None,
             has_seen_messages: false,
@@ -290,6 +300,7 @@ impl Keeper {
                 leader_changes: self.leader_changes,
                 refused_bytes: (self.leading.as_ref()).and_then(|own| Some(own.refusal?.bytes)),
             },
+            losses: self.store.state.losses(self.now.wall_ms),
         }
     }
 
@@ -461,7 +472,15 @@ impl Keeper {
         if let Phase::Voting(replica) = &mut self.phase {
             replica.handle_synced();
         }
-        self.advance_leader()
+        self.advance_leader()?;
+        self.store.budget.begin_turn();
+        Ok(())
+    }
+
+    /// Whether the turn's budget has room for further messages and queries.
+    #[must_use]
+    pub fn takes_inputs(&self) -> bool {
+        !self.store.budget.is_half_spent()
     }
 
     /// The next thing to do.
@@ -761,6 +780,7 @@ impl Keeper {
             config: self.config,
             is_repair_exhausted: is_exhausted,
             is_leaving: self.is_leaving,
+            has_earlier_nodes: self.has_earlier_nodes,
         })
     }
 

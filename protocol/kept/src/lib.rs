@@ -18,6 +18,9 @@
 //! | `message.rs` | the encoding of messages and batches, on the wire and on disk |
 //! | `query.rs` | the queries of clients, and their replies |
 //! | `lease.rs` | what workers report about their attempts |
+//! | `keeper/early_start.rs` | a job that begins with the sync that stores it |
+//! | `ticket.rs`, `keeper/tickets.rs` | the text that names a job, and the time in it |
+//! | `budget.rs`, `tally.rs` | how much work a turn may do, and a count by which checks see that |
 //! | `schedule.rs`, `timetable.rs` | schedules as clients see them, and their times |
 //! | `keeper.rs` | one keeper, and the order of its writes and its outputs |
 //! | `keeper/leading.rs`, `keeper/reading.rs` | the leader's answers to queries that change something, and to those that do not |
@@ -48,6 +51,7 @@
 //! | `simulated.rs`, `simulated/` | for simulators: such a directory in memory, with faults, and a cluster of keepers in virtual time |
 
 mod backup;
+mod budget;
 pub mod canary;
 mod command;
 mod compat;
@@ -61,9 +65,12 @@ mod schedule;
 pub mod simulated;
 mod state;
 mod store;
+mod tally;
+mod ticket;
 mod timetable;
 
 pub use backup::{Backup, BackupError, BackupProgress};
+pub use budget::TURN_WORK;
 pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Tuning};
 pub use compat::{Capability, Format};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
@@ -82,14 +89,15 @@ pub use message::{
 pub use peer::Envelope;
 pub use query::{
     Affiliation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, Health, JobCounts,
-    KeeperStatus, Limit, Outcome, Page, Participation, Query, Recovery, Reply, Rival, RoleStatus,
-    Start, StoreOptions, Stored, Trouble,
+    KeeperStatus, Limit, Losses, Outcome, Page, Participation, Query, Recovery, Reply, Rival,
+    RoleStatus, Start, StoreOptions, Stored, Trouble,
 };
 pub use schedule::{
     Run, SCHEDULE_BYTES_MAX, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleChange, ScheduleReply,
     ScheduleRequest, ScheduleSelection, ScheduleSkips, ScheduleSpec, ScheduleStatus,
     ScheduleTrouble, check_schedule_name,
 };
-pub use state::{ID_WINDOW, IDS_MAX};
+pub use state::{ID_WINDOW, IDS_MIN, ids_max};
 pub use store::{ANCHOR_FILE, BYTES_MIN, OpenError};
+pub use ticket::Ticket;
 pub use timetable::{DEFAULT_ZONE, Timing, format_time, parse_time};

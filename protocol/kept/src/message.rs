@@ -155,7 +155,9 @@ impl<'a> Properties<'a> {
         self.headers.lines().find_map(group_in)
     }
 
-    pub(crate) fn timeout_ms(&self) -> Option<u64> {
+    /// Within how many milliseconds a job has to be done, once it is due.
+    #[must_use]
+    pub fn timeout_ms(&self) -> Option<u64> {
         self.headers.lines().find_map(timeout_in)?.parse().ok()
     }
 

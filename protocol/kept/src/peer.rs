@@ -48,8 +48,15 @@ pub(crate) enum Body {
         configuration: u64,
         term: Term,
     },
-    /// The report that is sent with every tick to the keepers of the current release.
+    /// The report that is sent with every tick to the keepers of release 0.1.4.
     DetailedReport(Box<Report>, Box<Details>),
+    /// The report that is sent with every tick to the keepers of the current release. It has the formats as numbers, so that later ones need no further variant.
+    ReportWithFormats {
+        report: Box<Report>,
+        details: Box<Details>,
+        format: u8,
+        format_max: u8,
+    },
 }
 
 impl Envelope {
@@ -69,6 +76,19 @@ impl Body {
             Body::Report(report) => Some(**report),
             Body::DetailedReport(report, details) => Some(Report {
                 details: Some(**details),
+                ..**report
+            }),
+            Body::ReportWithFormats {
+                report,
+                details,
+                format,
+                format_max,
+            } => Some(Report {
+                details: Some(Details {
+                    format: Format::up_to(*format),
+                    format_max: Format::up_to(*format_max),
+                    ..**details
+                }),
                 ..**report
             }),
             _ => None,
@@ -120,6 +140,9 @@ pub(crate) struct Details {
     pub(crate) directory: DirectoryId,
     /// The last configuration that the keeper has committed.
     pub(crate) members: Option<Members>,
+    /// The format of the keeper's directory. Release 0.1.4 does not report it.
+    #[serde(skip)]
+    pub(crate) format: Format,
     /// The latest format to which the keeper lets a store change.
     pub(crate) format_max: Format,
     pub(crate) has_held_messages: bool,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
-use rolecast_queue::{JobInfo, JobStatus};
+use rolecast_queue::{JobInfo, JobStatus, or_default};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ConsumerId, ConsumerSettings, Tuning};
@@ -73,6 +73,9 @@ pub enum Query {
         is_job: bool,
         /// How long the reply may wait for a message that is not finished.
         wait_ms: u32,
+        /// The time in the job's ticket. If another job has the position, the outcome is unknown.
+        #[serde(deserialize_with = "or_default")]
+        stored_ms: Option<u64>,
     },
     /// One role, or the roles after a name; the reply is [`Reply::Roles`].
     Roles {
@@ -107,8 +110,12 @@ pub enum Query {
     Limit(RoleName, Option<u64>),
     /// The next step of a [`Backup`](crate::Backup); the reply is [`Reply::Backup`].
     Backup(Bytes),
-    /// Where the job at a position is in its lifecycle; the reply is [`Reply::Job`], or [`Reply::Outcome`] if it has ended.
-    Job(RoleName, u64),
+    /// Where the job at a position is in its lifecycle; the reply is [`Reply::Job`], or [`Reply::Outcome`] if it has ended. The last field is the time in the job's ticket.
+    Job(
+        RoleName,
+        u64,
+        #[serde(deserialize_with = "or_default")] Option<u64>,
+    ),
     /// A consumer's messages that are running, retrying or scheduled; the reply is [`Reply::Jobs`].
     Jobs(ConsumerId),
     /// Makes the keeper that is asked start over as a newcomer, if it is retired; [`Reply::Count`] is 1 if it was.
@@ -139,6 +146,17 @@ pub enum Query {
     Schedule(ScheduleRequest),
     /// Lists schedules; the reply is [`Reply::Schedules`].
     Schedules(ScheduleSelection),
+    /// Stores a batch of jobs whose ids are free as soon as they have ended; the reply is [`Reply::Stored`].
+    StoreFreeingIds {
+        /// See [`sender_id`](crate::sender_id).
+        sender: u64,
+        /// The number of the batch, in one sequence with those of `Store`.
+        number: u64,
+        /// See [`BatchBuilder`](crate::BatchBuilder).
+        batch: Bytes,
+        /// What its jobs do to earlier ones.
+        options: StoreOptions,
+    },
 }
 
 /// What the messages of a batch do to earlier ones.
@@ -237,6 +255,20 @@ pub enum Reply {
     Schedule(ScheduleReply),
     /// Schedules by name, and whether more follow.
     Schedules(Vec<ScheduleStatus>, bool),
+    /// A reply that names jobs, with the time for the [ticket](crate::Ticket) of each message or schedule in it. The times travel in a supplement.
+    #[serde(skip)]
+    WithTimes(Box<Reply>, Vec<Option<u64>>),
+}
+
+impl Reply {
+    /// The reply itself, and an endless list of the [times](Reply::WithTimes) for its tickets.
+    pub fn split_times(self) -> (Reply, impl Iterator<Item = Option<u64>>) {
+        let (reply, times) = match self {
+            Reply::WithTimes(reply, times) => (*reply, times),
+            reply => (reply, Vec::new()),
+        };
+        (reply, times.into_iter().chain(std::iter::repeat(None)))
+    }
 }
 
 /// What became of one message of a batch, or of several in a row.
@@ -442,6 +474,20 @@ pub struct KeeperStatus {
     /// All zero for a keeper of an earlier release. It travels in the supplement too.
     #[serde(skip)]
     pub health: Health,
+    /// `None` for a keeper of an earlier release, and before format 4. It travels in the supplement too.
+    #[serde(skip)]
+    pub losses: Option<Losses>,
+}
+
+/// What a store has given up, as one keeper knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Losses {
+    /// How many messages have expired unprocessed. A message counts once for each consumer that had not finished it.
+    pub expired: u64,
+    /// The most ids that the store remembers.
+    pub ids_max: u64,
+    /// The age of the last id that was forgotten to make room, if that was within the last day.
+    pub evicted_id_age: Option<Duration>,
 }
 
 /// How well a keeper works.

@@ -94,6 +94,8 @@ pub enum ScheduleSelection {
     After(String, usize),
     /// The first of those that are in trouble.
     Troubled,
+    /// The first of those that run on [other days than under cron](Timing::is_unlike_cron).
+    UnlikeCron,
 }
 
 /// A schedule, and what it has done.

@@ -10,8 +10,10 @@
 //! | `attempts.rs` | one consumer's open attempts |
 //! | `ends.rs` | why unfinished messages have gone |
 //! | `storing.rs` | what a batch does |
-//! | `slots.rs`, `keys.rs`, `jobs.rs`, `ranges.rs` | a role's indexes, and sets of positions |
-//! | `repeats.rs` | deduplication |
+//! | `slots.rs`, `keys.rs`, `jobs.rs`, `tags.rs` | a role's indexes |
+//! | `shared_map.rs`, `ranges.rs` | maps and sets of positions that are cheap to clone |
+//! | `ids.rs`, `repeats.rs` | deduplication of messages, and of batches |
+//! | `records.rs` | what is recorded of the store as a whole |
 //! | `schedules.rs`, `progress.rs` | the schedules, and how far each has come |
 //! | `members.rs` | the directories that hold the store |
 //! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
@@ -22,18 +24,22 @@ pub(crate) mod attempts;
 mod compat;
 pub(crate) mod consumer;
 mod ends;
+mod ids;
 mod jobs;
 mod keys;
 pub(crate) mod members;
 pub(crate) mod pieces;
 pub(crate) mod progress;
 pub(crate) mod ranges;
+mod records;
 mod repeats;
 pub(crate) mod role;
 mod salvage;
 pub(crate) mod schedules;
+mod shared_map;
 pub(crate) mod slots;
 mod storing;
+mod tags;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -43,10 +49,12 @@ use serde::{Deserialize, Serialize};
 
 use self::consumer::{Consumer, RESERVED_MS};
 use self::ends::Cause;
+use self::ids::Ids;
+pub use self::ids::{ID_WINDOW, IDS_MIN, ids_max};
 use self::members::Members;
 use self::ranges::Ranges;
+use self::records::Records;
 use self::repeats::Repeats;
-pub use self::repeats::{ID_WINDOW, IDS_MAX};
 use self::role::{Removed, Role, Table};
 use self::schedules::Schedules;
 use self::slots::Slot;
@@ -60,10 +68,12 @@ const ROLES_MAX: usize = 10_000;
 /// How long finished messages stay after a recovery, for the consumers that their workers create again.
 const HOLD_MS: u64 = 5 * 60 * 1_000;
 const LEADERS_MAX: usize = 64;
+/// How many messages with a group each consumer may index, even while its keeper is short of memory.
+pub(crate) const GROUPED_MIN: usize = 8_192;
 /// A map's nodes are half full, and a checkpoint that is being written has a copy of the map.
 const MEMORY_PER_CHECKPOINT_BYTE: u64 = 4;
-/// The most messages that one entry removes, so that a keeper stays responsive.
-pub(crate) const REMOVED_MAX: usize = 50_000;
+/// The most messages that one entry removes, so that a keeper stays responsive. A message counts once for each consumer of its role.
+pub(crate) const REMOVALS_MAX: usize = 16_384;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
@@ -76,6 +86,8 @@ pub(crate) struct State {
     pub(crate) was_resized: bool,
     pub(crate) roles: BTreeMap<RoleName, Role>,
     pub(crate) schedules: Schedules,
+    pub(crate) records: Records,
+    ids: Ids,
     repeats: Repeats,
 }
 
@@ -126,8 +138,12 @@ pub(crate) enum Effect {
     /// The sender has moved on to a later batch.
     Outdated,
     Count(u64),
-    /// How many messages and results were removed, and who had not finished them.
-    Expired(u64, Vec<Expiry>),
+    Expired {
+        /// Who had not finished the messages that were removed.
+        expiries: Vec<Expiry>,
+        /// Whether the entry has reached its limit, so that more may have expired.
+        is_unfinished: bool,
+    },
     Limit(Limit),
 }
 
@@ -140,8 +156,8 @@ pub(crate) struct Size {
     pub(crate) checkpoint_bytes: u64,
     /// An estimate of its memory.
     pub(crate) memory_bytes: u64,
-    /// How many entries a leader's schedulers may need for the messages with a group or a priority.
-    pub(crate) tagged: u64,
+    /// How many entries a leader's schedulers may need for the messages with a group.
+    pub(crate) grouped: u64,
     /// How many of them this keeper has no intact copy of, and their size.
     pub(crate) missing: u64,
     pub(crate) missing_bytes: u64,
@@ -159,6 +175,9 @@ impl State {
         if leaders.last().is_none_or(|(_, last)| *last != stamp.leader) {
             leaders.drain(..leaders.len().saturating_sub(LEADERS_MAX - 1));
             leaders.push((offset, stamp.leader));
+            if self.format.has(Capability::Records) {
+                self.records.add_gap(self.head.stamp.now_ms, stamp.now_ms);
+            }
         }
         self.advance_time(stamp);
         let address = address + (entry.len() - body.len()) as u64;
@@ -193,7 +212,9 @@ impl State {
             now_ms: stamp.now_ms.max(self.head.stamp.now_ms),
             ..stamp
         };
-        self.repeats.forget_old(self.head.stamp.now_ms);
+        let now_ms = self.head.stamp.now_ms;
+        self.ids.forget_old(now_ms, self.expiry_limits().ids);
+        self.repeats.forget_old(now_ms);
     }
 
     /// Executes a command whose body is at `address` in the log.
@@ -201,7 +222,10 @@ impl State {
         let format = self.format;
         self.format.raise_to(command.format());
         Effect::Count(match command {
-            Command::Store { .. } | Command::Replace { .. } | Command::Reschedule { .. } => {
+            Command::Store { .. }
+            | Command::Replace { .. }
+            | Command::Reschedule { .. }
+            | Command::StoreFreeingIds { .. } => {
                 let (sender, number, mode) = self
                     .batch_of(command)
                     .expect("each of these commands has a batch");
@@ -259,6 +283,10 @@ impl State {
                 return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
             }
             Command::Upgrade => 0,
+            Command::LimitIds(ids_max) => {
+                self.records.ids_max = ids_max;
+                0
+            }
             Command::Reconfigure(members) => {
                 let former = self.members.replace(members);
                 self.was_resized |= former.is_some_and(|own| own.seats() != members.seats());
@@ -440,7 +468,8 @@ impl State {
 
     fn expire(&mut self) -> Effect {
         let now_ms = self.head.stamp.now_ms;
-        let mut left = REMOVED_MAX;
+        let limits = self.expiry_limits();
+        let mut left = limits.removals;
         let mut expiries = Vec::new();
         for (name, role) in &mut self.roles {
             for consumer in role.consumers.values_mut() {
@@ -448,8 +477,17 @@ impl State {
             }
             role.ends.forget_old(now_ms, role.next_position);
             left -= role.time_out(now_ms, left);
-            let messages: Vec<u64> = role.messages.expired(now_ms).take(left).collect();
-            left -= messages.len();
+            let cost = if limits.counts_consumers {
+                role.removal_cost()
+            } else {
+                1
+            };
+            let messages: Vec<u64> = role
+                .messages
+                .expired(now_ms)
+                .take(left.div_ceil(cost))
+                .collect();
+            left = left.saturating_sub(cost * messages.len());
             if !messages.is_empty() {
                 for (consumer, count) in role.expire(&messages, self.format) {
                     let own = consumer
@@ -457,6 +495,9 @@ impl State {
                         .and_then(|name| role.consumers.get_mut(name));
                     if let Some(own) = own.filter(|_| self.format.has(Capability::ExpiryCounts)) {
                         own.expired = own.expired.saturating_add(count);
+                    }
+                    if self.format.has(Capability::Records) {
+                        self.records.expired = self.records.expired.saturating_add(count);
                     }
                     expiries.push(Expiry {
                         role: name.clone(),
@@ -471,7 +512,10 @@ impl State {
                 role.results.remove(position);
             }
         }
-        Effect::Expired((REMOVED_MAX - left) as u64, expiries)
+        Effect::Expired {
+            expiries,
+            is_unfinished: left == 0,
+        }
     }
 
     /// Returns whether anything has outlived its time to live, and refreshes the tables in which nothing has.
@@ -480,7 +524,11 @@ impl State {
         let mut reserved = consumers.flat_map(|consumer| &consumer.reserved);
         let is_due =
             |role: &Role| role.ends.has_old(now_ms) || role.jobs.first_overdue(now_ms).is_some();
-        if reserved.any(|reserved| reserved.until_ms <= now_ms) || self.roles.values().any(is_due) {
+        // Any entry forgets old ids, so one is needed only if the last has left some.
+        if self.ids.has_old(self.head.stamp.now_ms)
+            || reserved.any(|reserved| reserved.until_ms <= now_ms)
+            || self.roles.values().any(is_due)
+        {
             return true;
         }
         let roles = self.roles.values_mut();
@@ -523,6 +571,8 @@ impl State {
     pub(crate) fn size(&self) -> Size {
         let mut size = Size {
             checkpoint_bytes: self.repeats.checkpoint_bytes()
+                + self.ids.checkpoint_bytes()
+                + self.records.checkpoint_bytes()
                 + self.schedules.checkpoint_bytes
                 + 16 * self.head.leaders.len() as u64,
             ..Size::default()
@@ -534,7 +584,11 @@ impl State {
             size.bytes += role.bytes();
             size.checkpoint_bytes += checkpoint_bytes;
             size.memory_bytes += role.memory_bytes(checkpoint_bytes);
-            size.tagged += (role.tags.len() * role.consumers.len()) as u64;
+            // One consumer may have to index all grouped messages. The others can do with the first.
+            let grouped = role.tags.grouped.count();
+            if let Some(others) = role.consumers.len().checked_sub(1) {
+                size.grouped += grouped + grouped.min(GROUPED_MIN as u64) * others as u64;
+            }
             size.missing += role.messages.missing() + role.results.missing();
             size.missing_bytes += role.messages.missing_bytes() + role.results.missing_bytes();
         }

@@ -13,6 +13,7 @@
 //! | `parity.rs` | rebuilding a damaged record of a checkpoint |
 //! | `messages.rs` | reading single messages, and keeping those that are unreadable |
 //! | `verifying.rs` | reading all messages before other keepers are removed |
+//! | `survey.rs` | how much of each segment is in use |
 //! | `cleaning.rs` | checkpoints, and how space is bounded and reused |
 
 mod anchor;
@@ -23,6 +24,7 @@ mod opening;
 mod parity;
 mod salvage;
 mod segments;
+mod survey;
 mod verifying;
 
 use std::collections::VecDeque;
@@ -40,6 +42,7 @@ use self::cleaning::Cleaner;
 pub(crate) use self::cleaning::INDEX_BYTES;
 use self::journal::{Journal, kind};
 use self::messages::Unreadable;
+use crate::budget::Budget;
 use crate::command;
 use crate::compat::Format;
 use crate::disk::is_damage;
@@ -144,6 +147,9 @@ pub(crate) struct Store {
     pub(crate) memory_room: u64,
     /// Whether the index has filled the keeper's memory, so that no further message is admitted.
     pub(crate) is_index_full: bool,
+    /// Whether so little memory is left that the schedulers have to limit their indexes.
+    pub(crate) is_memory_short: bool,
+    pub(crate) budget: Budget,
     pub(crate) state: State,
     commit_index: LogIndex,
     tail: VecDeque<Uncommitted>,
@@ -374,6 +380,7 @@ impl Store {
                     return None;
                 }
             };
+            self.budget.spend_on_read(entry.len());
             bytes += entry.len() + 32;
             entries.push(entry.into());
             if bytes >= bytes_max {

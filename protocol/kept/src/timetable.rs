@@ -3,6 +3,9 @@
 //! croner reads the expressions, and jiff has the zones compiled in. Neither is built with access to a clock or a file.
 //! Only the leader computes times, and its entries carry them. So keepers whose releases have different zone rules still agree.
 //!
+//! Under Vixie cron, a day has to match both day fields if either begins with `*`. croner does that only for a bare `*`, or if the day of the week begins with `+`.
+//! So the leader adds that `+` when a schedule is set, and a stored expression means the same in every release.
+//!
 //! Daylight saving follows Vixie cron. A fixed time that is skipped is due at the end of the gap, and one that is repeated is due the first time.
 //! An expression with `*` or `/` in its time of day goes by the time that really passes.
 
@@ -33,6 +36,9 @@ const FIELDS: [(&str, &str); 7] = [
     ("day of the week", "0 to 7, or SUN to SAT"),
     ("year", "a number such as 2030"),
 ];
+
+const UNLIKE_CRON: &str = "the expression is due when either of its day fields matches, but cron requires both if one begins with `*`: for cron's days, put `+` before the day of the week; to keep these days, write a range in place of that `*`";
+const UNLIKE_QUARTZ: &str = "the expression numbers the days of the week from 0 for Sunday, but Quartz counts Sunday as 1: write names such as FRI, which mean the same in both";
 
 /// When a schedule is due, as it is stored. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +95,50 @@ impl Timing {
         match self {
             Timing::Cron { zone, .. } => zone,
             Timing::Every(_) => DEFAULT_ZONE,
+        }
+    }
+
+    /// Whether it has five fields, and is due on days on which cron would not run it. Only release 0.1.4 stores such an expression.
+    #[must_use]
+    pub fn is_unlike_cron(&self) -> bool {
+        let [_, _, day, _, weekday] = self.fields()[..] else {
+            return false;
+        };
+        let is_any = |field: &str| matches!(field.split(',').next(), Some("*" | "?"));
+        (day.starts_with('*') || weekday.starts_with('*'))
+            && !(is_any(day) || is_any(weekday) || weekday.starts_with('+'))
+    }
+
+    /// Says why the expression may be due on other days than its author expects.
+    #[must_use]
+    pub fn warning(&self) -> Option<&'static str> {
+        if self.is_unlike_cron() {
+            return Some(UNLIKE_CRON);
+        }
+        let fields = self.fields();
+        let is_quartz = fields.len() == FIELDS.len() || fields.contains(&"?");
+        let weekdays = fields.get(5).filter(|_| is_quartz)?.split(',');
+        // The numbers after these signs are no days.
+        let mut days = weekdays.filter_map(|part| part.split(['/', '#']).next());
+        (days.any(|days| days.contains(|own: char| own.is_ascii_digit()))).then_some(UNLIKE_QUARTZ)
+    }
+
+    /// Makes the expression due on the days on which cron runs it, unless the schedule has had that expression before and so keeps its days.
+    pub(crate) fn follow_cron(&mut self, former: Option<&Timing>) {
+        let is_new = former.is_none_or(|former| former.fields() != self.fields());
+        if is_new
+            && self.is_unlike_cron()
+            && let Timing::Cron { expression, .. } = self
+            && let Some(space) = expression.rfind(' ')
+        {
+            expression.insert(space + 1, '+');
+        }
+    }
+
+    fn fields(&self) -> Vec<&str> {
+        match self {
+            Timing::Cron { expression, .. } => expression.split_whitespace().collect(),
+            Timing::Every(_) => Vec::new(),
         }
     }
 
@@ -416,6 +466,49 @@ mod tests {
             let times = [first, timetable.after(first).unwrap()];
             let shown = times.map(|ms| format_time(ms, zone)[5..22].to_owned());
             assert_eq!(shown.join(" "), expected, "{expression}");
+        }
+    }
+
+    /// `testdata/cron_days.py` writes the table, with the package cronsim.
+    #[test]
+    fn five_fields_give_the_days_of_vixie_cron() {
+        for line in include_str!("../testdata/cron-days.txt").lines() {
+            let (expression, expected) = line.split_once(": ").unwrap();
+            let mut timing = Timing::cron(expression, "UTC").unwrap();
+            timing.follow_cron(None);
+            assert_eq!(timing.warning(), None, "{expression}");
+            let timetable = timing.timetable().unwrap();
+            let first = timetable.after(at("2027-01-01T00:00:00Z"));
+            let times = std::iter::successors(first, |ms| timetable.after(*ms));
+            let days = times
+                .take(6)
+                .map(|ms| format_time(ms, "UTC")[2..10].to_owned());
+            assert_eq!(Vec::from_iter(days).join(" "), expected, "{expression}");
+        }
+    }
+
+    /// Release 0.1.4 has stored the expression as it was written.
+    #[test]
+    fn a_stored_expression_keeps_its_days_when_it_is_set_again() {
+        let stored = Timing::cron("0 3 1-7 * */7", "UTC").unwrap();
+        let mut again = stored.clone();
+        again.follow_cron(Some(&stored));
+        assert_eq!(again, stored);
+    }
+
+    #[test]
+    fn an_expression_that_other_schedulers_read_differently_has_a_warning() {
+        for (expression, expected) in [
+            ("0 3 1-7 * */7", Some(UNLIKE_CRON)),
+            ("0 3 1-7 * +*/7", None),
+            ("0 3 1-7 * 0-6/7", None),
+            ("0 0 3 ? * 6 *", Some(UNLIKE_QUARTZ)),
+            ("0 0 3 ? * MON,6L", Some(UNLIKE_QUARTZ)),
+            ("0 0 3 ? * FRI#3", None),
+            ("0 0 3 * * 6", None),
+        ] {
+            let timing = Timing::cron(expression, "UTC").unwrap();
+            assert_eq!(timing.warning(), expected, "{expression}");
         }
     }
 

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 
-use super::{Model, ModelRun, attempts, calls, disruption, gateway, jobs, moves, programs};
+use super::{
+    Model, ModelRun, attempts, calls, disruption, fairness, gateway, jobs, moves, programs,
+};
 use crate::check::{Broken, Violation};
 use crate::{Check, Outcome, Sim, replay, secs};
 
@@ -42,6 +44,7 @@ fn simulate(model: Model, sim: Sim) -> LocalBoxFuture<'static, ()> {
         Model::Jobs => Box::pin(jobs::run(sim)),
         Model::Disruption => Box::pin(disruption::run(sim)),
         Model::Moves => Box::pin(moves::run(sim)),
+        Model::Fairness => Box::pin(fairness::run(sim)),
         Model::Schedules => attempts::schedules::run(sim),
         _ => unreachable!("{model:?} runs without nodes"),
     }
@@ -54,7 +57,7 @@ fn time_limit(model: Model) -> Duration {
         Model::Attempts => secs(3_000),
         Model::Schedules => secs(20_000),
         Model::Calls | Model::Jobs => secs(120),
-        Model::Disruption | Model::Moves => secs(240),
+        Model::Disruption | Model::Moves | Model::Fairness => secs(240),
         _ => unreachable!("{model:?} runs without nodes"),
     }
 }

@@ -139,6 +139,10 @@ impl World {
             _ => (256 << 10, 2_000),
         };
         cluster.bytes_max = bytes_max;
+        // With this budget, the backlogs of a run take many turns, and the cluster checks the work of each.
+        if seed % 3 == 1 {
+            cluster.turn_work = 16;
+        }
         let faults = faults(&mut cluster);
         let mut world = World {
             cluster,

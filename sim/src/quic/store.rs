@@ -364,12 +364,8 @@ impl Store {
                 job = job.group(group.to_string());
             }
             let ticket = job.later().await?;
-            let position = ticket
-                .id()
-                .rsplit('@')
-                .next()
-                .and_then(|text| text.parse().ok());
-            let position = position.expect("a ticket ends with its position");
+            let ticket_id = rolecast_kept::Ticket::parse(ticket.id());
+            let position = ticket_id.expect("it is a ticket").position;
             self.check(member.name, |ledger| ledger.on_confirmed(number, position));
             let this = self.clone();
             let name = member.name;

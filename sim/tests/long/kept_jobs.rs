@@ -469,10 +469,8 @@ fn a_job_is_rescheduled_unless_it_is_running_or_has_run() {
         assert_eq!(nodes[2].queues().await[0].all_waiting(), 1);
         let last = reminder(1).reschedule().later().await.unwrap();
         let running = jobs.next().await.unwrap();
-        assert_eq!(
-            format!("jobs@{}", running.kept().unwrap().position),
-            last.id()
-        );
+        let position = running.kept().unwrap().position;
+        assert!(last.id().starts_with(&format!("jobs@{position}-")));
         sim.sleep(10 * MS).await;
         assert!(
             reminder(0)

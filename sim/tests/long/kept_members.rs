@@ -1,5 +1,6 @@
 //! Keepers whose machines an operator doubles and resizes.
 
+use rolecast::internal::NodeExt as _;
 use rolecast::{KeptError, Node, NodeBuilder, ResizeError};
 use rolecast_sim::{Sim, secs};
 use tokio::time::timeout;
@@ -173,6 +174,22 @@ fn retired_machines_that_boot_first_give_their_seats_back() {
             assert_eq!(send(&nodes[0], "two").await, Ok(2));
         });
     }
+}
+
+#[test]
+fn the_setting_of_the_first_machine_is_stale_after_a_resize() {
+    check(|sim| async move {
+        let first = keeper(sim.builder(), 1, 1, 1).await;
+        await_seats(&sim, &first, 1).await;
+        let second = keeper(sim.builder(), 2, 3, 2).await;
+        let third = keeper(sim.builder(), 3, 3, 3).await;
+        sim.meet([&first, &second, &third]).await;
+        assert_eq!(third.stale_elector_setting(1, first.id()).await, None);
+        first.resize_electors(3).await.unwrap();
+        sim.sleep(secs(1)).await;
+        assert_eq!(third.stale_elector_setting(1, first.id()).await, Some(1));
+        assert_eq!(third.stale_elector_setting(2, second.id()).await, None);
+    });
 }
 
 #[test]

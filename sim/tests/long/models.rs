@@ -65,6 +65,11 @@ fn kept_jobs_keep_their_promises_through_long_failures() {
 }
 
 #[test]
+fn a_job_that_is_given_back_keeps_its_place() {
+    sweep(Model::Fairness, effort(4, 100));
+}
+
+#[test]
 fn busy_electors_keep_their_promises() {
     sweep(Model::Owners, effort(10, 200));
 }

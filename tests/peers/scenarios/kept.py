@@ -23,6 +23,7 @@ def systems(options: Options) -> Systems:
     Nothing is read meanwhile. Rolecast always syncs before it confirms a message.
     `drained_per_s` is how fast a consumer processes the messages afterwards, 64 at a time.
     JetStream's is a durable pull consumer that acks each message.
+    `start_p50_us` is the time from submitting a job to its start at a worker that waits.
     """
     return {
         "rolecast": measure_rolecast,
@@ -42,6 +43,8 @@ def measure_rolecast(lab: Trial) -> Iterator[Figure]:
         yield Figure(case, "per_s", result["confirmed_per_s"])
         yield Figure(case, "p50_us", result["p50_us"])
         yield Figure(case, "drained_per_s", result["drained_per_s"])
+        if inflight == 1:
+            yield Figure(case, "start_p50_us", result["start_p50_us"])
 
 
 def measure_syncing_jetstream(lab: Trial) -> Iterator[Figure]:
@@ -71,6 +74,12 @@ def measure_jetstream(lab: Trial, setting: str = "") -> Iterator[Figure]:
         yield Figure(case, "per_s", per_second(result))
         yield Figure(case, "p50_us", result["p50_us"])
         yield Figure(case, "drained_per_s", drain_stream(nats, stream))
+        if inflight == 1:
+            worker = nats.start_client("start", leader, stream=stream, size=SIZE, count=200)
+            worker.expect("ready")
+            [result] = run_clients([worker])
+            worker.kill()
+            yield Figure(case, "start_p50_us", result["p50_us"])
 
 
 def drain_stream(nats: Nats, stream: str) -> float:

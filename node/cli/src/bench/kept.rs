@@ -1,4 +1,4 @@
-//! How fast three keepers confirm messages, and how fast a consumer drains them.
+//! How fast three keepers confirm messages, how fast a consumer drains them, and how soon a waiting worker starts a job.
 //!
 //! The keepers are processes of their own. The coordinator is the sender, and then the consumer.
 
@@ -64,6 +64,8 @@ struct Figures {
     p50_us: f64,
     p99_us: f64,
     drained_per_s: f64,
+    /// From submitting a job to its start at a worker that waits.
+    start_p50_us: f64,
     lost: u64,
 }
 
@@ -215,6 +217,8 @@ async fn measure(node: &Node, args: &KeptArgs) -> Result<Figures, Failure> {
     let confirmed_per_s = count as f64 / began.elapsed().as_secs_f64();
     progress.title("draining");
     let (drained, took) = drain(node, count, args.at_once, &progress).await?;
+    progress.title("starting jobs");
+    let starts = start_jobs(node, count.min(STARTS_MAX), args).await?;
     Ok(Figures {
         scenario: "kept",
         keepers: KEEPERS,
@@ -226,6 +230,7 @@ async fn measure(node: &Node, args: &KeptArgs) -> Result<Figures, Failure> {
         p50_us: rounded(times.quantile_ns(0.5) / 1e3, 1),
         p99_us: rounded(times.quantile_ns(0.99) / 1e3, 1),
         drained_per_s: rounded(drained as f64 / took.as_secs_f64(), 0),
+        start_p50_us: rounded(starts.quantile_ns(0.5) / 1e3, 1),
         lost: count - drained,
     })
 }
@@ -310,6 +315,26 @@ async fn drain(
     Ok((drained, began.unwrap_or(all_came).elapsed()))
 }
 
+/// Submits so many jobs to a worker that waits for each; returns how long each took to start.
+async fn start_jobs(node: &Node, count: u64, args: &KeptArgs) -> Result<Histogram, Failure> {
+    let payload = Bytes::from(vec![b'Z'; args.size as usize]);
+    let mut jobs = node.worker(QUEUE).await.map_err(failed)?;
+    let mut times = Histogram::default();
+    for _ in 0..count {
+        let began = Instant::now();
+        let submit = node.queue(QUEUE).submit(payload.clone()).keep(TIME_TO_LIVE);
+        let work = async {
+            let job = timeout(PATIENCE, jobs.next()).await.ok().flatten();
+            let job = job.ok_or_else(|| failed("a job has not started"))?;
+            times.record(began.elapsed().as_nanos() as u64);
+            job.done("").await.map_err(failed)
+        };
+        let result = async { submit.timeout(PATIENCE).await.map_err(failed) };
+        tokio::try_join!(result, work)?;
+    }
+    Ok(times)
+}
+
 fn table(figures: &Figures, dir: &Path) -> String {
     let mut text = format!(
         "{HEADING}kept: {} messages of {} bytes, {} in flight, synced by {KEEPERS} keepers in {}{HEADING:#}\n",
@@ -323,6 +348,7 @@ fn table(figures: &Figures, dir: &Path) -> String {
         ("median, µs", figures.p50_us, 1),
         ("99 % within, µs", figures.p99_us, 1),
         ("drained a second", figures.drained_per_s, 0),
+        ("a job starts in, µs", figures.start_p50_us, 1),
         ("lost", figures.lost as f64, 0),
     ] {
         let _ = writeln!(
@@ -341,6 +367,8 @@ fn failed(error: impl ToString) -> Failure {
 const KEEPERS: u8 = 3;
 const LOOPBACK: &str = "127.0.0.1:0";
 const ROLE: &str = "bench";
+const QUEUE: &str = "bench-jobs";
+const STARTS_MAX: u64 = 200;
 const WARM_UP: &str = "warm-up";
 const TIME_TO_LIVE: Duration = Duration::from_secs(86_400);
 /// The disk is the only limit.

@@ -87,6 +87,9 @@ pub(crate) struct SubmitArgs {
     /// Replace the stored job with the same --id, unless that job is running, done or a dead letter
     #[arg(long, help_heading = "Keeping on disk")]
     reschedule: bool,
+    /// Free the --id as soon as the job has ended, instead of after 24 hours
+    #[arg(long, help_heading = "Keeping on disk")]
+    free_id: bool,
     #[command(flatten)]
     node: NodeOptions,
 }
@@ -167,6 +170,7 @@ impl SubmitArgs {
             part: self.part.clone(),
             keep: KeepOptions {
                 reschedules: self.reschedule,
+                frees_id: self.free_id,
                 ..self.kept.options()
             },
         }

@@ -101,6 +101,7 @@ impl KeepArgs {
             group: self.group.clone(),
             replaces: self.replace,
             reschedules: false,
+            frees_id: false,
         }
     }
 
@@ -242,7 +243,7 @@ impl KeptSend {
 
     fn warn_of_eviction(&self, are_lines: bool, output: &Output) {
         let consequence = if are_lines {
-            "sending this input again can store lines twice; send it in smaller parts, each with its own --id, and repeat only a part that has failed"
+            "sending this input again can store lines twice; raise --store-max, or send it in smaller parts, each with its own --id, and repeat only a part that has failed"
         } else {
             "sending an earlier message again can store it twice; repeat a failed send promptly"
         };

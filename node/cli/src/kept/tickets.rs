@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use rolecast::internal::{KeptSubmitExt as _, Timeout};
+use rolecast::internal::{KeptSubmitExt as _, Ticket, Timeout};
 use rolecast::{JobResult, JobStatus, KeptError, KeptSubmit, KeptTicket};
 use rolecast_gateway::describe::{add_job_status, add_payload};
 use serde_json::json;
@@ -22,7 +22,7 @@ use crate::terminal::style::{DIM, NAME};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ResultArgs {
-    /// The ticket printed by `rolecast submit --keep DURATION --no-wait`, such as resize@17
+    /// The ticket printed by `rolecast submit --keep DURATION --no-wait`, such as resize@17-mxk2c9a1
     #[arg(value_parser = parse_ticket)]
     ticket: String,
     /// Exit immediately with code 75 if the job is not finished
@@ -233,11 +233,9 @@ fn queue_of(ticket: &KeptTicket) -> Option<&str> {
 }
 
 fn parse_ticket(text: &str) -> Result<String, String> {
-    match text.rsplit_once('@') {
-        Some((queue, position)) if one_role(queue).is_ok() && position.parse::<u64>().is_ok() => {
-            Ok(text.to_owned())
-        }
-        _ => Err("a ticket is a queue and a position, such as resize@17".to_owned()),
+    match Ticket::parse(text) {
+        Some(ticket) if one_role(ticket.queue).is_ok() => Ok(text.to_owned()),
+        _ => Err("a ticket looks like resize@17-mxk2c9a1, or is a queue and a position such as resize@17".to_owned()),
     }
 }
 

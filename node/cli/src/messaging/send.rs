@@ -668,7 +668,7 @@ Exit code 0 means that the program of every holder and subscriber has received e
 With --keep-last, a later line with the same first word counts instead.
 With --total-order, 0 means that a majority of the electors has every message, so every holder will get it.
 With --keep, 0 means that a majority of the keepers has synced every message. An error reports either \"not stored\" or that the message may be stored.
-With --id and lines from stdin, the first line gets the id ID, and line 17 gets ID#17. The keepers remember 100,000 ids, so send a long input in parts.";
+With --id and lines from stdin, the first line gets the id ID, and line 17 gets ID#17. A store of the default size remembers four million ids, so send a longer input in parts.";
 
 const PUBLISH_EXAMPLES: &str = "Examples:
   # Publish an event, for `rolecast listen 'orders:*'`

@@ -1,6 +1,7 @@
 //! The limit on a node's memory: from `--memory-max`, or else from the process's cgroup.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use rolecast_usage::units::parse_bytes;
@@ -19,11 +20,23 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
 
 /// The lowest limit of this process's cgroup and of those above it, if they have any.
 pub(crate) fn of_cgroup() -> Option<u64> {
-    let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let memberships = read(Path::new("/proc/self/cgroup"))?;
     lowest_limit(&memberships, Path::new("/sys/fs/cgroup"))
 }
 
 /// A container may see its own cgroup at the root, under a path that does not exist there. So a missing file is no error.
+fn read(path: &Path) -> Option<String> {
+    let text = fs::read_to_string(path).inspect_err(|error| {
+        if error.kind() != ErrorKind::NotFound {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "cannot tell whether this process's memory is limited: set `--memory-max` if it is"
+            );
+        }
+    });
+    text.ok()
+}
+
 fn lowest_limit(memberships: &str, root: &Path) -> Option<u64> {
     let of_hierarchy = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -35,7 +48,7 @@ fn lowest_limit(memberships: &str, root: &Path) -> Option<u64> {
             return None;
         };
         let limit_of = |cgroup: &Path| {
-            let text = fs::read_to_string(mount.join(cgroup).join(file)).ok()?;
+            let text = read(&mount.join(cgroup).join(file))?;
             text.trim().parse::<u64>().ok()
         };
         Path::new(path).ancestors().filter_map(limit_of).min()

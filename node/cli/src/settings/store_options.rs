@@ -17,7 +17,7 @@ pub(crate) struct StoreOptions {
     /// The maximum size of the store, such as 500M, 1.5G or 10GB (G and GiB count in 1,024s, GB in 1,000s). A full store refuses new messages, and consumers keep working [default: 4G]
     #[arg(long = "store-max", value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) bytes_max: Option<u64>,
-    /// Keep the store from changing to a later format, so that the keepers can be rolled back. Release 0.1.3 reads format 2 [default: 3]
+    /// Keep the store from changing to a later format, so that the keepers can be rolled back. Release 0.1.3 reads format 2, and 0.1.4 format 3 [default: 4]
     #[arg(long = "store-format", value_name = "N", value_parser = parse_format)]
     pub(crate) format: Option<u8>,
 }
@@ -63,9 +63,9 @@ impl StoreOptions {
 
 pub(crate) fn parse_format(text: &str) -> Result<u8, String> {
     match text.parse() {
-        Ok(format @ (2 | 3)) => Ok(format),
+        Ok(format @ 2..=4) => Ok(format),
         _ => {
-            Err("a store can stay on format 2, that of release 0.1.3, or have format 3".to_owned())
+            Err("a store can stay on format 2 for release 0.1.3 or on format 3 for release 0.1.4, or have format 4".to_owned())
         }
     }
 }

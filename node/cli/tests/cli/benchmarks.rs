@@ -139,7 +139,7 @@ fn kept_messages_are_confirmed_and_drained_and_their_stores_removed() {
     let dir = stores.path().to_str().unwrap();
     let kept = &measure(&["kept", "--count", "500", "--inflight", "32", "--dir", dir])[0];
     assert_eq!((&kept["count"], &kept["lost"]), (&500.into(), &0.into()));
-    for figure in ["confirmed_per_s", "drained_per_s", "p50_us"] {
+    for figure in ["confirmed_per_s", "drained_per_s", "start_p50_us", "p50_us"] {
         assert!(kept[figure].as_f64() > Some(0.0), "{kept}");
     }
     assert_eq!(stores.path().read_dir().unwrap().count(), 0);

@@ -37,7 +37,7 @@ const MISTAKES: [(Mistake, &str); 14] = [
         "a.pem",
     ),
     (Mistake::Line("store-max = 10"), "at least 4 MiB"),
-    (Mistake::Line("store-format = 2"), "format 3 already"),
+    (Mistake::Line("store-format = 2"), "format 4 already"),
     (Mistake::Line("advertise = '0.0.0.0:7400'"), "0.0.0.0"),
     (Mistake::Edit("'store'", "'admin.token'"), "not a directory"),
     (Mistake::Edit("'host.sock'", "'admin.token'"), "socket"),

@@ -402,14 +402,14 @@ fn a_store_stays_on_format_2_while_the_flag_is_set() {
     assert!(store.run("doctor", "").stdout.contains("store-format"));
     let store = store.restart();
     eventually("the upgrade", || {
-        store.events("kept", "keeper")[0]["format"] == 3
+        store.events("kept", "keeper")[0]["format"] == 4
     });
     drop(store.keeper);
     let line = "node --elector 1/1 --store store --store-format 2 --secret-file mesh.secret";
     let refused = store
         .place
         .run(&words(&format!("{line} --listen 127.0.0.1:0")));
-    refused.assert_error(2, &["format 3"]);
+    refused.assert_error(2, &["format 4"]);
 }
 
 #[test]
@@ -550,7 +550,7 @@ fn a_subcommand_without_arguments_shows_the_role_of_its_name() {
 
 #[test]
 fn an_input_with_more_lines_than_ids_is_warned_of_once() {
-    let store = Store::new();
+    let store = Store::in_place(Place::new(), "--elector 1/1 --store-max 64M");
     let sent = store.ok("send import --keep 1h --id a", &"x\n".repeat(100_100));
     let warnings = Vec::from_iter(sent.stderr.lines().filter(|line| line.contains(" ids")));
     assert!(

@@ -42,6 +42,8 @@ _WATCHED_AFTER_S = 0.05
 _BEGUN_WITHIN_S = (0.1, 1.0)
 _HEARTBEAT_AGAIN_AFTER_S = 0.2
 _ENDS_PER_CALL_MAX = 1_000
+# A schedule's job hangs if it exceeds its timeout by that timeout again, or by this time.
+_HANGS_AFTER_S = 10.0
 
 
 class Feed(Watched, Generic[JobT]):
@@ -61,6 +63,8 @@ class Feed(Watched, Generic[JobT]):
         """How the thread that runs the jobs reaches the session."""
         self.is_abandoned: Callable[[], bool] = lambda: False
         """Says whether the jobs can never end, because their event loop is closed."""
+        self.on_hang: Callable[[BaseJob], None] | None = None
+        """Is called in the session's turn when a schedule's job runs on well after its timeout."""
         self.is_draining = False
         self._caller = caller
         self._session = self.driver.session
@@ -146,6 +150,11 @@ class Feed(Watched, Generic[JobT]):
             if not self._are_results_posted:
                 self._are_results_posted = True
                 self.post(self._send_results)
+
+    def vacate(self, job: BaseJob) -> None:
+        """Free the slot of a job that is still running. This is for `on_hang`."""
+        self._let_go(job)
+        self._advance()
 
     def resize(self, at_once: int) -> None:
         """Change how many jobs it keeps in hand. The slots that it has granted stay valid."""
@@ -331,9 +340,22 @@ class Feed(Watched, Generic[JobT]):
         elif isinstance(outcome, RolecastError) and outcome.status in (401, 403, 404, 409):
             job._needs_heartbeats = False
             job._lose(outcome.detail)
+            self._expect_end(job)
         else:
             pause = min(self._config.heartbeat_s, _HEARTBEAT_AGAIN_AFTER_S)
             self._session.call_later(pause, partial(self._send_heartbeat, job, waits=False))
+
+    def _expect_end(self, job: BaseJob) -> None:
+        timeout_ms = job.headers.get("schedule-timeout-ms", "")
+        if self.on_hang is not None and timeout_ms.isdecimal():
+            timeout = int(timeout_ms) / 1_000
+            hangs_at = job._taken_at + timeout + min(timeout, _HANGS_AFTER_S)
+            self._session.call_later(hangs_at - time.monotonic(), partial(self._check_end, job))
+
+    def _check_end(self, job: BaseJob) -> None:
+        if self.on_hang is not None and job in self._held and not self.is_draining:
+            logger.warning("a job of %s hangs, so the worker goes on without it", job.queue)
+            self.on_hang(job)
 
     def _send_results(self) -> None:
         self._are_results_posted = False

@@ -376,6 +376,7 @@ class Mesh(BaseMesh):
         - `keep`, `id`, `group`, `delay`: as for `send`. The job waits on disk, and any node knows its
           ticket.
         - `reschedule=True`: replace the job with the same `id`, unless it is running, done or dead.
+        - `free_id=True`: the `id` is free as soon as the job has ended, instead of after 24 hours.
         - `message_key`, `replace`: with `keep`, as `key` and `replace` for `send`.
 
         `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.

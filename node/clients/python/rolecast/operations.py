@@ -225,6 +225,7 @@ class JobOptions(TypedDict, total=False):
     group: str | None
     replace: bool
     reschedule: bool
+    free_id: bool
     delay: Seconds | None
 
 
@@ -249,6 +250,7 @@ class Submission:
     replace: bool = False
     group: str | None = None
     reschedule: bool = False
+    free_id: bool = False
 
     @classmethod
     def of(cls, queue: str, payload: Payload | None, options: JobOptions) -> Submission:
@@ -319,6 +321,7 @@ class Submission:
             "replace": self.replace or None,
             "group": self.group,
             "reschedule": self.reschedule or None,
+            "free_id": self.free_id or None,
         }
         limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
         kind: CallKind | None = "result" if wait is None else "short"
@@ -333,7 +336,7 @@ class Submission:
             timeout=self.timeout if wait is None or self.key is not None else POLL_S,
             patience=min(limits, default=None),
             kind=kind,
-            is_repeatable=self.id is not None,
+            is_repeatable=self.id is not None and not self.free_id,
             is_ordered=kind == "short",
             queue_within=min(limits, default=None),
         )

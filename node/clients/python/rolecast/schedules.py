@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from .mesh import Ticket
+
+logger = logging.getLogger("rolecast")
 
 
 class ScheduleOptions(TypedDict, total=False):
@@ -164,7 +167,10 @@ class BaseSchedule:
         return True
 
     def _describe(self, call: Call) -> Steps[ScheduleInfo]:
-        return _info_of(self._endpoint.parse((yield from _ask(self._endpoint, call))))
+        said = self._endpoint.parse((yield from _ask(self._endpoint, call)))
+        if "warning" in said and call.method == "POST":
+            logger.warning("the schedule %s: %s", said["name"], said["warning"])
+        return _info_of(said)
 
 
 class Schedule(BaseSchedule):
@@ -193,7 +199,8 @@ class Schedule(BaseSchedule):
           that an outage has passed still runs.
         - `overlap=True`: submit a job even while the previous one is waiting or running.
         - `json`, `headers`, `priority`, `attempts`, `back_off`, `group`: as for `Mesh.submit`.
-        - `timeout`: a job that is not done after this long becomes a dead letter.
+        - `timeout`: a job that is not done after this long becomes a dead letter. If its handler
+          hangs, `Mesh.work` takes the next jobs in another thread.
         - `keep`: the time to live of each job and its result; seven days by default.
         """
         return self._caller.run(self._set(queue, payload, options))

@@ -69,11 +69,22 @@ class Worker:
         self._caller = caller
         self._config = config
         self._workers = workers
+        self._feed: Feed[Job] | None = None
+        self._is_drained = False
 
-    def jobs(self) -> Generator[Job, None, None]:
+    def drain(self) -> None:
+        """Take no more jobs. Any thread may call this."""
+        self._is_drained = True
+        if self._feed is not None:
+            self._feed.drain()
+
+    def jobs(self, on_hang: Callable[[BaseJob], None] | None = None) -> Generator[Job, None, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
         while True:
-            feed = Feed(self._caller, self._config, partial(Job, self._caller))
+            feed = self._feed = Feed(self._caller, self._config, partial(Job, self._caller))
+            feed.on_hang = on_hang
+            if self._is_drained:
+                feed.drain()
             in_hand: list[Job] = []
             # A generator that is still open at the exit is closed only when no thread runs any more.
             stop = weakref.finalize(self, _stop, feed, in_hand)
@@ -92,16 +103,24 @@ class Worker:
     def run(self, function: Handler) -> None:
         """Do jobs with a function, whose exceptions are failures."""
         process = os.getpid()
+        substitute = _Substitute(
+            partial(Worker, self._caller, self._config, self._workers), function
+        )
+        jobs = self.jobs(substitute.start)
         # The jobs are closed also after Ctrl-C, whose traceback would keep the last one in hand.
-        with closing(_Coroutines(function)) as coroutines, closing(self.jobs()) as jobs:
+        with closing(_Coroutines(function)) as coroutines, closing(jobs):
             for job in jobs:
                 try:
                     # What one job sets must not reach the next.
                     context = contextvars.copy_context()
-                    result = context.run(function, job)
-                    if isinstance(result, Awaitable):
-                        limited = await_result(job, result, self._config.time_limit)
-                        result = context.run(coroutines.run, limited)
+                    substitute.job = job
+                    try:
+                        result = context.run(function, job)
+                        if isinstance(result, Awaitable):
+                            limited = await_result(job, result, self._config.time_limit)
+                            result = context.run(coroutines.run, limited)
+                    finally:
+                        substitute.dismiss()
                 except BaseException as error:
                     if not is_failure(error) or process != os.getpid():
                         raise
@@ -110,6 +129,42 @@ class Worker:
                     is_unfinished = job._is_unfinished(result)
                     body = job._end_unfinished() if is_unfinished else job._encode(result)
                     self._caller.run(job._send_result(body) if isinstance(body, Body) else body)
+                substitute.join()
+
+
+class _Substitute:
+    """Does the jobs in another thread, for as long as a schedule's job hangs in the worker's own."""
+
+    def __init__(self, make_worker: Callable[[], Worker], function: Handler) -> None:
+        self.job: BaseJob | None = None
+        """The job whose function the worker's own thread is running."""
+        self._make_worker = make_worker
+        self._function = function
+        self._context = contextvars.copy_context()
+        self._running: tuple[Worker, threading.Thread] | None = None
+
+    def start(self, hung: BaseJob) -> None:
+        if hung is not self.job:
+            return
+        worker = self._make_worker()
+        run = partial(self._context.copy().run, worker.run, self._function)
+        thread = threading.Thread(target=run, name="rolecast-substitute", daemon=True)
+        thread.start()
+        self._running = worker, thread
+        # The function may have returned meanwhile.
+        if hung is not self.job:
+            worker.drain()
+
+    def dismiss(self) -> None:
+        self.job = None
+        if self._running is not None:
+            self._running[0].drain()
+
+    def join(self) -> None:
+        """Wait for its last job, so that the worker's next one does not overlap that."""
+        if self._running is not None:
+            self._running[1].join()
+            self._running = None
 
 
 def _jobs_of(feed: Feed[Job], in_hand: list[Job]) -> Iterator[Job]:

@@ -84,6 +84,7 @@ interface WireSchedule extends WirePayload {
   skips: ScheduleSkips;
   last?: WireTicket & { time: string; ticket: string };
   trouble: ScheduleTrouble | null;
+  warning?: string;
   changed?: boolean;
 }
 
@@ -272,7 +273,11 @@ export class Schedule {
 
   /** Makes a call that may be repeated, and whose response is the schedule. */
   async #describe(call: Call): Promise<ScheduleInfo> {
-    return new ScheduleInfo(parse(await ask(this.#caller, { ...call, isRepeatable: true })));
+    const wire = parse<WireSchedule>(await ask(this.#caller, { ...call, isRepeatable: true }));
+    if (wire.warning && call.method === "POST") {
+      this.#caller.warn(`the schedule ${wire.name}: ${wire.warning}`);
+    }
+    return new ScheduleInfo(wire);
   }
 }
 

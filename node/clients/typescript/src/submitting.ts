@@ -37,6 +37,8 @@ export interface SubmitOptions extends Abortable, KeepOptions {
   id?: string | undefined;
   /** With `keep` and `id`: replaces the job with that id, unless it has begun. */
   reschedule?: boolean | undefined;
+  /** With `keep` and `id`: frees the id as soon as the job has ended, instead of after 24 hours. */
+  freeId?: boolean | undefined;
   /** With `keep`: the key by which `last` and `replace` find the job. */
   messageKey?: string | undefined;
   /** With `keep`: the jobs of one group run one at a time and in order. */
@@ -63,6 +65,7 @@ const OPTIONS: OptionNames<SubmitOptions> = {
   delay: true,
   id: true,
   reschedule: true,
+  freeId: true,
   messageKey: true,
   replace: true,
   group: true,
@@ -139,6 +142,7 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
       back_off: toRange(options.backOff),
       message_key: options.messageKey,
       reschedule: options.reschedule || undefined,
+      free_id: options.freeId || undefined,
       wait: wait ? undefined : 0,
     },
     limits,
@@ -152,8 +156,8 @@ function callOf(caller: Caller, queue: string, body: Body, options: SubmitOption
       ? undefined
       : `queue ${group === undefined ? (priority ?? 0) : 0} ${queue}`,
     isOrdered: !waitsForWorker,
-    // A job that has been rescheduled and has run would be stored again.
-    isRepeatable: Boolean(id) && !options.reschedule,
+    // A job that has been rescheduled or frees its id would be stored again once it has run.
+    isRepeatable: Boolean(id) && !options.reschedule && !options.freeId,
     signal,
   };
 }

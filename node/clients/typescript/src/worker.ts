@@ -95,6 +95,8 @@ const KEPT_LEASE_MS = 15_000;
 const WATCH_AFTER_MS = 50;
 /** A job that waits no longer than this is begun, however short its time limit is. */
 const LATE_MS_MIN = 50;
+/** A schedule's job hangs if it exceeds its timeout by that timeout again, or by this time. */
+const HANGS_AFTER_MS = 10_000;
 
 /** Keeps up to `atOnce` jobs running, until it is drained. */
 export class Worker implements Drainable {
@@ -384,15 +386,24 @@ export class Worker implements Drainable {
     }
   }
 
-  /** Runs the handler. One that ignores its signal is left behind at the time limit. */
+  /**
+   * Runs the handler. One that ignores its signal is left behind at the time limit,
+   * or soon after the timeout of its schedule.
+   */
   #withinTimeLimit(attempt: Attempt, handler: Handler): unknown {
-    const { timeLimitMs } = this.#state;
-    if (timeLimitMs === Infinity) return handler(attempt.job);
+    const { timeLimitMs, caller, queue } = this.#state;
+    const timeoutMs = Number(attempt.job.headers["schedule-timeout-ms"]) || Infinity;
+    const limitMs = Math.min(timeLimitMs, timeoutMs + Math.min(timeoutMs, HANGS_AFTER_MS));
+    if (limitMs === Infinity) return handler(attempt.job);
     return new Promise((resolve, reject) => {
-      const cancel = after(attempt.takenAt + timeLimitMs - now(), () => {
-        const message = `the time limit of ${timeLimitMs} ms was exceeded`;
+      const cancel = after(attempt.takenAt + limitMs - now(), () => {
+        const message = `the time limit of ${limitMs} ms was exceeded`;
         attempt.lease.end(message);
-        if (this.leavesOverdueHandlers) reject(new DOMException(message, "TimeoutError"));
+        if (!this.leavesOverdueHandlers) return;
+        if (limitMs < timeLimitMs) {
+          caller.warn(`a job of ${queue} hangs, so the worker goes on without it`);
+        }
+        reject(new DOMException(message, "TimeoutError"));
       });
       (async () => handler(attempt.job))().finally(cancel).then(resolve, reject);
     });

@@ -177,6 +177,8 @@ pub(crate) struct Keeper {
     pub(crate) sync_ms: u64,
     /// For how long it has been waiting for its disk, if that hangs.
     pub(crate) disk_wait_ms: Option<u64>,
+    /// The age of the last id that its store has forgotten to make room, if that was within the last day.
+    pub(crate) evicted_id_age_ms: Option<u64>,
     /// The other keepers that claim its seat.
     pub(crate) others: Vec<OtherKeeper>,
 }
@@ -328,6 +330,7 @@ impl From<&KeeperInfo> for Keeper {
             format: keeper.format,
             holds_format_back: keeper.holds_format_back,
             refused_bytes: keeper.refused_bytes,
+            evicted_id_age_ms: keeper.evicted_id_age.map(ms),
             sync_ms: ms(keeper.recent_sync),
             disk_wait_ms: keeper.disk_wait.map(ms),
             others: (keeper.others.iter())

@@ -50,6 +50,9 @@ pub(crate) struct Schedule {
     pub(crate) last: Option<ScheduledJob>,
     /// `failing`, `no-worker`, `overrunning` or `refused`, if an operator should look into it.
     pub(crate) trouble: Option<&'static str>,
+    /// Why the cron expression is due on other days than under cron or Quartz.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
     /// In the response to a change: false if the schedule was already as requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changed: Option<bool>,
@@ -125,6 +128,7 @@ impl From<&ScheduleInfo> for Schedule {
             },
             last,
             trouble: info.trouble.map(ScheduleTrouble::as_str),
+            warning: info.warning.clone(),
             changed: None,
             former_queue: None,
         }

@@ -103,6 +103,26 @@ pub(super) fn spare_seats(survey: &Survey) -> Vec<Finding> {
     findings.collect()
 }
 
+pub(super) fn stale_settings(survey: &Survey) -> Vec<Finding> {
+    let seats = elector_seats(survey);
+    let describe = |&(seat, stale): &(u8, u8)| {
+        let elector = survey.electors.iter().find(|own| own.seat == seat)?;
+        let node = elector.node.0;
+        let danger = if stale == 1 {
+            " If its machine is reinstalled with that setting, it founds a second store."
+        } else {
+            ""
+        };
+        let problem = format!(
+            "Node {node} was started as elector {seat}/{stale}, and is now {seat}/{seats}.{danger}"
+        );
+        let remedy = "Correct `elector` in its configuration, and wherever that is generated. This finding ends when the node is restarted.";
+        let finding = Finding::warning("stale-elector-setting", problem, remedy);
+        (seat <= seats && stale != seats).then(|| finding.about(&seat).at([node]))
+    };
+    survey.stale_settings.iter().filter_map(describe).collect()
+}
+
 /// Every keeper, with the seat that it claims.
 fn all_keepers(survey: &Survey) -> impl Iterator<Item = (u8, OtherKeeper)> {
     survey.keepers.iter().flat_map(|keeper| {

@@ -52,6 +52,18 @@ pub(super) fn overrunning(survey: &Survey) -> Vec<Finding> {
     (with(survey, ScheduleTrouble::Overrunning).map(describe)).collect()
 }
 
+pub(super) fn other_days(survey: &Survey) -> Vec<Finding> {
+    let describe = |schedule: &Schedule| {
+        let (name, warning) = (&schedule.name, schedule.warning.as_ref()?);
+        // An expression for Quartz may well be meant as it is read here, and has had its warning when it was set.
+        let cron = (schedule.cron.as_ref()).filter(|cron| cron.split(' ').count() == 5)?;
+        let problem = format!("The schedule {name} has `{cron}`, and {warning}.");
+        let remedy = "Set the schedule again with the expression that you mean.";
+        Some(Finding::warning("schedule-unlike-cron", problem, remedy).about(name))
+    };
+    survey.schedules.iter().filter_map(describe).collect()
+}
+
 fn with(survey: &Survey, trouble: ScheduleTrouble) -> impl Iterator<Item = &Schedule> {
     let all = survey.schedules.iter();
     all.filter(move |schedule| schedule.trouble == Some(trouble.as_str()))

@@ -155,14 +155,44 @@ pub(super) fn held_back_format(survey: &Survey) -> Vec<Finding> {
     if seats.is_empty() {
         return Vec::new();
     }
+    let (format, lack, remedy) = if holding.clone().any(|keeper| keeper.format >= Some(3)) {
+        (
+            3,
+            "remembers only 100,000 ids, and its tickets do not tell jobs apart after a restore",
+            "Once you need no way back to release 0.1.4, upgrade those nodes or remove `store-format`, and restart them one at a time.",
+        )
+    } else {
+        (
+            2,
+            "does not retire replaced keepers",
+            "Once you need no way back to release 0.1.3, remove `store-format` and restart those nodes one at a time.",
+        )
+    };
     let problem = format!(
-        "The store stays on format 2, because `store-format` is set in {} {}. That format does not retire replaced keepers.",
+        "The store stays on format {format}, because {} in {} {}. That format {lack}.",
+        if format == 3 {
+            "release 0.1.4 runs or `store-format` is set"
+        } else {
+            "`store-format` is set"
+        },
         if seats.len() == 1 { "seat" } else { "seats" },
         seats.join(", ")
     );
-    let remedy = "Once you need no way back to release 0.1.3, remove `store-format` and restart those nodes one at a time.";
     let finding = Finding::warning("format-held-back", problem, remedy);
     vec![finding.at(holding.map(|keeper| keeper.node.0))]
+}
+
+pub(super) fn evicted_ids(survey: &Survey) -> Vec<Finding> {
+    let leader = answering(survey).find(|keeper| keeper.state == "leads");
+    let describe = |age_ms| {
+        let age = duration(age_ms);
+        let problem = format!(
+            "The store has no room for all ids, and has forgotten one after {age} instead of 24 hours. A message that is sent again with such an id is stored twice."
+        );
+        let remedy = "Raise `store-max` on all keepers, and `memory-max` if that is set, or leave out the ids that you do not need.";
+        Finding::warning("ids-forgotten", problem, remedy)
+    };
+    Vec::from_iter(leader.and_then(|own| own.evicted_id_age_ms).map(describe))
 }
 
 pub(super) fn full_disks(survey: &Survey) -> Vec<Finding> {

@@ -83,6 +83,7 @@ fn healthy() -> Survey {
         format: Some(3),
         holds_format_back: false,
         refused_bytes: None,
+        evicted_id_age_ms: None,
         sync_ms: 499,
         disk_wait_ms: None,
         others: Vec::new(),
@@ -222,9 +223,24 @@ fn nodes_that_should_not_be_there() {
         &["Warning: Node 0303030303 claims seat 5, and the electors' last seat is 3."],
     );
     check(
-        |mesh| mesh.keepers[2].holds_format_back = true,
+        |mesh| {
+            mesh.keepers[2].holds_format_back = true;
+            mesh.keepers[2].format = Some(2);
+        },
         &[
             "Warning: The store stays on format 2, because `store-format` is set in seat 3. That format does not retire replaced keepers.",
+        ],
+    );
+    check(
+        |mesh| mesh.stale_settings = vec![(1, 1)],
+        &[
+            "Warning: Node 0101010101 was started as elector 1/1, and is now 1/3. If its machine is reinstalled with that setting, it founds a second store.",
+        ],
+    );
+    check(
+        |mesh| mesh.keepers[0].evicted_id_age_ms = Some(2 * HOUR_MS),
+        &[
+            "Warning: The store has no room for all ids, and has forgotten one after 2 hours instead of 24 hours. A message that is sent again with such an id is stored twice.",
         ],
     );
 }

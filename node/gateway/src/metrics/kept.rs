@@ -78,6 +78,9 @@ fn add_keepers(
     let is_refusing = keepers.iter().any(|keeper| keeper.refused_bytes.is_some());
     let refusing = leads.then(|| (vec![], f64::from(is_refusing)));
     writer.add("rolecast_keepers_refusing", Kind::Gauge, refusing);
+    let leader = keepers.iter().find(|keeper| keeper.is_leader);
+    let expired = leader.map(|leader| (vec![], leader.expired as f64));
+    writer.add("rolecast_kept_expired_total", Kind::Counter, expired);
 }
 
 /// Adds what each keeper says of itself.

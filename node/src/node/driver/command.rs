@@ -1,5 +1,6 @@
 //! The commands that handles send to the driver, and their dispatch.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,11 +53,10 @@ pub(crate) enum Command {
     Announce { done: oneshot::Sender<()> },
     /// Report when this node and the members have each other's earlier multicasts, and whether that is certain.
     Barrier { done: oneshot::Sender<bool> },
-    /// Say whether all holders of these roles have a capability.
-    Supports {
-        roles: Vec<RoleName>,
+    /// List the other members that lack a capability.
+    Lacking {
         capability: Capability,
-        done: oneshot::Sender<bool>,
+        done: oneshot::Sender<BTreeSet<NodeId>>,
     },
     /// Publish whether the program behind this inbox is ready for calls.
     SetReady { inbox: InboxId, is_ready: bool },
@@ -271,15 +271,11 @@ impl Driver {
             } => self.unregister(inbox, last_taken, done),
             Command::Announce { done } => self.announce(done),
             Command::Barrier { done } => self.await_barrier(done),
-            Command::Supports {
-                roles,
-                capability,
-                done,
-            } => {
-                let holders = roles.iter().flat_map(|role| self.engine.holders(role));
-                let mut others = holders.filter_map(|node| self.engine.other(node));
+            Command::Lacking { capability, done } => {
+                let others = self.engine.others();
+                let lacking = others.filter(|own| !capability.is_supported_by(&own.record));
                 // The caller may have gone.
-                let _ = done.send(others.all(|own| capability.is_supported_by(&own.record)));
+                let _ = done.send(lacking.map(|own| own.record.identity.id).collect());
             }
             Command::SetReady { inbox, is_ready } => {
                 self.engine.set_ready(self.now, inbox, is_ready);

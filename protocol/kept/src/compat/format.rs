@@ -18,8 +18,10 @@ pub enum Format {
     V1,
     /// The format of release 0.1.3.
     V2,
-    /// The log records its members, and attempts have leases.
+    /// The format of release 0.1.4.
     V3,
+    /// The limit for ids follows the store's size, and tickets identify their jobs.
+    V4,
 }
 
 /// A behaviour that some earlier format lacks. [`Format::LATEST`] has all capabilities.
@@ -63,6 +65,12 @@ pub enum Capability {
     JobIndex,
     /// When a message of a batch is refused, so are the later messages of its group.
     GroupRefusal,
+    /// The state records its limit for ids, its losses, and the gaps in its history. Keepers of release 0.1.4 cannot take part.
+    Records,
+    /// An entry forgets a limited number of old ids, and the messages that it expires count once for each consumer.
+    BoundedExpiry,
+    /// The jobs of a schedule that allows no overlap are of one group.
+    ScheduleGroups,
 }
 
 impl Capability {
@@ -88,13 +96,14 @@ impl Capability {
             | Self::RemovalDetails
             | Self::JobIndex
             | Self::GroupRefusal => Format::V3,
+            Self::Records | Self::BoundedExpiry | Self::ScheduleGroups => Format::V4,
         }
     }
 }
 
 impl Format {
     /// The format that this release writes, unless an operator holds the store back.
-    pub const LATEST: Format = Format::V3;
+    pub const LATEST: Format = Format::V4;
 
     /// The format of a store that was just created.
     pub(crate) const INITIAL: Format = Format::V1;
@@ -106,6 +115,7 @@ impl Format {
             None => Some(Format::LATEST),
             Some(2) => Some(Format::V2),
             Some(3) => Some(Format::V3),
+            Some(4) => Some(Format::V4),
             Some(_) => None,
         }
     }
@@ -176,12 +186,13 @@ impl Format {
             Format::V1 => b"rolecast store 1\n",
             Format::V2 => b"rolecast store 2\n",
             Format::V3 => b"rolecast store 3\n",
+            Format::V4 => b"rolecast store 4\n",
         }
     }
 
     /// Splits an anchor into its format and the bytes after its first line; `None` if the format is unknown.
     pub(crate) fn split_anchor(bytes: &[u8]) -> Option<(Format, &[u8])> {
-        let mut known = [Format::V1, Format::V2, Format::V3].into_iter();
+        let mut known = [Format::V1, Format::V2, Format::V3, Format::V4].into_iter();
         known.find_map(|format| Some((format, bytes.strip_prefix(format.anchor_line())?)))
     }
 
@@ -194,9 +205,31 @@ impl Format {
         }
     }
 
-    /// The format that a backup client names in the bytes after its request. Release 0.1.3 names none.
+    /// The nearest format that release 0.1.4 can decode. It would refuse a whole message that names a later one.
+    pub(crate) fn as_known_to_0_1_4(self) -> Format {
+        self.min(Format::V3)
+    }
+
+    /// The format with a number, or the latest one if this release does not know that number.
+    pub(crate) fn up_to(number: u8) -> Format {
+        match number {
+            ..=1 => Format::V1,
+            _ => Format::from_setting(Some(number)).unwrap_or(Format::LATEST),
+        }
+    }
+
+    /// What a backup client sends after its request, to name its format.
+    pub(crate) fn backup_trailer() -> (Format, u8) {
+        (Format::LATEST.as_known_to_0_1_4(), Format::LATEST.number())
+    }
+
+    /// The format that a backup client has named. Release 0.1.3 names none, and release 0.1.4 sends no number.
     pub(crate) fn of_backup_client(trailer: &[u8]) -> Format {
-        postcard::from_bytes(trailer).unwrap_or(Format::V2)
+        match postcard::take_from_bytes(trailer) {
+            Ok((format, [])) => format,
+            Ok((_, [number, ..])) => Format::up_to(*number),
+            Err(_) => Format::V2,
+        }
     }
 }
 
@@ -206,6 +239,7 @@ impl Command {
         match self {
             Command::Upgrade => Format::V2,
             Command::Reconfigure(_) => Format::V3,
+            Command::LimitIds(_) => Format::V4,
             _ => Format::V1,
         }
     }
@@ -232,6 +266,7 @@ impl Query {
             | Query::PurgeFinished { .. }
             | Query::Schedule(_)
             | Query::Schedules(_) => Format::V3,
+            Query::StoreFreeingIds { .. } => Format::V4,
             _ => Format::V1,
         }
     }

@@ -5,7 +5,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::Tuning;
-use crate::query::{Affiliation, Health, JobCounts, Limit, Reply, RoleStatus, Stored};
+use crate::compat::Format;
+use crate::query::{
+    Affiliation, Health, JobCounts, KeeperStatus, Limit, Losses, Reply, RoleStatus, Stored,
+};
 
 #[derive(Serialize, Deserialize)]
 enum Supplement {
@@ -17,10 +20,25 @@ enum Supplement {
         #[serde(deserialize_with = "rolecast_queue::or_default")] Vec<(u64, Tuning)>,
         #[serde(deserialize_with = "rolecast_queue::or_default")] Vec<u64>,
     ),
-    Status(Option<Affiliation>, Health),
+    /// Release 0.1.4 lacks the last field.
+    Status(
+        Option<Affiliation>,
+        Health,
+        #[serde(deserialize_with = "rolecast_queue::or_default")] Option<StatusDetails>,
+    ),
     Recovery {
         follows_resize: bool,
     },
+    /// The times for tickets. They follow any other supplement.
+    Times(Vec<Option<u64>>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct StatusDetails {
+    /// The numbers of the formats in the [`Affiliation`], whose own fields name none beyond format 3.
+    format: u8,
+    format_max: u8,
+    losses: Option<Losses>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,8 +89,9 @@ impl Reply {
                     Supplement::Roles(details.collect(), further.collect(), overdue.collect()),
                 ))
             }
-            Reply::Status(status) => {
-                postcard::to_stdvec(&(self, Supplement::Status(status.affiliation, status.health)))
+            Reply::Status(status) => postcard::to_stdvec(&(self, supplement_of(status))),
+            Reply::WithTimes(reply, times) => {
+                postcard::to_extend(&Supplement::Times(times.clone()), reply.encode())
             }
             Reply::Recovery(recovery) => {
                 let follows_resize = recovery.follows_resize;
@@ -87,9 +106,16 @@ impl Reply {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Reply> {
         let (mut reply, rest) = postcard::take_from_bytes(bytes).ok()?;
-        match (&mut reply, postcard::from_bytes(rest)) {
-            (_, Ok(Supplement::Stored(outcomes))) => reply = Reply::Stored(outcomes),
-            (Reply::Roles(roles, _), Ok(Supplement::Roles(details, further, overdue))) => {
+        let (first, rest) = postcard::take_from_bytes(rest).ok().unzip();
+        let second = rest.and_then(|rest| postcard::from_bytes(rest).ok());
+        let (first, times) = match (first, second) {
+            (Some(Supplement::Times(times)), _) => (None, Some(times)),
+            (first, Some(Supplement::Times(times))) => (first, Some(times)),
+            (first, _) => (first, None),
+        };
+        match (&mut reply, first) {
+            (_, Some(Supplement::Stored(outcomes))) => reply = Reply::Stored(outcomes),
+            (Reply::Roles(roles, _), Some(Supplement::Roles(details, further, overdue))) => {
                 let mut further = further.into_iter();
                 for (role, details) in roles.iter_mut().zip(details) {
                     role.bytes_max = details.bytes_max;
@@ -102,17 +128,39 @@ impl Reply {
                 set_overdue(roles, overdue);
             }
             (Reply::Roles(roles, _), _) => set_overdue(roles, Vec::new()),
-            (Reply::Status(status), Ok(Supplement::Status(affiliation, health))) => {
+            (Reply::Status(status), Some(Supplement::Status(affiliation, health, details))) => {
                 status.affiliation = affiliation;
                 status.health = health;
+                if let Some((affiliation, details)) = status.affiliation.as_mut().zip(details) {
+                    affiliation.format = Format::up_to(details.format);
+                    affiliation.format_max = Format::up_to(details.format_max);
+                    status.losses = details.losses;
+                }
             }
-            (Reply::Recovery(recovery), Ok(Supplement::Recovery { follows_resize })) => {
+            (Reply::Recovery(recovery), Some(Supplement::Recovery { follows_resize })) => {
                 recovery.follows_resize = follows_resize;
             }
             _ => {}
         }
-        Some(reply)
+        Some(match times {
+            Some(times) => Reply::WithTimes(Box::new(reply), times),
+            None => reply,
+        })
     }
+}
+
+fn supplement_of(status: &KeeperStatus) -> Supplement {
+    let details = status.affiliation.map(|own| StatusDetails {
+        format: own.format.number(),
+        format_max: own.format_max.number(),
+        losses: status.losses,
+    });
+    let affiliation = status.affiliation.map(|own| Affiliation {
+        format: own.format.as_known_to_0_1_4(),
+        format_max: own.format_max.as_known_to_0_1_4(),
+        ..own
+    });
+    Supplement::Status(affiliation, status.health, details)
 }
 
 /// An earlier release reports only the age of the oldest message, which says nothing if that one may be scheduled.

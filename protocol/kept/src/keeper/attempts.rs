@@ -21,6 +21,7 @@ use super::leading::{Leader, Proposal};
 use super::leases::Lease;
 use super::scheduler::{Fetched, Scheduler, Stage, Turn};
 use super::{Order, Output};
+use crate::budget::Allowance;
 use crate::command::{Command, ConsumerId};
 use crate::compat::Capability;
 use crate::lease::LeaseTerms;
@@ -82,7 +83,7 @@ impl Leader<'_> {
         }
     }
 
-    /// Proposes what a role's consumers get next, and what they have finished.
+    /// Brings a role's schedulers up to date, and queues them for [`run_selections`](Self::run_selections).
     pub(super) fn schedule(&mut self, name: &RoleName) -> io::Result<()> {
         let Some(role) = self.store.state.roles.get_mut(name) else {
             return Ok(());
@@ -112,14 +113,47 @@ impl Leader<'_> {
                         leader.withdraw(turn, scheduler, position);
                     }
                 }
+                if !std::mem::replace(&mut scheduler.is_queued, true) {
+                    leader.state.selecting.push_back(id.clone());
+                }
                 leader.propose_holders(&id, scheduler)?;
-                leader.propose_assignments(&id, scheduler)?;
-                leader.propose_attempts(turn, scheduler)?;
-                // Ends come last, because the selection adds those of the messages that it skips.
-                leader.propose_ends(&id, scheduler)
+                leader.propose_assignments(&id, scheduler)
             })
             .transpose()?;
         }
+        Ok(())
+    }
+
+    /// Proposes what the queued consumers get next, and what they have finished.
+    ///
+    /// They share the turn's allowance equally. If that does not reach for all, the rest go first in the next turn.
+    pub(super) fn run_selections(&mut self) -> io::Result<()> {
+        let allowance = self.store.budget.allowance();
+        let mut queued = std::mem::take(&mut self.state.selecting);
+        let mut unfinished = Vec::new();
+        while let Some(id) = queued.pop_front() {
+            let is_served = !self.store.budget.has_spent(allowance);
+            let share = self.store.budget.share(allowance, queued.len() + 1);
+            let stays = self.with_scheduler(&id, |leader, turn, scheduler| {
+                scheduler.is_queued =
+                    !is_served || leader.propose_attempts(turn, scheduler, share)?;
+                // Ends come last, because the selection adds those of the messages that it skips.
+                leader.propose_ends(&id, scheduler)?;
+                io::Result::Ok(scheduler.is_queued)
+            });
+            match stays.transpose()? {
+                Some(true) if is_served => unfinished.push(id),
+                Some(true) => self.state.selecting.push_back(id),
+                Some(false) => {}
+                // The scheduler of a forgotten consumer stays until the entry is handled.
+                None => {
+                    if let Some(scheduler) = self.state.schedulers.get_mut(&id) {
+                        scheduler.is_queued = false;
+                    }
+                }
+            }
+        }
+        self.state.selecting.extend(unfinished);
         Ok(())
     }
 
@@ -304,6 +338,9 @@ impl Leader<'_> {
         let Some(scheduler) = self.state.schedulers.remove(id) else {
             return;
         };
+        if scheduler.is_queued {
+            self.state.selecting.retain(|queued| queued != id);
+        }
         for position in scheduler.positions_where(Stage::is_running) {
             if let Some(Stage::Running(attempt, worker)) = scheduler.stage_of(position) {
                 self.order(id, Order::Cancel(attempt, worker.node));
@@ -400,7 +437,13 @@ impl Leader<'_> {
         self.outputs.push_back(Output::Consumer(id.clone(), order));
     }
 
-    fn propose_attempts(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler) -> io::Result<()> {
+    /// Returns whether the scheduler has work left for the next turn.
+    fn propose_attempts(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        allowance: Allowance,
+    ) -> io::Result<bool> {
         let id = turn.id;
         let state = &self.store.state;
         let (_, consumer) = state
@@ -409,11 +452,11 @@ impl Leader<'_> {
         let key = consumer.attempts.numbering.key;
         // The first entry after a recovery decides which messages may have run already.
         if state.era.hold == Hold::Beginning {
-            return Ok(());
+            return Ok(false);
         }
         let may_begin =
             !self.state.is_removed && !self.has_pending_admission(id) && !consumer.is_paused();
-        let selection = scheduler.select(turn, self.store, may_begin);
+        let selection = scheduler.select(turn, self.store, may_begin, allowance);
         let due = [self.state.due_ms, scheduler.due_ms()];
         self.state.due_ms = due.into_iter().flatten().min();
         let positions: Vec<u64> = selection.fetched.iter().map(|one| one.position).collect();
@@ -432,10 +475,9 @@ impl Leader<'_> {
             for position in positions {
                 scheduler.release(turn, &self.store.state, position);
             }
-        } else if selection.is_unfinished {
-            self.state.changed.insert(id.role.clone());
+            return Ok(false);
         }
-        Ok(())
+        Ok(selection.is_unfinished)
     }
 
     /// Retracts the attempt of a message that was removed. A running attempt continues, unless the message was cancelled.

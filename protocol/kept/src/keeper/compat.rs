@@ -12,16 +12,18 @@ use super::peers::{Peer, Peers};
 use super::{Keeper, QueryId};
 use crate::command::{Command, Conditions, ConsumerId, ConsumerSettings, is_same_filter};
 use crate::compat::{Capability, Format};
-use crate::peer::{Body, Report};
+use crate::peer::{Body, Details, FetchReply, Report};
 use crate::query::{Participation, Reply};
 use crate::state::Hold;
-use crate::state::pieces::Piece;
+use crate::store::Group;
 
 /// The release of another keeper, according to its node's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
-    /// The keeper tells its peers apart by their stores and directories.
+    /// The keeper runs this release or a later one.
     Current,
+    /// The keeper runs release 0.1.4. It tells its peers apart by their stores and directories, but knows no format beyond 3.
+    Previous,
     /// The keeper runs release 0.1.3 or earlier, and accepts any peer that claims a seat as the member in that seat.
     Earlier,
 }
@@ -42,20 +44,59 @@ impl Keeper {
 
     /// Whether this keeper may work with a peer. A peer that was downgraded would skip the entries that it does not know.
     pub(super) fn is_compatible_with(&self, peer: &Peer, incarnation: u64) -> bool {
-        peer.release == Release::Current
-            || self.talks_to_earlier_releases()
-                && Format::of_incarnation(incarnation).includes(self.store.format())
+        match peer.release {
+            Release::Current => true,
+            Release::Previous => self.talks_to_previous_release(),
+            Release::Earlier => {
+                self.talks_to_earlier_releases()
+                    && Format::of_incarnation(incarnation).includes(self.store.format())
+            }
+        }
     }
 
-    /// Sends a report without its details, which earlier releases cannot read.
-    pub(super) fn report_to_earlier_release(&mut self, node: NodeId, report: Box<Report>) {
-        if self.talks_to_earlier_releases() {
-            self.send(node, Body::Report(report));
+    /// Sends as much of a report as that release can read.
+    pub(super) fn report_to_earlier_release(
+        &mut self,
+        node: NodeId,
+        release: Release,
+        report: Box<Report>,
+    ) {
+        match (release, report.details) {
+            (Release::Previous, Some(details)) if self.talks_to_previous_release() => {
+                let details = Box::new(details.as_known_to_0_1_4());
+                self.send(node, Body::DetailedReport(report, details));
+            }
+            (Release::Earlier, _) if self.talks_to_earlier_releases() => {
+                self.send(node, Body::Report(report));
+            }
+            _ => {}
         }
+    }
+
+    /// Whether the store of this group has a later format than this keeper's setting allows.
+    pub(super) fn is_held_back_from(&self, group: Group) -> bool {
+        let allowed = self.config.format_max;
+        let reports = self.peers.reachable().map(|(_, report)| report);
+        let of_group = reports.filter(|report| report.group == Some(group));
+        let mut formats = of_group.filter_map(|report| Some(report.details?.format));
+        !allowed.has(Capability::Members) || formats.any(|format| !allowed.includes(format))
+    }
+
+    fn talks_to_previous_release(&self) -> bool {
+        !self.store.format().has(Capability::Records)
     }
 
     fn talks_to_earlier_releases(&self) -> bool {
         self.is_seated && !self.store.format().has(Capability::Members)
+    }
+}
+
+impl Details {
+    pub(super) fn as_known_to_0_1_4(self) -> Self {
+        Details {
+            format_max: self.format_max.as_known_to_0_1_4(),
+            ..self
+        }
     }
 }
 
@@ -91,11 +132,16 @@ impl Leader<'_> {
         Format::common([self.peers.common_format(others), self.config.format_max])
     }
 
-    /// Proposes the upgrade from format 1 to format 2, once all keepers allow it. Format 3 begins with the first reconfiguration.
+    /// Proposes the next format, once all keepers allow it. Format 3 is not proposed here, because it begins with the first reconfiguration.
     pub(super) fn propose_upgrade(&mut self) -> io::Result<()> {
-        let target = Command::Upgrade.format();
+        let command = if self.store.state.members.is_some() {
+            Command::LimitIds(self.config.ids_max)
+        } else {
+            Command::Upgrade
+        };
+        let target = command.format();
         if !self.store.state.format.includes(target) && self.common_format().includes(target) {
-            self.state.is_upgrading = self.propose(&Command::Upgrade, &[], Proposal::Upgrade)?;
+            self.state.is_upgrading = self.propose(&command, &[], Proposal::Upgrade)?;
         }
         Ok(())
     }
@@ -177,11 +223,23 @@ impl Leader<'_> {
     }
 }
 
-/// Drops the pieces of the state that a backup client cannot read. `trailer` is what follows the client's request.
+/// Leaves out what a backup client of an earlier release cannot read, so that its backup has the format of that release. `trailer` is what follows the client's request.
 ///
-/// Release 0.1.3 also skips the entries of format 3, and a restore needs no members.
-pub(super) fn retain_readable(pieces: &mut Vec<Piece>, trailer: &[u8]) {
-    if !Format::of_backup_client(trailer).has(Capability::Members) {
-        pieces.retain(Piece::is_in_format_2);
+/// Release 0.1.3 skips the entries of format 3, and a restore needs no members.
+/// The entries of format 4 would be applied differently, so such a client has to fetch the state again instead.
+pub(super) fn retain_readable(part: &mut FetchReply, store: Format, trailer: &[u8]) {
+    let client = Format::of_backup_client(trailer);
+    match part {
+        FetchReply::Pieces { pieces, .. } => {
+            pieces.retain(|piece| piece.needs().is_none_or(|needed| client.has(needed)));
+        }
+        FetchReply::Entries(entries) | FetchReply::Rest { entries, .. }
+            if !entries.is_empty()
+                && store.has(Capability::Records)
+                && !client.has(Capability::Records) =>
+        {
+            *part = FetchReply::TooOld;
+        }
+        _ => {}
     }
 }

@@ -143,6 +143,7 @@ impl Keeper {
         let details = Details {
             directory: self.store.directory(),
             members: members.filter(|_| self.damage().is_none()),
+            format: self.store.format(),
             format_max: self.config.format_max,
             has_held_messages: self.store.state.has_held_messages(),
             is_seated: self.is_seated,
@@ -177,9 +178,16 @@ impl Keeper {
         let release = self.peers.get(node).map(|peer| peer.release);
         match (release, report.details) {
             (Some(Release::Current), Some(details)) => {
-                self.send(node, Body::DetailedReport(report, Box::new(details)));
+                let body = Body::ReportWithFormats {
+                    report,
+                    details: Box::new(details.as_known_to_0_1_4()),
+                    format: details.format.number(),
+                    format_max: details.format_max.number(),
+                };
+                self.send(node, body);
             }
-            _ => self.report_to_earlier_release(node, report),
+            (Some(release), _) => self.report_to_earlier_release(node, release, report),
+            (None, _) => {}
         }
     }
 

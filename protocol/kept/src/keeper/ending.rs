@@ -11,13 +11,16 @@ use rolecast_queue::{
 
 use super::Order;
 use super::leading::{Leader, Proposal, message_id};
-use super::scheduler::{End, Scheduler, Stage, TURN_BYTES, TURN_MESSAGES, Turn};
+use super::scheduler::{End, Scheduler, Stage, Turn};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
 use crate::state::consumer::{Consumer, NO_REASON};
 use crate::state::role::Role;
 
 const REASON_BYTES_MAX: usize = 1_024;
+/// The most ends in one entry, and the size at which it takes no more.
+const ENTRY_ENDS_MAX: usize = 1_024;
+const ENTRY_BYTES: usize = 1 << 20;
 
 impl Leader<'_> {
     /// Queues the end of an attempt for the log. Nothing happens while its message is unreadable.
@@ -214,8 +217,8 @@ impl Leader<'_> {
             let mut count = 0;
             let mut results = Vec::new();
             let mut bytes = 0;
-            for end in scheduler.ends.iter().take(TURN_MESSAGES / 4) {
-                if bytes >= TURN_BYTES || end.attempt.is_some() != closes {
+            for end in scheduler.ends.iter().take(ENTRY_ENDS_MAX) {
+                if bytes >= ENTRY_BYTES || end.attempt.is_some() != closes {
                     break;
                 }
                 count += 1;

@@ -7,6 +7,8 @@
 //! - **paused** until its delay or its back-off is over;
 //! - **ready**, in the subqueue of its priority and its restriction;
 //! - or **selected**: the scheduler has taken it, and it blocks its group.
+//!
+//! A message with a group takes memory at every consumer that indexes it. So beyond the first ones, such messages are indexed only when the consumer needs them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +18,7 @@ use rolecast_queue::{JobPhase, Restriction};
 use crate::state::consumer::Consumer;
 use crate::state::ranges::Ranges;
 use crate::state::role::Role;
-
-/// How many messages one turn indexes.
-const TURN_MESSAGES: usize = 32_768;
+use crate::tally;
 
 /// Messages that the same workers may take, and that are equally urgent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,8 +46,10 @@ pub(super) struct Pause {
 
 #[derive(Default)]
 pub(super) struct Index {
-    /// Every pending message below this position has been indexed.
-    cursor: u64,
+    /// Every pending message without a group below this position has been indexed.
+    plain_cursor: u64,
+    /// Every pending message with a group below this position has been indexed.
+    group_cursor: u64,
     ready: BTreeMap<Subqueue, Ranges>,
     paused: BTreeMap<u64, Pause>,
     /// The paused messages, as pairs of due time and position.
@@ -79,6 +81,11 @@ impl ConsumerView<'_> {
             .tags(position)
             .group
             .filter(|_| !self.is_in_order())
+    }
+
+    /// The messages that have a group, unless groups make no difference.
+    fn grouped(&self) -> Option<&Ranges> {
+        Some(&self.role.tags.grouped).filter(|_| !self.is_in_order())
     }
 
     pub(super) fn subqueue(&self, position: u64) -> Subqueue {
@@ -113,33 +120,64 @@ impl ConsumerView<'_> {
 }
 
 impl Index {
-    /// Indexes new messages, and resumes those whose pause is over. Returns false if work is left for another turn.
+    /// Resumes one message whose pause is over, or indexes the next one. Returns false if there is nothing to do.
     ///
-    /// It stops at `grouped_max` messages with a group, not counting the paused ones.
-    pub(super) fn catch_up(
+    /// It indexes no message with a group once it has `grouped_max` of them, not counting the paused ones.
+    pub(super) fn step(
         &mut self,
         view: ConsumerView<'_>,
         is_selected: impl Fn(u64) -> bool,
         grouped_max: usize,
     ) -> bool {
-        for _ in 0..TURN_MESSAGES {
-            if let Some(&(due_ms, position)) = self.by_due_time.first()
-                && due_ms <= view.now_ms
-            {
-                self.unpause(position);
-                self.place(view, position);
-            } else if self.groups.len().saturating_sub(self.paused.len()) >= grouped_max {
-                return true;
-            } else if let Some(position) = view.consumer.pending.first_from(self.cursor) {
-                self.cursor = position + 1;
-                if !is_selected(position) {
-                    self.insert(view, position);
-                }
-            } else {
-                return true;
-            }
+        if let Some(position) = self.next_due(view) {
+            self.unpause(position);
+            self.place(view, position);
+            return true;
         }
-        false
+        let next = match (self.next_plain(view), self.next_grouped(view, grouped_max)) {
+            (plain, Some(grouped)) if plain.is_none_or(|plain| grouped < plain) => {
+                self.group_cursor = grouped + 1;
+                Some(grouped).filter(|_| view.consumer.pending.contains(grouped))
+            }
+            (Some(plain), _) => {
+                let skipped = view.grouped().and_then(|all| all.end_of_range_with(plain));
+                self.plain_cursor = skipped.unwrap_or(plain + 1);
+                Some(plain).filter(|_| skipped.is_none())
+            }
+            (None, _) => return false,
+        };
+        if let Some(position) = next.filter(|position| !is_selected(*position)) {
+            tally::index();
+            self.insert(view, position);
+        }
+        true
+    }
+
+    /// The position below which the index has all that could start. `None` if it may lack a message that has to go first.
+    ///
+    /// Messages with a group do not count once it has `grouped_max` of them.
+    pub(super) fn frontier(&self, view: ConsumerView<'_>, grouped_max: usize) -> Option<u64> {
+        let next = [self.next_plain(view), self.next_grouped(view, grouped_max)];
+        let frontier = next.into_iter().flatten().min().unwrap_or(u64::MAX);
+        let lacks_urgent = view.role.tags.urgent.first_from(frontier).is_some();
+        (!lacks_urgent && self.next_due(view).is_none()).then_some(frontier)
+    }
+
+    fn next_due(&self, view: ConsumerView<'_>) -> Option<u64> {
+        let &(due_ms, position) = self.by_due_time.first()?;
+        (due_ms <= view.now_ms).then_some(position)
+    }
+
+    /// Where the search for messages without a group continues.
+    fn next_plain(&self, view: ConsumerView<'_>) -> Option<u64> {
+        view.consumer.pending.first_from(self.plain_cursor)
+    }
+
+    /// Where the search for messages with a group continues.
+    fn next_grouped(&self, view: ConsumerView<'_>, grouped_max: usize) -> Option<u64> {
+        let awake = self.groups.len().saturating_sub(self.paused.len());
+        let grouped = (view.grouped()).filter(|all| all.count() > 0 && awake < grouped_max)?;
+        grouped.first_from(view.consumer.pending.first_from(self.group_cursor)?)
     }
 
     pub(super) fn grouped_count(&self) -> usize {
@@ -151,10 +189,10 @@ impl Index {
         self.ready.keys().cloned().collect()
     }
 
-    /// Takes the oldest message of a subqueue. The message keeps blocking its group until it is removed or put back.
-    pub(super) fn take_from(&mut self, subqueue: &Subqueue) -> Option<u64> {
+    /// Takes the oldest message of a subqueue, if that is below `end`. The message keeps blocking its group until it is removed or put back.
+    pub(super) fn take_from(&mut self, subqueue: &Subqueue, end: u64) -> Option<u64> {
         let ready = self.ready.get_mut(subqueue)?;
-        let position = ready.first_from(0)?;
+        let position = ready.first_from(0).filter(|first| *first < end)?;
         ready.remove(position);
         if ready.count() == 0 {
             self.ready.remove(subqueue);
@@ -189,7 +227,11 @@ impl Index {
     /// Ends the selection of a message, and unblocks its group. The message is indexed again if it is still pending.
     pub(super) fn put_back(&mut self, view: ConsumerView<'_>, position: u64) {
         let group = self.leave_group(position);
-        if position < self.cursor && view.consumer.pending.contains(position) {
+        let cursor = match view.group(position) {
+            Some(_) => self.group_cursor,
+            None => self.plain_cursor,
+        };
+        if position < cursor && view.consumer.pending.contains(position) {
             self.insert(view, position);
         }
         self.advance_group(view, group);

@@ -15,7 +15,7 @@ use rolecast_quorum::{LogIndex, Term};
 
 use super::{Keeper, Phase};
 use crate::canary::planted;
-use crate::compat::{Capability, incarnation_of};
+use crate::compat::incarnation_of;
 use crate::disk::SetAside;
 use crate::peer::{DirectoryState, Report};
 use crate::query::{Participation, Reply, Trouble};
@@ -25,7 +25,7 @@ use crate::store::{Group, Membership};
 /// How long a keeper waits for a seat before a majority is enough.
 const ABSENT_TICKS: u16 = 40;
 
-const HELD_BACK: &str = "the store has format 3 already, and this keeper is to stay on an earlier one: remove `--store-format`";
+const HELD_BACK: &str = "the store has a later format already, and this keeper is to stay on an earlier one: remove `--store-format`";
 const SEAT_TAKEN: &str =
     "another keeper has this seat: stop one of them, or correct its `--elector`";
 pub(super) const UNSEATED: &str = "waiting for this node's elector to get its seat";
@@ -117,7 +117,7 @@ impl Keeper {
         if planted!(RetiredKeeperReturns) && !self.is_named_in(members) {
             return self.copy_as_newcomer(group, members);
         }
-        if !self.config.format_max.has(Capability::Members) {
+        if self.is_held_back_from(group) {
             Ok(self.stand_by(Trouble::stopped(HELD_BACK)))
         } else if !self.is_named_in(members) && self.has_voted_for_its_seat() {
             self.set_participation(Participation::Retired);
@@ -328,7 +328,7 @@ impl Keeper {
         if report.group != Some(group) || members.step <= self.store.step() {
             return;
         }
-        if !self.is_named_in(&members) || !self.config.format_max.has(Capability::Members) {
+        if !self.is_named_in(&members) || self.is_held_back_from(group) {
             self.restart_comparison();
         } else if !self.transfers.is_fetching() {
             self.phase = Phase::Behind;

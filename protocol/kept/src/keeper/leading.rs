@@ -31,7 +31,7 @@ use crate::message;
 use crate::peer::{Relay, Report};
 use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
 use crate::state::role::Table;
-use crate::state::{Effect, Hold, REMOVED_MAX, SlotId};
+use crate::state::{Effect, Hold, SlotId};
 use crate::store::{INDEX_BYTES, Store};
 
 /// The state that only a leader has.
@@ -45,7 +45,7 @@ pub(super) struct LeaderState {
     ready_at: LogIndex,
     /// The store's clock; `None` until `ready_at` is committed.
     pub(super) clock: Option<Clock>,
-    /// Whether [`Command::Upgrade`] waits for its commit. No query is served meanwhile, so each one is judged by the format of its entry.
+    /// Whether a change of the format waits for its commit. No query is served meanwhile, so each one is judged by the format of its entry.
     pub(super) is_upgrading: bool,
     /// Whether a [`Command::Reconfigure`] waits for its commit. Nothing may be appended after that entry.
     pub(super) is_closing: bool,
@@ -53,7 +53,7 @@ pub(super) struct LeaderState {
     pub(super) is_removed: bool,
     /// The entries that were applied since the last turn.
     pub(super) applied: Vec<(LogIndex, Effect)>,
-    proposals: BTreeMap<LogIndex, Proposal>,
+    pub(super) proposals: BTreeMap<LogIndex, Proposal>,
     /// Whether an entry from `propose_housekeeping` waits for its commit.
     is_housekeeping_pending: bool,
     /// Whether the leader has refused a batch for lack of room since the last tick.
@@ -64,6 +64,8 @@ pub(super) struct LeaderState {
     pub(super) refusal: Option<Refusal>,
     /// The roles whose schedulers and waiting queries have to be looked at.
     pub(super) changed: BTreeSet<RoleName>,
+    /// The consumers whose schedulers wait to select, in their order.
+    pub(super) selecting: VecDeque<ConsumerId>,
     /// When a message is due next, in the store's time.
     pub(super) due_ms: Option<u64>,
     pub(super) schedulers: BTreeMap<ConsumerId, Scheduler>,
@@ -78,6 +80,8 @@ pub(super) enum Proposal {
     Store {
         id: QueryId,
         roles: BTreeSet<RoleName>,
+        /// The batch, if its reply needs the times for tickets.
+        jobs: Option<Bytes>,
     },
     /// Messages were requeued, and come before the messages that are already offered to workers.
     Revive(QueryId, RoleName),
@@ -117,6 +121,7 @@ struct Batch {
     number: u64,
     bytes: Bytes,
     options: StoreOptions,
+    frees_ids: bool,
 }
 
 /// A leader, with the parts of its keeper that it works on.
@@ -131,6 +136,7 @@ pub(super) struct Leader<'a> {
     pub(super) config: Config,
     pub(super) is_repair_exhausted: bool,
     pub(super) is_leaving: bool,
+    pub(super) has_earlier_nodes: bool,
 }
 
 impl LeaderState {
@@ -151,6 +157,7 @@ impl LeaderState {
             may_step_down: false,
             refusal: None,
             changed: BTreeSet::new(),
+            selecting: VecDeque::new(),
             due_ms: None,
             schedulers: BTreeMap::new(),
             rosters: BTreeMap::new(),
@@ -167,7 +174,9 @@ impl LeaderState {
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         let clock = self.clock?;
         // Work is left, and a time in the past asks for another turn at once.
-        if !self.changed.is_empty() || !self.applied.is_empty() {
+        let has_work =
+            !self.changed.is_empty() || !self.selecting.is_empty() || self.reads.has_work;
+        if has_work || !self.applied.is_empty() {
             return Some(clock.time_of(0));
         }
         let message = self.due_ms.map(|due_ms| clock.time_of(due_ms));
@@ -224,9 +233,10 @@ impl Leader<'_> {
         query: Query,
     ) -> io::Result<()> {
         let options = match query {
-            Query::StoreWith { options, .. } => options,
+            Query::StoreWith { options, .. } | Query::StoreFreeingIds { options, .. } => options,
             _ => StoreOptions::default(),
         };
+        let frees_ids = matches!(query, Query::StoreFreeingIds { .. });
         let reply = match query {
             _ if !self.store.state.format.includes(query.format()) => Some(Reply::NeedsUpgrade),
             Query::Store {
@@ -239,12 +249,19 @@ impl Leader<'_> {
                 number,
                 batch: bytes,
                 ..
+            }
+            | Query::StoreFreeingIds {
+                sender,
+                number,
+                batch: bytes,
+                ..
             } => {
                 let batch = Batch {
                     sender,
                     number,
                     bytes,
                     options,
+                    frees_ids,
                 };
                 self.store_batch(id, from, &batch)?
             }
@@ -322,9 +339,12 @@ impl Leader<'_> {
             .repeated(sender, number)
             .or_else(|| state.repeated_before_upgrade(batch.sender, number));
         if let Some(repeated) = repeated {
-            return Ok(Some(reply_to(repeated)));
+            return Ok(Some(
+                self.with_times_of_jobs(reply_to(repeated), &batch.bytes),
+            ));
         }
         let mut roles = BTreeSet::new();
+        let mut has_jobs = false;
         let mut cost = batch.bytes.len() as u64;
         for item in message::items(&batch.bytes) {
             // The id is free only if the purged message has not begun. The sender tries again.
@@ -332,6 +352,8 @@ impl Leader<'_> {
                 return Ok(Some(Reply::Unavailable(Trouble::Busy)));
             }
             cost += INDEX_BYTES;
+            self.store.budget.spend(1);
+            has_jobs |= item.properties.job_options().is_some();
             roles.insert(item.role);
         }
         // A full store still names the duplicates, or their sender would take them for not stored.
@@ -342,7 +364,7 @@ impl Leader<'_> {
                 .collect();
             return Ok(Some(
                 if !batch.options.reschedules && known.iter().any(Option::is_some) {
-                    Reply::FullWithRepeats(known)
+                    self.with_times_of_jobs(Reply::FullWithRepeats(known), &batch.bytes)
                 } else {
                     Reply::Full
                 },
@@ -355,20 +377,30 @@ impl Leader<'_> {
         if reschedules && !self.withhold_among(&batch.bytes) {
             return Ok(Some(Reply::Unavailable(Trouble::Busy)));
         }
-        let command = if reschedules {
-            Command::Reschedule {
+        let command = match reschedules.then(|| self.running_among(&batch.bytes)) {
+            running if batch.frees_ids => Command::StoreFreeingIds {
                 sender,
                 number,
                 replaces,
-                running: self.running_among(&batch.bytes),
-            }
-        } else if replaces {
-            Command::Replace { sender, number }
-        } else {
-            Command::Store { sender, number }
+                running,
+            },
+            Some(running) => Command::Reschedule {
+                sender,
+                number,
+                replaces,
+                running,
+            },
+            None if replaces => Command::Replace { sender, number },
+            None => Command::Store { sender, number },
         };
-        let proposal = Proposal::Store { id, roles };
+        let jobs = has_jobs.then(|| batch.bytes.clone());
+        let proposal = Proposal::Store { id, roles, jobs };
+        let ready =
+            (batch.options == StoreOptions::default()).then(|| self.ready_job(&batch.bytes));
         let is_taken = self.propose(&command, &batch.bytes, proposal)?;
+        if let Some(job) = ready.flatten().filter(|_| is_taken) {
+            self.begin_with_storing(job)?;
+        }
         Ok((!is_taken).then_some(Reply::Unavailable(Trouble::Busy)))
     }
 
@@ -569,7 +601,7 @@ impl Leader<'_> {
         changed.extend(reads.awaited_roles().cloned());
     }
 
-    /// Proposes an entry that ends the hold, expires messages or records the time, if one is due.
+    /// Proposes an entry that ends the hold, expires messages, records the time or changes the limit for ids, if one is due.
     fn propose_housekeeping(&mut self) -> io::Result<()> {
         if self.state.is_housekeeping_pending {
             return Ok(());
@@ -586,6 +618,10 @@ impl Leader<'_> {
             || self.needs_stamp()
         {
             Command::Expire
+        } else if self.store.state.format.has(Capability::Records)
+            && self.store.state.records.ids_max != self.config.ids_max
+        {
+            Command::LimitIds(self.config.ids_max)
         } else {
             return Ok(());
         };
@@ -628,6 +664,7 @@ impl Leader<'_> {
             self.schedule(&role)?;
             self.answer_waiting(&role);
         }
+        self.run_selections()?;
         self.answer_reads();
         self.answer_reports();
         if self.state.is_removed {
@@ -643,9 +680,12 @@ impl Leader<'_> {
         effect: Effect,
     ) -> io::Result<()> {
         let (id, reply) = match (proposal, effect) {
-            (Proposal::Store { id, roles }, effect) => {
+            (Proposal::Store { id, roles, jobs }, effect) => {
                 self.state.changed.extend(roles);
-                (id, reply_to(effect))
+                (
+                    id,
+                    self.with_times_of_jobs(reply_to(effect), &jobs.unwrap_or_default()),
+                )
             }
             (Proposal::Configure { id, .. } | Proposal::Reply(id, _), Effect::Limit(limit)) => {
                 (id, Reply::Limit(limit))
@@ -715,7 +755,7 @@ impl Leader<'_> {
                 self.state.is_closing = false;
                 self.state.is_removed = false;
                 self.note_busy_roles();
-                return Ok(());
+                return self.propose_upgrade();
             }
             (Proposal::Recur(pending), effect) => {
                 let outcomes = match effect {
@@ -757,13 +797,16 @@ impl Leader<'_> {
     fn on_housekeeping_committed(&mut self, effect: Effect) -> io::Result<()> {
         self.state.is_housekeeping_pending = false;
         self.note_busy_roles();
-        let Effect::Expired(count, expiries) = effect else {
+        let Effect::Expired {
+            expiries,
+            is_unfinished,
+        } = effect
+        else {
             return Ok(());
         };
         self.outputs
             .extend(expiries.into_iter().map(Output::Expired));
-        // The entry has reached its limit, so more may have expired.
-        if count == REMOVED_MAX as u64 {
+        if is_unfinished {
             self.propose_housekeeping()?;
         }
         Ok(())
@@ -782,7 +825,8 @@ fn reply_to(effect: Effect) -> Reply {
     match effect {
         Effect::Stored(outcomes) => Reply::Stored(outcomes),
         Effect::Outdated => Reply::Unknown,
-        Effect::Count(count) | Effect::Expired(count, _) => Reply::Count(count),
+        Effect::Count(count) => Reply::Count(count),
+        Effect::Expired { .. } => Reply::Count(0),
         Effect::Limit(limit) => Reply::Limit(limit),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A keeper applies whatever was committed, so its index is bounded where sends are admitted: see `space.rs`.
 //! The windows of the consumers shrink as the memory fills, but never so far that a store cannot drain.
-//! A consumer may begin on a backlog that is already stored. While the memory is full, it looks only so far ahead among the grouped messages.
+//! A consumer may begin on a backlog that is already stored. While memory is short, it looks only so far ahead among the grouped messages.
 
 use super::Keeper;
 use super::scheduler::Scheduler;
@@ -15,7 +15,7 @@ impl Keeper {
     pub fn fit_memory(&mut self, allowance: u64) -> u64 {
         // The size at the last tick is exact enough while the limit is far.
         let mut size = self.store.size();
-        if size.memory_bytes + ENTRY_BYTES * size.tagged > allowance / 2 {
+        if size.memory_bytes + ENTRY_BYTES * size.grouped > allowance / 2 {
             size = self.store.state.size();
         }
         let schedulers = || (self.leading.iter()).flat_map(|own| own.schedulers.values());
@@ -25,8 +25,9 @@ impl Keeper {
         let used = size.memory_bytes + ENTRY_BYTES * (paused + grouped) + windows;
         self.store.memory_room = allowance.saturating_sub(used);
         // A follower counts what it would need as the leader. The last eighth is left to the windows, and to the sends that are on their way.
-        let needed = size.memory_bytes + ENTRY_BYTES * (paused + size.tagged);
+        let needed = size.memory_bytes + ENTRY_BYTES * (paused + size.grouped);
         self.store.is_index_full = needed > allowance / 8 * 7;
+        self.store.is_memory_short = self.store.is_index_full || used - windows > allowance / 8 * 7;
         used
     }
 }

@@ -10,11 +10,11 @@ use super::QueryId;
 use super::leading::{Leader, Proposal, message_id};
 use crate::command::{Command, filter_of};
 use crate::query::Reply;
-use crate::state::REMOVED_MAX;
+use crate::state::REMOVALS_MAX;
 use crate::state::role::Table;
 
 /// How much one step of a purge reads to compare headers.
-const PURGE_READ_BYTES: usize = 4 << 20;
+const PURGE_READ_BYTES: usize = 1 << 20;
 
 impl Leader<'_> {
     /// Chooses the first messages of a purge, by what is committed.
@@ -30,6 +30,7 @@ impl Leader<'_> {
         let Some(role) = self.store.state.roles.get(&name) else {
             return Ok(Some(Reply::Purged(0, 0..0)));
         };
+        let count_max = REMOVALS_MAX / role.removal_cost();
         let filter = filter_of(conditions).unwrap_or_default();
         let stored_by = self.now_ms().checked_sub(older_ms);
         // The client sends the rest of this range back,
@@ -42,7 +43,7 @@ impl Leader<'_> {
             let slots = role.table(table).from(left.start);
             let slots =
                 slots.take_while(|(at, slot)| *at < left.end && Some(slot.stored_ms) <= stored_by);
-            candidates.extend(slots.map(|(at, _)| at).take(REMOVED_MAX));
+            candidates.extend(slots.map(|(at, _)| at).take(count_max));
         }
         if filter.is_empty() && older_ms == 0 {
             // A job goes on after it has expired or was replaced.
@@ -50,10 +51,13 @@ impl Leader<'_> {
         }
         let mut ranges: Vec<Range<u64>> = Vec::new();
         let mut read_bytes = 0;
+        self.store
+            .budget
+            .spend(candidates.len() * role.removal_cost());
         if candidates.is_empty() {
             return Ok(Some(Reply::Purged(0, 0..0)));
         }
-        for position in candidates.into_iter().take(REMOVED_MAX) {
+        for position in candidates.into_iter().take(count_max) {
             let before = std::mem::replace(&mut left.start, position + 1);
             if !filter.is_empty() {
                 let message = match self.store.read(&message_id(&name, position)) {

@@ -16,6 +16,7 @@ use crate::query::{DeadLetter, Found, Outcome, Page, Query, Reply, RoleStatus, T
 use crate::state::SlotId;
 use crate::state::role::{Role, Table};
 use crate::state::slots::Slot;
+use crate::ticket::Ticket;
 
 /// The most queries that wait.
 const WAITING_MAX: usize = 16_384;
@@ -24,6 +25,8 @@ const WAIT_MS_MAX: u64 = 60_000;
 const PAGE_ITEMS: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_ROLES: usize = 64;
+/// A guess: the cost of a query that goes through roles, schedules or attempts.
+const SEARCH_WORK: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct Reads {
@@ -34,6 +37,8 @@ pub(super) struct Reads {
     /// The queries that wait for an outcome.
     waiting: BTreeMap<RoleName, Vec<Waiter>>,
     waiting_count: usize,
+    /// Whether confirmed queries are left for the next turn.
+    pub(super) has_work: bool,
 }
 
 struct Read {
@@ -52,6 +57,19 @@ struct Waiter {
     position: u64,
     is_job: bool,
     until_ms: u64,
+}
+
+impl Read {
+    /// What the answer costs of a turn's budget, apart from the messages that are read for it.
+    fn work(&self) -> usize {
+        match self.asked {
+            ReadRequest::Query(
+                _,
+                Query::Roles { .. } | Query::Schedules(_) | Query::Attempt { .. },
+            ) => SEARCH_WORK,
+            _ => 1,
+        }
+    }
 }
 
 impl Reads {
@@ -96,12 +114,20 @@ impl Leader<'_> {
             let fresh = reads.fresh.drain(..);
             reads.unconfirmed.extend(fresh.map(|read| (round, read)));
         }
-        while let Some((round, _)) = self.state.reads.unconfirmed.front()
-            && *round <= self.replica.confirmed()
-            && let Some((_, read)) = self.state.reads.unconfirmed.pop_front()
-        {
+        let allowance = self.store.budget.allowance();
+        loop {
+            let reads = &mut self.state.reads;
+            let next = reads.unconfirmed.front();
+            reads.has_work = next.is_some_and(|(round, _)| *round <= self.replica.confirmed());
+            if !reads.has_work || self.store.budget.has_spent(allowance) {
+                return;
+            }
+            let (_, read) = (reads.unconfirmed.pop_front()).expect("the first query is confirmed");
             let id = read.id;
-            let reply = self.answer(read);
+            self.store.budget.spend(read.work());
+            let reply = self
+                .answer(read)
+                .map(|reply| self.with_times_of_runs(reply));
             self.outputs
                 .extend(reply.map(|reply| Output::Reply(id, reply)));
         }
@@ -146,8 +172,20 @@ impl Leader<'_> {
             Query::Outcome {
                 role,
                 position,
+                stored_ms: Some(stored_ms),
+                ..
+            }
+            | Query::Job(role, position, Some(stored_ms))
+                if self.store.state.has_lost_job(&role, position, stored_ms) =>
+            {
+                Reply::Outcome(Outcome::Unknown)
+            }
+            Query::Outcome {
+                role,
+                position,
                 is_job,
                 wait_ms,
+                ..
             } => {
                 let until_ms = self
                     .now_ms()
@@ -161,7 +199,7 @@ impl Leader<'_> {
                 return self.outcome(&role, waiter);
             }
             Query::Roles { only, after } => self.roles(&may, only, after),
-            Query::Job(role, position) => return self.job(id, role, position),
+            Query::Job(role, position, _) => return self.job(id, role, position),
             Query::Attempt { secret, has_result } => self.find_attempt(&may, secret, has_result),
             Query::Jobs(consumer) => Reply::Jobs(self.jobs(&consumer)),
             Query::Schedules(selection) => self.schedules(&may, &selection),
@@ -228,7 +266,12 @@ impl Leader<'_> {
             job.priority = self
                 .role(&id.role)
                 .map_or(0, |role| role.tags(position).priority);
-            job.ticket = Some(format!("{}@{position}", id.role));
+            let ticket = Ticket {
+                queue: id.role.as_str(),
+                position,
+                stored_ms: self.ticket_time(&id.role, position),
+            };
+            job.ticket = Some(ticket.to_string());
             if read_bytes < 8 * PAGE_BYTES
                 && let Ok(message) = self.store.read(&message_id(&id.role, position))
             {
@@ -296,7 +339,7 @@ impl Leader<'_> {
     fn dead(&mut self, role: &RoleName, from: u64) -> Result<Page<DeadLetter>, Trouble> {
         let consumers = self.role(role).into_iter().flat_map(|role| &role.consumers);
         let all = consumers.flat_map(|(name, consumer)| {
-            let dead = consumer.dead.range(from..).take(PAGE_ITEMS + 2);
+            let dead = consumer.dead.iter_from(&from).take(PAGE_ITEMS + 2);
             dead.map(move |(at, dead)| (*at, (name.clone(), dead.clone())))
         });
         let mut wanted: Vec<_> = all.collect();

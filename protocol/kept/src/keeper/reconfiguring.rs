@@ -160,7 +160,8 @@ impl Leader<'_> {
     fn directory_of_copy(&self, report: &Report) -> Option<DirectoryId> {
         let details = report.details?;
         let is_current = report.group == self.store.membership().map(|own| own.group)
-            && details.members == self.store.state.members;
+            && details.members == self.store.state.members
+            && details.format_max.includes(self.store.state.format);
         (is_current && details.has_caught_up).then_some(details.directory)
     }
 

@@ -234,6 +234,7 @@ impl Leader<'_> {
                     Some(Stored::Duplicate(_)) | None => Reply::Unknown,
                 },
             };
+            let reply = self.with_times_of_runs(reply);
             self.outputs.push_back(Output::Reply(id, reply));
         }
     }
@@ -285,11 +286,16 @@ impl Leader<'_> {
         } = request;
         let name = &*asked.name;
         let former = self.store.state.schedules.get(name).cloned();
+        let mut change = asked.change;
+        if let ScheduleChange::Set(spec) = &mut change {
+            spec.timing
+                .follow_cron(former.as_ref().map(|own| &own.spec.timing));
+        }
         let is_foreign = former.as_ref().is_some_and(|former| {
             let queue = &former.spec.queue;
             !may.send_to(queue) || asked.only_for.as_ref().is_some_and(|own| own != queue)
         });
-        Ok(match (asked.change, former) {
+        Ok(match (change, former) {
             _ if is_foreign => Err(Reply::Schedule(ScheduleReply::Foreign)),
             (ScheduleChange::Set(spec), Some(former)) if former.spec == *spec => {
                 Err(self.schedule_reply(name, ScheduleReply::Unchanged))

@@ -39,7 +39,9 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
                     .lease_ms
                     .is_none_or(|ms| LEASES.contains(&Duration::from_millis(ms)))
         }
-        Query::Store { batch, .. } | Query::StoreWith { batch, .. } => {
+        Query::Store { batch, .. }
+        | Query::StoreWith { batch, .. }
+        | Query::StoreFreeingIds { batch, .. } => {
             let mut checked = None;
             is_valid_batch(batch, from, |role| {
                 // A run of messages for one role is checked once. A refusal ends the whole check.
@@ -67,7 +69,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
         Query::Read(role, _) | Query::Dead(role, _) | Query::PurgeFinished { role, .. } => {
             may_hold(role)
         }
-        Query::Outcome { role, .. } | Query::Job(role, _) => may_send(role),
+        Query::Outcome { role, .. } | Query::Job(role, ..) => may_send(role),
         Query::Jobs(id) => may_hold(&id.role),
         Query::Limit(role, _) => may.is_all() && is_plain(role),
         Query::Recover { .. } | Query::Backup(_) | Query::Readmit => may.is_all(),

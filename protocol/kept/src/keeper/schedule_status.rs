@@ -32,12 +32,17 @@ impl Leader<'_> {
             ScheduleSelection::After(name, _) => {
                 ((Bound::Excluded(name.as_str()), Bound::Unbounded), 1)
             }
-            ScheduleSelection::Troubled => ((Bound::Unbounded, Bound::Unbounded), 1),
+            ScheduleSelection::Troubled | ScheduleSelection::UnlikeCron => {
+                ((Bound::Unbounded, Bound::Unbounded), 1)
+            }
         };
         let is_selected = |schedule: &Schedule| {
             may.send_to(&schedule.spec.queue)
-                && (*selection != ScheduleSelection::Troubled
-                    || self.trouble_of(schedule).is_some())
+                && match selection {
+                    ScheduleSelection::Troubled => self.trouble_of(schedule).is_some(),
+                    ScheduleSelection::UnlikeCron => schedule.spec.timing.is_unlike_cron(),
+                    ScheduleSelection::Named(_) | ScheduleSelection::After(..) => true,
+                }
         };
         let count_max = match selection {
             ScheduleSelection::After(_, count_max) => PAGE_ITEMS.min(*count_max),

@@ -18,14 +18,15 @@ use super::compat::workers::UnleasedWorkers;
 use super::index::{ConsumerView, Index, Pause, Subqueue};
 use super::leading::message_id;
 use super::leases::Lease;
+use crate::budget::Allowance;
 use crate::canary::planted;
 use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
 use crate::compat::Capability;
 use crate::message::{Kind, Message};
 use crate::query::JobCounts;
-use crate::state::State;
 use crate::state::attempts::{AttemptState, Holder};
 use crate::state::role::Removed;
+use crate::state::{GROUPED_MIN, State};
 use crate::store::Store;
 
 /// The size at which a window takes no more messages.
@@ -34,13 +35,12 @@ const WINDOW_BYTES: usize = 32 << 20;
 const WINDOW_BYTES_MIN: usize = 256 << 10;
 /// What the leader and its driver need for a message in a window, besides its bytes.
 const SELECTED_BYTES: u64 = 1 << 10;
-/// How many messages with a group a consumer indexes while the keeper's memory is full.
-const GROUPED_MIN: usize = 8_192;
 /// The size limit for all windows of a consumer together. The last `WINDOW_BYTES` are reserved for messages that any worker may take.
 const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
-/// How many messages one turn selects for one consumer, and how many bytes it reads or writes.
-pub(super) const TURN_MESSAGES: usize = 4_096;
-pub(super) const TURN_BYTES: usize = 1 << 20;
+/// How many messages an in-order consumer skips before it waits for the commit of their ends.
+const SKIPPED_MAX: usize = 4_096;
+/// How many steps the index takes between two looks at the windows.
+const INDEX_STEPS: usize = 64;
 /// The pause before an unreadable or withheld message is read again.
 const READ_PAUSE_MS: u64 = 500;
 /// How long a job that is about to be rescheduled gets no attempt.
@@ -81,6 +81,8 @@ pub(super) struct Scheduler {
     pub(super) end_bytes: usize,
     /// Since when the scheduler has been unused.
     pub(super) unused_since_ms: Option<u64>,
+    /// Whether the scheduler is among those that wait to select.
+    pub(super) is_queued: bool,
 }
 
 /// A message between its selection and the commit of its end.
@@ -139,13 +141,10 @@ pub(super) struct Fetched {
 }
 
 /// What one turn has selected.
-#[derive(Default)]
 pub(super) struct Selection {
     pub(super) fetched: Vec<Fetched>,
     /// Whether another turn may select more at once.
     pub(super) is_unfinished: bool,
-    count: usize,
-    bytes: usize,
 }
 
 /// What one subqueue has in its window.
@@ -257,49 +256,88 @@ impl Scheduler {
         self.selected.is_empty() && self.ends.is_empty()
     }
 
-    /// Reads the messages that get an attempt next. Those that the filter leaves out are ended at once.
+    /// Whether the window has room for the job that will get a position, and no earlier one has to go first.
+    pub(super) fn awaits_job(&self, position: u64, now_ms: u64, memory_room: u64) -> bool {
+        !self.is_queued
+            && !self.selected.contains_key(&position)
+            && self.due_ms().is_none_or(|due_ms| due_ms > now_ms)
+            && self.has_room_in(&Subqueue::default(), memory_room)
+    }
+
+    /// Reads the messages that get an attempt next, and indexes further ones, within an allowance. Those that the filter leaves out are ended at once.
     pub(super) fn select(
         &mut self,
         turn: Turn<'_>,
         store: &mut Store,
         may_begin: bool,
+        allowance: Allowance,
     ) -> Selection {
         self.follow_reserve(turn, &store.state);
         self.withheld.retain(|_, until_ms| *until_ms > turn.now_ms);
-        let view = turn.view(&store.state, &self.restrictions);
-        let is_in_order = view.is_in_order();
-        let is_selected = |position| self.selected.contains_key(&position);
-        let grouped_max = if store.is_index_full {
+        let may_begin = may_begin && self.window > 0;
+        let is_in_order = turn.view(&store.state, &self.restrictions).is_in_order();
+        let grouped_max = if store.is_memory_short {
             GROUPED_MIN
         } else {
             usize::MAX
         };
-        let mut selection = Selection {
-            is_unfinished: !self.index.catch_up(view, is_selected, grouped_max),
-            ..Selection::default()
-        };
-        // Until the index has caught up, it may lack the most urgent message.
-        if selection.is_unfinished || !may_begin || self.window == 0 {
-            return selection;
-        }
-        if is_in_order {
-            self.select_in_order(turn, store, &mut selection);
-            return selection;
-        }
-        let mut has_selected = true;
-        // A message that is skipped lets the next one of its group into a subqueue.
-        while std::mem::take(&mut has_selected) {
-            for subqueue in self.index.subqueues() {
-                while !selection.is_unfinished
-                    && self.has_room_in(&subqueue, store.memory_room)
-                    && let Some(position) = self.index.take_from(&subqueue)
-                {
-                    self.fetch(turn, store, position, &mut selection);
-                    has_selected = true;
+        // Some look-ahead keeps the counts of scheduled and retrying messages exact, unless there is a backlog.
+        let look_ahead = GROUPED_MIN.min(store.budget.total() / 4);
+        let mut fetched = Vec::new();
+        while !store.budget.has_spent(allowance) {
+            let view = turn.view(&store.state, &self.restrictions);
+            let frontier = self.index.frontier(view, grouped_max);
+            let has_taken = match frontier.filter(|_| may_begin) {
+                None => false,
+                Some(_) if is_in_order => {
+                    self.select_in_order(turn, store, allowance, &mut fetched)
                 }
+                Some(end) => self.select_below(end, turn, store, allowance, &mut fetched),
+            };
+            // A message that is skipped lets the next one of its group into a subqueue.
+            if has_taken {
+                continue;
+            }
+            let needs_more = may_begin
+                && (frontier.is_none()
+                    || self.has_room_in(&Subqueue::default(), store.memory_room));
+            let grouped_max = if needs_more { grouped_max } else { look_ahead };
+            let steps_max = INDEX_STEPS.min(store.budget.left_of(allowance));
+            let view = turn.view(&store.state, &self.restrictions);
+            let is_selected = |position| self.selected.contains_key(&position);
+            let steps =
+                (0..steps_max).take_while(|_| self.index.step(view, is_selected, grouped_max));
+            match steps.count() {
+                0 => break,
+                steps => store.budget.spend(steps),
             }
         }
-        selection
+        Selection {
+            fetched,
+            is_unfinished: store.budget.has_spent(allowance),
+        }
+    }
+
+    /// Fills the windows with the indexed messages below a position. Returns whether it has taken any.
+    fn select_below(
+        &mut self,
+        end: u64,
+        turn: Turn<'_>,
+        store: &mut Store,
+        allowance: Allowance,
+        fetched: &mut Vec<Fetched>,
+    ) -> bool {
+        let mut has_taken = false;
+        for subqueue in self.index.subqueues() {
+            while !store.budget.has_spent(allowance)
+                && self.has_room_in(&subqueue, store.memory_room)
+                && let Some(position) = self.index.take_from(&subqueue, end)
+            {
+                self.fetch(turn, store, position, fetched);
+                has_taken = true;
+            }
+        }
+        has_taken
     }
 
     pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut Selected> {
@@ -587,37 +625,41 @@ impl Scheduler {
         count < self.window && bytes < window_bytes && self.bytes < bytes_max
     }
 
-    /// Selects the oldest message, if no other one has an attempt.
-    fn select_in_order(&mut self, turn: Turn<'_>, store: &mut Store, selection: &mut Selection) {
-        if self
-            .selected
-            .values()
-            .any(|selected| selected.stage != Stage::Skipped)
-        {
-            return;
+    /// Selects the oldest message, if no other one has an attempt. Returns whether it has selected or skipped any.
+    fn select_in_order(
+        &mut self,
+        turn: Turn<'_>,
+        store: &mut Store,
+        allowance: Allowance,
+        fetched: &mut Vec<Fetched>,
+    ) -> bool {
+        let count = self.selected.len();
+        if (self.selected.values().rev()).any(|selected| selected.stage != Stage::Skipped) {
+            return false;
         }
         let mut from = self.reserved_until;
-        while !selection.is_unfinished && selection.fetched.is_empty() {
-            // The end of a skipped message may take long to commit, and all later ones would be read meanwhile.
-            if self.selected.len() >= TURN_MESSAGES {
-                return;
-            }
+        // The end of a skipped message may take long to commit, and all later ones would be read meanwhile.
+        while !store.budget.has_spent(allowance)
+            && fetched.is_empty()
+            && self.selected.len() < SKIPPED_MAX
+        {
             let view = turn.view(&store.state, &self.restrictions);
             let Some(position) = view.consumer.pending.first_from(from) else {
-                return;
+                break;
             };
             from = position + 1;
             if self.selected.contains_key(&position) {
                 continue;
             }
             // A message that has expired is removed with the next tick.
-            if !view.is_open(position) || !self.index.take(position) {
-                return;
-            }
-            if !self.fetch(turn, store, position, selection) {
-                return;
+            if !view.is_open(position)
+                || !self.index.take(position)
+                || !self.fetch(turn, store, position, fetched)
+            {
+                break;
             }
         }
+        self.selected.len() > count
     }
 
     /// Reads a message that was taken from the index, and selects or skips it. Returns false if the message blocks the later ones instead.
@@ -626,10 +668,9 @@ impl Scheduler {
         turn: Turn<'_>,
         store: &mut Store,
         position: u64,
-        selection: &mut Selection,
+        all: &mut Vec<Fetched>,
     ) -> bool {
-        selection.count += 1;
-        selection.is_unfinished = selection.count >= TURN_MESSAGES;
+        store.budget.spend(1);
         let view = turn.view(&store.state, &self.restrictions);
         if !view.is_open(position) {
             self.index.forget_taken(view, position);
@@ -646,8 +687,6 @@ impl Scheduler {
             self.index.pause(position, pause);
             return false;
         };
-        selection.bytes += message.as_bytes().len();
-        selection.is_unfinished |= selection.bytes >= TURN_BYTES;
         let view = turn.view(&store.state, &self.restrictions);
         let consumer = view.consumer;
         let next = if consumer.filter.is_empty() || consumer.filter.accepts(&message.headers()) {
@@ -663,7 +702,7 @@ impl Scheduler {
             {
                 let fetched = Fetched { position, message };
                 self.admit(turn, &store.state, &fetched, Stage::Beginning);
-                selection.fetched.push(fetched);
+                all.push(fetched);
                 return true;
             }
             Next::Dead {

@@ -25,6 +25,8 @@ use crate::store::{Group, Membership};
 const PART_BYTES: usize = 512 << 10;
 const PIECES_MAX: usize = 12;
 const COPIES_MAX: usize = 8_192;
+/// What a piece costs of a turn's budget.
+const PIECE_WORK: usize = 256;
 /// The most bytes of copies in a reply. Release 0.1.2 asks for 2 MiB and one more message.
 const COPIES_BYTES_MAX: usize = 4 << 20;
 /// A source is given up when it has sent no report for this many ticks. On a slow link, reports queue behind its replies.
@@ -34,16 +36,25 @@ const FULL_TICKS: u8 = 8;
 /// A request is first retried after `REPEAT_TICKS`, and abandoned after `GIVE_UP_TICKS`.
 const REPEAT_TICKS: u8 = 4;
 const GIVE_UP_TICKS: u8 = 40;
+/// The most states that are served at a time. Each holds on to the memory of what is removed meanwhile.
+const SERVED_MAX: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Transfers {
     fetch: Option<Fetch>,
     repair: Repair,
-    /// The states that other keepers are fetching, and under `None` that of a backup.
-    served: BTreeMap<Option<NodeId>, Served>,
+    /// The states that other keepers and backups are fetching.
+    served: BTreeMap<Fetcher, Served>,
     requests: u64,
     /// Counts down from the last time that there was no room for what was fetched.
     full_ticks: u8,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fetcher {
+    Keeper(NodeId),
+    /// A backup, by the id of its transfer.
+    Backup(u64),
 }
 
 /// A request that awaits its reply.
@@ -433,12 +444,11 @@ impl Keeper {
         };
         self.store.hold_entries();
         let mut part = self.serve_fetch(None, own.group.nonce, want);
-        match &mut part {
-            // A backup holds only what is committed.
-            FetchReply::Rest { tail, .. } => tail.clear(),
-            FetchReply::Pieces { pieces, .. } => compat::retain_readable(pieces, trailer),
-            _ => {}
+        // A backup holds only what is committed.
+        if let FetchReply::Rest { tail, .. } = &mut part {
+            tail.clear();
         }
+        compat::retain_readable(&mut part, self.store.state.format, trailer);
         let served = backup::Served {
             group: own.group,
             bytes_max: self.config.bytes_max,
@@ -489,11 +499,19 @@ impl Keeper {
     fn serve_state(&mut self, to: Option<NodeId>, transfer: u64, index: u64) -> FetchReply {
         self.store.hold_entries();
         let all = &mut self.transfers.served;
+        let to = to.map_or(Fetcher::Backup(transfer), Fetcher::Keeper);
         if index == 0
             && all
                 .get(&to)
                 .is_none_or(|served| served.transfer != transfer)
         {
+            let backups = all
+                .iter()
+                .filter(|(own, _)| matches!(own, Fetcher::Backup(_)));
+            let idlest = backups.max_by_key(|(_, served)| served.idle_ticks);
+            if let Some((&idlest, _)) = idlest.filter(|_| all.len() >= SERVED_MAX) {
+                all.remove(&idlest);
+            }
             let served = Served {
                 transfer,
                 commit_index: self.store.marks().commit_index,
@@ -513,6 +531,7 @@ impl Keeper {
         // Taking pieces consumes them, so a repeated request gets the last reply again.
         if served.last.as_ref().map_or(0, |(last, _)| last + 1) == index {
             let pieces: Vec<Piece> = served.pieces.by_ref().take(PIECES_MAX).collect();
+            self.store.budget.spend(PIECE_WORK * pieces.len());
             let part = FetchReply::Pieces {
                 commit_index: served.commit_index,
                 is_last: pieces.len() < PIECES_MAX,

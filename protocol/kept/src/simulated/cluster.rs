@@ -1,6 +1,6 @@
 //! Keepers with their drivers, their disks and the network between them, in virtual time.
 //!
-//! It checks what holds whatever the clients do: equal states at equal indexes, one reply to each query, and the limit for the files.
+//! It checks what holds whatever the clients do: equal states at equal indexes, one reply to each query, turns within their budget, and the limit for the files.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
@@ -14,7 +14,7 @@ use crate::simulated::SimDisk;
 use crate::{
     AttemptEvent, Capability, Config, ConsumerId, Envelope, Expiry, Format, Keeper, KeeperStatus,
     Kind, Now, OpenError, Order, Output, Participation, Properties, Query, QueryId, Release, Reply,
-    Trouble,
+    TURN_WORK, Trouble, ids_max, tally,
 };
 
 /// The node from which queries come, unless a test chooses another.
@@ -28,6 +28,12 @@ pub struct Cluster {
     pub rng: ChaCha8Rng,
     pub now_ms: u64,
     pub bytes_max: u64,
+    /// The budget of a turn, for the keepers that start from here on.
+    pub turn_work: usize,
+    /// The most lookups in the state that one half of a turn has made.
+    pub looks_max: usize,
+    /// The times for tickets in the last reply that had any.
+    pub ticket_times: Vec<Option<u64>>,
     /// The node from which the next queries come.
     pub client: NodeId,
     /// The rights with which keepers handle queries.
@@ -67,7 +73,7 @@ pub struct Node {
     pub wall_lead_ms: i64,
     /// No flush ends before this.
     pub stalled_until_ms: u64,
-    inbox: Vec<Input>,
+    inbox: VecDeque<Input>,
     /// When the flush that blocks the driver ends.
     flush_ms: Option<u64>,
     wake_ms: u64,
@@ -129,6 +135,9 @@ impl Cluster {
             rng: ChaCha8Rng::seed_from_u64(seed),
             now_ms: 0,
             bytes_max,
+            turn_work: TURN_WORK,
+            looks_max: 0,
+            ticket_times: Vec::new(),
             client: CLIENT,
             may: May::ALL,
             nodes: Vec::new(),
@@ -176,7 +185,7 @@ impl Cluster {
             keeper: None,
             wall_lead_ms: 0,
             stalled_until_ms: 0,
-            inbox: Vec::new(),
+            inbox: VecDeque::new(),
             flush_ms: None,
             wake_ms: 0,
             unanswered: BTreeSet::new(),
@@ -220,17 +229,27 @@ impl Cluster {
         )
     }
 
+    /// The settings of a machine's keeper, without a seed.
+    pub fn config(&self, node: usize) -> Config {
+        Config {
+            seat: self.nodes[node].seat,
+            seats: self.nodes[node].seats,
+            format_max: self.nodes[node].format_max,
+            bytes_max: self.bytes_max,
+            ids_max: ids_max(self.bytes_max, None),
+            turn_work: self.turn_work,
+            seed: 0,
+        }
+    }
+
     /// Starts a keeper unless it runs. An injected fault may stop it at once.
     pub fn start(&mut self, node: usize) {
         if self.nodes[node].keeper.is_some() {
             return;
         }
         let config = Config {
-            seat: self.nodes[node].seat,
-            seats: self.nodes[node].seats,
-            format_max: self.nodes[node].format_max,
-            bytes_max: self.bytes_max,
             seed: self.rng.random(),
+            ..self.config(node)
         };
         let disk = Box::new(self.nodes[node].disk.clone());
         match Keeper::open(self.now(node), config, disk) {
@@ -239,7 +258,7 @@ impl Cluster {
                 own.keeper = Some(keeper);
                 own.wake_ms = self.now_ms;
                 own.checked_index = 0;
-                own.inbox.push(Input::Seat);
+                own.inbox.push_back(Input::Seat);
             }
             Err(OpenError::Io(error)) => self.on_error(node, &error),
             Err(error) => panic!("node {node} does not start: {error}"),
@@ -290,14 +309,15 @@ impl Cluster {
     pub fn is_healthy(&self) -> bool {
         let leader = self.leader().and_then(|node| self.status(node));
         let index = leader.map(|status| status.commit_index);
-        let is_held_back = self
-            .nodes
-            .iter()
-            .any(|node| !node.format_max.has(Capability::Members));
+        let allowed = Format::common(self.nodes.iter().map(|node| node.format_max));
+        let is_held_back = !allowed.has(Capability::Members);
         self.all().all(|node| {
             self.status(node).is_some_and(|status| {
                 status.trouble.is_none()
-                    && (is_held_back || status.affiliation.is_some_and(|own| own.members.is_some()))
+                    && (is_held_back
+                        || status.affiliation.is_some_and(|own| {
+                            own.members.is_some() && own.format.includes(allowed)
+                        }))
                     && status.missing == 0
                     && Some(status.commit_index) == index
             })
@@ -315,7 +335,7 @@ impl Cluster {
     /// Hands something to a keeper's driver.
     pub fn give(&mut self, node: usize, input: Input) {
         match (self.nodes.get_mut(node), input) {
-            (Some(own), input) if own.keeper.is_some() => own.inbox.push(input),
+            (Some(own), input) if own.keeper.is_some() => own.inbox.push_back(input),
             (_, Input::Query(id, ..)) => self.events.push_back(Event::Reply(id, None)),
             _ => {}
         }
@@ -349,15 +369,18 @@ impl Cluster {
         let keeper = own.keeper.as_mut().expect("it was due");
         let is_flush = own.flush_ms.take().is_some();
         self.last_turn = Some(Turn { node, is_flush });
+        tally::take();
         if is_flush {
             keeper.flush()?;
             own.wake_ms = keeper.poll_timeout().as_micros().div_ceil(1_000);
+            self.check_work(node);
             self.check(node);
             return Ok(());
         }
         self.turns += 1;
-        own.inbox.reverse();
-        while let Some(input) = own.inbox.pop() {
+        while keeper.takes_inputs()
+            && let Some(input) = own.inbox.pop_front()
+        {
             match input {
                 Input::Message(from, envelope) => {
                     keeper.handle_message(now, id_of(from), envelope)?;
@@ -382,7 +405,21 @@ impl Cluster {
             }
         }
         own.flush_ms = Some(self.now_ms + self.rng.random_range(1..4));
-        keeper.advance(now)
+        keeper.advance(now)?;
+        self.check_work(node);
+        Ok(())
+    }
+
+    /// No turn does work in proportion to a backlog.
+    fn check_work(&mut self, node: usize) {
+        let tally = tally::take();
+        self.looks_max = self.looks_max.max(tally.looks);
+        assert!(
+            tally.indexed <= self.turn_work,
+            "node {node} has indexed {} messages in a turn with a budget of {}",
+            tally.indexed,
+            self.turn_work
+        );
     }
 
     fn carry_out(&mut self, node: usize) {
@@ -395,7 +432,10 @@ impl Cluster {
                 Output::Reply(id, reply) => {
                     let is_first = self.nodes[node].unanswered.remove(&id);
                     assert!(is_first, "{id:?} has a second reply: {reply:?}");
-                    Event::Reply(id, Some(reply))
+                    if let Reply::WithTimes(_, times) = &reply {
+                        self.ticket_times.clone_from(times);
+                    }
+                    Event::Reply(id, Some(reply.split_times().0))
                 }
                 Output::Consumer(consumer, order) => Event::Order(node, consumer, order),
                 Output::Expired(expiry) => Event::Expired(expiry),

@@ -134,6 +134,9 @@ impl EntryKind {
             Some(Command::Store { .. }) => store(false, false),
             Some(Command::Replace { .. }) => store(true, false),
             Some(Command::Reschedule { replaces, .. }) => store(replaces, true),
+            Some(Command::StoreFreeingIds {
+                replaces, running, ..
+            }) => store(replaces, running.is_some()),
             Some(Command::Purge(_, ranges)) => EntryKind::Purge(ranges),
             Some(Command::PurgeFinished(..)) => EntryKind::PurgeFinished,
             Some(Command::Revive { positions, .. }) => EntryKind::Revive(positions),
@@ -241,7 +244,7 @@ impl ConsumerView {
         for &position in consumer.dead.keys() {
             work.entry(position).or_default().is_dead = true;
         }
-        for (&position, progress) in &consumer.progress {
+        for &(position, progress) in consumer.progress.iter() {
             let own = work.entry(position).or_default();
             own.failures = progress.failures;
             own.due_ms = progress.due_ms;

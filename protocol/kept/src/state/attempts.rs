@@ -161,7 +161,7 @@ impl Attempts {
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         (108 * self.open.len()
             + 32 * self.abandoned.len()
-            + 20 * (self.repeated.ranges().len() + self.restored.ranges().len())) as u64
+            + 20 * (self.repeated.range_count() + self.restored.range_count())) as u64
     }
 }
 
@@ -203,7 +203,7 @@ impl Role {
             let Some(slot) = self.messages.get(position) else {
                 continue;
             };
-            let progress = consumer.progress.entry(position).or_default();
+            let progress = consumer.progress.get_or_default(position);
             let base = if repeated.remove(position) {
                 numbering.base
             } else {
@@ -221,7 +221,7 @@ impl Role {
                 lease_ms,
                 holder: None,
                 state: AttemptState::Deciding,
-                group: self.tags.get(&position).and_then(|tags| tags.group),
+                group: self.tags.of(position).group,
                 stored_ms: slot.stored_ms,
                 expires_ms: slot.expires_ms,
             };
@@ -359,11 +359,11 @@ impl Role {
                 let group = if is_in_order {
                     Some(0)
                 } else {
-                    self.tags.get(&position).and_then(|tags| tags.group)
+                    self.tags.of(position).group
                 };
                 // Delaying the first message of a group holds up the rest.
                 if group.is_some_and(|group| groups.insert(group)) {
-                    let progress = consumer.progress.entry(position).or_default();
+                    let progress = consumer.progress.get_or_default(position);
                     progress.due_ms = progress.due_ms.max(lease_end_ms);
                 }
             } else if consumer.dead.contains_key(&position) {

@@ -1,6 +1,6 @@
-//! How the entries of formats 1 and 2 are applied.
+//! How the entries of earlier formats are applied.
 //!
-//! Their attempts have no leases, and the state knows of them only through the progress of their messages.
+//! In formats 1 and 2, attempts have no leases, and the state knows of them only through the progress of their messages.
 //! An attempt that is running during an upgrade still ends by these rules.
 
 use rolecast_membership::NodeId;
@@ -8,11 +8,19 @@ use rolecast_queue::AttemptId;
 
 use super::consumer::{Consumer, Progress};
 use super::ends::{Cause, End};
-use super::repeats::{IdHash, KnownId, SHARED};
+use super::ids::{IDS_MIN, IdHash, KnownId, SHARED};
 use super::role::Role;
-use super::{Effect, State};
+use super::{Effect, REMOVALS_MAX, State};
 use crate::command::Command;
 use crate::compat::{Capability, Format};
+
+/// How much one entry removes because its time is over.
+pub(super) struct ExpiryLimits {
+    pub(super) ids: usize,
+    pub(super) removals: usize,
+    /// Whether a message counts as one removal for each consumer of its role.
+    pub(super) counts_consumers: bool,
+}
 
 impl State {
     /// Applies `Begin` or `Assign`, which concern attempts without a lease.
@@ -32,6 +40,21 @@ impl State {
         Some(())
     }
 
+    pub(super) fn expiry_limits(&self) -> ExpiryLimits {
+        if self.format.has(Capability::BoundedExpiry) {
+            return ExpiryLimits {
+                ids: REMOVALS_MAX / 4,
+                removals: REMOVALS_MAX,
+                counts_consumers: true,
+            };
+        }
+        ExpiryLimits {
+            ids: usize::MAX,
+            removals: 50_000,
+            counts_consumers: false,
+        }
+    }
+
     /// Remembers a message id as format 1 does: in one list for all roles, and from when the message was stored.
     pub(super) fn add_shared_id(&mut self, hash: IdHash, position: u64) {
         let id = KnownId {
@@ -39,7 +62,8 @@ impl State {
             position,
             since_ms: self.head.stamp.now_ms,
         };
-        self.repeats.add_id(SHARED, id);
+        self.ids.add(SHARED, id);
+        self.ids.evict_beyond(IDS_MIN, SHARED);
     }
 
     /// The effect of a retried batch that was first stored in format 1, under the sender id that its client has stated.
@@ -62,7 +86,7 @@ impl Role {
         if let Some(consumer) = self.consumers.get_mut(name)
             && consumer.pending.contains(position)
         {
-            let progress = consumer.progress.entry(position).or_default();
+            let progress = consumer.progress.get_or_default(position);
             progress.attempts = progress.attempts.saturating_add(1);
             progress.due_ms = now_ms.unwrap_or(progress.due_ms);
             consumer.assignments.remove(&position);
@@ -106,7 +130,7 @@ impl Consumer {
     /// Changes the start times of the attempts from a position on, for a rewind. The time is part of an attempt's id, so no later leader adopts the attempt or counts its ack.
     pub(super) fn disown_unleased(&mut self, from: u64) {
         let times = 2..self.leased_since_ms();
-        for (_, progress) in self.progress.range_mut(from..) {
+        for (_, progress) in self.progress.iter_mut().filter(|(at, _)| **at >= from) {
             if progress.attempts > progress.failures && times.contains(&progress.due_ms) {
                 progress.due_ms -= 1;
             }

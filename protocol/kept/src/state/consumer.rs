@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempts::Attempts;
 use super::ranges::Ranges;
+use super::shared_map::SharedMap;
 use crate::command::{
     Conditions, ConsumerSettings, DEFAULT_CONSUMER, Tuning, filter_of, filters_overlap,
     is_same_filter,
@@ -35,13 +36,13 @@ pub(crate) struct Consumer {
     /// The messages that the consumer has neither finished nor given up.
     pub(crate) pending: Ranges,
     /// The progress of the pending messages that have had an attempt.
-    pub(crate) progress: BTreeMap<u64, Progress>,
+    pub(crate) progress: SharedMap<u64, Progress>,
     /// The workers of the attempts that are [recorded](crate::Delivery::is_recorded), and have not ended. Empty in format 1.
     pub(crate) assignments: BTreeMap<u64, NodeId>,
     /// The last failure of each pending message that has failed.
-    pub(crate) last_failures: BTreeMap<u64, LastFailure>,
+    pub(crate) last_failures: SharedMap<u64, LastFailure>,
     last_failure_bytes: u64,
-    pub(crate) dead: BTreeMap<u64, Dead>,
+    pub(crate) dead: SharedMap<u64, Dead>,
     /// How many messages have expired while they were pending.
     pub(super) expired: u64,
     reason_bytes: u64,
@@ -154,7 +155,7 @@ impl Consumer {
     /// Ends every back-off; returns how many.
     pub(super) fn retry_now(&mut self, now_ms: u64) -> u64 {
         let mut count = 0;
-        for progress in self.progress.values_mut().filter(|own| own.due_ms > now_ms) {
+        for (_, progress) in self.progress.iter_mut().filter(|own| own.1.due_ms > now_ms) {
             progress.due_ms = now_ms;
             count += 1;
         }
@@ -259,7 +260,7 @@ impl Consumer {
 
     /// Requeues the dead letters in `first..end` and resets their failure counts; returns how many.
     pub(super) fn revive(&mut self, first: u64, end: u64) -> u64 {
-        let dead = self.dead.range(first..).map(|(at, _)| *at);
+        let dead = self.dead.iter_from(&first).map(|(at, _)| *at);
         let dead: Vec<u64> = dead.take_while(|at| *at < end).collect();
         for &position in &dead {
             let progress = Progress {
@@ -277,14 +278,14 @@ impl Consumer {
     /// Forgets all attempts and dead letters, and makes exactly these messages pending.
     pub(super) fn forget_progress(&mut self, pending: Ranges) {
         self.pending = pending;
-        self.progress.clear();
+        self.progress = SharedMap::default();
         self.attempts.open.clear();
         self.attempts.abandoned.clear();
         self.left_out = Ranges::default();
         self.assignments.clear();
-        self.last_failures.clear();
+        self.last_failures = SharedMap::default();
         self.last_failure_bytes = 0;
-        self.dead.clear();
+        self.dead = SharedMap::default();
         self.reason_bytes = 0;
     }
 
@@ -293,8 +294,8 @@ impl Consumer {
             + 2 * self.assignments.len()
             + self.last_failures.len()
             + self.dead.len()
-            + self.left_out.ranges().len()
-            + self.pending.ranges().len();
+            + self.left_out.range_count()
+            + self.pending.range_count();
         let reserved = self
             .reserved
             .iter()

@@ -1,16 +1,18 @@
 //! The ids and the timeouts of a role's stored jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
-use super::repeats::IdHash;
+use super::ids::IdHash;
+use super::ranges::Ranges;
+use super::shared_map::SharedMap;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct JobIndex {
-    pub(super) entries: BTreeMap<u64, JobEntry>,
-    by_id: BTreeMap<IdHash, u64>,
-    by_deadline: BTreeSet<(u64, u64)>,
+    pub(super) entries: SharedMap<u64, JobEntry>,
+    by_id: SharedMap<IdHash, u64>,
+    by_deadline: SharedMap<(u64, u64), ()>,
+    /// The jobs whose ids are free as soon as they have ended.
+    pub(super) freeing_ids: Ranges,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,11 +27,16 @@ impl JobIndex {
             self.entries.insert(position, entry);
             self.by_id.extend(entry.id.map(|id| (id, position)));
             self.by_deadline
-                .extend(entry.deadline_ms.map(|ms| (ms, position)));
+                .extend(entry.deadline_ms.map(|ms| ((ms, position), ())));
         }
     }
 
     pub(super) fn remove(&mut self, position: u64) -> Option<JobEntry> {
+        self.freeing_ids.remove(position);
+        self.take_entry(position)
+    }
+
+    fn take_entry(&mut self, position: u64) -> Option<JobEntry> {
         let entry = self.entries.remove(&position)?;
         if let Some(id) = &entry.id {
             self.by_id.remove(id);
@@ -54,14 +61,14 @@ impl JobIndex {
     }
 
     pub(super) fn first_overdue(&self, now_ms: u64) -> Option<u64> {
-        let &(deadline_ms, position) = self.by_deadline.first()?;
+        let &((deadline_ms, position), ()) = self.by_deadline.first()?;
         (deadline_ms <= now_ms).then_some(position)
     }
 
     /// Takes the next job that has timed out, and clears its deadline so that its dead letter can be requeued.
     pub(super) fn take_overdue(&mut self, now_ms: u64) -> Option<u64> {
         let position = self.first_overdue(now_ms)?;
-        let entry = self.remove(position)?;
+        let entry = self.take_entry(position)?;
         self.insert(
             position,
             JobEntry {

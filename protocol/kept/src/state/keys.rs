@@ -1,22 +1,23 @@
 //! The keys of a role's messages.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
 use std::sync::Arc;
 
 use siphasher::sip::SipHasher13;
+
+use super::shared_map::SharedMap;
 
 const KEYS_MAX: usize = 100_000;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keys {
     /// The newest message of each key, which stays for its time to live.
-    pub(super) newest: BTreeMap<Arc<str>, u64>,
-    newest_by_position: BTreeMap<u64, Arc<str>>,
+    pub(super) newest: SharedMap<Arc<str>, u64>,
+    newest_by_position: SharedMap<u64, Arc<str>>,
     bytes: u64,
     /// The other messages with a key that are still stored: the hash of each one's key, by position. Empty in format 1.
-    pub(super) earlier: BTreeMap<u64, u64>,
-    earlier_by_hash: BTreeSet<(u64, u64)>,
+    pub(super) earlier: SharedMap<u64, u64>,
+    earlier_by_hash: SharedMap<(u64, u64), ()>,
 }
 
 impl Keys {
@@ -45,14 +46,14 @@ impl Keys {
 
     pub(super) fn add_earlier(&mut self, position: u64, hash: u64) {
         self.earlier.insert(position, hash);
-        self.earlier_by_hash.insert((hash, position));
+        self.earlier_by_hash.insert((hash, position), ());
     }
 
     /// The positions of all messages with a key.
     pub(super) fn positions_of(&self, key: &str) -> Vec<u64> {
         let hash = hash(key);
-        let earlier = self.earlier_by_hash.range((hash, 0)..=(hash, u64::MAX));
-        let earlier = earlier.map(|(_, position)| *position);
+        let earlier = self.earlier_by_hash.iter_from(&(hash, 0));
+        let earlier = earlier.map_while(|&((own, position), ())| (own == hash).then_some(position));
         earlier.chain(self.newest.get(key).copied()).collect()
     }
 

@@ -12,12 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::attempts::{Numbering, OpenAttempt};
 use super::consumer::{Consumer, Dead, LastFailure, Progress};
 use super::ends::{End, Ends, Retention};
+use super::ids::{KnownId, SHARED};
 use super::jobs::JobEntry;
 use super::members::Members;
-use super::repeats::{KnownId, LastBatch, SHARED};
-use super::role::{Role, Table, Tags};
+use super::ranges::Ranges;
+use super::records::Records;
+use super::repeats::LastBatch;
+use super::role::{Role, Table};
 use super::schedules::Schedule;
 use super::slots::{MISSING, Slot};
+use super::tags::Tags;
 use super::{Era, Head, State};
 use crate::command::{Conditions, ConsumerId, ConsumerSettings, Tuning};
 use crate::compat::Capability;
@@ -67,6 +71,9 @@ enum Part {
     OfRole(RoleName, RolePart),
     OfConsumer(ConsumerId, ConsumerPart),
     Schedules(Vec<(Arc<str>, Schedule)>),
+    /// Marks format 4. The variants below occur only with it.
+    Records(Records),
+    FreeingIds(RoleName, Vec<Range<u64>>),
 }
 
 /// What format 3 adds to a role.
@@ -106,6 +113,7 @@ impl Piece {
             | Part::Era(_)
             | Part::OwnedIds(..)
             | Part::Schedules(_)
+            | Part::Records(_)
             | Part::Members(..) => None,
             Part::Role(role, ..)
             | Part::Slots(role, ..)
@@ -113,6 +121,7 @@ impl Piece {
             | Part::RoleDetails { role, .. }
             | Part::EarlierKeys(role, _)
             | Part::OfRole(role, _)
+            | Part::FreeingIds(role, _)
             | Part::Tags(role, _) => Some(role),
             Part::Consumer(consumer, _)
             | Part::Pending(consumer, _)
@@ -125,12 +134,15 @@ impl Piece {
         }
     }
 
-    /// Whether release 0.1.3 can read the piece.
-    pub(crate) fn is_in_format_2(&self) -> bool {
-        !matches!(
-            self.0,
-            Part::Members(..) | Part::OfRole(..) | Part::OfConsumer(..) | Part::Schedules(_)
-        )
+    /// What a backup client of an earlier release has to know to read the piece.
+    pub(crate) fn needs(&self) -> Option<Capability> {
+        match self.0 {
+            Part::Members(..) | Part::OfRole(..) | Part::OfConsumer(..) | Part::Schedules(_) => {
+                Some(Capability::Members)
+            }
+            Part::Records(_) | Part::FreeingIds(..) => Some(Capability::Records),
+            _ => None,
+        }
     }
 }
 
@@ -158,7 +170,7 @@ const ORIGIN: Slot = Slot {
 impl State {
     /// Splits the state into pieces. Addresses are local to one keeper's log, so a transfer omits them.
     pub(crate) fn into_pieces(self, with_addresses: bool) -> Pieces {
-        let ids = self.repeats.ids.into_iter().flat_map(|(owner, ids)| {
+        let ids = self.ids.into_owners().flat_map(|(owner, ids)| {
             lists(ids).map(move |ids| match owner {
                 SHARED => Part::Ids(ids),
                 _ => Part::OwnedIds(owner, ids),
@@ -170,7 +182,8 @@ impl State {
         let era = (self.format.has(Capability::Eras)).then_some(Part::Era(self.era));
         let members = Part::Members(self.members, self.was_resized);
         let members = (self.format.has(Capability::Members)).then_some(members);
-        let head = [Some(Part::Head(self.head)), era, members]
+        let records = (self.format.has(Capability::Records)).then_some(Part::Records(self.records));
+        let head = [Some(Part::Head(self.head)), era, members, records]
             .into_iter()
             .flatten();
         let schedules = self.schedules.into_lists().map(Part::Schedules);
@@ -189,6 +202,14 @@ impl State {
                 self.format = self.format.with(Capability::Members);
                 self.members = members;
                 self.was_resized = was_resized;
+            }
+            Part::Records(records) => {
+                self.format = self.format.with(Capability::Records);
+                self.records = records;
+            }
+            Part::FreeingIds(name, ranges) => {
+                let freeing = &mut self.roles.entry(name).or_default().jobs.freeing_ids;
+                ranges.into_iter().for_each(|one| freeing.insert_all(one));
             }
             Part::OfRole(name, part) => part.add_to(self.roles.entry(name).or_default()),
             Part::OfConsumer(id, part) => part.add_to(self.consumer_or_new(id)),
@@ -252,7 +273,10 @@ impl State {
                 ranges.into_iter().for_each(|one| pending.insert_all(one));
             }
             Part::Progress(id, progress) => self.consumer_or_new(id).progress.extend(progress),
-            Part::Tags(name, tags) => self.roles.entry(name).or_default().tags.extend(tags),
+            Part::Tags(name, all) => {
+                let index = &mut self.roles.entry(name).or_default().tags;
+                all.into_iter().for_each(|(at, tags)| index.set(at, tags));
+            }
             Part::LastFailures(id, all) => {
                 let consumer = self.consumer_or_new(id);
                 for (position, last_failure) in all {
@@ -270,7 +294,7 @@ impl State {
 
     fn add_ids(&mut self, owner: u64, ids: Vec<KnownId>) {
         for id in ids {
-            self.repeats.add_id(owner, id);
+            self.ids.add(owner, id);
         }
     }
 
@@ -308,8 +332,8 @@ impl RolePart {
         let ends = retention.map(|_| std::mem::take(&mut role.ends.ranges));
         (retention.map(RolePart::Retention).into_iter())
             .chain(lists(ends.unwrap_or_default()).map(RolePart::Ends))
-            .chain(lists(std::mem::take(&mut role.jobs).entries).map(RolePart::Jobs))
-            .chain(lists(Vec::from_iter(role.begun.ranges())).map(RolePart::Begun))
+            .chain(lists(std::mem::take(&mut role.jobs.entries).into_entries()).map(RolePart::Jobs))
+            .chain(lists_of(&role.begun).map(RolePart::Begun))
     }
 
     fn add_to(self, role: &mut Role) {
@@ -325,7 +349,7 @@ impl RolePart {
 }
 
 impl ConsumerPart {
-    fn all_of(consumer: &Consumer) -> Vec<Self> {
+    fn all_of(consumer: &Consumer) -> impl Iterator<Item = Self> + use<> {
         let attempts = &consumer.attempts;
         let head = ConsumerHead {
             tuning: consumer.tuning,
@@ -334,12 +358,11 @@ impl ConsumerPart {
         };
         let head = (head != ConsumerHead::default()).then_some(ConsumerPart::Head(head));
         (head.into_iter())
-            .chain(lists(attempts.open.values().copied()).map(ConsumerPart::Open))
-            .chain(lists(attempts.repeated.ranges()).map(ConsumerPart::Repeated))
-            .chain(lists(attempts.restored.ranges()).map(ConsumerPart::Restored))
-            .chain(lists(consumer.left_out.ranges()).map(ConsumerPart::LeftOut))
-            .chain(lists(attempts.abandoned.values().copied()).map(ConsumerPart::Abandoned))
-            .collect()
+            .chain(lists(attempts.open.clone().into_values()).map(ConsumerPart::Open))
+            .chain(lists_of(&attempts.repeated).map(ConsumerPart::Repeated))
+            .chain(lists_of(&attempts.restored).map(ConsumerPart::Restored))
+            .chain(lists_of(&consumer.left_out).map(ConsumerPart::LeftOut))
+            .chain(lists(attempts.abandoned.clone().into_values()).map(ConsumerPart::Abandoned))
     }
 
     fn add_to(self, consumer: &mut Consumer) {
@@ -391,10 +414,14 @@ fn parts_of_role(
         chunks.map(move |chunk| Part::Slots(name.clone(), table, deltas(chunk, with_addresses)))
     });
     let names = || std::iter::repeat(name.clone());
-    let keys = (names().zip(lists(role.keys.newest))).map(|(name, list)| Part::Keys(name, list));
-    let earlier = names().zip(lists(role.keys.earlier));
+    let keys = (names().zip(lists(role.keys.newest.into_entries())))
+        .map(|(name, list)| Part::Keys(name, list));
+    let earlier = names().zip(lists(role.keys.earlier.into_entries()));
     let keys = keys.chain(earlier.map(|(name, list)| Part::EarlierKeys(name, list)));
-    let tags = (names().zip(lists(role.tags))).map(|(name, list)| Part::Tags(name, list));
+    let tags = (names().zip(lists(role.tags.by_position.into_entries())))
+        .map(|(name, list)| Part::Tags(name, list));
+    let freeing = names().zip(lists_of(&role.jobs.freeing_ids));
+    let freeing = freeing.map(|(name, list)| Part::FreeingIds(name, list));
     let consumers = role.consumers.into_iter();
     let consumers = consumers.flat_map(move |(own, consumer)| {
         let role = name.clone();
@@ -406,19 +433,22 @@ fn parts_of_role(
         .chain(keys)
         .chain(tags)
         .chain(further)
+        .chain(freeing)
         .chain(consumers)
 }
 
 fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item = Part> {
-    let pending: Vec<Range<u64>> = consumer.pending.ranges().collect();
     let ids = || std::iter::repeat(id.clone());
     let further = ids().zip(ConsumerPart::all_of(&consumer));
     let further = further.map(|(id, part)| Part::OfConsumer(id, part));
-    let pending = (ids().zip(lists(pending))).map(|(id, list)| Part::Pending(id, list));
-    let progress = (ids().zip(lists(consumer.progress))).map(|(id, list)| Part::Progress(id, list));
-    let dead = (ids().zip(lists(consumer.dead))).map(|(id, list)| Part::Dead(id, list));
-    let last_failures =
-        (ids().zip(lists(consumer.last_failures))).map(|(id, list)| Part::LastFailures(id, list));
+    let pending =
+        (ids().zip(lists_of(&consumer.pending))).map(|(id, list)| Part::Pending(id, list));
+    let progress = (ids().zip(lists(consumer.progress.into_entries())))
+        .map(|(id, list)| Part::Progress(id, list));
+    let dead =
+        (ids().zip(lists(consumer.dead.into_entries()))).map(|(id, list)| Part::Dead(id, list));
+    let last_failures = (ids().zip(lists(consumer.last_failures.into_entries())))
+        .map(|(id, list)| Part::LastFailures(id, list));
     let assignments = ids().zip(lists(consumer.assignments));
     let assignments = assignments.map(|(id, list)| Part::Assignments(id, list));
     let has_details =
@@ -446,6 +476,10 @@ fn lists<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = Vec<T>> 
         let list: Vec<T> = items.by_ref().take(ITEMS_MAX).collect();
         (!list.is_empty()).then_some(list)
     })
+}
+
+fn lists_of(positions: &Ranges) -> impl Iterator<Item = Vec<Range<u64>>> + use<> {
+    lists(positions.clone().into_ranges())
 }
 
 fn deltas(slots: Vec<(u64, Slot)>, with_addresses: bool) -> Vec<SlotDelta> {

@@ -1,12 +1,13 @@
 //! A set of positions, stored as ranges.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
+
+use super::shared_map::SharedMap;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ranges {
     /// The end of each range, by its start. No two ranges touch.
-    ends: BTreeMap<u64, u64>,
+    ends: SharedMap<u64, u64>,
     count: u64,
 }
 
@@ -15,44 +16,53 @@ impl Ranges {
         self.count
     }
 
+    pub(crate) fn range_count(&self) -> usize {
+        self.ends.len()
+    }
+
     pub(crate) fn contains(&self, position: u64) -> bool {
-        self.first_from(position) == Some(position)
+        self.end_of_range_with(position).is_some()
     }
 
     /// The smallest member that is not below `position`.
     pub(crate) fn first_from(&self, position: u64) -> Option<u64> {
-        match self.ends.range(..=position).next_back() {
-            Some((_, &end)) if position < end => Some(position),
-            _ => self.ends.range(position..).next().map(|(&start, _)| start),
+        if self.contains(position) {
+            return Some(position);
         }
+        let next = self.ends.iter_from(&position).next();
+        next.map(|&(start, _)| start)
     }
 
     /// The first position after the range that has this member.
     pub(crate) fn end_of_range_with(&self, position: u64) -> Option<u64> {
-        let (_, &end) = self.ends.range(..=position).next_back()?;
+        let &(_, end) = self.ends.last_up_to(&position)?;
         (position < end).then_some(end)
     }
 
-    pub(crate) fn ranges(&self) -> impl ExactSizeIterator<Item = Range<u64>> {
-        self.ends.iter().map(|(&start, &end)| start..end)
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.ends.iter().map(|&(start, end)| start..end)
+    }
+
+    pub(crate) fn into_ranges(self) -> impl Iterator<Item = Range<u64>> {
+        self.ends.into_entries().map(|(start, end)| start..end)
     }
 
     pub(crate) fn insert(&mut self, position: u64) {
-        if let Some(mut last) = self.ends.last_entry()
-            && *last.get() == position
-        {
-            *last.get_mut() = position.saturating_add(1);
-            self.count += last.get() - position;
-            return;
+        let after = position.saturating_add(1);
+        match self.ends.last() {
+            Some(&(start, end)) if end == position => {
+                self.ends.insert(start, after);
+                self.count += after - position;
+            }
+            _ => self.insert_all(position..after),
         }
-        self.insert_all(position..position.saturating_add(1));
     }
 
     pub(crate) fn insert_all(&mut self, Range { mut start, mut end }: Range<u64>) {
         if start >= end {
             return;
         }
-        while let Some((&other_start, &other_end)) = self.ends.range(..=end).next_back()
+        while let Some(&(other_start, other_end)) = self.ends.last_up_to(&end)
             && other_end >= start
         {
             self.ends.remove(&other_start);
@@ -66,16 +76,18 @@ impl Ranges {
 
     /// Returns whether the position was a member.
     pub(crate) fn remove(&mut self, position: u64) -> bool {
-        let before = self.ends.range_mut(..=position).next_back();
-        let Some((&start, end)) = before.filter(|(_, end)| position < **end) else {
+        let before = self.ends.last_up_to(&position);
+        let Some(&(start, end)) = before.filter(|(_, end)| position < *end) else {
             return false;
         };
-        let rest = position + 1..std::mem::replace(end, position);
+        // The rest comes first, so that the map keeps its chunk.
+        if position + 1 < end {
+            self.ends.insert(position + 1, end);
+        }
         if start == position {
             self.ends.remove(&start);
-        }
-        if !rest.is_empty() {
-            self.ends.insert(rest.start, rest.end);
+        } else {
+            self.ends.insert(start, position);
         }
         self.count -= 1;
         true

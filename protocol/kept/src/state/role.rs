@@ -11,6 +11,7 @@ use super::jobs::{JobEntry, JobIndex};
 use super::keys::{self, Keys};
 use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
+use super::tags::{TagIndex, Tags};
 use crate::command::{DEFAULT_CONSUMER, Next};
 use crate::compat::{Capability, Format};
 use crate::message::{Kind, Properties};
@@ -44,18 +45,9 @@ pub(crate) struct Role {
     pub(crate) bytes_max: Option<u64>,
     /// Whether finished messages stay, for the consumers that a restore may have forgotten.
     pub(super) is_holding: bool,
-    /// The tags of the messages that have any. Empty in format 1.
-    pub(super) tags: BTreeMap<u64, Tags>,
+    pub(crate) tags: TagIndex,
     /// The removals that the leader's schedulers have yet to see. This is not part of the replicated state.
     pub(crate) removed: Removed,
-}
-
-/// What decides when a message is delivered, besides its position and its delay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Tags {
-    pub(crate) priority: u8,
-    /// The hash of its group. Two groups with one hash are served as one.
-    pub(crate) group: Option<u64>,
 }
 
 /// The unfinished messages that were removed since the leader's last turn.
@@ -167,8 +159,8 @@ impl Role {
             priority: properties.job_options().map_or(0, |job| job.priority),
             group: properties.group().map(keys::hash),
         };
-        if earlier != Earlier::Untracked && tags != Tags::default() {
-            self.tags.insert(position, tags);
+        if earlier != Earlier::Untracked {
+            self.tags.set(position, tags);
         }
         let is_pending = self.offer(position, properties, format);
         if format.has(Capability::RemovalDetails) {
@@ -232,7 +224,21 @@ impl Role {
     }
 
     pub(crate) fn tags(&self, position: u64) -> Tags {
-        self.tags.get(&position).copied().unwrap_or_default()
+        self.tags.of(position)
+    }
+
+    /// Puts a stored message into the group with this hash, unless it has a group.
+    pub(super) fn group_by_default(&mut self, position: u64, group: u64) {
+        if self.messages.get(position).is_some() {
+            let tags = self.tags.of(position);
+            let group = tags.group.or(Some(group));
+            self.tags.set(position, Tags { group, ..tags });
+        }
+    }
+
+    /// What the removal of one message costs, in units of [`REMOVALS_MAX`](super::REMOVALS_MAX).
+    pub(crate) fn removal_cost(&self) -> usize {
+        self.consumers.len().max(1)
     }
 
     pub(crate) fn last(&self, key: &str) -> Option<u64> {
@@ -255,7 +261,7 @@ impl Role {
             }
             let mut consumer = Box::<Consumer>::default();
             consumer.first_position = first_position;
-            consumer.pending = self.positions_from(first_position);
+            consumer.pending = self.messages.positions_from(first_position);
             self.consumers.insert(name.to_owned(), consumer);
         }
         Ok(self
@@ -266,7 +272,7 @@ impl Role {
 
     /// Makes the stored messages from a position on pending at a consumer again; returns how many were not pending before.
     pub(super) fn rewind(&mut self, name: &str, position: u64, format: Format) -> u64 {
-        let positions = self.positions_from(position);
+        let positions = self.messages.positions_from(position);
         let Some(consumer) = self.consumers.get_mut(name) else {
             return 0;
         };
@@ -327,11 +333,6 @@ impl Role {
         slot.map(|(position, _)| position)
     }
 
-    pub(super) fn positions_from(&self, first: u64) -> Ranges {
-        let slots = self.messages.from(first);
-        slots.map(|(position, _)| position).collect()
-    }
-
     /// Removes a consumer, and the messages that only it had left, unless it was the last one.
     pub(super) fn forget(&mut self, name: &str, format: Format) -> bool {
         // A message that goes without a record counts as taken, so its ticket would say *done*.
@@ -352,8 +353,20 @@ impl Role {
         let Some(consumer) = self.consumers.remove(name) else {
             return false;
         };
-        let positions = consumer.pending.ranges().flatten();
-        for position in positions.chain(consumer.dead.keys().copied()) {
+        if self.consumers.is_empty() {
+            return true;
+        }
+        let elsewhere = self.pending();
+        for mut range in consumer.pending.ranges() {
+            while let Some(position) = range.next() {
+                // The backlog of another consumer is skipped as a whole.
+                match elsewhere.end_of_range_with(position) {
+                    Some(end) => range.start = end,
+                    None => self.release(position),
+                }
+            }
+        }
+        for &position in consumer.dead.keys() {
             self.release(position);
         }
         true
@@ -465,7 +478,7 @@ impl Role {
     fn remove(&mut self, position: u64) {
         self.messages.remove(position);
         self.keys.remove(position);
-        self.tags.remove(&position);
+        self.tags.remove(position);
         self.jobs.remove(position);
         self.begun.remove(position);
     }
@@ -677,12 +690,7 @@ impl Role {
             return (self.messages.count(), self.first_position_from(0));
         }
         let all = self.pending();
-        let first_claimed = self.first_claimed();
-        let unclaimed = self
-            .messages
-            .from(0)
-            .take_while(|(at, _)| *at < first_claimed);
-        match unclaimed.count() as u64 {
+        match self.messages.count_below(self.first_claimed()) {
             0 => (all.count(), all.first_from(0)),
             count => (count + all.count(), self.first_position_from(0)),
         }
@@ -723,9 +731,10 @@ impl Role {
         let slots = self.messages.count() + self.results.count();
         let entries = slots
             + (self.ends.ranges.len()
-                + self.tags.len()
+                + self.tags.by_position.len()
                 + 2 * self.jobs.entries.len()
-                + self.begun.ranges().len()) as u64;
+                + self.jobs.freeing_ids.range_count()
+                + self.begun.range_count()) as u64;
         let consumers: u64 = self
             .consumers
             .values()

@@ -7,7 +7,8 @@ use std::ops::Bound;
 
 use rolecast_membership::RoleName;
 
-use super::repeats::{LastBatch, Repeats};
+use super::ids;
+use super::repeats::LastBatch;
 use super::role::Role;
 use super::storing::StoreMode;
 use super::{Effect, Hold, State};
@@ -138,16 +139,16 @@ impl State {
 
     fn forget_id_of(&mut self, item: &Item<'_>) {
         if self.position_of(item).is_some() {
-            let hash = Repeats::hash(&item.role, item.properties.id);
+            let hash = ids::hash(&item.role, item.properties.id);
             self.forget_id(&item.role, &hash);
         }
     }
 }
 
 fn start_over(role: &mut Role) {
-    let pending = role.positions_from(0);
+    let pending = role.messages.positions_from(0);
     role.keys.retain(|position| pending.contains(position));
-    role.tags.retain(|position, _| pending.contains(*position));
+    role.tags.retain(|position| pending.contains(position));
     for consumer in role.consumers.values_mut() {
         consumer.forget_progress(pending.clone());
     }

@@ -9,8 +9,9 @@ use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::progress::Progress;
-use super::{Effect, State};
+use super::{Effect, State, keys};
 use crate::command::DEFAULT_CONSUMER;
+use crate::compat::Capability;
 use crate::message;
 use crate::query::{Outcome, Stored};
 use crate::schedule::{Run, ScheduleSpec};
@@ -176,6 +177,14 @@ impl State {
                     && let Some(role) = self.roles.get_mut(&run.queue)
                 {
                     role.doubt_job(run.position);
+                }
+                // The group keeps apart the jobs that `blocking_job` cannot see: a requeued dead letter, and one of a former schedule with this name.
+                if let Some(run) = run.as_ref().filter(|_| !schedule.spec.overlaps)
+                    && self.format.has(Capability::ScheduleGroups)
+                    && let Some(role) = self.roles.get_mut(&run.queue)
+                {
+                    // The name of a user's group has no control character.
+                    role.group_by_default(run.position, keys::hash(&format!("\n{}", step.name)));
                 }
                 schedule.on_job(run, job.is_extra);
             }

@@ -5,6 +5,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::ranges::Ranges;
+use crate::tally;
+
 /// The address of a message of which this keeper has no intact copy.
 pub(crate) const MISSING: u64 = u64::MAX;
 /// The positions that a chunk covers.
@@ -69,6 +72,7 @@ impl Slots {
     }
 
     pub(crate) fn get(&self, position: u64) -> Option<Slot> {
+        tally::look(1);
         let chunk = self.chunks.get(&(position / CHUNK))?;
         Some(chunk.slots[chunk.find(position).ok()?].unpack())
     }
@@ -82,9 +86,35 @@ impl Slots {
             } else {
                 0
             };
-            let slots = chunk.slots.range(skip..);
+            let slots = chunk.slots.range(skip..).inspect(|_| tally::look(1));
             slots.map(move |packed| (packed.position(number), packed.unpack()))
         })
+    }
+
+    /// The positions from `first` on. A chunk without gaps takes one step.
+    pub(crate) fn positions_from(&self, first: u64) -> Ranges {
+        let mut positions = Ranges::default();
+        for (&number, chunk) in self.chunks.range(first / CHUNK..) {
+            let own = chunk.slots.iter().map(|packed| packed.position(number));
+            let start = own.clone().next().unwrap_or(0);
+            let last = own.clone().next_back().unwrap_or(0);
+            if last - start == chunk.slots.len() as u64 - 1 {
+                positions.insert_all(start.max(first)..last.saturating_add(1));
+            } else {
+                own.filter(|at| *at >= first)
+                    .for_each(|at| positions.insert(at));
+            }
+        }
+        positions
+    }
+
+    /// The number of slots below a position.
+    pub(crate) fn count_below(&self, end: u64) -> u64 {
+        let whole = self.chunks.range(..end / CHUNK);
+        let whole: usize = whole.map(|(_, chunk)| chunk.slots.len()).sum();
+        let last = self.chunks.get(&(end / CHUNK));
+        let rest = last.map_or(0, |chunk| chunk.find(end).unwrap_or_else(|after| after));
+        (whole + rest) as u64
     }
 
     /// Adds a slot, unless the position has one.
@@ -185,6 +215,7 @@ impl Slots {
     /// The slots, a chunk at a time.
     pub(crate) fn into_chunks(self) -> impl Iterator<Item = Vec<(u64, Slot)>> {
         self.chunks.into_iter().map(|(number, chunk)| {
+            tally::look(chunk.slots.len());
             let slots = chunk.slots.iter();
             let slots = slots.map(|packed| (packed.position(number), packed.unpack()));
             slots.collect()

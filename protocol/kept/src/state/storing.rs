@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::RoleName;
 
+use super::ids::{self, IdHash, KnownId};
 use super::jobs::JobEntry;
-use super::repeats::{ID_WINDOW, IdHash, KnownId, LastBatch, Repeats};
+use super::repeats::LastBatch;
 use super::role::Earlier;
 use super::slots::Slot;
 use super::{Effect, State};
@@ -19,6 +20,8 @@ pub(super) struct StoreMode {
     earlier: Earlier,
     /// Set if the messages reschedule the jobs with the same ids, except the running jobs at these positions.
     pub(super) running: Option<Vec<u64>>,
+    /// Whether the id of each job is free as soon as that job has ended.
+    frees_ids: bool,
 }
 
 impl State {
@@ -32,7 +35,11 @@ impl State {
             } else {
                 Earlier::Untracked
             };
-            StoreMode { earlier, running }
+            StoreMode {
+                earlier,
+                running,
+                frees_ids: false,
+            }
         };
         match command {
             Command::Store { sender, number } => Some((sender, number, mode(false, None))),
@@ -43,6 +50,16 @@ impl State {
                 replaces,
                 running,
             } => Some((sender, number, mode(replaces, Some(running)))),
+            Command::StoreFreeingIds {
+                sender,
+                number,
+                replaces,
+                running,
+            } => {
+                let mut mode = mode(replaces, running);
+                mode.frees_ids = true;
+                Some((sender, number, mode))
+            }
             _ => None,
         }
     }
@@ -52,6 +69,7 @@ impl State {
         StoreMode {
             earlier: Earlier::Tracked,
             running: None,
+            frees_ids: false,
         }
     }
 
@@ -124,7 +142,7 @@ impl State {
     }
 
     pub(crate) fn position_of_id(&self, role: &RoleName, id: &str) -> Option<u64> {
-        self.position_with(role, &Repeats::hash(role, id))
+        self.position_with(role, &ids::hash(role, id))
     }
 
     /// The position of the message of which this one is a duplicate; `None` if there is none, or its id may be reused.
@@ -145,21 +163,18 @@ impl State {
 
     /// The position of the message with this id. A stored job's id is never evicted, and outlasts the window while the job is waiting.
     fn position_with(&self, role: &RoleName, hash: &IdHash) -> Option<u64> {
-        self.repeats.position_of(hash).or_else(|| {
+        let now_ms = self.head.stamp.now_ms;
+        self.ids.position_of(hash, now_ms).or_else(|| {
             let role = self.roles.get(role)?;
             let position = role.jobs.position_of(hash)?;
-            let age_ms = self
-                .head
-                .stamp
-                .now_ms
-                .saturating_sub(role.messages.get(position)?.due_ms);
-            let is_recent = u128::from(age_ms) < ID_WINDOW.as_millis();
+            let is_recent = !ids::is_old(role.messages.get(position)?.due_ms, now_ms)
+                && !role.jobs.freeing_ids.contains(position);
             (is_recent || role.outcome(position, true) == Outcome::Waiting).then_some(position)
         })
     }
 
     pub(super) fn forget_id(&mut self, role: &RoleName, hash: &IdHash) {
-        self.repeats.forget_id(Repeats::owner_of(role), hash);
+        self.ids.forget(ids::owner_of(role), hash);
         if let Some(role) = self.roles.get_mut(role) {
             role.jobs.forget_id(hash);
         }
@@ -173,7 +188,7 @@ impl State {
     ) -> Stored {
         let properties = &item.properties;
         let stored_ms = self.head.stamp.now_ms;
-        let hash = (!properties.id.is_empty()).then(|| Repeats::hash(&item.role, properties.id));
+        let hash = (!properties.id.is_empty()).then(|| ids::hash(&item.role, properties.id));
         let first = hash.and_then(|hash| self.position_with(&item.role, &hash));
         let gives_way = |first: u64| {
             self.is_rescheduled(&item.role, first, mode) || self.has_freed_its_id(&item.role, first)
@@ -190,6 +205,7 @@ impl State {
             is_history: properties.kind == Kind::History,
         };
         let format = self.format;
+        let frees_id = mode.frees_ids && properties.job_options().is_some();
         let stored = self.role_or_new(&item.role).and_then(|role| {
             let position = role.store(properties, slot, mode.earlier, format)?;
             hash.inspect(|hash| role.jobs.forget_id(hash));
@@ -205,6 +221,9 @@ impl State {
                     },
                 );
             }
+            if frees_id {
+                role.jobs.freeing_ids.insert(position);
+            }
             Ok(position)
         });
         let position = match stored {
@@ -218,7 +237,11 @@ impl State {
         // The earlier message goes only once this one is stored, so a refusal leaves it in place.
         if let Some(first) = first {
             self.change(&item.role, |role| role.cancel(first, format).into());
-            self.repeats.forget_id(Repeats::owner_of(&item.role), &hash);
+            self.ids.forget(ids::owner_of(&item.role), &hash);
+        }
+        // The index of the jobs has the id for as long as it is needed.
+        if frees_id {
+            return Stored::At(positions);
         }
         if !format.has(Capability::IdsPerRole) {
             self.add_shared_id(hash, position);
@@ -229,10 +252,40 @@ impl State {
             position,
             since_ms: slot.due_ms,
         };
-        if self.repeats.add_id(Repeats::owner_of(&item.role), id) {
+        if self.remember_id(ids::owner_of(&item.role), id) {
             return Stored::Evicting(positions);
         }
         Stored::At(positions)
+    }
+
+    /// Returns whether an id of the same owner was forgotten before its time, to make room.
+    fn remember_id(&mut self, owner: u64, id: KnownId) -> bool {
+        let now_ms = self.head.stamp.now_ms;
+        self.ids.add(owner, id);
+        let evicted = self.ids.evict_beyond(self.records.ids_max, owner);
+        let Some(evicted) = evicted.filter(|own| !ids::is_old(own.since_ms, now_ms)) else {
+            return false;
+        };
+        if self.format.has(Capability::Records) {
+            let age_ms = now_ms.saturating_sub(evicted.since_ms);
+            self.records.last_eviction = Some((now_ms, age_ms));
+        }
+        evicted.owner == owner
+    }
+
+    /// When the job at a position was stored, if the store has the job or its result. With the position, this time identifies the job.
+    pub(crate) fn stored_ms(&self, role: &RoleName, position: u64) -> Option<u64> {
+        let role = self.roles.get(role)?;
+        let slot = role.messages.get(position);
+        Some(slot.or_else(|| role.results.get(position))?.stored_ms)
+    }
+
+    /// Whether a restore has lost the job that was stored at this position and this time. Another job may have its position.
+    pub(crate) fn has_lost_job(&self, role: &RoleName, position: u64, stored_ms: u64) -> bool {
+        match self.stored_ms(role, position) {
+            Some(own_ms) => own_ms != stored_ms,
+            None => self.records.is_in_gap(stored_ms),
+        }
     }
 
     /// Whether a job gives way to a later one with its id.

@@ -6,7 +6,7 @@
 //! New messages are accepted only while a reserve stays allocated: for a checkpoint, and for the acknowledgements that make one worthwhile.
 //! Acknowledgements and the copies of a cycle may use the reserve, except for the room of one checkpoint. So the limit and a full disk are the same case, and a cycle can run in both.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
 use bytes::Bytes;
@@ -15,12 +15,13 @@ use rolecast_quorum::LogIndex;
 use super::anchor::{self, Anchor};
 use super::journal::kind;
 use super::parity::Parity;
+use super::segments::Segments;
+use super::survey::{Scan, Survey};
 use super::{Marks, Membership, Store, encode};
 use crate::command::{self, Command};
 use crate::message;
 use crate::state::members::{first_terms, step_of};
 use crate::state::pieces::Pieces;
-use crate::state::slots::MISSING;
 use crate::state::{Size, SlotId, State};
 
 /// What a message costs beyond its bytes: its part of two checkpoints.
@@ -69,10 +70,28 @@ pub(super) struct Cleaner {
 enum Cycle {
     #[default]
     Idle,
-    Copying(VecDeque<SlotId>),
+    Planning(Plan),
+    Copying(Copies),
     Writing(Checkpoint),
     /// The checkpoint's last record is in the next frame.
     Written(Anchor, BTreeSet<u64>),
+}
+
+/// A cycle that waits for a survey, to learn whether it is worthwhile.
+struct Plan {
+    survey: Survey,
+    /// The survey knows all messages in the segments below this one.
+    end_segment: u64,
+    is_short: bool,
+    gain_min: u64,
+}
+
+/// The messages that a cycle has yet to copy.
+#[derive(Default)]
+struct Copies {
+    found: VecDeque<SlotId>,
+    /// The search for further messages in these segments.
+    search: Option<(Scan, BTreeSet<u64>)>,
 }
 
 struct Checkpoint {
@@ -80,8 +99,29 @@ struct Checkpoint {
     /// The parity of the records so far; `None` once it is written.
     parity: Option<Parity>,
     anchor: Anchor,
-    /// The segments to which the checkpoint refers.
-    live: BTreeSet<u64>,
+    /// Finds the segments to which the checkpoint refers.
+    survey: Survey,
+}
+
+impl Copies {
+    /// Takes one step of the search.
+    fn search(&mut self, segments: &Segments) {
+        let Some((scan, sparse)) = &mut self.search else {
+            return;
+        };
+        scan.step(|role, table, position, slot| {
+            let span = segments.span(slot.address, slot.bytes.into());
+            if sparse.range(span).next().is_some() {
+                let role = role.clone();
+                self.found.push_back(SlotId {
+                    role,
+                    table,
+                    position,
+                });
+            }
+        });
+        self.search.take_if(|(scan, _)| scan.is_complete());
+    }
 }
 
 impl Cleaner {
@@ -202,8 +242,13 @@ impl Store {
         for (offset, entry) in entries.skip_while(|(_, entry)| own.next() == Some(entry)) {
             bytes += entry.len() as u64 + RECORD_BYTES;
             if prev_index.saturating_add(offset) <= optional_until
-                && let Some((_, Command::Store { .. } | Command::Replace { .. }, batch)) =
-                    command::decode(entry)
+                && let Some((
+                    _,
+                    Command::Store { .. }
+                    | Command::Replace { .. }
+                    | Command::StoreFreeingIds { .. },
+                    batch,
+                )) = command::decode(entry)
             {
                 bytes += INDEX_BYTES * message::items(batch).count() as u64;
                 may_wait = true;
@@ -228,7 +273,7 @@ impl Store {
     pub(crate) fn make_room_for_state(&mut self, state: &State) -> io::Result<bool> {
         let bytes = state.size().checkpoint_bytes;
         let length = self.anchor.segment_bytes;
-        let live = self.costs(state);
+        let live = self.survey(state).finish(&self.journal.segments);
         let numbers = &self.journal.segments.numbers;
         let old = numbers.range(..self.journal.end / length);
         let gain = old.filter(|segment| !live.contains_key(segment)).count() as u64 * length;
@@ -259,18 +304,26 @@ impl Store {
     /// Adds the next step of the cycle to the frame.
     pub(super) fn clean_before_sync(&mut self) -> io::Result<()> {
         let until = self.journal.position() + STEP_BYTES;
+        let allowance = self.budget.allowance();
+        let segments = &self.journal.segments;
+        match &mut self.cleaner.cycle {
+            Cycle::Copying(copies) if copies.found.is_empty() => copies.search(segments),
+            Cycle::Writing(checkpoint) => checkpoint.survey.step(segments),
+            _ => {}
+        }
         while self.journal.position() < until {
             let has_room = match &mut self.cleaner.cycle {
-                Cycle::Copying(ids) => match ids.pop_front() {
+                Cycle::Copying(_) if self.budget.has_spent(allowance) => break,
+                Cycle::Copying(copies) => match copies.found.pop_front() {
                     Some(id) => self.copy(&id)?,
                     None => break,
                 },
                 Cycle::Writing(_) => self.write_piece()?,
-                Cycle::Idle | Cycle::Written(..) => break,
+                Cycle::Idle | Cycle::Planning(_) | Cycle::Written(..) => break,
             };
             if !has_room {
                 self.cleaner.cycle = match self.cleaner.cycle {
-                    Cycle::Copying(_) => Cycle::Copying(VecDeque::new()),
+                    Cycle::Copying(_) => Cycle::Copying(Copies::default()),
                     _ => Cycle::Idle,
                 };
             }
@@ -286,7 +339,8 @@ impl Store {
         match std::mem::take(&mut self.cleaner.cycle) {
             Cycle::Idle if self.renew_tail()? => {}
             Cycle::Idle => self.cleaner.cycle = self.plan()?,
-            Cycle::Copying(ids) if ids.is_empty() => {
+            Cycle::Planning(plan) => self.cleaner.cycle = self.continue_plan(plan),
+            Cycle::Copying(copies) if copies.found.is_empty() && copies.search.is_none() => {
                 let state = self.state.clone();
                 let marks = self.marks();
                 self.begin_checkpoint(state, marks, self.membership)?;
@@ -339,7 +393,7 @@ impl Store {
             || repaired > 0 && (size.missing == 0 || repaired > 4 * gain_min);
         // A store that had room for a repair has room to save it, even if the store is beyond its limit.
         if is_needed && self.make_room(size.checkpoint_bytes)? {
-            return Ok(Cycle::Copying(VecDeque::new()));
+            return Ok(Cycle::Copying(Copies::default()));
         }
         let spare = self.journal.segments.end().saturating_sub(self.journal.end);
         let live = size.bytes - size.missing_bytes;
@@ -356,23 +410,36 @@ impl Store {
         self.cleaner.planned_at = (self.journal.end, size.bytes);
         self.cleaner.planned_index = self.commit_index;
         self.cleaner.plan_ticks = PLAN_TICKS;
-        let (sparse, gain) = self.choose_segments(is_short);
-        if gain >= gain_min {
-            Ok(Cycle::Copying(self.messages_in(&sparse)))
-        } else {
-            Ok(Cycle::Idle)
+        Ok(self.continue_plan(Plan {
+            survey: self.survey(&self.state),
+            end_segment: self.replay_from(0) / length,
+            is_short,
+            gain_min,
+        }))
+    }
+
+    fn continue_plan(&self, mut plan: Plan) -> Cycle {
+        plan.survey.step(&self.journal.segments);
+        if !plan.survey.is_complete() {
+            return Cycle::Planning(plan);
         }
+        let gain_min = plan.gain_min;
+        let (sparse, gain) = self.choose_segments(plan);
+        if gain < gain_min {
+            return Cycle::Idle;
+        }
+        Cycle::Copying(Copies {
+            found: VecDeque::new(),
+            search: (!sparse.is_empty()).then(|| (Scan::of(&self.state), sparse)),
+        })
     }
 
     /// The segments to copy messages out of, and the space that a cycle would free.
-    fn choose_segments(&self, is_short: bool) -> (BTreeSet<u64>, u64) {
+    fn choose_segments(&self, mut plan: Plan) -> (BTreeSet<u64>, u64) {
         let length = self.anchor.segment_bytes;
-        let costs = self.costs(&self.state);
-        let old = self
-            .journal
-            .segments
-            .numbers
-            .range(..self.replay_from(0) / length);
+        let is_short = plan.is_short;
+        let costs = plan.survey.finish(&self.journal.segments);
+        let old = self.journal.segments.numbers.range(..plan.end_segment);
         let old = old.map(|&number| (costs.get(&number).copied().unwrap_or(0), number));
         let cost_max = if is_short { length / 4 * 3 } else { length / 2 };
         let mut old: Vec<(u64, u64)> = old.filter(|(cost, _)| *cost < cost_max).collect();
@@ -392,50 +459,6 @@ impl Store {
             }
         }
         (sparse, gain)
-    }
-
-    /// For each segment with messages, the size of all messages that touch it. One with an unreadable message counts as full.
-    fn costs(&self, state: &State) -> BTreeMap<u64, u64> {
-        let mut costs = BTreeMap::new();
-        // Neighbours mostly share a segment.
-        let mut current = 0;
-        let mut sum = 0;
-        let slots = state.tables().flat_map(|(_, _, slots)| slots.from(0));
-        for (_, slot) in slots.filter(|(_, slot)| slot.address != MISSING) {
-            for number in self.journal.segments.span(slot.address, slot.bytes.into()) {
-                if number != current && sum > 0 {
-                    *costs.entry(current).or_default() += std::mem::take(&mut sum);
-                }
-                current = number;
-                sum = sum + u64::from(slot.bytes) + 8;
-            }
-        }
-        if sum > 0 {
-            *costs.entry(current).or_default() += sum;
-        }
-        for (_, slot) in self.unreadable.missing_in(state) {
-            let span = self.journal.segments.span(slot.address, slot.bytes.into());
-            costs.extend(span.map(|number| (number, self.anchor.segment_bytes)));
-        }
-        costs
-    }
-
-    fn messages_in(&self, segments: &BTreeSet<u64>) -> VecDeque<SlotId> {
-        let mut ids = VecDeque::new();
-        for (role, table, slots) in self.state.tables().filter(|_| !segments.is_empty()) {
-            for (position, slot) in slots.from(0) {
-                let span = self.journal.segments.span(slot.address, slot.bytes.into());
-                if segments.range(span).next().is_some() {
-                    let role = role.clone();
-                    ids.push_back(SlotId {
-                        role,
-                        table,
-                        position,
-                    });
-                }
-            }
-        }
-        ids
     }
 
     /// Copies a message to the end of the log; returns false if the disk is full.
@@ -483,7 +506,7 @@ impl Store {
         let mut parity = Parity::default();
         parity.add(kind::CHECKPOINT, &first);
         self.cleaner.cycle = Cycle::Writing(Checkpoint {
-            live: self.costs(&state).into_keys().collect(),
+            survey: self.survey(&state),
             pieces: state.into_pieces(true),
             parity: Some(parity),
             anchor,
@@ -513,7 +536,8 @@ impl Store {
         }
         self.journal.push(kind, &[], &contents);
         if kind == kind::ANCHOR {
-            let live = std::mem::take(&mut checkpoint.live);
+            let costs = checkpoint.survey.finish(&self.journal.segments);
+            let live = costs.into_keys().collect();
             self.cleaner.cycle = Cycle::Written(checkpoint.anchor.clone(), live);
         }
         Ok(true)

@@ -81,6 +81,7 @@ impl Store {
 
     /// `None` if the message is damaged.
     fn read_slot(&mut self, slot: Slot) -> io::Result<Option<Message>> {
+        self.budget.spend_on_read(slot.bytes as usize);
         match self.journal.read(slot.address, slot.bytes as usize) {
             Ok(bytes) => Ok(Bytes::from(bytes).try_into().ok()),
             Err(error) if is_damage(&error) => Ok(None),

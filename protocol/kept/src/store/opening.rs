@@ -15,6 +15,7 @@ use super::parity::{Parity, place_of};
 use super::salvage::{LostPieces, Placement, Salvage};
 use super::segments::Segments;
 use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
+use crate::budget::{Budget, TURN_WORK};
 use crate::compat::Format;
 use crate::disk::{Disk, SetAside, is_full};
 use crate::message::is_intact;
@@ -189,6 +190,8 @@ impl Store {
         Store {
             memory_room: u64::MAX,
             is_index_full: false,
+            is_memory_short: false,
+            budget: Budget::new(TURN_WORK),
             journal: Journal::new(segments, 0),
             anchor,
             anchor_file: anchor::FILE,

@@ -3,8 +3,8 @@
 use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
-    Backup, BackupError, BackupProgress, Config, ConsumerId, ConsumerSettings, Format, Keeper,
-    Message, Properties, Query, Reply,
+    Backup, BackupError, BackupProgress, Config, ConsumerId, ConsumerSettings, Keeper, Message,
+    Properties, Query, Reply,
 };
 
 use crate::cluster::Cluster;
@@ -54,11 +54,8 @@ impl Cluster {
         let copy = SimDisk::new(0);
         copy.lock().restore(image);
         let config = Config {
-            seat: 1,
             seats: 1,
-            format_max: Format::LATEST,
-            bytes_max: BYTES_MAX,
-            seed: 1,
+            ..self.config(0)
         };
         Keeper::open(self.now(0), config, Box::new(copy)).unwrap()
     }

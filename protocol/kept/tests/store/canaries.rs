@@ -4,7 +4,7 @@ use std::panic::catch_unwind;
 
 use rolecast_kept::canary::{Canary, plant};
 
-use crate::{directed, members, schedules, scheduling};
+use crate::{backlogs, directed, members, schedules, scheduling};
 
 const SEEDS: u64 = 100;
 
@@ -16,6 +16,7 @@ fn the_bugs_of_keepers_are_found() {
             Canary::ForgetsRunningAttempts => scheduling::adoption,
             Canary::RetiredKeeperReturns => members::retired_machines_return,
             Canary::ForgetsScheduledRuns => schedules::jump_ahead_and_back,
+            Canary::IgnoresTurnBudget => backlogs::short_backlog,
             // The simulator's tests find this bug.
             Canary::DirectoryNotSynced => continue,
         };

@@ -125,6 +125,7 @@ fn a_consumer_starts_at_a_position_at_a_time_or_with_new_messages() {
         position: 1,
         is_job: false,
         wait_ms: 0,
+        stored_ms: None,
     });
     assert_eq!(outcome, Reply::Outcome(Outcome::Waiting));
 }

@@ -10,14 +10,14 @@ use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::simulated::cluster::Tapped;
 use rolecast_kept::{
-    AttemptEvent, Config, Envelope, Format, Keeper, Limit, Message, OpenError, Order, Outcome,
+    AttemptEvent, Envelope, Format, Keeper, Limit, Message, OpenError, Order, Outcome,
     Participation, Properties, Query, Reply, Stored,
 };
 use rolecast_protocol::Headers;
 use rolecast_queue::GRACE_PERIOD;
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
-use crate::script::{PLAIN, consumer, replace_query, role, store_query};
+use crate::script::{PLAIN, consumer, freeing_query, replace_query, role, store_query};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 256 << 10;
@@ -65,6 +65,7 @@ fn a_store_of_version_1_opens_whole() {
             position: 3,
             is_job: true,
             wait_ms: 0,
+            stored_ms: None,
         });
         assert!(
             matches!(outcome, Reply::Outcome(Outcome::Taken(Some(result))) if result.payload() == "result")
@@ -171,6 +172,25 @@ fn a_store_of_version_3_opens_whole() {
     }
 }
 
+#[test]
+fn a_store_of_version_4_opens_whole() {
+    let mut cluster = Cluster::new(1, BYTES_MAX, 1);
+    cluster.run_for(60_000);
+    cluster.replace_disk(0, stored(4));
+    cluster.await_members(1);
+    // The same was done before the last checkpoint and after it: a message expired, and of two jobs that free their ids, the first was done.
+    let losses = cluster.status(0).and_then(|status| status.losses);
+    assert_eq!(losses.map(|losses| losses.expired), Some(2));
+    for name in ["checkpointed", "logged"] {
+        let mut repeat = |id| cluster.ask(freeing_query(cluster.now_ms, name, id));
+        assert_eq!(repeat("waiting"), Reply::Stored(vec![Stored::Duplicate(2)]));
+        assert_eq!(repeat("done"), Reply::Stored(vec![Stored::At(3..4)]));
+        cluster.finish(&consumer(name, "default"), 1);
+        let repeated = cluster.ask(freeing_query(cluster.now_ms, name, "waiting"));
+        assert_eq!(repeated, Reply::Stored(vec![Stored::At(4..5)]));
+    }
+}
+
 /// The command of that release wrote this store, and was killed while a worker ran the first job of each of two groups.
 #[test]
 fn a_store_of_release_0_1_3_opens_whole() {
@@ -240,6 +260,7 @@ fn a_store_of_release_0_1_4_opens_whole() {
             position: 2,
             is_job: true,
             wait_ms: 0,
+            stored_ms: None,
         });
         assert!(
             matches!(outcome, Reply::Outcome(Outcome::Taken(Some(result))) if result.payload() == "result")
@@ -301,12 +322,12 @@ fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
         assert_eq!(cluster.payloads("logged").len(), 4);
         let image = cluster.nodes[0].disk.lock().image();
         let mut blocks = image["store"].chunks(4_096);
-        assert!(blocks.all(|block| block.starts_with(b"rolecast store 3\n")));
+        assert!(blocks.all(|block| block.starts_with(b"rolecast store 4\n")));
     }
 }
 
 #[test]
-fn one_keeper_keeps_a_store_on_format_2_and_none_goes_back() {
+fn one_keeper_keeps_a_store_on_an_earlier_format_and_none_goes_back() {
     let has_format = |cluster: &Cluster, line: &str| {
         let mut images = cluster.nodes.iter().map(|node| node.disk.lock().image());
         images.all(|image| image["store"].starts_with(line.as_bytes()))
@@ -322,23 +343,19 @@ fn one_keeper_keeps_a_store_on_format_2_and_none_goes_back() {
     cluster.restart_all();
     assert!(has_format(&cluster, "rolecast store 2\n"));
 
-    cluster.nodes[1].format_max = Format::LATEST;
-    cluster.restart_all();
-    assert!(has_format(&cluster, "rolecast store 3\n"));
-    assert_eq!(cluster.payloads("a"), ["first"]);
+    for (format, number) in [(Format::V3, 3), (Format::V4, 4)] {
+        cluster.nodes[1].format_max = format;
+        cluster.restart_all();
+        cluster.run_for(2_000);
+        assert!(has_format(&cluster, &format!("rolecast store {number}\n")));
+        assert_eq!(cluster.payloads("a"), ["first"]);
+    }
 
     cluster.kill(1);
-    let config = Config {
-        seat: 2,
-        seats: 3,
-        format_max: Format::V2,
-        bytes_max: BYTES_MAX,
-        seed: 1,
-    };
+    cluster.nodes[1].format_max = Format::V3;
     let disk = Box::new(cluster.nodes[1].disk.clone());
-    let opened = Keeper::open(cluster.now(1), config, disk);
-    assert!(matches!(opened, Err(OpenError::Upgraded(Format::V3))));
-    cluster.nodes[1].format_max = Format::V2;
+    let opened = Keeper::open(cluster.now(1), cluster.config(1), disk);
+    assert!(matches!(opened, Err(OpenError::Upgraded(Format::V4))));
     cluster.replace_disk(1, Image::new());
     cluster.run_for(5_000);
     assert_eq!(cluster.participation(1), Some(Participation::Standby));
@@ -369,21 +386,14 @@ fn earlier_clients_read_the_beginning_of_a_reply() {
 fn a_store_of_a_later_version_is_refused_and_left_alone() {
     let mut image = stored(1);
     for block in image.get_mut("store").unwrap().chunks_mut(4_096) {
-        block["rolecast store ".len()] = b'4';
+        block["rolecast store ".len()] = b'5';
         let (contents, checksum) = block.split_at_mut(4_092);
         checksum.copy_from_slice(&crc32fast::hash(contents).to_le_bytes());
     }
     let cluster = Cluster::new(1, BYTES_MAX, 1);
     let disk = cluster.nodes[0].disk.clone();
     disk.lock().restore(image.clone());
-    let config = Config {
-        seat: 1,
-        seats: 1,
-        format_max: Format::LATEST,
-        bytes_max: BYTES_MAX,
-        seed: 1,
-    };
-    let opened = Keeper::open(cluster.now(0), config, Box::new(disk.clone()));
+    let opened = Keeper::open(cluster.now(0), cluster.config(0), Box::new(disk.clone()));
     assert!(matches!(opened, Err(OpenError::LaterFormat)));
     assert!(disk.lock().image() == image);
 }

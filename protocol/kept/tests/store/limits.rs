@@ -1,7 +1,7 @@
 //! What one role or one sender can use up, and what it cannot.
 
 use rolecast_kept::{
-    BatchBuilder, IDS_MAX, JobOptions, Kind, Limit, Message, Outcome, Properties, Query, Reply,
+    BatchBuilder, IDS_MIN, JobOptions, Kind, Limit, Message, Outcome, Properties, Query, Reply,
     Stored,
 };
 use rolecast_membership::NodeId;
@@ -11,6 +11,8 @@ use crate::script::{PLAIN, consumer, replace_query, role, store_query};
 
 const BYTES_MAX: u64 = 1 << 20;
 const LARGE: u64 = 64 << 20;
+/// The limit of a store of that size.
+const IDS_MAX: usize = IDS_MIN as usize;
 
 fn keyed(key: &str, payload: &[u8]) -> Message {
     Message::new(&Properties { key, ..PLAIN }, payload)
@@ -64,6 +66,7 @@ fn a_replacement_removes_all_earlier_messages_with_its_key() {
         position: 1,
         is_job: false,
         wait_ms: 0,
+        stored_ms: None,
     });
     assert_eq!(outcome, Reply::Outcome(Outcome::Purged));
     // Four times what the store holds.
@@ -150,6 +153,19 @@ fn a_large_import_evicts_its_own_ids_and_is_told() {
         cluster.try_store("small", &[with_id(0), with_id(1)]),
         Reply::Stored(vec![Stored::Duplicate(1), Stored::At(2..3)])
     );
+    let losses = |cluster: &Cluster| cluster.status(0).unwrap().losses.unwrap();
+    assert!(losses(&cluster).evicted_id_age.is_some());
+
+    // The limit follows the store's size.
+    cluster.bytes_max = 1 << 30;
+    cluster.restart_all();
+    cluster.await_that("a higher limit", |cluster| {
+        losses(cluster).ids_max > 1_000_000
+    });
+    let import = Vec::from_iter((IDS_MAX..IDS_MAX + 2_000).map(with_id));
+    let first = cluster.store_all("import", &import);
+    let repeats = Vec::from_iter((first..first + 2_000).map(Stored::Duplicate));
+    assert_eq!(cluster.try_store("import", &import), Reply::Stored(repeats));
 }
 
 #[test]

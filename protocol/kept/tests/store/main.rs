@@ -11,6 +11,8 @@
 //! | `limits.rs` | tables and roles that fill up, and values that are replaced |
 //! | `consumers.rs` | where a consumer starts, what it misses, and workers with different filters |
 //! | `scheduling.rs` | priorities, groups, and attempts that outlive their leader |
+//! | `backlogs.rs` | the work of a turn beside a long backlog |
+//! | `tickets.rs` | what names a job: its ticket and its id |
 //! | `schedules.rs` | jobs that recur, through crashes, changes and jumps of the clocks |
 //! | `scarcity.rs` | reads that fail for a while, and disks that are full |
 //! | `clocks.rs` | wall clocks that are wrong, and are corrected |
@@ -22,6 +24,7 @@
 //! | `formats.rs` | a store of each format version, and mangled messages |
 //! | `canaries.rs` | planted bugs, and what finds each |
 
+mod backlogs;
 mod backups;
 mod canaries;
 mod clocks;
@@ -38,6 +41,7 @@ mod scarcity;
 mod schedules;
 mod scheduling;
 mod script;
+mod tickets;
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};

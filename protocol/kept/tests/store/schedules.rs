@@ -6,14 +6,14 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
-    JobOptions, Message, News, Query, Reply, Report, Reports, SCHEDULED_FOR_HEADER, ScheduleChange,
-    ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleSpec, ScheduleStatus,
-    ScheduleTrouble, Timing, parse_time,
+    AttemptEvent, JobOptions, Message, News, Query, Reply, Report, Reports, SCHEDULED_FOR_HEADER,
+    ScheduleChange, ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleSpec,
+    ScheduleStatus, ScheduleTrouble, Timing, parse_time,
 };
 use rolecast_membership::May;
 use rolecast_queue::Outcome;
 
-use crate::cluster::{Cluster, EPOCH_MS, Input};
+use crate::cluster::{CLIENT, Cluster, EPOCH_MS, Input};
 use crate::script::{PLAIN, consumer, role};
 use crate::sweep;
 
@@ -213,6 +213,56 @@ fn a_time_is_skipped_while_the_previous_job_waits_or_runs() {
         assert_eq!(cluster.change(ScheduleChange::RunNow(2)), submitted);
     }
     assert_eq!(cluster.schedule().runs, 2);
+}
+
+#[test]
+fn a_requeued_job_does_not_run_beside_the_next_one() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    let jobs = consumer("jobs", "default");
+    let overlaps = false;
+    cluster.change(set(&ScheduleSpec {
+        overlaps,
+        ..every(DAY_MS)
+    }));
+    cluster.change(ScheduleChange::RunNow(1));
+    cluster.work(&jobs, 1, &Outcome::Rejected("no".into()));
+    cluster.change(ScheduleChange::RunNow(2));
+    let running = cluster.take(&jobs, 1);
+    let assigned = AttemptEvent::Assigned(CLIENT.into());
+    cluster.give(
+        0,
+        Input::Attempt(jobs.clone(), running[0].attempt, assigned),
+    );
+    let revived = cluster.ask(Query::Revive {
+        role: role("jobs"),
+        consumer: None,
+        positions: 1..2,
+    });
+    assert_eq!(revived, Reply::Count(1));
+    assert!(cluster.delivered_within(2_000).is_empty());
+    cluster.end_all(&jobs, &running, &Outcome::Done(Bytes::new()));
+    assert_eq!(cluster.take(&jobs, 1)[0].attempt.position, 1);
+}
+
+#[test]
+fn an_expression_is_set_with_the_days_of_cron() {
+    let timing = Timing::cron("0 3 1-7 * */7", "UTC").unwrap();
+    let spec = ScheduleSpec { timing, ..every(0) };
+    let unlike_cron = |cluster: &mut Cluster| match cluster
+        .ask(Query::Schedules(ScheduleSelection::UnlikeCron))
+    {
+        Reply::Schedules(page, _) => page.len(),
+        other => panic!("no schedules: {other:?}"),
+    };
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.change(set(&spec));
+    let next_ms = cluster.schedule().next_ms;
+    assert!(next_ms[1] - next_ms[0] >= 28 * DAY_MS);
+    assert!(matches!(
+        cluster.change(set(&spec)),
+        ScheduleReply::Unchanged(_)
+    ));
+    assert_eq!(unlike_cron(&mut cluster), 0);
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn positions(deliveries: &[Delivery]) -> Vec<u64> {
 
 impl Cluster {
     /// What the leader delivers within this time, with a window of 100.
-    fn delivered_within(&mut self, ms: u64) -> Vec<Delivery> {
+    pub(crate) fn delivered_within(&mut self, ms: u64) -> Vec<Delivery> {
         let leader = self.await_leader();
         self.give(leader, Input::Window(jobs(), 100));
         self.run_for(ms);
@@ -114,7 +114,7 @@ fn priorities_groups_and_errors_outlast_a_checkpoint() {
     cluster.churn();
     cluster.restart_all();
     cluster.await_leader();
-    let Reply::Job(status) = cluster.ask(Query::Job(role("jobs"), 4)) else {
+    let Reply::Job(status) = cluster.ask(Query::Job(role("jobs"), 4, None)) else {
         panic!("the job has ended");
     };
     assert_eq!(status.last_error.as_deref(), Some("no stock"));
@@ -158,7 +158,7 @@ fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
         cluster.end(&delivered[0], outcome);
     }
     assert!(cluster.delivered_within(1_000).is_empty());
-    let status = cluster.ask(Query::Job(role("jobs"), 3));
+    let status = cluster.ask(Query::Job(role("jobs"), 3, None));
     assert!(matches!(status, Reply::Job(status) if status.phase == JobPhase::Scheduled));
     cluster.ask(Query::Purge {
         role: role("jobs"),
@@ -301,6 +301,23 @@ fn a_running_message_holds_up_its_group_after_it_has_expired() {
 }
 
 #[test]
+fn a_job_for_a_waiting_worker_begins_with_the_commit_that_stores_it() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("jobs", &[Message::new(&reminder(), b"first")]);
+    cluster.finish(&jobs(), 1);
+    assert!(cluster.delivered_within(500).is_empty());
+    let is_delivery = |event: &Event| matches!(event, Event::Order(_, _, Order::Deliver(_)));
+
+    // A duplicate is not stored, so the predicted position goes to the next job.
+    let repeated = cluster.try_store("jobs", &[Message::new(&reminder(), b"again")]);
+    assert_eq!(repeated, Reply::Stored(vec![Stored::Duplicate(1)]));
+    assert!(cluster.delivered_within(500).is_empty());
+    cluster.events.clear();
+    assert_eq!(cluster.store_all("jobs", &[job(0, None)]), 2);
+    assert!(cluster.events.iter().any(is_delivery));
+}
+
+#[test]
 fn a_queue_without_jobs_and_workers_is_not_served() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     for _ in 0..2 {
@@ -377,7 +394,7 @@ fn a_job_that_is_rewound_gets_the_result_of_its_second_run() {
     cluster.work(&jobs(), 1, &Outcome::Done("wrong".into()));
     cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
     cluster.work(&jobs(), 1, &Outcome::Done("right".into()));
-    let reply = cluster.ask(Query::Job(role("jobs"), 1));
+    let reply = cluster.ask(Query::Job(role("jobs"), 1, None));
     let Reply::Outcome(rolecast_kept::Outcome::Taken(Some(result))) = reply else {
         panic!("{reply:?}");
     };

@@ -5,7 +5,8 @@ use rolecast_kept::simulated::Image;
 pub(crate) use rolecast_kept::simulated::cluster::{PLAIN, consumer, role};
 use rolecast_kept::{
     AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found,
-    Message, Order, Query, Reply, RoleStatus, StoreOptions, Stored, Trouble,
+    JobOptions, Kind, Message, Order, Properties, Query, Reply, RoleStatus, StoreOptions, Stored,
+    Trouble,
 };
 use rolecast_queue::Outcome;
 
@@ -38,6 +39,23 @@ pub(crate) fn replace_query(sender: u64, name: &str, messages: &[Message]) -> Qu
     }
 }
 
+/// Stores a job whose id is free when it has ended.
+pub(crate) fn freeing_query(sender: u64, name: &str, id: &str) -> Query {
+    let properties = Properties {
+        kind: Kind::Job(JobOptions::default()),
+        id,
+        ..PLAIN
+    };
+    let mut batch = BatchBuilder::default();
+    batch.push(&role(name), &Message::new(&properties, id.as_bytes()));
+    Query::StoreFreeingIds {
+        sender,
+        number: 1,
+        batch: batch.finish(),
+        options: StoreOptions::default(),
+    }
+}
+
 impl Cluster {
     /// Keepers that have founded a store.
     pub(crate) fn founded(seats: usize, bytes_max: u64, seed: u64) -> Self {
@@ -45,6 +63,10 @@ impl Cluster {
         cluster.start_all();
         cluster.await_members(seats);
         cluster.await_health();
+        cluster.await_that("the latest format", |cluster| {
+            let mut statuses = cluster.all().map(|node| cluster.status(node));
+            statuses.all(|status| status.is_some_and(|own| own.losses.is_some()))
+        });
         cluster
     }
 

@@ -74,7 +74,7 @@ impl World {
         let from = self.sim.now();
         let ticket = job.timeout(TIMEOUT).later().await.unwrap();
         self.history().sends.push(Send {
-            position: ticket.id().rsplit_once('@').unwrap().1.parse().unwrap(),
+            position: rolecast_kept::Ticket::parse(ticket.id()).unwrap().position,
             is_duplicate: ticket.is_duplicate(),
             span: self.since(from),
             options,

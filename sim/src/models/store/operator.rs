@@ -46,6 +46,7 @@ impl World {
                 position,
                 is_job: name == JOBS,
                 wait_ms: (self.below(2) * self.below(5_000)) as u32,
+                stored_ms: None,
             },
         };
         self.ask(query);

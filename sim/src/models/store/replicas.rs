@@ -317,8 +317,7 @@ pub(super) fn read_back(cluster: &Cluster, disk: &SimDisk) -> (Keeper, LogView) 
         seat: 1,
         seats: 1,
         format_max: Format::LATEST,
-        bytes_max: cluster.bytes_max,
-        seed: 0,
+        ..cluster.config(0)
     };
     let keeper =
         Keeper::open(cluster.now(0), config, Box::new(copy)).expect("the copy has no faults");

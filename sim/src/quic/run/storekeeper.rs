@@ -414,6 +414,8 @@ impl World<'_> {
                 seats: store.keepers() as u8,
                 format_max: Format::LATEST,
                 bytes_max: u64::MAX,
+                ids_max: rolecast_kept::IDS_MIN,
+                turn_work: rolecast_kept::TURN_WORK,
                 seed: 0,
             };
             let now = Now {

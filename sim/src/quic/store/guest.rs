@@ -84,6 +84,7 @@ impl Store {
                 position,
                 is_job: stream.percent(50),
                 wait_ms: 100,
+                stored_ms: None,
             },
             8 => Query::Roles {
                 only: None,

@@ -596,6 +596,33 @@ async fn drain(args: &Args, orders: &mut Orders) -> Result {
     Ok(())
 }
 
+/// Publishes `count` messages to a stream, each while its pull consumer `drain` waits, and times their arrival.
+async fn start(args: &Args, orders: &mut Orders) -> Result {
+    let count = args.number("count");
+    let client = nats(args).await?;
+    let stream = args.text("stream");
+    let next = Subject::from(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.drain"));
+    let inbox = Subject::from(client.new_inbox());
+    let mut messages = client.subscribe(inbox.clone()).await?;
+    let batch = format!(r#"{{"batch":{count}}}"#);
+    client.publish_with_reply(next, inbox, batch.into()).await?;
+    println!("ready");
+    orders.recv().await;
+    let began_ns = now_ns();
+    let mut times = Vec::new();
+    for number in 0..count {
+        let sent_ns = now_ns();
+        let job = payload(args.number("size") as usize, number, sent_ns);
+        client.publish(Subject::from(stream), job).await?;
+        let message = messages.next().await.ok_or("the connection was closed")?;
+        times.push(now_ns() - sent_ns);
+        let ack = message.reply.ok_or("the consumer has sent no message")?;
+        client.request(ack, Bytes::new()).await?;
+    }
+    report(count, began_ns, times);
+    Ok(())
+}
+
 /// Returns when the server has read all that was sent before.
 async fn await_server(client: &Client) -> Result {
     let inbox = client.new_inbox();
@@ -766,6 +793,7 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
         "publish" => fanout::publish(args, orders).await?,
         "subscribe" => fanout::subscribe(args).await?,
         "drain" => drain(args, orders).await?,
+        "start" => start(args, orders).await?,
         "send" => send(args, orders).await?,
         "read" => read(args, orders).await?,
         "idle" => {
@@ -794,7 +822,7 @@ async fn run(part: &str, args: &Args, orders: &mut Orders) -> Result {
             }
         }
         _ => {
-            let parts = "ask|work|request|reply|publish|subscribe|send|drain|read|idle|api";
+            let parts = "ask|work|request|reply|publish|subscribe|send|drain|start|read|idle|api";
             return Err(format!("usage: layers-load {parts} key=value ..").into());
         }
     }

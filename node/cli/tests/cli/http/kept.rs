@@ -443,9 +443,11 @@ fn any_node_knows_the_ticket_of_a_kept_job() {
     };
     let [photo, repeated, text, film] = ["1", "1", "2", "3"].map(submit);
     assert_eq!(photo, repeated);
+    let status = keeper.json(&photo);
+    assert!(status["ticket"].as_str().unwrap().starts_with("a/b@1-"));
     assert_eq!(
-        keeper.json(&photo),
-        json!({ "ticket": "a/b@1", "state": "waiting", "phase": "waiting" })
+        status,
+        json!({ "ticket": status["ticket"], "state": "waiting", "phase": "waiting" })
     );
     assert_eq!(keeper.get(&film, &["-X", "DELETE"]).status, 204);
     other.get(&film, &[]).is_problem(404, "gone", true);
@@ -467,7 +469,8 @@ fn any_node_knows_the_ticket_of_a_kept_job() {
 
     let late = other.get("v1/queues/idle/jobs?keep=1d&timeout=2", &["-d", "x"]);
     late.is_problem(504, "no-answer", true);
-    assert_eq!(parsed(&late.body)["ticket"], "idle@1");
+    let ticket = &parsed(&late.body)["ticket"];
+    assert!(ticket.as_str().unwrap().starts_with("idle@1-"));
 }
 
 #[test]

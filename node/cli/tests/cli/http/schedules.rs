@@ -90,7 +90,8 @@ fn a_token_manages_the_schedules_of_the_queues_to_which_it_may_send() {
     shop("POST schedules/a?queue=mail&cron=0+0+30+2+*").is_problem(400, "malformed", false);
 
     assert_eq!(parsed(&shop("POST schedules/a/pause"))["next"], json!([]));
-    assert_eq!(parsed(&shop("POST schedules/a/run"))["ticket"], "mail@1");
+    let ticket = &parsed(&shop("POST schedules/a/run"))["ticket"];
+    assert!(ticket.as_str().unwrap().starts_with("mail@1-"));
     shop("POST schedules/a/run").is_problem(409, "overlap", false);
     let job = parsed(&shop("POST queues/mail/take?wait=25"));
     assert_eq!(

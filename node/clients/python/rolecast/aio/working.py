@@ -102,6 +102,7 @@ class Worker:
         )
         loop = asyncio.get_running_loop()
         async with self._working(make) as feed:
+            feed.on_hang = feed.vacate
             while job := feed.poll() or await self._caller.until(feed, feed.poll):
                 # A task gives each job its own context and its own cancellation.
                 task = loop.create_task(self._attempt(job, function, is_async))

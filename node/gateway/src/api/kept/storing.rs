@@ -54,6 +54,7 @@ pub(crate) fn keep_options(query: &Query, fields: &HeaderMap) -> Result<KeepOpti
         group: query.text("group").map(str::to_owned),
         replaces: query.flag("replace")?,
         reschedules: query.flag("reschedule")?,
+        frees_id: query.flag("free_id")?,
     })
 }
 

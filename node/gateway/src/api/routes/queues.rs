@@ -99,6 +99,7 @@ fn submit() -> Route {
             GROUP,
             REPLACE,
             query("reschedule", Kind::Flag, "With `keep` and `id`: replace the stored job that has this id, unless that job is running, done or a dead letter"),
+            query("free_id", Kind::Flag, "With `keep` and `id`: free the id as soon as the job has ended, instead of after 24 hours"),
             DELAY,
         ])
         .takes(MESSAGE_FIELDS)

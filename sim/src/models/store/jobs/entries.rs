@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 
 use rolecast_kept::simulated::inspection::{EntryKind, RoleView, WorkView};
-use rolecast_kept::{LeaseTerms, Message, News, StoreOptions, TIMEOUT_HEADER, Verdict};
+use rolecast_kept::{
+    LeaseTerms, Message, News, SCHEDULE_HEADER, StoreOptions, TIMEOUT_HEADER, Verdict,
+};
 use rolecast_queue::Outcome;
 
 use super::super::replicas::Proposal;
@@ -648,11 +650,14 @@ impl Job {
         let timeout_ms = timeout.and_then(|text| text[1..].parse::<u64>().ok());
         let due_ms = store_ms + properties.delay_ms;
         let is_audited = message.headers().get("audit") == Some("yes");
+        // The first schedule allows no overlap, so its jobs are a group of their own.
+        let is_exclusive = message.headers().get(SCHEDULE_HEADER) == Some(super::SCHEDULES[0].0);
+        let group = properties.group().and_then(|text| text.parse().ok());
         Job {
             serial: message.payload().first_chunk().copied(),
             id: properties.id.to_owned(),
             key: properties.key.to_owned(),
-            group: properties.group().and_then(|text| text.parse().ok()),
+            group: group.or(is_exclusive.then_some(u64::MAX)),
             priority: options.priority,
             attempts_max: options.attempts.unwrap_or(ATTEMPTS),
             committed_ms,
