@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 from capped import check_status, until
@@ -114,7 +115,7 @@ class Store:
         await self.await_keepers()
         await asyncio.sleep(10)
         times = [*self.confirmed_at, time.monotonic()]
-        return max(later - earlier for earlier, later in zip(times, times[1:]))
+        return max(later - earlier for earlier, later in pairwise(times))
 
 
 async def measure(store: Store, messages: int, restarts: int) -> None:
