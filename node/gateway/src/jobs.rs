@@ -55,8 +55,8 @@ const BATCH_WITHIN: Duration = Duration::from_millis(2);
 const BATCH_BYTES_FULL: usize = 1 << 20;
 /// How long a worker waits for the keepers to store its outcome. Then the node holds that for it, unless it is about to leave.
 const STORED_WITHIN: Duration = Duration::from_secs(10);
-/// How long a node that leaves waits for the keepers to learn that its workers go on.
-const DETACHED_WITHIN: Duration = Duration::from_millis(1500);
+/// How long a node that leaves waits for the keepers to store its last outcomes, and to learn that its workers go on.
+const DETACHED_WITHIN: Duration = Duration::from_secs(3);
 /// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -245,8 +245,14 @@ impl Jobs {
     /// Leaves the kept jobs of the workers that can move to those workers, because the node leaves. Cancel safe.
     pub(crate) async fn detach(&self) {
         self.is_detaching.send_replace(true);
-        // A job whose outcome is being stored is not interrupted, and its worker can repeat that elsewhere.
+        // An outcome that is being stored gets its answer, even if the keepers first have to change their leader.
+        // Its worker could repeat it elsewhere, but would be told that the job is gone.
         let _ = timeout(DETACHED_WITHIN, self.is_detaching.closed()).await;
+    }
+
+    /// Makes [`detach`](Self::detach) wait until the returned value is dropped.
+    pub(crate) fn delay_leaving(&self) -> watch::Receiver<bool> {
+        self.is_detaching.subscribe()
     }
 
     /// Takes the next jobs of a queue, if one arrives in time; `describe` says what the worker gets of each.

@@ -390,7 +390,7 @@ fn help(name: &str) -> &'static str {
         "kept_limit_bytes" => "The size at which the role refuses new kept messages.",
         "kept_oldest_seconds" => "The age of the oldest waiting message.",
         "kept_expired_total" => {
-            "Messages of all roles that expired unprocessed, with or without a consumer."
+            "Messages that expired unprocessed: once for each consumer that had not finished them, or once if there was none."
         }
         "kept_dead" => "Dead letters of all consumers.",
         "kept_consumer_waiting" => "Kept messages that the consumer has not finished.",

@@ -34,8 +34,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 24 << 20;
 const PACKET_BYTES: usize = 128 << 10;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
-/// How long a shutdown waits for the disk, and then for its last packets.
+/// How long a shutdown waits for the disk, then for one keeper to get its last packets, and then for the others.
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
+const HANDED_OVER_WITHIN: Duration = Duration::from_secs(1);
 const SENT_WITHIN: Duration = Duration::from_millis(200);
 
 /// Runs a keeper until its node stops.
@@ -355,13 +356,16 @@ impl KeeperTask {
         };
         // A disk that hangs does not hold the shutdown up.
         let _ = timeout(CLOSES_WITHIN, closed).await;
-        // Neither does a keeper that cannot be reached.
-        let _ = timeout(SENT_WITHIN, self.all_arrived()).await;
+        // One keeper has to get the last entries, or the next leader waits for the leases of the attempts that they return.
+        let busy = self.in_flight_bytes.len();
+        let _ = timeout(HANDED_OVER_WITHIN, self.arrive(busy.saturating_sub(1))).await;
+        // A keeper that cannot be reached does not hold the shutdown up.
+        let _ = timeout(SENT_WITHIN, self.arrive(0)).await;
     }
 
-    /// Sends the packets that are in flight, and waits for them. Cancel safe.
-    async fn all_arrived(&mut self) {
-        while !self.in_flight_bytes.is_empty() {
+    /// Sends the packets that are in flight, and waits until only so many keepers lack any. Cancel safe.
+    async fn arrive(&mut self, lacking_max: usize) {
+        while self.in_flight_bytes.len() > lacking_max {
             let arrived = self.in_flight.next().await;
             self.on_arrived(arrived);
         }

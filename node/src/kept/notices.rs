@@ -9,11 +9,13 @@ use rolecast_membership::{NodeId, RoleName, Time};
 
 /// A trouble is logged once it has lasted this long.
 const LOGGED_AFTER: Duration = Duration::from_secs(5);
-/// How often a keeper logs that it is full, refuses messages, or has a slow disk.
+/// How often a keeper logs that it is full, refuses messages, or is slow.
 const LOGGED_EVERY: Duration = Duration::from_secs(600);
 /// How often expired messages and skipped runs are logged, and how many consumers or schedules are named.
 const EXPIRIES_LOGGED_EVERY: Duration = Duration::from_secs(60);
 const EXPIRY_LINES_MAX: usize = 20;
+/// A leader that works this long without a heartbeat may be replaced.
+const LONG_TURN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Notices {
@@ -22,6 +24,7 @@ pub(super) struct Notices {
     full_logged_at: Option<Time>,
     refusal_logged_at: Option<Time>,
     slowness_logged_at: Option<Time>,
+    long_turn_logged_at: Option<Time>,
     trouble: Option<OngoingTrouble>,
     /// The messages that have expired unprocessed since the last line, by role and consumer.
     expired: BTreeMap<(RoleName, Option<String>), u64>,
@@ -61,6 +64,16 @@ impl Notices {
                 key.0.clear();
             }
             *self.skipped.entry(key).or_default() += count;
+        }
+    }
+
+    /// Notes how long a turn has taken until its sync.
+    pub(super) fn on_work(&mut self, took: Duration, now: Time) {
+        if took >= LONG_TURN && pass_rate_limit(&mut self.long_turn_logged_at, LOGGED_EVERY, now) {
+            tracing::warn!(
+                ?took,
+                "this keeper was too busy to answer the others, which can cost the store its leader: give it more CPU time, or a faster disk"
+            );
         }
     }
 

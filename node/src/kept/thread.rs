@@ -386,7 +386,10 @@ impl KeeperThread {
                 Err(mpsc::RecvTimeoutError::Disconnected) => Some(Input::Stop),
                 first => first.ok(),
             };
+            let began = self.now().time;
             self.begin_turn(first);
+            let now = self.now().time;
+            self.notices.on_work(now.since(began), now);
             self.flush();
             self.end_turn();
         }

@@ -54,6 +54,7 @@ class _Sigterm:
         self._changed = threading.Condition()
         # Each worker, and whether it is in the main thread.
         self._workers: dict[Drainable, bool] = {}
+        self._hung: set[Drainable] = set()
         self._signals = 0
         self._first_signal_at = 0.0
         self._is_handled = False
@@ -77,6 +78,22 @@ class _Sigterm:
                 self._signals = 0
             self._update()
             self._changed.notify_all()
+
+    def note_hung(self, worker: Drainable, is_hung: bool) -> None:
+        with self._changed:
+            (self._hung.add if is_hung else self._hung.discard)(worker)
+            self._changed.notify_all()
+
+    def exit_without(self, hung: Drainable) -> None:
+        with self._changed:
+            if not self._signals:
+                return
+            self._changed.wait_for(
+                lambda: hung not in self._hung or self._workers.keys() <= self._hung
+            )
+            if hung not in self._hung:
+                return
+        self._exit()
 
     def echo_wait_s(self) -> float:
         if not self._signals or callable(self._previous):
@@ -211,6 +228,16 @@ def drained_on_sigterm(worker: Drainable) -> Iterator[None]:
         yield
     finally:
         _sigterm.remove(worker)
+
+
+def note_hung(worker: Drainable, is_hung: bool) -> None:
+    """Record whether a worker's thread is stuck in a job that has been given up."""
+    _sigterm.note_hung(worker, is_hung)
+
+
+def exit_without(hung: Drainable) -> None:
+    """After SIGTERM, end the process as soon as only workers that hang are left, unless this one recovers."""
+    _sigterm.exit_without(hung)
 
 
 def echo_wait_s() -> float:

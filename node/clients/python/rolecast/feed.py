@@ -42,8 +42,8 @@ _WATCHED_AFTER_S = 0.05
 _BEGUN_WITHIN_S = (0.1, 1.0)
 _HEARTBEAT_AGAIN_AFTER_S = 0.2
 _ENDS_PER_CALL_MAX = 1_000
-# A schedule's job hangs if it exceeds its timeout by that timeout again, or by this time.
-_HANGS_AFTER_S = 10.0
+# A coroutine that hangs is cancelled, and has this long to end.
+_CANCELLED_WITHIN_S = 0.2
 
 
 class Feed(Watched, Generic[JobT]):
@@ -346,15 +346,15 @@ class Feed(Watched, Generic[JobT]):
             self._session.call_later(pause, partial(self._send_heartbeat, job, waits=False))
 
     def _expect_end(self, job: BaseJob) -> None:
-        timeout_ms = job.headers.get("schedule-timeout-ms", "")
-        if self.on_hang is not None and timeout_ms.isdecimal():
-            timeout = int(timeout_ms) / 1_000
-            hangs_at = job._taken_at + timeout + min(timeout, _HANGS_AFTER_S)
+        if self.on_hang is not None and (limit := job._limit(None)):
+            hangs_at = job._taken_at + limit + _CANCELLED_WITHIN_S
             self._session.call_later(hangs_at - time.monotonic(), partial(self._check_end, job))
 
     def _check_end(self, job: BaseJob) -> None:
-        if self.on_hang is not None and job in self._held and not self.is_draining:
+        if self.on_hang is not None and job in self._held and not job.has_ended:
             logger.warning("a job of %s hangs, so the worker goes on without it", job.queue)
+            # Otherwise the keepers would hold the schedule's next job back for a whole lease.
+            self._session.run(job._give_reason("failed", "its function hangs"), lambda _: None)
             self.on_hang(job)
 
     def _send_results(self) -> None:

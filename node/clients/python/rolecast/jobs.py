@@ -41,6 +41,8 @@ _PART_SILENT_S = 35.0
 _HEARTBEATS = 3
 _TELL_WITHIN_S = 30.0
 _REASON_CHARS_MAX = 4_000
+# A schedule's job hangs if it exceeds its timeout by that timeout again, or by this time.
+_HANGS_AFTER_S = 10.0
 _CAUSES_MAX = 8
 _NO_RESULT = Body(b"")
 
@@ -190,6 +192,14 @@ class BaseJob(Readable):
     @property
     def _path(self) -> str:
         return f"/v1/jobs/{self._number}"
+
+    def _limit(self, time_limit: float | None) -> float | None:
+        """Give the time limit, or that after which a schedule's job hangs, if that is shorter."""
+        timeout_ms = self.headers.get("schedule-timeout-ms", "") if self.position else ""
+        if not timeout_ms.isdecimal():
+            return time_limit
+        timeout = int(timeout_ms) / 1_000
+        return min(time_limit or inf, timeout + min(timeout, _HANGS_AFTER_S))
 
     def _attach(self, worker: Drainable, alive: float, via: Connection | None, sent: float) -> None:
         """Record that it has just arrived. Its lease counts from when the node has `sent` it."""

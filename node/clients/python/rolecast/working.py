@@ -14,7 +14,7 @@ from functools import cached_property, partial
 from typing import Any, TypeAlias
 
 from .caller import Caller
-from .draining import echo_wait_s
+from .draining import echo_wait_s, exit_without, note_hung
 from .feed import STOPPED_WITHIN_S, Feed
 from .frames import Item
 from .jobs import BaseJob, Part, Returned, WorkerConfig, Workers, await_result, is_failure
@@ -117,7 +117,7 @@ class Worker:
                     try:
                         result = context.run(function, job)
                         if isinstance(result, Awaitable):
-                            limited = await_result(job, result, self._config.time_limit)
+                            limited = await_result(job, result, job._limit(self._config.time_limit))
                             result = context.run(coroutines.run, limited)
                     finally:
                         substitute.dismiss()
@@ -147,18 +147,25 @@ class _Substitute:
         if hung is not self.job:
             return
         worker = self._make_worker()
-        run = partial(self._context.copy().run, worker.run, self._function)
+        note_hung(hung._worker, True)
+        run = partial(self._context.copy().run, self._run, worker, hung)
         thread = threading.Thread(target=run, name="rolecast-substitute", daemon=True)
         thread.start()
         self._running = worker, thread
         # The function may have returned meanwhile.
         if hung is not self.job:
+            note_hung(hung._worker, False)
             worker.drain()
 
     def dismiss(self) -> None:
-        self.job = None
-        if self._running is not None:
+        job, self.job = self.job, None
+        if self._running is not None and job is not None:
+            note_hung(job._worker, False)
             self._running[0].drain()
+
+    def _run(self, worker: Worker, hung: BaseJob) -> None:
+        worker.run(self._function)
+        exit_without(hung._worker)
 
     def join(self) -> None:
         """Wait for its last job, so that the worker's next one does not overlap that."""

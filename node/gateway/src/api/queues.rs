@@ -205,6 +205,7 @@ impl Api {
         }
         // Boxed, because a batch has thousands of these futures and few get this far.
         Box::pin(async {
+            let _delay = self.jobs.delay_leaving();
             let has_result = matches!(outcome, AttemptOutcome::Done(_));
             let attempt = self.foreign_attempt(client, number, has_result).await?;
             let is_stored = attempt.report(Some(outcome)).await.map_err(repeatable)?;

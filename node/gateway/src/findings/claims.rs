@@ -116,7 +116,7 @@ pub(super) fn stale_settings(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "Node {node} was started as elector {seat}/{stale}, and is now {seat}/{seats}.{danger}"
         );
-        let remedy = "Correct `elector` in its configuration, and wherever that is generated. This finding ends when the node is restarted.";
+        let remedy = "Correct `elector` in its configuration, and wherever that is generated. This finding ends once the node has been restarted with the correct setting.";
         let finding = Finding::warning("stale-elector-setting", problem, remedy);
         (seat <= seats && stale != seats).then(|| finding.about(&seat).at([node]))
     };

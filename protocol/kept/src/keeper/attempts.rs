@@ -369,12 +369,14 @@ impl Leader<'_> {
         }
     }
 
-    /// Takes back every attempt that no worker has, so that the next leader doubts only those that are running.
+    /// Takes back every attempt that no worker can have begun, so that the next leader doubts only those that are running.
     pub(super) fn return_unassigned(&mut self) -> io::Result<()> {
         for id in Vec::from_iter(self.state.schedulers.keys().cloned()) {
             self.with_scheduler(&id, |leader, turn, scheduler| {
                 scheduler.window = 0;
-                for position in scheduler.positions_where(is_unassigned) {
+                let mut positions = scheduler.positions_where(is_unassigned);
+                positions.extend(scheduler.unclaimed());
+                for position in positions {
                     leader.end_attempt(turn, scheduler, position, Outcome::Returned);
                 }
                 leader.propose_ends(&id, scheduler)

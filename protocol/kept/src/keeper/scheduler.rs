@@ -366,6 +366,16 @@ impl Scheduler {
         wanted.map(|(position, _)| *position).collect()
     }
 
+    /// The attempts that were sent to workers, and still need this leader's permission to begin.
+    pub(super) fn unclaimed(&self) -> impl Iterator<Item = u64> {
+        let selected = self.selected.iter().filter(|(_, own)| {
+            matches!(own.stage, Stage::Running(..))
+                && own.needs_claim
+                && own.lease.is_some_and(|lease| lease.holder.is_none())
+        });
+        selected.map(|(position, _)| *position)
+    }
+
     /// Takes a message into its subqueue's window.
     pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
         let view = turn.view(state, &self.restrictions);

@@ -221,6 +221,21 @@ pub(crate) fn adoption(seed: u64) {
 }
 
 #[test]
+fn a_leader_that_stops_takes_back_an_attempt_that_is_sent_and_not_claimed() {
+    let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
+    cluster.store_all("jobs", &[job(0, Some("a"))]);
+    let sent = cluster.delivered_within(1_000);
+    cluster.report(&sent[0], AttemptEvent::Leased(CLIENT.into()));
+    cluster.run_for(10);
+    let former = cluster.await_leader();
+    cluster.stop(former);
+    cluster.await_that("another leader", |own| {
+        own.leader().is_some_and(|node| node != former)
+    });
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [1]);
+}
+
+#[test]
 fn a_dead_letter_that_comes_back_retracts_the_message_that_was_offered_ahead() {
     let revive = Query::Revive {
         role: role("jobs"),

@@ -136,7 +136,7 @@ class Worker:
 
     async def _attempt(self, job: BaseJob, function: Callable[[Any], Any], is_async: bool) -> None:
         """Run the function, and end its job before another one can block the loop."""
-        limit = self._config.time_limit
+        limit = job._limit(self._config.time_limit)
         try:
             if not self._feed.begin(job):
                 return
