@@ -6,11 +6,11 @@
 
 use crate::canary::planted;
 
-/// The budget of a turn. One unit is about the work of indexing one message, which takes half a microsecond.
-pub const TURN_WORK: usize = 32_768;
+/// The budget of a turn. One unit is about the work of indexing one message, which takes a microsecond or two.
+pub const TURN_WORK: usize = 8_192;
 /// What reading a message from the disk costs, and how many of its bytes cost one more unit.
 const READ_WORK: usize = 4;
-const BYTES_PER_UNIT: usize = 64;
+const BYTES_PER_UNIT: usize = 256;
 
 pub(crate) struct Budget {
     total: usize,

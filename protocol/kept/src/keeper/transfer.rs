@@ -25,6 +25,8 @@ use crate::store::{Group, Membership};
 const PART_BYTES: usize = 512 << 10;
 const PIECES_MAX: usize = 12;
 const COPIES_MAX: usize = 8_192;
+/// The most copies that this release asks for. Their source reads them in one turn, and its other inputs wait meanwhile.
+const ASKED_MAX: usize = 1_024;
 /// What a piece costs of a turn's budget.
 const PIECE_WORK: usize = 256;
 /// The most bytes of copies in a reply. Release 0.1.2 asks for 2 MiB and one more message.
@@ -579,7 +581,7 @@ pub(crate) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId
                 position,
             });
             bytes += slot.bytes as usize;
-            if bytes >= PART_BYTES || ids.len() == COPIES_MAX {
+            if bytes >= PART_BYTES || ids.len() == ASKED_MAX {
                 return ids;
             }
         }
