@@ -51,6 +51,17 @@ class Workers(RealCase):
         worker.expect("True")
         self.assertEqual((worker.wait(), waiting.state()), (0, "waiting"))
 
+    def test_sigterm_does_not_wait_for_a_scheduled_job_that_hangs(self):
+        worker = self.worker()
+        schedule = self.mesh.schedule(self.name)
+        schedule.set(self.name, "slow", cron="0 3 29 2 *", timeout=3)
+        self.mesh.submit(self.name, "is it there?", timeout=PATIENCE_S)
+        schedule.run_now()
+        worker.expect("hangs")
+        self.assertEqual(self.mesh.submit(self.name, "b", timeout=PATIENCE_S).text, "B")
+        worker.send_signal(signal.SIGTERM)
+        self.assertEqual(worker.wait(), 0 if self.is_aio else 128 + signal.SIGTERM)
+
     def test_an_idle_worker_stops_at_once(self):
         worker = self.worker("work()" + RESTORED)
         self.mesh.submit(self.name, "a")
