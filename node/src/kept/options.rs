@@ -35,8 +35,6 @@ pub struct KeepOptions {
     pub replaces: bool,
     /// See [`KeptSubmit::reschedule`](crate::KeptSubmit::reschedule).
     pub reschedules: bool,
-    /// See [`KeptSubmit::free_id`](crate::KeptSubmit::free_id).
-    pub frees_id: bool,
 }
 
 /// The options of a job of any kind.
@@ -119,16 +117,24 @@ impl KeepOptions {
                 name("id")
             ));
         }
-        if self.frees_id && self.id.is_none() {
-            return Err(format!(
-                "{} frees the id when the job ends, and this one has no id: add {}",
-                name("free_id"),
-                name("id")
-            ));
-        }
         check_name("id", self.id.as_deref())?;
         check_name("key", self.key.as_deref())?;
         check_name("group", self.group.as_deref())
+    }
+
+    /// Checks that a job with these options can have `free_id`, for which this released type has no field.
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong.
+    pub fn check_free_id(&self, spelling: Spelling) -> Result<(), String> {
+        if self.id.is_some() {
+            return Ok(());
+        }
+        Err(format!(
+            "{} frees the id of a kept job when the job ends, and this one has no id: add {}",
+            spelling.of("free_id"),
+            spelling.of("id")
+        ))
     }
 
     /// The first option that only a kept message can have.
@@ -139,7 +145,6 @@ impl KeepOptions {
             ("group", self.group.is_some()),
             ("replace", self.replaces),
             ("reschedule", self.reschedules),
-            ("free_id", self.frees_id),
             ("delay", self.delay.is_some()),
         ];
         options

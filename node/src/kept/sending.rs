@@ -103,6 +103,7 @@ struct MessageDraft {
     payload: Bytes,
     headers: Draft,
     options: KeepOptions,
+    frees_id: bool,
     timeout: Timeout,
     /// How long a job may take, from when it is due.
     done_within: Option<Duration>,
@@ -300,7 +301,7 @@ impl KeptSubmit {
     ///
     /// So a job that is submitted again after an unknown outcome may run twice.
     pub fn free_id(mut self) -> Self {
-        self.draft.options.frees_id = true;
+        self.draft.frees_id = true;
         self
     }
 
@@ -325,6 +326,10 @@ impl KeptSubmit {
         options
             .check(Spelling::Library)
             .map_err(KeptError::invalid)?;
+        if self.draft.frees_id {
+            let checked = options.keep.check_free_id(Spelling::Library);
+            checked.map_err(KeptError::invalid)?;
+        }
         let queue = checked_role(&self.core, &self.queue, crate::Right::Send)?;
         let kind = Kind::Job(self.options);
         let placed = self.draft.store(&self.core, queue.clone(), kind).await?;
@@ -379,6 +384,7 @@ impl MessageDraft {
                 time_to_live: Some(time_to_live),
                 ..KeepOptions::default()
             },
+            frees_id: false,
             timeout: Timeout::Stall(DEFAULT_TIMEOUT),
             done_within: None,
         }
@@ -392,7 +398,7 @@ impl MessageDraft {
                 replaces: self.options.replaces,
                 reschedules: self.options.reschedules,
             },
-            frees_ids: self.options.frees_id,
+            frees_ids: self.frees_id,
         };
         // The message has its own copy of the payload, and storing it may take long.
         drop(self);

@@ -102,6 +102,10 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
     }
     let options = args.options();
     options.check(Spelling::Command).map_err(Failure::usage)?;
+    if args.free_id {
+        let checked = options.keep.check_free_id(Spelling::Command);
+        checked.map_err(Failure::usage)?;
+    }
     let settings = args.node.settings(Part::Visitor("submit"), output)?;
     let seeds = settings.seeds.clone();
     with_node(
@@ -123,8 +127,10 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                     () = interrupt.wait() => return Err(not_begun()),
                 }
                 let job = options.apply_to(node.queue(&args.queue).submit(job).headers(&headers));
+                let job = job.keep(time_to_live);
+                let job = if args.free_id { job.free_id() } else { job };
                 return kept::submit(
-                    job.keep(time_to_live).options(options.keep.clone()),
+                    job.options(options.keep.clone()),
                     !args.no_wait,
                     options.keep.reschedules,
                     args.timeout,
@@ -170,7 +176,6 @@ impl SubmitArgs {
             part: self.part.clone(),
             keep: KeepOptions {
                 reschedules: self.reschedule,
-                frees_id: self.free_id,
                 ..self.kept.options()
             },
         }

@@ -101,7 +101,6 @@ impl KeepArgs {
             group: self.group.clone(),
             replaces: self.replace,
             reschedules: false,
-            frees_id: false,
         }
     }
 

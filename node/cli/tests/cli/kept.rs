@@ -285,6 +285,12 @@ fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
     store
         .run("submit upper --keep 1h --attempts 1 --text cap", "")
         .assert_error(1, &["exit status: 1"]);
+    for text in ["s", "ss"] {
+        let line = format!("submit upper --keep 1h --id 18 --free-id --text {text}");
+        assert_eq!(store.ok(&line, "").stdout.trim_end(), text.to_uppercase());
+    }
+    let without_id = store.run("submit upper --keep 1h --free-id --text s", "");
+    without_id.assert_error(2, &["add --id"]);
 }
 
 #[test]

@@ -46,6 +46,7 @@ const DUPLICATE: HeaderName = HeaderName::from_static("rolecast-duplicate");
 /// What a request says about its job.
 pub(crate) struct Submission {
     pub(crate) options: JobOptions,
+    pub(crate) frees_id: bool,
     /// After this long the client gets a ticket instead of the result.
     pub(crate) wait: Option<Duration>,
     headers: Headers,
@@ -280,8 +281,14 @@ impl Submission {
             keep: keep_options(query, fields)?,
         };
         options.check(Spelling::Http).map_err(Problem::malformed)?;
+        let frees_id = query.flag("free_id")?;
+        if frees_id {
+            let checked = options.keep.check_free_id(Spelling::Http);
+            checked.map_err(Problem::malformed)?;
+        }
         Ok(Submission {
             options,
+            frees_id,
             wait: query.duration("wait")?.map(|wait| wait.min(WAIT_MAX)),
             headers: from_fields(fields)?,
         })

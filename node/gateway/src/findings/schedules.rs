@@ -54,7 +54,8 @@ pub(super) fn overrunning(survey: &Survey) -> Vec<Finding> {
 
 pub(super) fn other_days(survey: &Survey) -> Vec<Finding> {
     let describe = |schedule: &Schedule| {
-        let (name, warning) = (&schedule.name, schedule.warning.as_ref()?);
+        let name = &schedule.name;
+        let warning = schedule.warning.as_ref()?;
         // An expression for Quartz may well be meant as it is read here, and has had its warning when it was set.
         let cron = (schedule.cron.as_ref()).filter(|cron| cron.split(' ').count() == 5)?;
         let problem = format!("The schedule {name} has `{cron}`, and {warning}.");

@@ -16,9 +16,15 @@ const STEP_SLOTS: usize = 65_536;
 /// A pass over the slots that a state had when the pass began.
 pub(super) struct Scan {
     /// The tables that are left, the next one last.
-    tables: Vec<(RoleName, Table, Slots)>,
+    tables: Vec<TableLeft>,
     /// The position at which the next table continues.
     position: u64,
+}
+
+struct TableLeft {
+    role: RoleName,
+    table: Table,
+    slots: Slots,
 }
 
 /// Adds up, for each segment with messages, the size of all messages that touch it.
@@ -45,7 +51,11 @@ impl Store {
 impl Scan {
     pub(super) fn of(state: &State) -> Self {
         let tables = state.tables().filter(|(_, _, slots)| slots.count() > 0);
-        let tables = tables.map(|(role, table, slots)| (role.clone(), table, slots.clone()));
+        let tables = tables.map(|(role, table, slots)| TableLeft {
+            role: role.clone(),
+            table,
+            slots: slots.clone(),
+        });
         let mut tables = Vec::from_iter(tables);
         tables.reverse();
         Scan {
@@ -61,7 +71,7 @@ impl Scan {
     /// Calls `visit` for the next slots that have an address.
     pub(super) fn step(&mut self, mut visit: impl FnMut(&RoleName, Table, u64, Slot)) {
         let mut left = STEP_SLOTS;
-        while let Some((role, table, slots)) = self.tables.last() {
+        while let Some(TableLeft { role, table, slots }) = self.tables.last() {
             for (position, slot) in slots.from(self.position) {
                 if left == 0 {
                     self.position = position;

@@ -54,7 +54,6 @@ pub(crate) fn keep_options(query: &Query, fields: &HeaderMap) -> Result<KeepOpti
         group: query.text("group").map(str::to_owned),
         replaces: query.flag("replace")?,
         reschedules: query.flag("reschedule")?,
-        frees_id: query.flag("free_id")?,
     })
 }
 
@@ -231,7 +230,10 @@ impl Api {
             .await?;
         turn.take().await;
         let job = submission.job(&self.node.queue(queue.as_str()), payload);
-        let job = job.keep(time_to_live).options(options.keep.clone());
+        let mut job = job.keep(time_to_live).options(options.keep.clone());
+        if submission.frees_id {
+            job = job.free_id();
+        }
         // With `wait`, the timeout limits the job itself. Without it, it limits only how long this request waits.
         let ticket = job
             .done_within(options.timeout.filter(|_| submission.wait.is_some()))
