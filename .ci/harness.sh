@@ -66,11 +66,11 @@ started() {
     grep -m1 '"started"' "$2" | grep -o "\"$1\":\"[^\"]*" | sed -n '1s/.*"//p'
 }
 
-# Starts a single keeper that serves HTTP, and sets `url`.
+# Starts a single keeper that serves HTTP, with any further flags, and sets `url`.
 start_gateway() {
     "$1" secret new --out "$dir/mesh.secret" >/dev/null
     "$1" --json node --listen 127.0.0.1:0 --http 127.0.0.1:0 --elector 1/1 --store "$dir/store" \
-        --secret-file "$dir/mesh.secret" >"$dir/gateway.log" &
+        --secret-file "$dir/mesh.secret" "${@:2}" >"$dir/gateway.log" &
     url="$(started http "$dir/gateway.log")"
 }
 

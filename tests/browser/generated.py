@@ -103,7 +103,7 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
 
 
 def check_claim(client: Client, stack: ExitStack, url: str) -> None:
-    reader = request(stack, url, "GET v1/roles/cron/messages?unique=true&renew=true")
+    reader = request(stack, url, "GET v1/roles/cron/messages?unique=true&renew=true&lease=60")
     events = stack.enter_context(reader.getresponse())
     claim = next_event(events, "holding")["claim"]
     fence = next_event(events, "owner")["fence"]

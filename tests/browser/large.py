@@ -200,6 +200,7 @@ def check_large(lab: Lab, browser_name: str) -> None:
     browser.open(url)
     await_live(browser)
     browser.shows("#lists", "Members 3")
+    browser.shows("#member-table", "vault")
     small.kill()
     check_roles(browser, holder["node"])
     check_queues(browser)

@@ -12,6 +12,7 @@ import json
 import sys
 import time
 from contextlib import ExitStack
+from decimal import ROUND_HALF_UP, Decimal
 from typing import Any
 
 from checks import (
@@ -28,7 +29,7 @@ from checks import (
     request,
 )
 from findings import check_findings
-from harness import Lab, eventually
+from harness import Failure, Lab, eventually
 from harness.browser import Browser
 
 ADMIN = "sixteen-letters-or-more"
@@ -109,16 +110,20 @@ def check_live_limits(browser: Browser, api: Api) -> None:
     passed("leaving the page ends the live view")
 
 
-def cause_trouble(api: Api, mesh: Mesh) -> None:
-    """Gives `mail` a job in each phase and a dead letter, and `invoices` a job but no worker."""
+def cause_trouble(api: Api, mesh: Mesh) -> dict[str, str]:
+    """Gives `mail` a job in each phase and a dead letter, and `invoices` a job but no worker.
+
+    Returns the tickets of the unfinished jobs of `mail`, by their ids.
+    """
+    tickets = {}
     mail = "POST v1/queues/mail/jobs?keep=1h&wait=0"
     api.call(f"{mail}&id=bounced", status=202)
     api.fail_next("mail", "reject")
-    api.call(f"{mail}&id=welcome&back_off=10m..10m", status=202)
+    tickets["welcome"] = api.call(f"{mail}&id=welcome&back_off=10m..10m", status=202)["ticket"]
     api.fail_next("mail", "failed")
-    api.call(f"{mail}&id=receipt", status=202)
+    tickets["receipt"] = api.call(f"{mail}&id=receipt", status=202)["ticket"]
     api.call("POST v1/queues/mail/take?wait=60")
-    api.call(f"{mail}&id=reminder&delay=30m", status=202)
+    tickets["reminder"] = api.call(f"{mail}&id=reminder&delay=30m", status=202)["ticket"]
     api.call("POST v1/queues/invoices/jobs?keep=1h&wait=0", status=202)
     api.call("POST v1/queues/invoices/jobs?wait=0", status=202)
     api.call("POST v1/queues/later/jobs?keep=1h&wait=0&delay=30m", status=202)
@@ -130,6 +135,7 @@ def cause_trouble(api: Api, mesh: Mesh) -> None:
     secret = ["--secret-file", str(mesh.lab.secret())]
     mesh.lab.run(*issue, "--hold", "shop", "--out", credential, *secret)
     mesh.start("shop", "listen", "shop", "--credential", credential)
+    return tickets
 
 
 def check_alerts(browser: Browser) -> None:
@@ -140,12 +146,12 @@ def check_alerts(browser: Browser) -> None:
     ]
     texts = "#trouble-list p > :first-child"
     eventually(lambda: browser.texts(texts), "the findings", until=wrong.__eq__)
-    expect("the summary", browser.text("#trouble-summary"), "3 problems.")
-    expect("the title", browser.run("return document.title")[:4], "(3) ")
+    eventually(lambda: browser.text("#trouble-summary"), "the summary", until="3 problems.".__eq__)
+    eventually(lambda: browser.run("return document.title")[:4], "the title", until="(3) ".__eq__)
     passed("the top of the page names what is wrong, and nothing else")
 
 
-def check_queues(browser: Browser) -> None:
+def check_queues(browser: Browser, tickets: dict[str, str]) -> None:
     def rows() -> list[list[str]]:
         cells = browser.texts("#queue-table .queue :is(.name, .number > span)")
         return [cells[at : at + 5] for at in range(0, len(cells), 7)]
@@ -162,9 +168,9 @@ def check_queues(browser: Browser) -> None:
     browser.shows("#queue-table .chosen", "No job is running, retrying or scheduled")
     browser.press(ARROW_DOWN + ARROW_DOWN + ENTER)
     jobs = [
-        *("running", "receipt mail@3", ""),
-        *("retrying", "welcome mail@2", MARKUP),
-        *("scheduled", "reminder mail@4", ""),
+        *("running", f"receipt {tickets['receipt']}", ""),
+        *("retrying", f"welcome {tickets['welcome']}", MARKUP),
+        *("scheduled", f"reminder {tickets['reminder']}", ""),
     ]
     eventually(lambda: browser.texts(".jobs :is(b, .id, pre)"), "the jobs", until=jobs.__eq__)
     expect("the images", browser.texts("img"), [])
@@ -187,8 +193,9 @@ def check_rates(browser: Browser, api: Api) -> None:
     """The burst of messages was over before this page opened."""
     samples = api.call("GET v1/rates")["samples"]
     peak = max(sample["sent"] for sample in samples)
-    digits = f"{peak:.1f}" if peak < 100 else f"{int(peak + 0.5):,}"
-    browser.shows("#rates [data-key=sent]", f"peak {digits}/s at")
+    # Python rounds a half to even, and JavaScript up.
+    digits = Decimal(peak).quantize(Decimal("0.1" if peak < 100 else "1"), ROUND_HALF_UP)
+    browser.shows("#rates [data-key=sent]", f"peak {digits:,}/s at")
 
     # No test can wait for an hour, so the page gets that history from a stand-in for `fetch`.
     browser.run("""
@@ -205,7 +212,11 @@ def check_rates(browser: Browser, api: Api) -> None:
 
 
 def check_limited_token(browser: Browser) -> None:
+    # Until the page has been reloaded, the old one keeps polling, and is refused without a token.
+    browser.run("window.isOld = true")
     browser.click("#change-token")
+    eventually(lambda: browser.run("return !window.isOld"), "the reload", despite=Failure)
+    browser.complaints()
     enter_token(browser, LIMITED)
     await_live(browser)
     browser.shows("#queue-note", "This token may not see the queues.")
@@ -237,7 +248,7 @@ def check_on_call(lab: Lab, browser_name: str) -> None:
     browser.open(api.url)
     enter_token(browser, ADMIN)
     browser.shows("#trouble-summary", "Nothing is wrong.")
-    expect("the findings", browser.texts("#trouble-list li"), [])
+    eventually(lambda: browser.texts("#trouble-list li"), "the findings", until=[].__eq__)
     passed("on a healthy mesh, the page says that nothing is wrong")
     # The first request had no token.
     browser.complaints()
@@ -246,10 +257,10 @@ def check_on_call(lab: Lab, browser_name: str) -> None:
     check_live_view(browser, api)
     check_live_limits(browser, api)
     sent_ms = time.time() * 1000
-    cause_trouble(api, mesh)
+    tickets = cause_trouble(api, mesh)
     browser.open(api.url)
     check_alerts(browser)
-    check_queues(browser)
+    check_queues(browser, tickets)
     check_phone(browser)
     eventually(
         lambda: api.call(f"GET v1/rates?since={sent_ms:.0f}")["samples"],

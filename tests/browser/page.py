@@ -64,8 +64,8 @@ def chosen_member(browser: Browser) -> dict[str, Any]:
     return dict(browser.run(script))
 
 
-def check_members(browser: Browser, mesh: Mesh) -> None:
-    members = mesh.members()
+def check_members(browser: Browser, mesh: Mesh, count: int) -> None:
+    members = eventually(mesh.members, f"{count} members", until=lambda all: len(all) == count)
     nodes = sorted(member["node"] for member in members)
     # The command that asked was a member as well, for a moment.
     eventually(lambda: shown_nodes(browser), f"the page's members are {nodes}", until=nodes.__eq__)
@@ -155,7 +155,6 @@ def check_headers(browser: Browser, url: str) -> None:
 
 def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
     """What other nodes call themselves, reply and fail with is text wherever it is shown."""
-    # Rows are clicked before the command below comes and goes, which moves them.
     browser.click(f"#member-table .name[title='{node}']")
     # Markup sorts before letters.
     queue = "#queue-table tbody button"
@@ -188,9 +187,10 @@ def start_clients(stack: ExitStack, url: str) -> int:
     markup = urllib.parse.quote(MARKUP, safe="")
     streams = []
     for path, agent in (
-        ("cron/messages?unique=true", "scheduler"),
+        # With the default lease, a short stall of the node would change the fence.
+        ("cron/messages?unique=true&lease=60", "scheduler"),
         ("news/messages", "scheduler"),
-        (f"{markup}:own/messages?unique=true", MARKUP),
+        (f"{markup}:own/messages?unique=true&lease=60", MARKUP),
     ):
         connection = request(stack, url, f"GET v1/roles/{path}", agent=agent)
         streams.append(stack.enter_context(connection.getresponse()))
@@ -229,6 +229,8 @@ def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
         take = request(stack, url, "POST v1/queues/resize/take?wait=60")
         job = json.loads(body_of(take))["job"]
         body_of(request(stack, url, f"POST v1/jobs/{job}/done"), 204)
+    # The counts are the worker's, and would go with it.
+    keep_polling(url, "resize")
     browser.shows("#queue-table", "up to 3 waiting3 done, up to")
     script = """
         const row = [...document.querySelectorAll("#queue-table .queue")].find((row) => row.querySelector(".name").textContent === "resize");
@@ -299,23 +301,18 @@ def stopped_node(browser: Browser, mesh: Mesh) -> Iterator[None]:
     node, served = mesh.start("stopped", "node", "--http", "127.0.0.1:0")
     window = browser.add_window()
     with browser.window(window):
+        # The page has to notice the silence of events, so no request may time out before that.
+        patient = "AbortSignal.timeout = () => new AbortController().signal"
+        browser.devtools("Page.addScriptToEvaluateOnNewDocument", {"source": patient})
         browser.open(served["http"])
         await_live(browser)
         browser.shows("#owner-note", "No node is an elector")
-        # The status changes again when a request times out, which may be before the test looks.
-        browser.run("""
-            const line = document.getElementById("status");
-            const note = () => { line.dataset.first ??= line.textContent; };
-            new MutationObserver(note).observe(line, { childList: true });
-        """)
     passed("a mesh without electors has no unique roles, which is no error")
     node.stall()
     yield
     with browser.window(window):
         browser.shows("#status", "What you see is from before")
-        first = browser.run("return document.getElementById('status').dataset.first")
-        if not first.startswith("Nothing has come from this node"):
-            raise Failure(f"the page has not noticed the silence of events: {first}")
+        browser.shows("#status", "Nothing has come from this node")
         node.resume()
         await_live(browser)
         browser.open("about:blank")
@@ -342,7 +339,7 @@ def check_programs(browser: Browser, mesh: Mesh) -> None:
 
     shows("a program's last line is there as text", MARKUP)
     browser.click("[aria-label='Stop broken']")
-    browser.call("POST", "/alert/accept", {})
+    browser.confirm()
     shows("the program is stopped", "stopped")
     browser.click("[aria-label='Start broken']")
     shows("the page says why the start failed", "broken is not ready")
@@ -390,7 +387,7 @@ def check_kept(browser: Browser, mesh: Mesh, stack: ExitStack) -> None:
     if (again := take())["position"] != job["position"]:
         raise Failure(f"another letter was sent again: {again}")
     browser.click("#dead-again")
-    browser.call("POST", "/alert/accept", {})
+    browser.confirm()
     browser.shows("#dead-note", "There are no dead letters")
     passed("the page lists kept messages, and shows dead letters and sends them again")
     check_consumers(browser)
@@ -412,7 +409,7 @@ def check_consumers(browser: Browser) -> None:
     browser.click(action(2))
     browser.shows("#consumer-outcome", "Ended the back-off of 0 messages")
     browser.click(action(3))
-    browser.call("POST", "/alert/accept", {})
+    browser.confirm()
     browser.shows("#consumer-outcome", "Purged 0 messages")
     passed("the page creates, pauses and resumes a consumer, and purges nothing that is unfinished")
 
@@ -421,6 +418,7 @@ def check_page(lab: Lab, browser_name: str) -> None:
     browser = Browser(lab, browser_name)
     mesh = Mesh(lab)
     first = ["--site", "ams", "--host", "rack-1", "--elector", "1/1"]
+    first += ["--state-dir", str(lab.folder / "elector")]
     _, served = mesh.start("node-1", "node", "--http", "127.0.0.1:0", *first)
     database, started = mesh.start(
         "node-2", "node", "--site", "fra", "--role", "db:master", "--role", "db:backup"
@@ -441,11 +439,10 @@ def check_page(lab: Lab, browser_name: str) -> None:
     _, odd_started = mesh.start("node-3", "node", *odd, "--host", MARKUP)
     failing = f"echo {shlex.quote(MARKUP)} >&2; exit 1"
     mesh.start("worker", "work", MARKUP, "--with", failing)
-    # What appears above the members moves their rows, so it comes before any is clicked.
     eventually(lambda: browser.rows("#queue-table"), "three queues", until=lambda q: len(q) == 3)
     browser.shows("#troubles", "resize has 3 jobs and no worker")
 
-    check_members(browser, mesh)
+    check_members(browser, mesh, 6)
     check_roles(browser, "chat", [told["node"] for _, told in chat])
     check_send(browser, [listener for listener, _ in chat])
     check_ask(browser)

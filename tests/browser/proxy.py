@@ -179,10 +179,14 @@ def check_clients(lab: Lab, browser: Browser, url: str, transport: str) -> None:
     worker = lab.start(sys.executable, "-c", WORKER, transport, env=env)
     client = CLIENTS / "typescript" / "dist" / "index.js"
     lab.run("node", "--input-type=module", "-e", SUBMITTER, client, transport, env=env)
-    clients = json.loads(body_of(request(lab, url, "GET v1/clients")))["clients"]
-    programs = [client["program"] for client in clients if "program" in client]
-    if [own["transport"] for own in programs if own["name"] == f"echo-{transport}"] != [transport]:
-        raise Failure(f"the worker should have one connection over {transport}: {programs}")
+
+    def transports() -> list[str]:
+        with ExitStack() as stack:
+            clients = json.loads(body_of(request(stack, url, "GET v1/clients")))["clients"]
+        programs = [client["program"] for client in clients if "program" in client]
+        return [own["transport"] for own in programs if own["name"] == f"echo-{transport}"]
+
+    eventually(transports, "the worker's one connection", until=[transport].__eq__)
     browser.open(url)
     for text in (f"echo-{transport}", f"works on {transport} (0 jobs)"):
         browser.shows("#client-table", text)

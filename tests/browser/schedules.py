@@ -56,7 +56,7 @@ def check_actions(browser: Browser, url: str) -> None:
     browser.shows("#schedule-table td:nth-child(3)", f"Its jobs fail: {MARKUP}")
     expect("the images", browser.texts("img"), [])
     browser.click(action(3))
-    browser.call("POST", "/alert/accept", {})
+    browser.confirm()
     browser.shows("#schedule-note", "No name begins like that.")
     passed("the page pauses, runs, resumes and removes a schedule, and shows its error as text")
 

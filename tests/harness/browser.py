@@ -6,11 +6,25 @@ import json
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from .lab import HOST, Lab
 from .waiting import PATIENCE_S, Failure, eventually
+
+# WebDriver finds an element's place first, and then clicks there, when the page may have moved.
+_GUARD_CLICK = """
+    const [selector] = arguments;
+    window.clickGuard?.abort();
+    window.clickGuard = new AbortController();
+    const guard = (event) => {
+      if (!document.querySelector(selector)?.contains(event.target)) {
+        event.preventDefault();
+        event.stopImmediatePropagation();
+      } else if (event.type === "click") clickGuard.abort();
+    };
+    for (const type of ["mousedown", "mouseup", "click"]) addEventListener(type, guard, { capture: true, signal: clickGuard.signal });
+"""
 
 
 class Browser:
@@ -44,6 +58,7 @@ class Browser:
         capabilities = {
             "goog:chromeOptions": {"binary": paths[browser], "args": options},
             "goog:loggingPrefs": {"browser": "ALL"},
+            "unhandledPromptBehavior": "ignore",
         }
         asked = {"capabilities": {"alwaysMatch": capabilities}}
         self.session = f"/session/{self.call('POST', '/session', asked)['sessionId']}"
@@ -79,11 +94,33 @@ class Browser:
         return f"/element/{next(iter(self.call('POST', '/element', query).values()))}"
 
     def click(self, selector: str) -> None:
-        self.call("POST", f"{self.element(selector)}/click", {})
+        """Waits for an element, and clicks it once. A click that lands elsewhere has no effect."""
+
+        def hits() -> bool:
+            self.run(_GUARD_CLICK, selector)
+            self.call("POST", f"{self.element(selector)}/click", {})
+            # The click may have opened a dialog, which blocks scripts, or another document.
+            with suppress(Failure):
+                return not self.run("return window.clickGuard?.signal.aborted === false")
+            return True
+
+        eventually(hits, f"a click on {selector}", despite=Failure)
+
+    def confirm(self) -> str:
+        """Waits for a dialog, accepts it, and returns its question."""
+        question = eventually(lambda: self.call("GET", "/alert/text"), "a dialog", despite=Failure)
+        self.call("POST", "/alert/accept", {})
+        return str(question)
 
     def write(self, selector: str, text: str) -> None:
-        element = self.element(selector)
-        self.call("POST", f"{element}/clear", {})
+        """Waits for a field, and replaces its text."""
+
+        def clear() -> str:
+            element = self.element(selector)
+            self.call("POST", f"{element}/clear", {})
+            return element
+
+        element = eventually(clear, f"the field {selector}", despite=Failure)
         self.call("POST", f"{element}/value", {"text": text})
 
     def text(self, selector: str) -> str:

@@ -20,8 +20,8 @@ from .waiting import Failure
 
 HOST = "127.0.0.1"
 
-# Linux chooses ports by itself only from 32768 on.
-_PORTS = range(10_000, 32_768)
+# Linux chooses ports by itself only from 32768 on, and browsers refuse port 10080.
+_PORTS = range(10_081, 32_768)
 _REPORTED_PROCESSES_MAX = 12
 
 
