@@ -17,8 +17,11 @@ from math import inf
 from types import ModuleType
 from typing import Any
 
-# gevent takes a wait without a timeout for a deadlock, and on Windows Ctrl-C does not end one.
-_WAIT_MAX_S = 0.5 if sys.platform == "win32" else 3600.0
+# Python runs signal handlers only in the main thread, and only between its waits. A signal does not
+# end a wait on Windows, if another thread takes it, or if it arrives just before the wait begins.
+_MAIN_WAIT_MAX_S = 0.5
+# gevent takes a wait without a timeout for a deadlock.
+_WAIT_MAX_S = _MAIN_WAIT_MAX_S if sys.platform == "win32" else 3600.0
 
 
 def original(module: ModuleType, name: str) -> Any:
@@ -53,8 +56,9 @@ class Flag:
             pass
 
     def wait(self, seconds: float = inf) -> None:
-        """Wait at most this long until it is set, and clear it."""
-        self._unset.acquire(True, min(seconds, _WAIT_MAX_S))
+        """Wait at most this long until it is set, and clear it. The wait may end early."""
+        is_main = native_ident() == threading.main_thread().ident
+        self._unset.acquire(True, min(seconds, _MAIN_WAIT_MAX_S if is_main else _WAIT_MAX_S))
 
 
 class _GreenletFlag(Flag):

@@ -1,12 +1,14 @@
 """Waiting behind other calls, and for a node that cannot answer for the moment."""
 
 import json
+import signal
 import threading
 import time
 import unittest
 from unittest import mock
 
 from rolecast import MayHaveArrived, NotSent
+from rolecast.caller import Watched
 from rolecast.calls import Call
 from rolecast.connection import Exchange
 from rolecast.send_queues import SendQueues
@@ -123,6 +125,18 @@ class Waiting(ClientCase):
 
 class AioWaiting(Waiting):
     is_aio = True
+
+
+class Signals(unittest.TestCase):
+    def test_the_handler_runs_when_a_signal_does_not_interrupt_the_main_thread(self):
+        watched, handled = Watched(), []
+        former = signal.signal(signal.SIGUSR1, lambda *_: handled.append(time.monotonic()))
+        self.addCleanup(signal.signal, signal.SIGUSR1, former)
+        other = threading.Timer(0.1, signal.raise_signal, [signal.SIGUSR1])
+        began = time.monotonic()
+        other.start()
+        watched.until(lambda: handled or None, PATIENCE_S)
+        self.assertLess(handled[0] - began, PATIENCE_S / 2)
 
 
 class Limits(unittest.TestCase):
