@@ -237,7 +237,8 @@ fn a_job_that_began_before_a_recovery_outlives_its_leader() {
         let runs = Arc::new(Mutex::new(Vec::new()));
         tokio::spawn(work(nodes[1].clone(), runs.clone()));
         let ticket = job(&nodes[2], 30_000).later().await.unwrap();
-        sim.sleep(secs(2)).await;
+        sim.until(secs(10), async || !runs.lock().unwrap().is_empty())
+            .await;
         nodes[2].recover_store().await.unwrap();
         nodes[0].shutdown().await;
         let _keeper = keeper(sim.builder_at(0), 0, 1).await;

@@ -228,10 +228,9 @@ fn a_leader_that_stops_takes_back_an_attempt_that_is_sent_and_not_claimed() {
     cluster.report(&sent[0], AttemptEvent::Leased(CLIENT.into()));
     cluster.run_for(10);
     let former = cluster.await_leader();
+    cluster.give(former, Input::HandOver);
+    cluster.run_for(7);
     cluster.stop(former);
-    cluster.await_that("another leader", |own| {
-        own.leader().is_some_and(|node| node != former)
-    });
     assert_eq!(positions(&cluster.delivered_within(1_000)), [1]);
 }
 

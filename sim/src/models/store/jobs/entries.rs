@@ -147,6 +147,11 @@ impl Entries {
         attempt.leased_until_ms = attempt.opened_ms + lease_ms.min(GRACE_MS);
     }
 
+    /// The leader has stopped before the worker got the grant without which it does not begin. A later grant makes a lease again.
+    pub(super) fn on_left_unclaimed(&mut self, id: RunId) {
+        self.attempt_mut(id).leased_until_ms = 0;
+    }
+
     pub(super) fn on_begun(&mut self, id: RunId) {
         self.attempt_mut(id).is_begun = true;
         let is_current = self.is_current(id);

@@ -126,6 +126,11 @@ impl World {
     pub(in crate::models::store) fn hand_over(&mut self) {
         let workers = &mut self.jobs.workers;
         if let Some(node) = self.cluster.leader().filter(|_| workers.stopping.is_none()) {
+            for (&id, run) in &workers.runs {
+                if run.driver == Some(node) && matches!(run.stage, Stage::Claiming) {
+                    self.jobs.entries.on_left_unclaimed(id);
+                }
+            }
             workers.detach(node, &|_| true);
             workers.stopping = Some(node);
             self.cluster.give(node, Input::HandOver);
