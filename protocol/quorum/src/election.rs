@@ -134,9 +134,10 @@ impl Election {
         terms.max().unwrap_or(0)
     }
 
-    /// Starts a candidate's grace period.
+    /// Starts a candidate's grace period. Its heartbeats report that at once, or a voter whose timeout is one tick longer would depose it.
     pub(crate) fn on_campaign(&mut self) {
         self.grace_ticks = GRACE_TICKS;
+        self.has_live_leader = self.reaches_quorum();
     }
 
     /// Advances the timers; returns the heartbeat to send, and whether to campaign.

@@ -480,10 +480,12 @@ impl<M: StateMachine> Replica<M> {
         }
         // A campaign has changed the term.
         let term = self.term;
+        let has_live_leader = self.election.has_live_leader();
         let commit_index = self.log.commit_index();
         self.broadcast(|| {
             Message::Heartbeat(Heartbeat {
                 term,
+                has_live_leader,
                 commit_index,
                 ..heartbeat
             })
