@@ -11,7 +11,7 @@ const BATCH: usize = 50;
 
 /// Replaces the leader of a grouped backlog that all consumers want, while three backups run. Returns the most lookups that a turn has made since.
 fn looks_after_a_restart(messages: usize, consumers: usize, seed: u64) -> usize {
-    let mut cluster = Cluster::new(3, 8 << 20, seed);
+    let mut cluster = Cluster::new(3, 32 << 20, seed);
     cluster.turn_work = TURN_WORK;
     cluster.states = None;
     cluster.start_all();
@@ -60,7 +60,8 @@ pub(crate) fn short_backlog(seed: u64) {
 
 #[test]
 fn a_longer_backlog_makes_no_turn_longer() {
-    let short = looks_after_a_restart(500, 10, 1);
-    let long = looks_after_a_restart(5_000, 10, 1);
+    // Both backlogs fill whole replies to a backup, which are the longest turns.
+    let short = looks_after_a_restart(15_000, 10, 1);
+    let long = looks_after_a_restart(60_000, 10, 1);
     assert!(2 * long < 3 * short, "{long} lookups against {short}");
 }
