@@ -1,56 +1,12 @@
 //! Parses durations, ranges of them, points in time, rates and sizes, as people write them in flags and parameters. Errors are messages for the user.
 
+mod times;
+
 use std::ops::Range;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use rolecast::KeptStart;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
-
-/// A longer duration is rejected as a mistake.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
-
-/// Reads `500ms`, `2s`, `1.5s`, `3m`, `1h`, `7d`, or a plain number of seconds; zero too.
-#[must_use]
-pub fn parse_time(text: &str) -> Option<Duration> {
-    let text = text.trim();
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let seconds_per_unit = match &text[digits.len()..] {
-        "ms" => 0.001,
-        "" | "s" | "sec" | "second" => 1.0,
-        "m" | "min" | "minute" => 60.0,
-        "h" | "hour" => 3_600.0,
-        "d" | "day" => 86_400.0,
-        _ => return None,
-    };
-    let number: f64 = digits.trim().parse().ok()?;
-    Duration::try_from_secs_f64(number * seconds_per_unit).ok()
-}
-
-/// Reads a duration above zero, such as `500ms`, `1.5s` or `3m`; a plain number means seconds.
-///
-/// # Errors
-/// The text is not such a duration.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = parse_time(text).filter(|time| !time.is_zero() && *time <= LONGEST);
-    let expected = "a duration is a number above zero with a unit, such as 500ms, 2s, 1m, 1.5h or 7d, and at most 365d";
-    duration.ok_or_else(|| expected.to_owned())
-}
-
-/// Reads a point in time: a duration before the present, such as `2h`, or an RFC 3339 time.
-///
-/// # Errors
-/// The text is neither.
-pub fn parse_since(text: &str) -> Result<KeptStart, String> {
-    if let Ok(ago) = parse_duration(text) {
-        return Ok(KeptStart::Age(ago));
-    }
-    let expected = "a time is a duration before now, such as 2h, or a date and time with its zone, such as 2026-03-01T08:00:00Z";
-    let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| expected.to_owned())?;
-    // No message is older than 1970.
-    let since_epoch = Duration::try_from(time - OffsetDateTime::UNIX_EPOCH).unwrap_or_default();
-    Ok(KeptStart::Time(UNIX_EPOCH + since_epoch))
-}
+use times::LONGEST;
+pub use times::{DefaultZone, Delay, parse_delay, parse_duration, parse_since, parse_time};
 
 /// Reads the first and the longest pause, such as `1s..10m`; a single duration is a constant pause.
 ///
@@ -178,47 +134,6 @@ mod tests {
     }
 
     #[test]
-    fn a_point_in_time_is_an_age_or_a_date() {
-        for (text, unix_ms) in [
-            ("2023-11-14T22:13:20Z", Some(1_700_000_000_000)),
-            ("2023-11-15T00:13:20.042+02:00", Some(1_700_000_000_042)),
-            ("1969-07-20T20:17:00Z", Some(0)),
-            ("2023-11-14T22:13:20", None),
-            ("2023-02-30T00:00:00Z", None),
-            ("1700000000", None),
-            ("yesterday", None),
-        ] {
-            let expected =
-                unix_ms.map(|ms| KeptStart::Time(UNIX_EPOCH + Duration::from_millis(ms)));
-            assert_eq!(parse_since(text).ok(), expected, "{text}");
-        }
-        let age = KeptStart::Age(Duration::from_secs(7_200));
-        assert_eq!(parse_since("2h"), Ok(age));
-    }
-
-    #[test]
-    fn durations_are_read() {
-        for (text, ms) in [
-            ("500ms", Some(500)),
-            ("2s", Some(2_000)),
-            ("2", Some(2_000)),
-            ("1.5 s", Some(1_500)),
-            ("3m", Some(180_000)),
-            ("1h", Some(3_600_000)),
-            ("", None),
-            ("0s", None),
-            ("-1s", None),
-            ("nan", None),
-            ("s", None),
-            ("2 weeks", None),
-            ("1e300h", None),
-        ] {
-            let read = parse_duration(text).ok();
-            assert_eq!(read, ms.map(Duration::from_millis), "{text}");
-        }
-    }
-
-    #[test]
     fn rates_and_back_offs_are_read() {
         let ms = Duration::from_millis;
         for (text, interval) in [
@@ -227,10 +142,11 @@ mod tests {
             ("0.5", 2_000),
             ("2/10s", 5_000),
             ("24/day", 3_600_000),
+            ("168/week", 3_600_000),
         ] {
             assert_eq!(parse_rate(text), Ok(ms(interval)), "{text}");
         }
-        for text in ["", "0", "-1", "inf", "nan", "/m", "3/", "3/0s", "3/week"] {
+        for text in ["", "0", "-1", "inf", "nan", "/m", "3/", "3/0s", "3/month"] {
             assert!(parse_rate(text).is_err(), "{text}");
         }
         assert_eq!(parse_back_off("0.5..10m"), Ok(ms(500)..ms(600_000)));

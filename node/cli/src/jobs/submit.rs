@@ -130,7 +130,8 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 let job = job.keep(time_to_live);
                 let job = if args.free_id { job.free_id() } else { job };
                 return kept::submit(
-                    job.options(options.keep.clone()),
+                    // A delay until a date has shrunk during the search for the keepers.
+                    job.options(args.options().keep),
                     !args.no_wait,
                     options.keep.reschedules,
                     args.timeout,

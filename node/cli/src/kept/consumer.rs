@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use rolecast::{DEFAULT_CONSUMER, Filter, KeptStart, Node, RoleName, Subscribe};
-use rolecast_usage::units::{parse_back_off, parse_since};
+use rolecast_usage::units::parse_back_off;
 use serde_json::json;
 
 use super::joining::{failure, one_role};
 use super::{messages, no_consumer, show_namesake, status};
-use crate::terminal::duration::parse_duration;
+use crate::terminal::duration::{parse_duration, parse_since};
 use crate::terminal::failure::Failure;
 use crate::terminal::output::Output;
 
@@ -57,7 +57,7 @@ pub(super) struct ConsumerArgs {
     /// Start a new consumer at this position. `rolecast kept rewind` moves an existing one
     #[arg(long, value_name = "N", group = "start")]
     from: Option<u64>,
-    /// Start a new consumer at this time: an age such as 2h, or 2026-03-01T08:00:00Z
+    /// Start a new consumer at this time: an age such as 2h, or a date such as 2026-03-01 or 2026-03-01T08:00Z
     #[arg(long, value_name = "TIME", group = "start", value_parser = parse_since)]
     since: Option<KeptStart>,
     /// Start a new consumer with the next message that is sent

@@ -10,12 +10,13 @@ use rolecast::{
     Worker,
 };
 use rolecast_gateway::describe::role_names;
-use rolecast_usage::units::{parse_back_off, parse_since};
+use rolecast_usage::units::parse_back_off;
 use serde_json::json;
 
 use super::joining::failure;
 use super::reading::Line;
 use super::status::settings_of;
+use crate::terminal::duration::parse_since;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::interrupt::Interrupt;
@@ -51,7 +52,7 @@ pub(crate) struct ConsumerOptions {
     /// Start a new consumer at this position, not at the oldest stored message. `rolecast kept rewind` moves an existing one
     #[arg(long, value_name = "N", requires = "kept")]
     from: Option<u64>,
-    /// Start a new consumer with the messages stored since this time: an age such as 2h, or 2026-03-01T08:00:00Z
+    /// Start a new consumer with the messages stored since this time: an age such as 2h, or a date such as 2026-03-01 or 2026-03-01T08:00Z
     #[arg(long, value_name = "TIME", requires = "kept", conflicts_with = "from", value_parser = parse_since)]
     since: Option<KeptStart>,
     /// Start a new consumer with the next message that is sent, and skip the stored ones

@@ -2,11 +2,11 @@
 
 use clap::{ArgGroup, Args};
 use rolecast::{KeptStart, Node, RoleName};
-use rolecast_usage::units::parse_since;
 use serde_json::json;
 
 use super::joining::{failure, one_role};
 use super::{messages, no_consumer, show_namesake};
+use crate::terminal::duration::parse_since;
 use crate::terminal::failure::Failure;
 use crate::terminal::output::Output;
 
@@ -21,7 +21,7 @@ pub(super) struct RewindArgs {
     /// Go back to this position. 1 means all stored messages
     #[arg(long, value_name = "N", group = "start")]
     from: Option<u64>,
-    /// Go back to this time: an age such as 2h, or 2026-03-01T08:00:00Z
+    /// Go back to this time: an age such as 2h, or a date such as 2026-03-01 or 2026-03-01T08:00Z
     #[arg(long, value_name = "TIME", group = "start", value_parser = parse_since)]
     since: Option<KeptStart>,
 }

@@ -10,6 +10,7 @@ use clap::Args;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use rolecast::internal::{KeepOptions, KeptMulticastExt as _, Spelling, Timeout};
 use rolecast::{Bytes, Headers, KEPT_BYTES_MAX, KeptError, KeptReceipt, Node, RoleName};
+use rolecast_usage::units::Delay;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -20,7 +21,7 @@ use crate::sending::messages::Messages;
 use crate::sending::pipeline::{self, Wording, unless_closed};
 use crate::sending::tally::rate;
 use crate::settings::node_options::{NodeOptions, Part};
-use crate::terminal::duration::{parse_duration, show_duration};
+use crate::terminal::duration::{parse_delay, parse_duration, show_duration};
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::interrupt::Interrupt;
@@ -46,9 +47,9 @@ pub(crate) struct KeepArgs {
     /// The message's group. Each consumer gets the messages of a group one at a time and in order, and different groups side by side
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
-    /// Delay delivery by this long. The delay counts towards the time to live
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    delay: Option<Duration>,
+    /// Delay delivery by a duration such as 1h30m, or until a date such as 2026-03-01T08:00. The delay counts towards the time to live
+    #[arg(long, value_name = "TIME", value_parser = parse_delay)]
+    delay: Option<Delay>,
 }
 
 /// What `rolecast send` is told about kept messages.
@@ -95,7 +96,7 @@ impl KeepArgs {
     pub(crate) fn options(&self) -> KeepOptions {
         KeepOptions {
             time_to_live: self.keep,
-            delay: self.delay,
+            delay: self.delay.map(Delay::left),
             id: self.id.clone(),
             key: self.message_key.clone(),
             group: self.group.clone(),
@@ -174,11 +175,10 @@ impl KeptSend {
         let channel = if *history { channel.history() } else { channel };
         let begun = Cell::new(0);
         let unknown = Cell::new(0);
-        let options = common.options();
         let send = |payload| {
             begun.set(begun.get() + 1);
             let send = channel.multicast(payload).headers(&self.headers);
-            let mut send = send.options(options.clone());
+            let mut send = send.options(common.options());
             if let Some(id) = &common.id {
                 send = send.id(id_of_line(id, begun.get()));
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use rolecast::{KeptStart, Rights};
 use rolecast_gateway::{Token, TokenList};
-use rolecast_usage::units::parse_since;
+use rolecast_usage::units::{DefaultZone, parse_since};
 use serde::Deserialize;
 use toml::de::DeTable;
 
@@ -83,8 +83,8 @@ fn parse(text: &str) -> Result<TokenList, String> {
 
 /// Reads a date and time with its zone, with or without quotes.
 fn parse_time(text: &str) -> Result<SystemTime, String> {
-    let text = text.trim_matches(['"', '\'']).replacen(' ', "T", 1);
-    match parse_since(&text) {
+    // The nodes that share the file may be in different zones.
+    match parse_since(text.trim_matches(['"', '\'']), DefaultZone::None) {
         Ok(KeptStart::Time(time)) if time <= SystemTime::now() + AHEAD_MAX => Ok(time),
         Ok(KeptStart::Time(_)) => Err(format!(
             "`{VISITORS_SINCE}` is in the future, and would lock out all visitors until then: check its zone"

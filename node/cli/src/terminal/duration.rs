@@ -1,8 +1,20 @@
-//! Durations as people write and read them.
+//! Durations and dates as people write and read them.
 
 use std::time::Duration;
 
+use rolecast::KeptStart;
 pub(crate) use rolecast_usage::units::parse_duration;
+use rolecast_usage::units::{self, DefaultZone, Delay};
+
+/// Reads an age or a date, which is local time unless it states a zone.
+pub(crate) fn parse_since(text: &str) -> Result<KeptStart, String> {
+    units::parse_since(text, DefaultZone::Local)
+}
+
+/// Reads a duration or a date, which is local time unless it states a zone.
+pub(crate) fn parse_delay(text: &str) -> Result<Delay, String> {
+    units::parse_delay(text, DefaultZone::Local)
+}
 
 /// Shows a duration with three digits or so: `0.42 ms`, `17 ms`, `3.2 s`.
 pub(crate) fn show_duration(duration: Duration) -> String {

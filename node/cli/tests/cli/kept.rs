@@ -1,6 +1,7 @@
 //! Kept messages: sent to nobody, taken later, given up, read again and purged.
 
 use std::io::Write as _;
+use std::process::Command;
 
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
@@ -291,6 +292,27 @@ fn a_kept_job_outlives_its_client_and_its_result_is_fetched_by_ticket() {
     }
     let without_id = store.run("submit upper --keep 1h --free-id --text s", "");
     without_id.assert_error(2, &["add --id"]);
+}
+
+#[test]
+fn a_delay_until_a_date_follows_the_local_zone() {
+    let store = Store::new();
+    let mut date = Command::new("date");
+    date.args(["-u", "+%FT%T"]);
+    let now_in_utc = run(date, "").stdout;
+    // That time has passed in the east, and is five hours ahead in the west.
+    for (zone, waiting) in [("Asia/Tokyo", 1), ("EST5", 0)] {
+        let name = format!("zone-{waiting}");
+        let line = format!("submit {name} --text x --keep 1w --no-wait --secret-file mesh.secret");
+        let mut submit = store.place.command(&words(&line));
+        submit.args(["--seed", &store.seed, "--listen", "127.0.0.1:0"]);
+        submit.args(["--profile", "local", "--delay", now_in_utc.trim_end()]);
+        submit.env("TZ", zone);
+        assert_eq!(run(submit, "").code, Some(0), "{zone}");
+        let queues = store.events("queues", "queue");
+        let queue = queues.iter().find(|queue| queue["queue"] == name).unwrap();
+        assert_eq!(queue["kept"]["scheduled"], 1 - waiting, "{queue}");
+    }
 }
 
 #[test]

@@ -199,7 +199,7 @@ fn schema(kind: Kind) -> Value {
         Kind::Integer(min, max) => json!({ "type": "integer", "minimum": min, "maximum": max }),
         Kind::Seconds(min, max) => json!({ "type": "number", "minimum": min, "maximum": max }),
         Kind::Duration => schema(Kind::Pattern(
-            r"^[0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|min|h|d)?$",
+            r"^([0-9]{1,6}(\.[0-9]{1,3})?(ms|s|m|min|h|d|w)?|[0-9]{1,3}(w[0-9]d|d[0-9]{1,2}h|h[0-9]{1,2}m|m[0-9]{1,2}s))$",
         )),
         Kind::Text => json!({ "type": "string" }),
         Kind::NonEmpty => json!({ "type": "string", "minLength": 1 }),

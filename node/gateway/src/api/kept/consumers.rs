@@ -15,7 +15,7 @@ use std::time::Duration;
 use hyper::header::{HeaderMap, HeaderValue};
 use rolecast::internal::{Admission, SubscribeExt as _};
 use rolecast::{Filter, Kept, KeptError, KeptStart, RoleName, Subscribe};
-use rolecast_usage::units::{parse_back_off, parse_since};
+use rolecast_usage::units::{DefaultZone, parse_back_off, parse_since};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::PATIENCE;
@@ -419,7 +419,7 @@ impl Settings {
 pub(super) fn parse_start(query: &Query) -> Result<Option<KeptStart>, Problem> {
     let starts = [
         query.number("from")?.map(KeptStart::Position),
-        query.parsed("since", parse_since)?,
+        query.parsed("since", |text| parse_since(text, DefaultZone::Utc))?,
         query.flag("new")?.then_some(KeptStart::New),
     ];
     let mut given = starts.into_iter().flatten();

@@ -13,6 +13,7 @@ use rolecast::{
     Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeptChannel, KeptError, KeptMulticast,
     KeptTicket, RoleName,
 };
+use rolecast_usage::units::{DefaultZone, Delay, parse_delay};
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
@@ -46,9 +47,10 @@ pub(crate) fn keep_options(query: &Query, fields: &HeaderMap) -> Result<KeepOpti
             .and_then(|rest| rest.strip_suffix('"'));
         id = either(id, quoted.or(Some(text)), "id and Idempotency-Key")?;
     }
+    let delay = query.parsed("delay", |text| parse_delay(text, DefaultZone::Utc))?;
     Ok(KeepOptions {
         time_to_live,
-        delay: query.duration("delay")?,
+        delay: delay.map(Delay::left),
         id,
         key: query.text("message_key").map(str::to_owned),
         group: query.text("group").map(str::to_owned),

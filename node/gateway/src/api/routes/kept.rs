@@ -316,7 +316,7 @@ fn rewind_consumer() -> Route {
         query(
             "since",
             Kind::Text,
-            "Start at the messages stored at this time: an age such as `2h`, or an RFC 3339 time",
+            "Start at the messages stored at this time: an age such as `2h`, or an ISO date, which is in UTC unless it states a zone",
         ),
     ])
     .answers(
@@ -394,7 +394,7 @@ const SETTINGS: [Parameter; 9] = [
     query(
         "since",
         Kind::Text,
-        "A new consumer starts at the messages stored at this time: an age such as `2h`, or an RFC 3339 time",
+        "A new consumer starts at the messages stored at this time: an age such as `2h`, or an ISO date, which is in UTC unless it states a zone",
     ),
     query(
         "new",

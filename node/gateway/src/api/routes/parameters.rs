@@ -42,8 +42,8 @@ pub(super) const REPLACE: Parameter = query(
 );
 pub(super) const DELAY: Parameter = query(
     "delay",
-    Kind::Duration,
-    "With `keep`: delay the delivery by this time",
+    Kind::Text,
+    "With `keep`: delay the delivery by a duration such as `1h30m`, or until an ISO date, which is in UTC unless it states a zone",
 );
 pub(super) const PROGRAM: Parameter = path(
     "program",

@@ -340,7 +340,7 @@ const TAKING: [Parameter; 19] = [
     query("lease", Kind::Duration, "With `as`: how long the worker's node may be unreachable before the keepers give the message to another worker"),
     query("keep_results", Kind::Duration, "With `as=default`: how long the keepers store the result of a job"),
     query("from", Kind::Integer(0, u64::MAX), "With `as`: a consumer that does not exist yet starts at this position. Give at most one of `from`, `since` and `new`"),
-    query("since", Kind::Text, "With `as`: a consumer that does not exist yet starts at this time, which is an age such as `2h`, or an RFC 3339 time"),
+    query("since", Kind::Text, "With `as`: a consumer that does not exist yet starts at this time, which is an age such as `2h`, or an ISO date, which is in UTC unless it states a zone"),
     query("new", Kind::Flag, "With `as`: a consumer that does not exist yet skips the stored messages"),
     query("time_limit", Kind::Duration, "The attempt fails if the job has not ended within this time, even if the worker sends heartbeats").example("5m"),
     query("rate", Kind::Text, "A rate limit: how many jobs all workers of the queue together may start per second, or per the given period. If workers give different rates, the lowest applies").example("6000/m"),
