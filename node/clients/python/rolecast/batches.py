@@ -11,13 +11,14 @@ from itertools import accumulate, chain
 from operator import add
 from typing import Any, TypeAlias, TypedDict
 
-from .calls import Answer, Call, CallKind, Endpoint, Seconds, Steps
+from .calls import Answer, Call, CallKind, Endpoint, Steps
 from .connection import Connection
 from .errors import NotSent, RolecastError, error_of
 from .frames import batch_of, each_with_fields, lines_of
 from .headers import from_fields, json_field
 from .operations import Place, Sent, check_keywords, published, query_of, sent_of
 from .payload import NO_JSON, Body, body_of
+from .times import Moment, Seconds
 
 REPLIES_MAX = 24
 """So many short replies fit into one frame."""
@@ -47,7 +48,7 @@ class BatchOptions(Place, total=False):
 
     keep: Seconds | None
     replace: bool
-    delay: Seconds | None
+    delay: Moment | None
     history: bool
 
 

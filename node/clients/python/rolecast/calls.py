@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
@@ -24,14 +24,12 @@ from .address import Address
 from .errors import MayHaveArrived, NotSent, RolecastError, error_of
 from .payload import Body
 from .retry import Retry
+from .routes import Routes
 
 if TYPE_CHECKING:
     from .connection import Connection
 
 T = TypeVar("T")
-
-Seconds: TypeAlias = float | str | timedelta
-"""A time in seconds, or with a unit, such as `"7d"`."""
 
 Query: TypeAlias = dict[str, str | int | float | bool | timedelta | list[str] | None]
 
@@ -183,6 +181,7 @@ class Endpoint:
         tls: ssl.SSLContext | None,
         program: str | None = None,
         shuffle: bool = False,
+        proxy: bool | None = None,
     ) -> None:
         own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
         url = own_url if url is None else url
@@ -194,8 +193,9 @@ class Endpoint:
         ]
         self.url = ",".join(map(str, self.addresses))
         self.shuffle = shuffle
+        self.routes = Routes(self.addresses, proxy)
         has_https = any(address.is_https for address in self.addresses)
-        self.tls = (tls or ssl.create_default_context()) if has_https else None
+        self.tls = (tls or _default_tls()) if has_https else None
         self.timeout = _TIMEOUT_S if timeout is None else timeout
         self.has_default_timeout = timeout is None
         self.patience = _PATIENCE_S if patience is None else patience
@@ -276,14 +276,11 @@ def segment(name: str) -> str:
     return quote(name, safe="")
 
 
-def range_of(pauses: tuple[float, float] | None) -> str | None:
-    """Write a back-off as a parameter."""
-    return None if pauses is None else "{:f}..{:f}".format(*pauses)
-
-
-def since_of(since: Seconds | datetime | None) -> Seconds | None:
-    """Give a point in time as the node reads it. A `datetime` without a zone is local time."""
-    return since.astimezone(timezone.utc).isoformat() if isinstance(since, datetime) else since
+def _default_tls() -> ssl.SSLContext:
+    """Make a context that names its protocol, as that of `http.client` does."""
+    context = ssl.create_default_context()
+    context.set_alpn_protocols(["http/1.1"])
+    return context
 
 
 def _own_name() -> str | None:

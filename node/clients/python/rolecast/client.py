@@ -9,6 +9,7 @@ from .caller import Caller
 from .calls import Call, Endpoint
 from .jobs import Workers
 from .operations import role_call
+from .times import Seconds, seconds_of
 
 
 class BaseMesh:
@@ -20,13 +21,16 @@ class BaseMesh:
         *,
         shuffle: bool = False,
         token: str | None = None,
-        timeout: float | None = None,
-        patience: float | None = None,
+        timeout: Seconds | None = None,
+        patience: Seconds | None = None,
         tls: ssl.SSLContext | None = None,
+        proxy: bool | None = None,
         program: str | None = None,
         drain_on_sigterm: bool = True,
     ) -> None:
-        self._endpoint = Endpoint(url, token, timeout, patience, tls, program, shuffle)
+        self._endpoint = Endpoint(
+            url, token, seconds_of(timeout), seconds_of(patience), tls, program, shuffle, proxy
+        )
         self._blocking = Caller(self._endpoint)
         self._workers = Workers(drain_on_sigterm)
 
@@ -41,8 +45,8 @@ class BaseMesh:
         """
         self._workers.drain()
 
-    def _role_call(self, role: str, resource: str, to: str | None, timeout: float | None) -> Call:
+    def _role_call(self, role: str, resource: str, to: str | None, timeout: Seconds | None) -> Call:
         if timeout is not None:
-            return role_call(role, resource, to, timeout, False)
+            return role_call(role, resource, to, seconds_of(timeout), False)
         endpoint = self._endpoint
         return role_call(role, resource, to, endpoint.timeout, endpoint.has_default_timeout)

@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
 
 from . import operations
-from .calls import Call, Query, Seconds, Steps, range_of, segment, since_of
+from .calls import Call, Query, Steps, segment
 from .connection import Connection
 from .draining import Drainable, drained_on_sigterm
 from .errors import MayHaveArrived, RolecastError
@@ -24,6 +24,7 @@ from .frames import Item
 from .headers import NO_HEADERS, Headers, conditions_of
 from .lease import now
 from .payload import Body, Readable, body_of_result
+from .times import Moment, Seconds, moment_of, range_of, seconds_of
 
 logger = logging.getLogger("rolecast")
 
@@ -52,10 +53,10 @@ class ConsumerSettings(TypedDict, total=False):
 
     where: Mapping[str, str] | None
     attempts: int | None
-    back_off: tuple[float, float] | None
+    back_off: tuple[Seconds, Seconds] | None
     in_order: bool | None
     start: int | Literal["new"] | None
-    since: Seconds | datetime | None
+    since: Moment | None
     lease: Seconds | None
     keep_results: Seconds | None
 
@@ -75,6 +76,18 @@ class WorkerConfig:
     time_limit: float | None
     rate: float | str | None
     consumer: ConsumerOptions
+
+    @classmethod
+    def of(
+        cls,
+        queue: str,
+        alive: Seconds,
+        time_limit: Seconds | None,
+        rate: float | str | None,
+        consumer: ConsumerOptions,
+    ) -> WorkerConfig:
+        """Read the arguments of `Mesh.work`."""
+        return cls(queue, seconds_of(alive), seconds_of(time_limit), rate, consumer)
 
     def __post_init__(self) -> None:
         operations.check_keywords("work", self.consumer, ConsumerOptions)
@@ -369,7 +382,7 @@ def query_of_settings(settings: ConsumerSettings) -> Query:
         "keep_results": settings.get("keep_results"),
         "from": None if start == "new" else start,
         "new": start == "new" or None,
-        "since": since_of(settings.get("since")),
+        "since": moment_of(settings.get("since")),
     }
 
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from .caller import Caller
-from .calls import Call, Endpoint, Query, Seconds, Steps, segment, since_of
+from .calls import Call, Endpoint, Query, Steps, segment
 from .errors import RolecastError
 from .headers import Headers, conditions_of
 from .jobs import ConsumerSettings, query_of_settings
 from .operations import check_keywords
 from .payload import Readable, payload_of
+from .times import Moment, Seconds, moment_of
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -105,12 +105,10 @@ class BaseKept:
         said = yield from self._ask("POST", f"consumers/{segment(consumer)}/retry", {})
         return int(said["retried"])
 
-    def _rewind(
-        self, consumer: str, start: int | None, since: Seconds | datetime | None
-    ) -> Steps[int]:
+    def _rewind(self, consumer: str, start: int | None, since: Moment | None) -> Steps[int]:
         if (start is None) == (since is None):
             raise TypeError("rewind() takes either start or since")
-        query: Query = {"from": start, "since": since_of(since)}
+        query: Query = {"from": start, "since": moment_of(since)}
         said = yield from self._ask("POST", f"consumers/{segment(consumer)}/rewind", query)
         return int(said["rewound"])
 
@@ -198,7 +196,7 @@ class Kept(BaseKept):
         return self._caller.run(self._retry(consumer))
 
     def rewind(
-        self, consumer: str, *, start: int | None = None, since: Seconds | datetime | None = None
+        self, consumer: str, *, start: int | None = None, since: Moment | None = None
     ) -> int:
         """Deliver the stored messages to a consumer again, and count them.
 

@@ -11,6 +11,7 @@ from .events import Event, Message, RoleParser, log_event, mesh_event
 from .frames import Item
 from .lease import Lease
 from .subscription import Slow, Subscription, waits_if
+from .times import Seconds, seconds_of
 
 
 class Events(Iterator[Event]):
@@ -92,9 +93,9 @@ class Ownership(BaseOwnership):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def wait(self, seconds: float | None = None) -> bool:
+    def wait(self, seconds: Seconds | None = None) -> bool:
         """Sleep until the role is lost, or for so many seconds; give `lost`."""
-        self._claimant.until(lambda: self.lost or None, seconds)
+        self._claimant.until(lambda: self.lost or None, seconds_of(seconds))
         return self.lost
 
     def messages(self) -> Iterator[Message]:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 from . import batches, listening, operations
 from .batches import Batch, BatchOptions, Outcomes
 from .caller import Caller, can_wait, flush_outbox
-from .calls import Seconds
 from .client import BaseMesh
 from .headers import conditions_of
 from .jobs import ConsumerOptions, WorkerConfig
@@ -34,6 +33,7 @@ from .payload import NO_JSON, Payload, body_of, with_headers
 from .prefetching import Prefetcher
 from .schedules import Schedule, ScheduleInfo, list_schedules
 from .subscription import Slow
+from .times import Seconds, seconds_of
 from .working import Handler, Job, Worker
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Ticket(BaseTicket):
         super().__init__(caller.endpoint, id)
         self._caller = caller
 
-    def result(self, timeout: float | None = None) -> Result:
+    def result(self, timeout: Seconds | None = None) -> Result:
         """Wait for the result, and raise what `submit` would have raised.
 
         After `timeout` seconds the error has the type `timeout`, and the job goes on.
@@ -55,7 +55,7 @@ class Ticket(BaseTicket):
         The type `gone` says that the ticket was cancelled or forgotten, or that a job that is not kept
         was lost with its node.
         """
-        return self._caller.run(self._result(timeout))
+        return self._caller.run(self._result(seconds_of(timeout)))
 
     def state(self) -> JobState:
         """Say whether the job is `waiting`, `running`, `done` or `failed`."""
@@ -74,6 +74,7 @@ class Mesh(BaseMesh):
     """The mesh, as seen through a node that was started with `rolecast node --http 127.0.0.1:7480`.
 
     It opens its connection when that is needed, so that making one never fails but for a wrong address.
+    Every duration is a number of seconds, a `timedelta`, or a text such as `"1h30m"`.
     Threads may share it; what `listen`, `events`, `watch` and `work` give belongs to one thread each.
 
     - `url`: by default `ROLECAST_URL`, which a daemon sets for its programs, or `http://127.0.0.1:7480`.
@@ -87,6 +88,8 @@ class Mesh(BaseMesh):
       node does not answer, is busy, or knows no holder; 2 by default, and 0 tries once. Without it, a
       worker waits for ever for a node that it has never reached.
     - `tls`: whom to trust with https, if not the authorities that the system knows.
+    - `proxy`: whether to connect through the proxy in `https_proxy` or `http_proxy`, unless `no_proxy`
+      exempts the node. By default it does so when a direct connection to another machine fails.
     - `program`: the name of this program, which all its processes share. What a listener leaves unread
       goes only to a listener with the same name. By default `ROLECAST_PROGRAM`, or the script's name.
     - `drain_on_sigterm`: with False, workers leave SIGTERM to the program, which can call `drain`.
@@ -114,7 +117,7 @@ class Mesh(BaseMesh):
         role: str,
         payload: Payload | None = None,
         to: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -138,7 +141,7 @@ class Mesh(BaseMesh):
         - `key`: `kept(role).last(key)` gives the newest message with it.
         - `group`: each consumer gets the messages of a group one at a time, and in order.
         - `replace=True`: remove the earlier messages with the same `key`, as in a key-value store.
-        - `delay`: how long after it is stored it is first delivered.
+        - `delay`: how long after it is stored it is first delivered, or a `datetime` until which it waits.
         - `history=True`: it stays for all of `keep`, to be read again.
 
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
@@ -152,7 +155,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         payload: Payload | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -172,7 +175,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         payload: bytes | bytearray | memoryview | str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -200,7 +203,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         messages: Batch,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         ack: bool = False,
         **options: Unpack[BatchOptions],
@@ -219,7 +222,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         messages: Batch,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         ack: bool = False,
         **place: Unpack[Place],
@@ -235,7 +238,7 @@ class Mesh(BaseMesh):
         role: str,
         payload: Payload | None = None,
         to: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -255,7 +258,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         payload: Payload | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -271,7 +274,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         unique: bool = False,
-        lease: float | None = None,
+        lease: Seconds | None = None,
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
@@ -307,7 +310,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         unique: bool = False,
-        lease: float | None = None,
+        lease: Seconds | None = None,
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
@@ -315,18 +318,18 @@ class Mesh(BaseMesh):
     ) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
         return listening.events_of_role(
-            self._blocking, role, unique, lease, conditions_of(where), release, slow
+            self._blocking, role, unique, seconds_of(lease), conditions_of(where), release, slow
         )
 
     def own(
-        self, role: str, *, lease: float | None = None, timeout: float | None = None
+        self, role: str, *, lease: Seconds | None = None, timeout: Seconds | None = None
     ) -> Ownership:
         """Wait until this program is the only owner of a role; a `with` block releases it.
 
         A thread renews the `lease`, which is as for `listen`.
         After `timeout` seconds without the role, `NotSent` has the type `timeout`.
         """
-        return listening.own(self._blocking, role, lease, timeout)
+        return listening.own(self._blocking, role, seconds_of(lease), seconds_of(timeout))
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
@@ -366,7 +369,7 @@ class Mesh(BaseMesh):
         - `headers`: as for `send`; the worker finds them in `job.headers`.
         - `priority`: 0 to 255; the largest comes first.
         - `attempts`: how often the job is tried if it fails or its worker dies; 3 by default.
-        - `back_off`: the first and the longest pause before a retry, in seconds. The pause doubles
+        - `back_off`: the first and the longest pause before a retry. The pause doubles
           after each failed attempt. Without `back_off`, it grows fourfold from 0.1 s to a minute; a
           job with `keep` uses its consumer's back-off, which by default doubles from 1 s to 10 min.
         - `deadline`: give up if no worker has started the job within this many seconds.
@@ -396,8 +399,8 @@ class Mesh(BaseMesh):
         self,
         queue: str,
         *,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> Generator[Job, None, None]: ...
@@ -408,8 +411,8 @@ class Mesh(BaseMesh):
         queue: str,
         function: Handler,
         *,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> None: ...
@@ -419,8 +422,8 @@ class Mesh(BaseMesh):
         queue: str,
         function: Handler | None = None,
         *,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> Generator[Job, None, None] | None:
@@ -445,7 +448,7 @@ class Mesh(BaseMesh):
           `"new"` to skip the stored messages; `since` is an age, or a `datetime`.
         """
         worker = Worker(
-            self._blocking, WorkerConfig(queue, alive, time_limit, rate, consumer), self._workers
+            self._blocking, WorkerConfig.of(queue, alive, time_limit, rate, consumer), self._workers
         )
         if function is None:
             return worker.jobs()
@@ -458,8 +461,8 @@ class Mesh(BaseMesh):
         at_once: int,
         *,
         on_ready: Callable[[], object] | None = None,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> Prefetcher:
@@ -468,7 +471,7 @@ class Mesh(BaseMesh):
         `on_ready` is called in the client's thread when `take` may have a job, and must not block.
         The other arguments are those of `work`. Neither SIGTERM nor `drain` stops this worker.
         """
-        config = WorkerConfig(queue, alive, time_limit, rate, consumer)
+        config = WorkerConfig.of(queue, alive, time_limit, rate, consumer)
         return Prefetcher(self._blocking, config, at_once, on_ready)
 
     def node(self) -> dict[str, Any]:

@@ -8,21 +8,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, TypeVar
 from urllib.parse import quote
 
-from .calls import (
-    Answer,
-    Call,
-    CallKind,
-    Endpoint,
-    Query,
-    Seconds,
-    Steps,
-    may_repeat,
-    range_of,
-    segment,
-)
+from .calls import Answer, Call, CallKind, Endpoint, Query, Steps, may_repeat, segment
 from .connection import Connection
 from .errors import (
     JobFailed,
@@ -35,6 +24,7 @@ from .frames import with_fields
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 from .retry import Retry
+from .times import Moment, Seconds, moment_of, range_of, seconds_of
 from .wildcards import warn_of_foreign_wildcard, warn_of_published_pattern
 
 logger = logging.getLogger("rolecast")
@@ -181,7 +171,7 @@ class KeepOptions(TypedDict, total=False):
     key: str | None
     group: str | None
     replace: bool
-    delay: Seconds | None
+    delay: Moment | None
     history: bool
 
 
@@ -213,9 +203,9 @@ class JobOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
     priority: int | None
     attempts: int | None
-    back_off: tuple[float, float] | None
-    deadline: float | None
-    timeout: float | None
+    back_off: tuple[Seconds, Seconds] | None
+    deadline: Seconds | None
+    timeout: Seconds | None
     key: str | None
     parts: int | None
     part: str | None
@@ -226,7 +216,7 @@ class JobOptions(TypedDict, total=False):
     replace: bool
     reschedule: bool
     free_id: bool
-    delay: Seconds | None
+    delay: Moment | None
 
 
 @dataclass(frozen=True)
@@ -237,7 +227,7 @@ class Submission:
     body: Body
     priority: int | None = None
     attempts: int | None = None
-    back_off: tuple[float, float] | None = None
+    back_off: tuple[Seconds, Seconds] | None = None
     deadline: float | None = None
     timeout: float | None = None
     key: str | None = None
@@ -245,7 +235,7 @@ class Submission:
     part: str | None = None
     keep: Seconds | None = None
     id: str | None = None
-    delay: Seconds | None = None
+    delay: Moment | None = None
     message_key: str | None = None
     replace: bool = False
     group: str | None = None
@@ -259,6 +249,8 @@ class Submission:
         check_keywords("submit", options, JobOptions)
         body = body_of(payload, others.pop("json", NO_JSON))
         body = with_headers(body, others.pop("headers", None), options.get("group"))
+        for limit in ("deadline", "timeout"):
+            others[limit] = seconds_of(others.get(limit))
         return cls(queue, body, **others)
 
     def result(self, endpoint: Endpoint) -> Steps[Result]:
@@ -316,7 +308,7 @@ class Submission:
             "wait": wait,
             "keep": self.keep,
             "id": self.id,
-            "delay": self.delay,
+            "delay": moment_of(self.delay),
             "message_key": self.message_key,
             "replace": self.replace or None,
             "group": self.group,
@@ -527,7 +519,10 @@ def sent_of(said: dict[str, Any]) -> Sent:
 def query_of(function: str, given: Mapping[str, object], known: type) -> Query:
     """Check keyword arguments that are parameters of the same name. False is left out."""
     check_keywords(function, given, known)
-    return cast(Query, {name: value for name, value in given.items() if value is not False})
+    query: dict[str, Any] = {name: value for name, value in given.items() if value is not False}
+    if "delay" in query:
+        query["delay"] = moment_of(query["delay"])
+    return query
 
 
 def addressed(call: Call, function: str, given: Mapping[str, object], known: type) -> Call:

@@ -8,6 +8,7 @@ from functools import partial
 from .caller import Caller
 from .feed import Feed
 from .jobs import Returned, WorkerConfig
+from .times import Seconds, seconds_of
 from .working import Job
 
 
@@ -37,14 +38,15 @@ class Prefetcher:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def take(self, timeout: float | None = 0) -> Job | None:
+    def take(self, timeout: Seconds | None = 0) -> Job | None:
         """Give the next job; None if none has come within `timeout` seconds, or after `drain`.
 
         A job that is not taken within a second goes back to its queue, which costs no attempt.
         No further one comes until the next call.
         If the node refuses the worker, this raises the error once the taken jobs have ended.
         """
-        job = self._poll() if timeout == 0 else self._feed.until(self._poll, timeout)
+        timeout_s = seconds_of(timeout)
+        job = self._poll() if timeout_s == 0 else self._feed.until(self._poll, timeout_s)
         return job if isinstance(job, Job) else None
 
     def resume(self) -> bool:

@@ -9,11 +9,12 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from .caller import Caller
-from .calls import Answer, Call, Endpoint, Query, Seconds, Steps, range_of, segment
+from .calls import Answer, Call, Endpoint, Query, Steps, segment
 from .errors import NotSent, RolecastError
 from .headers import Headers
 from .operations import JobStatus, TicketT, check_keywords, status_of
 from .payload import NO_JSON, Payload, Readable, body_of, payload_of, with_headers
+from .times import Seconds, range_of
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -35,7 +36,7 @@ class ScheduleOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
     priority: int | None
     attempts: int | None
-    back_off: tuple[float, float] | None
+    back_off: tuple[Seconds, Seconds] | None
     timeout: Seconds | None
     keep: Seconds | None
     group: str | None

@@ -1,9 +1,9 @@
 """Kept messages and jobs, with a real node that is the only keeper."""
 
 import unittest
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta, timezone
 
-from rolecast import Mesh, NotSent
+from rolecast import Mesh, NotSent, RolecastError
 
 from .clients import RealCase, in_thread
 from .harness import Node, eventually
@@ -23,6 +23,19 @@ class KeptMessages(RealCase):
     def test_findings_report_a_queue_without_a_worker(self):
         self.mesh.submit(self.name, b"x", keep="1m", wait=False)
         eventually(lambda: "no-worker" in [finding["kind"] for finding in self.mesh.findings()])
+
+    def test_a_delay_is_a_duration_or_a_date(self):
+        later = datetime.now(timezone.utc) + timedelta(days=2)
+        for delay in [later, later.isoformat(), later.astimezone().strftime("%F %T"), "1d 24h"]:
+            options = {"keep": "1w", "delay": delay, "back_off": ("1s", timedelta(minutes=1))}
+            ticket = self.mesh.submit(self.name, wait=False, **options)
+            self.assertAlmostEqual(ticket.status().due_in, 2 * 86_400, delta=600)
+        with self.assertRaises(RolecastError) as raised:
+            ticket.result(timeout="50 msecs")
+        self.assertEqual(raised.exception.type, "timeout")
+        timeout = timedelta(minutes=1)
+        sent = self.mesh.send(self.name, keep="2 hours", delay=date(2020, 1, 1), timeout=timeout)
+        self.assertFalse(sent.is_duplicate)
 
     def jobs(self, **options):
         jobs = self.mesh.work(self.name, **options)

@@ -2,6 +2,7 @@
 
 import { type Batch, type Call, canResend, parse, type Query } from "./call.js";
 import { Dialer } from "./dialer.js";
+import { type Duration, toMs } from "./durations.js";
 import { RolecastError, StreamEnded } from "./errors.js";
 import type { Credit } from "./frames.js";
 import type { Answer } from "./link.js";
@@ -9,7 +10,7 @@ import { checkOptions, type OptionNames } from "./options.js";
 import { Publisher } from "./publisher.js";
 import { env, nodeProcess, refusePrerender, scriptName } from "./runtime.js";
 import { Scheduler } from "./scheduler.js";
-import { CLOSE_WITHIN_MS, Condition, type Duration, sleep, toMs } from "./time.js";
+import { CLOSE_WITHIN_MS, Condition, sleep } from "./time.js";
 import { type Token, TokenCache } from "./token.js";
 
 /** The URL of a node, or those of several: as a list, or with commas between them. */

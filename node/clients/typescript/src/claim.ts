@@ -8,6 +8,7 @@
 
 import type { Call } from "./call.js";
 import type { Caller } from "./caller.js";
+import { toSeconds } from "./durations.js";
 import { foreign, hasType, isTemporary } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { isMessage } from "./events.js";
@@ -17,7 +18,7 @@ import type { Link } from "./link.js";
 import type { Greeting } from "./move.js";
 import type { ListenOptions } from "./role-reader.js";
 import { rolePath } from "./sending.js";
-import { Condition, elapsedMs, type Instant, instant, now, toSeconds } from "./time.js";
+import { Condition, elapsedMs, type Instant, instant, now } from "./time.js";
 
 /** What a claim gives the program that wins it. */
 export interface Grant {

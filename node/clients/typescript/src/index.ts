@@ -3,6 +3,7 @@
 /** The client of a Rolecast node, for Node.js and browsers. Begin with {@link Mesh}. */
 
 export type { Addresses, MeshOptions } from "./caller.js";
+export type { Duration, Moment } from "./durations.js";
 export {
   Closed,
   JobFailed,
@@ -42,6 +43,6 @@ export type { Sent } from "./sent.js";
 export type { Stream } from "./stream.js";
 export type { SubmitOptions } from "./submitting.js";
 export type { JobPhase, JobState, JobStatus, Result, Ticket } from "./ticket.js";
-export type { Abortable, Duration } from "./time.js";
+export type { Abortable } from "./time.js";
 export type { Token } from "./token.js";
 export type { Handler, WorkOptions } from "./worker.js";

@@ -2,11 +2,12 @@
 
 import { type Query, segment } from "./call.js";
 import type { Caller } from "./caller.js";
+import { type Duration, type Moment, toMoment, toRange, toSeconds } from "./durations.js";
 import { hasType } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import { contentOf, Received, type WirePayload } from "./payload.js";
-import { type Abortable, type Duration, toRange, toSeconds, toSince } from "./time.js";
+import type { Abortable } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
 
 /** An object of the HTTP API, with the keys that `/v1/openapi.json` describes. */
@@ -29,7 +30,7 @@ export interface ConsumerSettings {
   /** Where a new consumer starts: at a position, or with the next message that is sent. */
   from?: number | "new" | undefined;
   /** Where a new consumer starts: at an age or at a time. */
-  since?: Duration | Date | undefined;
+  since?: Moment | undefined;
 }
 
 /** The names of a consumer's settings. */
@@ -192,10 +193,10 @@ export class Kept {
   /** Delivers the stored messages to a consumer again, from a position or a time, and counts them. */
   async rewind(
     consumer: string,
-    start: Abortable & ({ from: number; since?: never } | { from?: never; since: Duration | Date }),
+    start: Abortable & ({ from: number; since?: never } | { from?: never; since: Moment }),
   ): Promise<number> {
     const resource = `consumers/${segment(consumer)}/rewind`;
-    const query = { from: start.from, since: toSince(start.since) };
+    const query = { from: start.from, since: toMoment(start.since) };
     return (await this.#post<{ rewound: number }>(resource, query, start)).rewound;
   }
 
@@ -255,7 +256,7 @@ export function consumerQuery(settings: ConsumerSettings): Query {
     keep_results: toSeconds(settings.keepResults),
     from: from === "new" ? undefined : from,
     new: from === "new" || undefined,
-    since: toSince(settings.since),
+    since: toMoment(settings.since),
   };
 }
 

@@ -2,6 +2,7 @@
 
 import { type Call, segment } from "./call.js";
 import { type Addresses, Caller, type MeshOptions } from "./caller.js";
+import { type Duration, toSeconds } from "./durations.js";
 import { Closed, type RolecastError } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
@@ -32,7 +33,7 @@ import type { Sent } from "./sent.js";
 import { type Closable, Stream } from "./stream.js";
 import { type SubmitOptions, submit } from "./submitting.js";
 import { type Result, Ticket } from "./ticket.js";
-import { type Abortable, type Duration, toSeconds } from "./time.js";
+import type { Abortable } from "./time.js";
 import { UniqueReader } from "./unique-reader.js";
 import {
   type Handler,

@@ -19,11 +19,11 @@ import {
 } from "@opentelemetry/api";
 import {
   addHeaders,
-  type Duration,
   type Handler,
   type Job,
   type Message,
   type MessageHeaders,
+  type Moment,
   type Outgoing,
   type Payload,
   Mesh as PlainMesh,
@@ -46,7 +46,7 @@ type Outcomes = (Sent | RolecastError)[];
 
 interface TracedOptions {
   headers?: MessageHeaders | undefined;
-  delay?: Duration | undefined;
+  delay?: Moment | undefined;
 }
 
 /** The header with which a sender marks a delayed message. */
@@ -175,7 +175,7 @@ function sendBatch(
   operation: string,
   destination: string,
   messages: Iterable<BatchItem>,
-  delay: Duration | undefined,
+  delay: Moment | undefined,
   send: (messages: Iterable<BatchItem>) => Promise<Outcomes>,
 ): Promise<Outcomes> {
   if (typeof messages === "string") return send(messages);
@@ -209,11 +209,11 @@ function injected(span: Span): MessageHeaders {
 function withContext(
   headers: MessageHeaders | undefined,
   carrier: MessageHeaders,
-  delay: Duration | undefined,
+  delay: Moment | undefined,
 ): MessageHeaders | undefined {
   const hasOwn = ownOrigin(headers) !== undefined;
   if (!hasOwn && Object.keys(carrier).length === 0) return headers;
-  const isDelayed = Number.parseFloat(String(delay)) > 0;
+  const isDelayed = /[1-9]/.test(String(delay));
   return addHeaders(headers, { ...(isDelayed && { [DELAYED]: "true" }), ...(!hasOwn && carrier) });
 }
 

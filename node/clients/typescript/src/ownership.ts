@@ -2,11 +2,12 @@
 
 import type { Caller } from "./caller.js";
 import { CLAIM_AGAIN_AFTER_MS, Claim, type Grant } from "./claim.js";
+import { type Duration, toMs } from "./durations.js";
 import { NotSent } from "./errors.js";
 import { type Message, messageOf } from "./events.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import type { Closable } from "./stream.js";
-import { type Abortable, type Duration, now, onAbort, sleep, toMs } from "./time.js";
+import { type Abortable, now, onAbort, sleep } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
 
 /** The options of `own`. Their signal ends the wait, and later the ownership. */

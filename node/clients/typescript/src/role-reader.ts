@@ -2,6 +2,7 @@
 
 import type { Call } from "./call.js";
 import type { Caller } from "./caller.js";
+import type { Duration } from "./durations.js";
 import { hasType } from "./errors.js";
 import { type Arrival, EventReader, type Source } from "./event-reader.js";
 import { isMessage } from "./events.js";
@@ -9,7 +10,7 @@ import { conditionsOf, type MessageHeaders } from "./headers.js";
 import type { OptionNames } from "./options.js";
 import { Retry } from "./retry.js";
 import { rolePath } from "./sending.js";
-import { type Abortable, type Duration, sleep } from "./time.js";
+import { type Abortable, sleep } from "./time.js";
 
 /** The options of `listen` and `events`. */
 export interface ListenOptions extends Abortable {

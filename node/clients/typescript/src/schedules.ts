@@ -2,13 +2,14 @@
 
 import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
+import { type Duration, toRange, toSeconds } from "./durations.js";
 import { hasType, malformed, NotSent } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
 import type { Answer } from "./link.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import { bodyOf, contentOf, type Payload, Received, type WirePayload } from "./payload.js";
 import { type JobStatus, statusOf, Ticket, type WireTicket } from "./ticket.js";
-import { type Abortable, type Duration, toRange, toSeconds } from "./time.js";
+import type { Abortable } from "./time.js";
 
 /** The options of `Schedule.set`. It needs either `cron` or `every`. */
 export interface ScheduleOptions extends Abortable {

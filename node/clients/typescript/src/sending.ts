@@ -3,6 +3,7 @@
 import { bytesOf } from "./bytes.js";
 import { type Call, parse, type Query, secondsLeft, segment, setBatch } from "./call.js";
 import type { Caller } from "./caller.js";
+import { type Duration, type Moment, toMoment, toMs, toSeconds } from "./durations.js";
 import type { Problem, RolecastError } from "./errors.js";
 import { headersOfReply, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
@@ -18,7 +19,7 @@ import {
 } from "./payload.js";
 import { isBatchable } from "./publisher.js";
 import { outcomesOf, type Sent, sentOf, type WireSent } from "./sent.js";
-import { type Abortable, type Duration, toMs, toSeconds } from "./time.js";
+import type { Abortable } from "./time.js";
 
 /** Which holders of a role a call is for, and how long it may take. */
 export interface RoleOptions extends Abortable {
@@ -66,7 +67,7 @@ export interface KeepOptions {
   /** Stores it until it is processed, for at most this long. */
   keep?: Duration | undefined;
   /** With `keep`: delivers it only after this time. */
-  delay?: Duration | undefined;
+  delay?: Moment | undefined;
   /** With `keep`: removes the earlier messages with the same key. */
   replace?: boolean | undefined;
 }
@@ -286,7 +287,7 @@ export async function requestAll(
 /** Returns the parameters that store a message or a job. */
 export function keepQuery(options: KeepOptions): Query {
   const { keep, delay, replace } = options;
-  return { keep: toSeconds(keep), delay: toSeconds(delay), replace: replace || undefined };
+  return { keep: toSeconds(keep), delay: toMoment(delay), replace: replace || undefined };
 }
 
 const FOREIGN_WILDCARD = /(?:^|[:/.])([>#+])(?:$|[:/.])/;

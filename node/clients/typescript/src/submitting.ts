@@ -2,6 +2,7 @@
 
 import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
+import { type Duration, toMs, toRange } from "./durations.js";
 import { hasType, MayHaveArrived, RolecastError } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
 import type { Answer } from "./link.js";
@@ -9,7 +10,7 @@ import { checkOptions, type OptionNames } from "./options.js";
 import { type Body, bodyOf, type Payload } from "./payload.js";
 import { type KeepOptions, keepQuery } from "./sending.js";
 import { asUnknown, Result, Ticket, type WireTicket } from "./ticket.js";
-import { type Abortable, type Duration, now, toMs, toRange } from "./time.js";
+import { type Abortable, now } from "./time.js";
 
 /** The options of `submit`. */
 export interface SubmitOptions extends Abortable, KeepOptions {

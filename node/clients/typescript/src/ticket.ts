@@ -2,11 +2,12 @@
 
 import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
+import { type Duration, toMs } from "./durations.js";
 import { hasType, JobFailed, MayHaveArrived, RolecastError, Unreachable } from "./errors.js";
 import type { Answer, Link } from "./link.js";
 import { Received } from "./payload.js";
 import { Retry } from "./retry.js";
-import { type Abortable, type Duration, now, sleep, toMs } from "./time.js";
+import { type Abortable, now, sleep } from "./time.js";
 
 /** Whether a job has begun, and how it has ended. */
 export type JobState = "waiting" | "running" | "done" | "failed";

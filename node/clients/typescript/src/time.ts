@@ -1,9 +1,6 @@
-/** Durations, timers, and waits that a signal can end. */
+/** Clocks, timers, and waits that a signal can end. */
 
 import { monotonicClock, pollSockets, startTimer, stopTimer, wallClock } from "./runtime.js";
-
-/** A string with a unit, such as `"30s"` or `"7d"`, or a number of milliseconds: `keep: 3600` is 3.6 seconds. */
-export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
 
 /**
  * A moment on both clocks. The monotonic clock may stand still while the machine is suspended, and
@@ -23,38 +20,8 @@ export interface Abortable {
 /** How long `Mesh.close` waits for a message's handler, and then for the sends. This is a guess. */
 export const CLOSE_WITHIN_MS = 5000;
 
-const UNIT_MS: Record<string, number> = { ms: 1, s: 1e3, m: 6e4, h: 3.6e6, d: 8.64e7 };
 /** `setTimeout` fires at once for a longer delay. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
-
-/** Converts a duration to milliseconds, and throws a `RangeError` if it is invalid. */
-export function toMs(duration: Duration): number;
-export function toMs(duration: Duration | undefined): number | undefined;
-export function toMs(duration: Duration | undefined): number | undefined {
-  if (duration === undefined) return undefined;
-  if (typeof duration === "number" && duration >= 0 && duration < Infinity) return duration;
-  const [, count, unit = ""] = /^([\d.]+)([a-z]+)$/.exec(String(duration)) ?? [];
-  const ms = Number(count) * (UNIT_MS[unit] ?? NaN);
-  if (!Number.isFinite(ms)) {
-    throw new RangeError(`a duration is milliseconds or a text such as "30s", not ${duration}`);
-  }
-  return ms;
-}
-
-/** Writes a duration as the node reads it. */
-export function toSeconds(duration: Duration | undefined): string | undefined {
-  return duration === undefined ? undefined : (toMs(duration) / 1000).toFixed(3);
-}
-
-/** Writes the first and the longest pause of a back-off as the node reads them. */
-export function toRange(pauses: readonly [Duration, Duration] | undefined): string | undefined {
-  return pauses?.map(toSeconds).join("..");
-}
-
-/** Writes an age or a point in time as the node reads it. */
-export function toSince(since: Duration | Date | undefined): string | undefined {
-  return typeof since === "object" ? since.toISOString() : toSeconds(since);
-}
 
 /** Reads the monotonic clock, in milliseconds. */
 export function now(): number {

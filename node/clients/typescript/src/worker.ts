@@ -2,6 +2,7 @@
 
 import { type Batch, type Call, segment } from "./call.js";
 import type { Caller } from "./caller.js";
+import { type Duration, toMs, toSeconds } from "./durations.js";
 import { describe, hasType } from "./errors.js";
 import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
 import { JobEnds } from "./job-ends.js";
@@ -12,18 +13,7 @@ import type { Payload } from "./payload.js";
 import { Retry } from "./retry.js";
 import { endOfTurn, pollSockets } from "./runtime.js";
 import { type Drainable, drainOnSigterm } from "./sigterm.js";
-import {
-  after,
-  Condition,
-  type Duration,
-  elapsedMs,
-  instant,
-  now,
-  onAbort,
-  sleep,
-  toMs,
-  toSeconds,
-} from "./time.js";
+import { after, Condition, elapsedMs, instant, now, onAbort, sleep } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
 
 /** Does a job. What it returns is the result, and what it throws fails the attempt. */

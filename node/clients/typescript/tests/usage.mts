@@ -29,4 +29,5 @@ for (const sent of await mesh.sendMany("chat", ["a", { payload: order }])) {
 }
 
 // @ts-expect-error A duration needs a unit that the node knows.
-await mesh.submit("mail", order, { keep: "7 days" });
+await mesh.submit("mail", order, { keep: "7 moons" });
+await mesh.submit("mail", order, { keep: "7 days", timeout: "1h30m", delay: new Date() });

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from ..calls import Seconds
 from ..jobs import ConsumerSettings
 from ..kept import BaseKept, DeadLetter, KeptMessage
+from ..times import Moment, Seconds
 from .caller import Caller
 
 if TYPE_CHECKING:
@@ -80,7 +79,7 @@ class Kept(BaseKept):
         return await self._caller.run(self._retry(consumer))
 
     async def rewind(
-        self, consumer: str, *, start: int | None = None, since: Seconds | datetime | None = None
+        self, consumer: str, *, start: int | None = None, since: Moment | None = None
     ) -> int:
         """Deliver the stored messages from a position or a time to a consumer again; count them."""
         return await self._caller.run(self._rewind(consumer, start, since))

@@ -18,6 +18,7 @@ from ..frames import Item
 from ..lease import Lease
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from ..subscription import ENDED_WITHIN_S, Subscription
+from ..times import Seconds, seconds_of
 from .caller import Caller
 from .threads import Closing
 
@@ -259,9 +260,9 @@ class Ownership(BaseOwnership):
         finally:
             await self.close()
 
-    async def wait(self, seconds: float | None = None) -> bool:
+    async def wait(self, seconds: Seconds | None = None) -> bool:
         """Sleep until the role is lost, or for so many seconds; give `lost`."""
-        await self._caller.until(self._claimant, lambda: self.lost or None, seconds)
+        await self._caller.until(self._claimant, lambda: self.lost or None, seconds_of(seconds))
         return self.lost
 
     async def messages(self) -> AsyncIterator[Message]:

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 from .. import batches, operations
 from ..batches import Batch, BatchOptions, Outcomes
-from ..calls import Seconds
 from ..claimant import Claimant
 from ..client import BaseMesh
 from ..events import RoleParser, mesh_event
@@ -35,6 +34,7 @@ from ..outbox import buffered
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from ..schedules import ScheduleInfo, list_schedules
 from ..subscription import Slow, Subscription, waits_if
+from ..times import Seconds, seconds_of
 from .caller import Caller
 from .kept import Kept
 from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
@@ -52,9 +52,9 @@ class Ticket(BaseTicket):
         super().__init__(caller.endpoint, id)
         self._caller = caller
 
-    async def result(self, timeout: float | None = None) -> Result:
+    async def result(self, timeout: Seconds | None = None) -> Result:
         """Wait for the result. Neither a timeout nor a cancellation ends the job."""
-        return await self._caller.run(self._result(timeout))
+        return await self._caller.run(self._result(seconds_of(timeout)))
 
     async def state(self) -> JobState:
         """Say whether the job is `waiting`, `running`, `done` or `failed`."""
@@ -98,7 +98,7 @@ class Mesh(BaseMesh):
         role: str,
         payload: Payload | None = None,
         to: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -116,7 +116,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         payload: Payload | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -133,7 +133,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         payload: bytes | bytearray | memoryview | str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -156,7 +156,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         messages: Batch,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         ack: bool = False,
         **options: Unpack[BatchOptions],
@@ -171,7 +171,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         messages: Batch,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         ack: bool = False,
         **place: Unpack[Place],
@@ -187,7 +187,7 @@ class Mesh(BaseMesh):
         role: str,
         payload: Payload | None = None,
         to: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -203,7 +203,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         payload: Payload | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         *,
         json: Any = NO_JSON,
         headers: Mapping[str, str] | None = None,
@@ -219,7 +219,7 @@ class Mesh(BaseMesh):
         self,
         role: str,
         unique: bool = False,
-        lease: float | None = None,
+        lease: Seconds | None = None,
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
@@ -229,28 +229,29 @@ class Mesh(BaseMesh):
 
         The role is held from the first read on; after `async with` or `await`, it is held already.
         """
-        source = self._source(role, unique, lease, conditions_of(where), release, slow)
+        source = self._source(role, unique, seconds_of(lease), conditions_of(where), release, slow)
         return Messages(self._caller, source, self._parser(source), role)
 
     def events(
         self,
         role: str,
         unique: bool = False,
-        lease: float | None = None,
+        lease: Seconds | None = None,
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
         slow: Slow = "skip",
     ) -> Events:
         """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
-        source = self._source(role, unique, lease, conditions_of(where), release, slow)
+        source = self._source(role, unique, seconds_of(lease), conditions_of(where), release, slow)
         return Events(self._caller, source, self._parser(source))
 
-    def own(self, role: str, *, lease: float | None = None, timeout: float | None = None) -> Owning:
+    def own(
+        self, role: str, *, lease: Seconds | None = None, timeout: Seconds | None = None
+    ) -> Owning:
         """Wait until this program is the only owner of a role; `async with` releases it."""
-        return Owning(
-            self._caller, partial(Claimant, self._blocking, role, lease, waits=True), timeout
-        )
+        claim = partial(Claimant, self._blocking, role, seconds_of(lease), waits=True)
+        return Owning(self._caller, claim, seconds_of(timeout))
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
@@ -300,8 +301,8 @@ class Mesh(BaseMesh):
         self,
         queue: str,
         *,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> AsyncGenerator[Job, None]: ...
@@ -313,8 +314,8 @@ class Mesh(BaseMesh):
         function: Handler,
         *,
         at_once: int = 1,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> Coroutine[Any, Any, None]: ...
@@ -325,8 +326,8 @@ class Mesh(BaseMesh):
         function: Handler | None = None,
         *,
         at_once: int = 1,
-        alive: float = 30.0,
-        time_limit: float | None = None,
+        alive: Seconds = 30.0,
+        time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> AsyncGenerator[Job, None] | Coroutine[Any, Any, None]:
@@ -339,7 +340,7 @@ class Mesh(BaseMesh):
         """
         if at_once < 1 or (function is None and at_once > 1):
             raise ValueError("at_once is at least 1, and more than 1 needs a function")
-        config = WorkerConfig(queue, alive, time_limit, rate, consumer)
+        config = WorkerConfig.of(queue, alive, time_limit, rate, consumer)
         worker = Worker(self._caller, config, self._workers, at_once)
         return worker.jobs() if function is None else worker.run(function)
 
