@@ -106,7 +106,7 @@ fn words_that_mean_nothing_are_refused() {
     refuses(&["sweep", "--seeds", "5..5"], "no seed lies in 5..5");
     refuses(
         &["sweep", "--seeds", "0..5", "--budget", "soon"],
-        "a budget is a whole number",
+        "a budget is a duration",
     );
     refuses(
         &["sweep", "--seeds", "0..5", "--jobs", "0"],
