@@ -12,8 +12,9 @@ import os
 import select
 import socket
 import ssl
+import weakref
 from collections.abc import Callable, Mapping
-from http.client import HTTPResponse
+from http.client import HTTPException, HTTPResponse
 from typing import Any, cast
 
 from .address import Address
@@ -26,6 +27,14 @@ _poll = original(select, "poll") if hasattr(select, "poll") else None
 _select = original(select, "select")
 
 
+class TunnelRefused(ConnectionError):
+    """A forward proxy has answered `CONNECT` with this status."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"it answers CONNECT with status {status}")
+        self.status = status
+
+
 class Channel:
     """It blocks for as long as the timeout of `sock` says. Only `shut_down` is thread-safe."""
 
@@ -34,11 +43,14 @@ class Channel:
         self.unsent = bytearray()
         """What the socket has not accepted yet."""
         self._tls: ssl.SSLObject | None = None
+        self._proxy = address.proxy
+        """The forward proxy that reads the requests, until there is a tunnel through it."""
         try:
-            self.sock = _connect(address, within)
+            self._connect(within)
             if tls is not None and address.is_https:
+                self.open_tunnel()
                 self._shake_hands(tls)
-        except (OSError, UnicodeError) as error:
+        except (OSError, UnicodeError, HTTPException) as error:
             raise address.unreachable(error) from error
 
     def __del__(self) -> None:
@@ -75,13 +87,25 @@ class Channel:
     def request(self, line: str, fields: Mapping[str, str], body: bytes = b"") -> None:
         """Send an HTTP request such as `GET /v1/node`."""
         method, target = line.split(" ")
-        host = self.address.authority
-        lines = [
-            f"{method} {self.address.path}{target} HTTP/1.1",
-            f"Host: {host if host.isascii() else host.encode('idna').decode()}",
-            *(f"{name}: {value}" for name, value in fields.items()),
-        ]
-        self.send("\r\n".join([*lines, "", ""]).encode() + body)
+        host = self.address.http_host()
+        target = self.address.path + target
+        # Without Accept-Encoding, a proxy is free to compress the response.
+        fields = {"Host": host, "Accept-Encoding": "identity", **fields}
+        if self._proxy is not None:
+            target = f"http://{host}{target}"
+            fields |= self._proxy.fields
+        self.send(_head(f"{method} {target}", fields) + body)
+
+    def open_tunnel(self) -> None:
+        """Have the forward proxy, if there is one, pass bytes on without reading them."""
+        if self._proxy is None:
+            return
+        host = self.address.http_host(needs_port=True)
+        self.send(_head(f"CONNECT {host}", {"Host": host, **self._proxy.fields}))
+        with self.response() as response:
+            if not 200 <= response.status < 300:
+                raise TunnelRefused(response.status)
+        self._proxy = None
 
     def response(self, receive: Callable[[], bytes] | None = None) -> HTTPResponse:
         """Read the head of an HTTP response, by default with `receive`."""
@@ -93,6 +117,18 @@ class Channel:
         """End the connection, and the wait of any thread for it."""
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
+
+    def _connect(self, within: float) -> None:
+        family, kind, protocol, _, place = self.address.place
+        self.sock: _socket.socket = sockets().socket(family, kind, protocol)
+        _channels.add(self)
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(self.sock.close)
+            self.sock.settimeout(within)
+            self.sock.connect(place)
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            cleanup.pop_all()
 
     def _shake_hands(self, context: ssl.SSLContext) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -161,35 +197,25 @@ def wait_for_sockets(reads: list[int], writes: list[int], seconds: float) -> lis
     return [descriptor for descriptor, _ in poll.poll(seconds * 1000)]
 
 
-def _connect(address: Address, within: float) -> _socket.socket:
-    family, kind, protocol, _, place = address.place
-    with contextlib.ExitStack() as cleanup:
-        sock: _socket.socket = sockets().socket(family, kind, protocol)
-        cleanup.callback(sock.close)
-        if hasattr(os, "register_at_fork"):
-            _inodes[sock.fileno()] = os.fstat(sock.fileno())
-        sock.settimeout(within)
-        sock.connect(place)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        cleanup.pop_all()
-    return sock
+def _head(line: str, fields: Mapping[str, str]) -> bytes:
+    lines = [f"{line} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
+    return "\r\n".join([*lines, "", ""]).encode()
 
 
 def _leave_to_parent() -> None:
     """Let go of all connections in a forked child, so that they end with the parent.
 
     The descriptors stay taken, because their socket objects will close them.
+    Only such an object knows whether a descriptor is still its own: on macOS, every socket has inode 0.
     """
-    for descriptor, inode in _inodes.items():
+    for channel in list(_channels):
         with contextlib.suppress(OSError):
-            if os.path.samestat(os.fstat(descriptor), inode):
+            if (descriptor := channel.sock.fileno()) >= 0:
                 with socket.socket() as unconnected:
                     os.dup2(unconnected.fileno(), descriptor, inheritable=False)
-    _inodes.clear()
+    _channels.clear()
 
 
-# What each descriptor was when it last belonged to a connection.
-_inodes: dict[int, os.stat_result] = {}
+_channels: weakref.WeakSet[Channel] = weakref.WeakSet()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_leave_to_parent)

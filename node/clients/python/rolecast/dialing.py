@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from http.client import BadStatusLine, RemoteDisconnected
+from math import inf
 
 from . import frames, transports
 from .address import Address
@@ -37,6 +38,8 @@ _BUFFERED = (
 
 # With several addresses, a silent one must not use up the leases. This and the others are guesses.
 _NEXT_ADDRESS_AFTER_S = 3.0
+# If one route has worked, the node is probably just away, and a silent proxy must not delay its return.
+_OTHER_ROUTE_WITHIN_S = 1.0
 # How long a program that relies on its former node waits for that, and delays all its calls.
 _FORMER_WITHIN_S = 3.0
 _FORMER_AGAIN_AFTER_S = 0.1
@@ -70,44 +73,62 @@ class Dial:
         self._is_left = former is not None and (former.is_in_doubt or former.is_last_resort)
         self._on_outcome = on_outcome
         self._errors: list[RolecastError] = []
+        self._unreached: list[Address] = []
 
     def run(self) -> Greeted | RolecastError:
-        """Try each IP address once. A node that stops or is not ready is the last resort."""
-        last_resort: Greeted | None = None
-        for address, within in self._candidates():
-            former = self._former
-            if former and former.address.place == address.place and not self._is_left:
-                greeted = self._find_again(former, address, within)
-            else:
-                greeted = self._try(address, within)
-            if greeted and not greeted.connection.is_last_resort:
-                return greeted
-            last_resort = last_resort or greeted
-        if last_resort is not None:
-            return last_resort
+        """Try each node by its usual route, and if none answers, by its other route."""
+        routes, former = self._endpoint.routes, self._former
+        addresses = self._in_order()
+        had_proxy = former is not None and former.address.proxy is not None
+        if greeted := self._try_each(routes.usual(addresses, had_proxy), inf):
+            return greeted
+        unreached = {str(address) for address in self._unreached if not address.is_loopback}
+        addresses = [address for address in addresses if str(address) in unreached]
+        within_max = _OTHER_ROUTE_WITHIN_S if former else inf
+        if greeted := self._try_each(routes.other(addresses, had_proxy), within_max):
+            return greeted
         # The choice decides whether calls are repeated. Another node would refuse a wrong token too.
         chosen = max(self._errors, key=lambda error: (error.status == 401, error.is_temporary))
-        detail = "; ".join(dict.fromkeys(error.detail for error in self._errors))
+        details = [error.detail for error in self._errors] + routes.problems(addresses)
+        detail = "; ".join(dict.fromkeys(details))
         return type(chosen)(detail, type=chosen.type, status=chosen.status)
 
-    def _candidates(self) -> Iterator[tuple[Address, float]]:
-        """Give what to try, and for how long: first the former address, or last if that was left."""
+    def _in_order(self) -> list[Address]:
+        """Give the addresses of the nodes, beginning with the former one."""
         addresses, former = self._endpoint.addresses, self._former
         if self._endpoint.shuffle:
             # Processes that were forked, or that have seeded `random`, must not draw the same order.
             addresses = random.SystemRandom().sample(addresses, len(addresses))
         first = list(map(str, addresses)).index(str(former.address)) if former else 0
-        known = former.address.place if former else ()
+        return addresses[first:] + addresses[:first]
+
+    def _try_each(self, addresses: list[Address], within_max: float) -> Greeted | None:
+        """Try each IP address once. A node that stops or is not ready is the last resort."""
+        last_resort: Greeted | None = None
+        for address, within in self._candidates(addresses):
+            former = self._former
+            if former and former.address.route == address.route and not self._is_left:
+                greeted = self._find_again(former, address, within)
+            else:
+                greeted = self._try(address, min(within, within_max))
+            if greeted and not greeted.connection.is_last_resort:
+                return greeted
+            last_resort = last_resort or greeted
+        return last_resort
+
+    def _candidates(self, addresses: list[Address]) -> Iterator[tuple[Address, float]]:
+        """Give what to try, and for how long: first the former address, or last if that was left."""
+        known = self._former.address.route if self._former else ()
         last_within = CONNECT_WITHIN_S if len(addresses) == 1 else _NEXT_ADDRESS_AFTER_S
         postponed = []
-        for named in addresses[first:] + addresses[:first]:
+        for named in addresses:
             try:
-                resolved = sorted(named.resolve(), key=lambda address: address.place != known)
+                resolved = sorted(named.resolve(), key=lambda address: address.route != known)
             except (OSError, UnicodeError) as error:
-                self._errors.append(named.unreachable(error))
+                self._note_failure(named, named.unreachable(error))
                 continue
             for address in resolved:
-                if self._is_left and address.place == known:
+                if self._is_left and address.route == known:
                     postponed.append((address, last_within))
                 else:
                     yield address, last_within if address is resolved[-1] else _NEXT_ADDRESS_AFTER_S
@@ -134,8 +155,14 @@ class Dial:
         try:
             return self._greet(address, within)
         except Exception as error:
-            self._errors.append(_not_sent(address, error, has_reached=self._former is not None))
+            has_reached = self._former is not None
+            self._note_failure(address, _not_sent(address, error, has_reached))
             return None
+
+    def _note_failure(self, address: Address, error: RolecastError) -> None:
+        self._errors.append(error)
+        if error.type == "unreachable":
+            self._unreached.append(address)
 
     def _greet(self, address: Address, within: float) -> Greeted:
         had_no_route = False
@@ -175,6 +202,9 @@ def _not_sent(address: Address, error: Exception, has_reached: bool) -> Rolecast
         detail = f"what answers at {address} is no Rolecast node: it does not speak HTTP"
         error = NotSent(detail, type="foreign")
     if not isinstance(error, RolecastError):
+        return address.unreachable(error)
+    # A forward proxy answers by itself while the node is away.
+    if address.proxy is not None and error.type == "foreign":
         return address.unreachable(error)
     if has_reached and error.type in ("foreign", "certificate", "needs-upgrade"):
         return Unreachable(f"no node answers at {address}: {reason_of(error)}", type="unreachable")

@@ -20,7 +20,7 @@ from typing import TypeAlias
 from . import frames
 from .address import Address
 from .calls import Answer, Endpoint
-from .channel import READ_BYTES, Channel, wait_for_sockets
+from .channel import READ_BYTES, Channel, TunnelRefused, wait_for_sockets
 from .errors import NotSent, RolecastError
 from .greenlets import Flag, start_thread
 from .session import SILENT_MAX_S
@@ -69,6 +69,11 @@ class WebSocket:
 
     def __init__(self, endpoint: Endpoint, address: Address, within: float) -> None:
         self.channel = Channel(address, endpoint.tls, within)
+        try:
+            self.channel.open_tunnel()
+        except TunnelRefused as refusal:
+            # Many proxies open tunnels only to port 443, but forward plain HTTP to any port.
+            raise NoUpgrade(refusal.status) from refusal
         key = generate_key()
         upgrade = {
             "Connection": "Upgrade",
