@@ -42,13 +42,20 @@ export interface Endpoint {
   signal: AbortSignal;
 }
 
-/** Says that a node can be reached with `http`, but that no connection passes the proxy. */
+/**
+ * Says that a node can be reached with `http`, but that no connection passes the proxy.
+ *
+ * The proxy is to blame only if this program has a WebSocket to offer it.
+ */
 export class NoConnection extends NotSent {
   readonly http: Http;
 
   constructor(http: Http, url: string, why: string) {
-    const needs = "listeners, workers and locks need a proxy that passes WebSocket on";
-    super(`${needs}: the one at ${url} ${why}`, { type: "no-affinity" });
+    const lack = whyNoWebSocket();
+    const needs = lack
+      ? `WebSocket, but ${lack}; plain HTTP cannot replace it, because the proxy`
+      : "a proxy that passes WebSocket on: the one";
+    super(`listeners, workers and locks need ${needs} at ${url} ${why}`, { type: "no-affinity" });
     this.http = http;
   }
 }
@@ -69,6 +76,8 @@ const OPEN = 1;
 const FLOWS_WITHIN_MS = 1000;
 
 let library: Promise<Connect | undefined> | undefined;
+/** Why the package `ws` has not loaded. */
+let libraryProblem: string | undefined;
 
 /**
  * Opens the best transport that works.
@@ -77,9 +86,7 @@ let library: Promise<Connect | undefined> | undefined;
  * that is a proxy, and otherwise last, since it may have a certificate that the node requires.
  */
 export async function openTransport(endpoint: Endpoint): Promise<Transport> {
-  // The WebSocket of jsdom sends an origin that the node does not allow.
-  const hasWebSocket = typeof WebSocket !== "undefined" && !(nodeProcess && isPage);
-  const platform = hasWebSocket ? (url: string) => new WebSocket(url) : undefined;
+  const platform = hasPlatformWebSocket() ? (url: string) => new WebSocket(url) : undefined;
   const openPlatform = (at: Endpoint) => openWith(platform, withFetch, at);
   if (!nodeProcess || fetchKind() === "proxy") return openPlatform(endpoint);
   library ??= loadLibrary();
@@ -90,6 +97,21 @@ export async function openTransport(endpoint: Endpoint): Promise<Transport> {
     () => openBriefly(openPlatform, endpoint),
     (error) => !(error instanceof NoConnection || endpoint.signal.aborted),
   );
+}
+
+function hasPlatformWebSocket(): boolean {
+  // The WebSocket of jsdom sends an origin that the node does not allow.
+  return typeof WebSocket !== "undefined" && !(nodeProcess && isPage);
+}
+
+/** Says why `openTransport` cannot try WebSocket, and what to do about it. */
+function whyNoWebSocket(): string | undefined {
+  if (hasPlatformWebSocket()) return undefined;
+  if (!nodeProcess) return "this runtime has none";
+  if (fetchKind() === "proxy") return "only that of Node.js 22 or later obeys a proxy dispatcher";
+  if (libraryProblem === undefined) return undefined;
+  const remedy = "install it, and keep it out of a bundle, as with esbuild's --external:ws";
+  return `the package ws has not loaded (${libraryProblem}): ${remedy}`;
 }
 
 /**
@@ -147,12 +169,11 @@ async function openEither(
 async function loadLibrary(): Promise<Connect | undefined> {
   try {
     const { WebSocket: Ws } = await import(/* webpackIgnore: true */ "ws");
-    return (
-      Ws &&
-      ((url, { headers, lookup }) => new Ws(url, { headers, lookup, perMessageDeflate: false }))
-    );
-  } catch {
+    if (!Ws) throw new Error("it exports no WebSocket");
+    return (url, { headers, lookup }) => new Ws(url, { headers, lookup, perMessageDeflate: false });
+  } catch (error) {
     // The package is optional.
+    libraryProblem = describe(error).split("\n")[0];
     return undefined;
   }
 }
