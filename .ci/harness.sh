@@ -74,6 +74,16 @@ start_gateway() {
     url="$(started http "$dir/gateway.log")"
 }
 
+# Saves each block of a page of the manual in a folder, if the line above it says "Save ... as `FILE`".
+#
+#   save_examples PAGE FOLDER
+save_examples() {
+    awk -v folder="$2" -F '`' '
+        /^```/ { if (is_inside) file = ""; is_inside = !is_inside; next }
+        is_inside && file { print > (folder "/" file) }
+        !is_inside && /^Save [a-z]+ as `/ { file = $2 }' "$1"
+}
+
 # Runs one step, and prints its time: its name, then the command.
 run() {
     local began=$SECONDS
