@@ -26,6 +26,9 @@
 //! ```
 //!
 //! Names, kinds and attributes follow the semantic conventions for messaging spans, as in the Python and TypeScript clients.
+//! A span is named after its role or queue; if there is one for each user, call [`set_span_templates`].
+
+mod templates;
 
 use std::any::type_name;
 use std::fmt::Display;
@@ -43,6 +46,9 @@ use rolecast::{
     Envelope, HEADER_BYTES_MAX, HEADERS_MAX, Headers, Job, LargeMessage, Message, Outgoing,
     RoleName, TypedJob, TypedMessage,
 };
+
+use crate::templates::template_for;
+pub use crate::templates::{TemplateError, set_span_templates};
 
 /// Sends a message, a request or a job in a span, and adds that span's context to its headers.
 ///
@@ -156,14 +162,19 @@ fn describe(
     destination: &RoleName,
     origin: SpanContext,
 ) -> SpanBuilder {
-    SpanBuilder::from_name(format!("{operation} {destination}"))
+    let destination = destination.to_string();
+    let template = template_for(&destination);
+    let name = format!("{operation} {}", template.as_ref().unwrap_or(&destination));
+    let attributes = [
+        KeyValue::new("messaging.system", "rolecast"),
+        KeyValue::new("messaging.operation.name", operation),
+        KeyValue::new("messaging.operation.type", operation_type),
+        KeyValue::new("messaging.destination.name", destination),
+    ];
+    let template = template.map(|text| KeyValue::new("messaging.destination.template", text));
+    SpanBuilder::from_name(name)
         .with_links(vec![Link::with_context(origin)])
-        .with_attributes([
-            KeyValue::new("messaging.system", "rolecast"),
-            KeyValue::new("messaging.operation.name", operation),
-            KeyValue::new("messaging.operation.type", operation_type),
-            KeyValue::new("messaging.destination.name", destination.to_string()),
-        ])
+        .with_attributes(attributes.into_iter().chain(template))
 }
 
 fn start(span: SpanBuilder, parent: &Context) -> BoxedSpan {

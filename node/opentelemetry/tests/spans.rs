@@ -12,7 +12,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use rolecast::{HEADERS_MAX, Headers, KeptSubmit, MeshSecret, Node, NodeBuilder, Submit};
-use rolecast_opentelemetry::{Incoming, Traced, in_span};
+use rolecast_opentelemetry::{Incoming, Traced, in_span, set_span_templates};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -124,6 +124,40 @@ async fn the_headers_of_the_program_come_first() {
     assert_eq!(span("process own:full").parent_span_id, SpanId::INVALID);
 }
 
+#[tokio::test]
+async fn templates_name_the_spans() {
+    let table: serde_json::Value = serde_json::from_str(include_str!("templates.json")).unwrap();
+    let texts = |key: &str| {
+        let list = table[key].as_array().unwrap();
+        list.iter().map(|text| text.as_str().unwrap())
+    };
+    set_span_templates(texts("templates")).unwrap();
+    for malformed in texts("malformed") {
+        assert!(set_span_templates([malformed]).is_err(), "{malformed}");
+    }
+
+    let node = builder().start().await.unwrap();
+    for (role, template) in table["names"].as_object().unwrap() {
+        let mut messages = node.subscribe(role.as_str()).await.unwrap();
+        let channel = node.channel(role.as_str());
+        channel.publish("x").traced().await.unwrap();
+        handle(messages.next().await.unwrap().unwrap()).await;
+
+        let spans = SPANS.lock().unwrap();
+        let is_of_role =
+            |span: &&SpanData| attribute(span, "messaging.destination.name").as_ref() == Some(role);
+        let mut names = Vec::new();
+        for span in spans.iter().filter(is_of_role) {
+            let recorded = attribute(span, "messaging.destination.template");
+            assert_eq!(recorded.as_deref(), template.as_str(), "{role}");
+            names.push(span.name.to_string());
+        }
+        let name = template.as_str().unwrap_or(role);
+        let expected = [format!("publish {name}"), format!("process {name}")];
+        assert_eq!(names, expected);
+    }
+}
+
 static SPANS: Mutex<Vec<SpanData>> = Mutex::new(Vec::new());
 
 #[derive(Debug)]
@@ -170,6 +204,11 @@ fn span(name: &str) -> SpanData {
         .find(|span| span.name == name)
         .cloned();
     found.unwrap_or_else(|| panic!("the span {name} has not ended"))
+}
+
+fn attribute(span: &SpanData, key: &str) -> Option<String> {
+    let found = span.attributes.iter().find(|pair| pair.key.as_str() == key);
+    found.map(|pair| pair.value.to_string())
 }
 
 fn id(span: &SpanData) -> SpanId {

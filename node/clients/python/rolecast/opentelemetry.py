@@ -1,9 +1,10 @@
 """The blocking client with OpenTelemetry traces; it needs the extra `rolecast[opentelemetry]`."""
 
 from . import Mesh as PlainMesh
+from .span_names import set_span_templates
 from .spans import in_span, sending, working
 
-__all__ = ["Mesh", "in_span"]
+__all__ = ["Mesh", "in_span", "set_span_templates"]
 
 
 class Mesh(PlainMesh):

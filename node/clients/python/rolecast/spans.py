@@ -11,6 +11,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 from . import Message, RolecastError, add_headers
 from .jobs import BaseJob
+from .span_names import template_for
 
 try:
     from opentelemetry import context, propagate, trace
@@ -196,6 +197,9 @@ def _start(
     links: list[Link],
     further: Attributes,
 ) -> Span:
+    # The client refuses a name that is no text, and says why.
+    template = template_for(destination) if isinstance(destination, str) else None
+    further = {"messaging.destination.template": template, **further}
     attributes = {
         "messaging.system": "rolecast",
         "messaging.operation.name": operation,
@@ -203,7 +207,8 @@ def _start(
         "messaging.destination.name": destination,
         **{name: value for name, value in further.items() if value is not None},
     }
-    return _tracer.start_span(f"{operation} {destination}", parent, kind, attributes, links)
+    name = f"{operation} {template or destination}"
+    return _tracer.start_span(name, parent, kind, attributes, links)
 
 
 @contextmanager

@@ -1,7 +1,9 @@
 """The spans of both traced clients, as the SDK records them."""
 
 import asyncio
+import json
 import sys
+from pathlib import Path
 
 from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -12,13 +14,14 @@ from opentelemetry.trace import SpanKind, StatusCode
 import rolecast.aio.opentelemetry
 import rolecast.opentelemetry
 from rolecast import JobFailed, Message, NotSent
-from rolecast.opentelemetry import in_span
+from rolecast.opentelemetry import in_span, set_span_templates
 
 from .clients import Blocking, RealCase, in_thread, next_of
 from .harness import eventually
 
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 PARENT_ID = 0xB7AD6B7169203331
+TEMPLATES = Path(__file__).resolve().parents[3] / "opentelemetry/tests/templates.json"
 
 EXPORTER = InMemorySpanExporter()
 PROVIDER = TracerProvider()
@@ -141,6 +144,26 @@ class Spans(RealCase):
             outcomes, [(error, "no paper", "OSError"), (error, "no printer", "failed")]
         )
         self.assertEqual(self.spans("submit")[0].attributes["error.type"], "failed")
+
+    def test_templates_name_the_spans(self):
+        table = json.loads(TEMPLATES.read_bytes())
+        set_span_templates(table["templates"])
+        self.addCleanup(set_span_templates, [])
+        for malformed in table["malformed"]:
+            with self.assertRaisesRegex(ValueError, "is no template"):
+                set_span_templates([malformed])
+        with self.assertRaises(TypeError):
+            set_span_templates("user:{id}")
+        for role, template in table["names"].items():
+            EXPORTER.clear()
+            with self.plain.listen(role) as messages:
+                self.mesh.publish(role, "x")
+                with in_span(next_of(Message, messages)):
+                    pass
+            self.name = template or role
+            for span in self.spans("publish") + self.spans("process"):
+                self.assertEqual(span.attributes["messaging.destination.name"], role)
+                self.assertEqual(span.attributes.get("messaging.destination.template"), template)
 
     def test_the_headers_of_the_program_come_first(self):
         full = {f"h{number}": "x" for number in range(31)}

@@ -40,6 +40,9 @@ import {
   type Ticket,
   type WorkOptions,
 } from "./index.js";
+import { templateFor } from "./span-names.js";
+
+export { setSpanTemplates } from "./span-names.js";
 
 type BatchItem = string | Uint8Array | Outgoing;
 type Outcomes = (Sent | RolecastError)[];
@@ -243,15 +246,19 @@ interface SpanDescription {
 
 function start(parent: Context, description: SpanDescription): Span {
   const { operation, destination, kind, origin } = description;
+  // The client refuses a name that is no text, and says why.
+  const template = typeof destination === "string" ? templateFor(destination) : undefined;
   const attributes = {
     "messaging.system": "rolecast",
     "messaging.operation.name": operation,
     "messaging.operation.type": kind === SpanKind.CONSUMER ? "process" : "send",
     "messaging.destination.name": destination,
+    ...(template !== undefined && { "messaging.destination.template": template }),
     ...description.attributes,
   };
   const options = { kind, attributes, links: origin ? [{ context: origin }] : [] };
-  return trace.getTracer("rolecast").startSpan(`${operation} ${destination}`, options, parent);
+  const name = `${operation} ${template ?? destination}`;
+  return trace.getTracer("rolecast").startSpan(name, options, parent);
 }
 
 async function endAfter<T>(span: Span, work: () => Promise<T>): Promise<T> {

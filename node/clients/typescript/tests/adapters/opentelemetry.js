@@ -11,7 +11,7 @@ import {
   SimpleSpanProcessor,
 } from "@opentelemetry/sdk-trace-node";
 import { Mesh as PlainMesh } from "rolecast";
-import { inSpan, Mesh } from "rolecast/opentelemetry";
+import { inSpan, Mesh, setSpanTemplates } from "rolecast/opentelemetry";
 
 const PARENT_ID = "b7ad6b7169203331";
 const traceparent = `00-0af7651916cd43dd8448eb211c80319c-${PARENT_ID}-01`;
@@ -122,6 +122,28 @@ test("the headers of the program come first", async (t) => {
   const expected = { ...full, "content-type": "application/json" };
   assert.deepEqual((await messages.next()).value.headers, expected);
   await assert.rejects(mesh.send("own", "x", { headers: new Map() }), /plain objects/);
+});
+
+test("templates name the spans", async (t) => {
+  const mesh = tracedMesh(t);
+  const table = createRequire(import.meta.url)("../../../../opentelemetry/tests/templates.json");
+  setSpanTemplates(table.templates);
+  t.after(() => setSpanTemplates([]));
+  for (const malformed of table.malformed) {
+    assert.throws(() => setSpanTemplates([malformed]), /is no template/);
+  }
+  assert.throws(() => setSpanTemplates("user:{id}"), /a list/);
+  for (const [role, template] of Object.entries(table.names)) {
+    exporter.reset();
+    const messages = await mesh.listen(role, { release: true });
+    await mesh.publish(role);
+    await inSpan((await messages.next()).value, () => {});
+    for (const operation of ["publish", "process"]) {
+      const [{ attributes }] = spans(`${operation} ${template ?? role}`);
+      assert.equal(attributes["messaging.destination.name"], role);
+      assert.equal(attributes["messaging.destination.template"], template ?? undefined);
+    }
+  }
 });
 
 test("the plain client loads no adapter, and CommonJS has both", () => {
