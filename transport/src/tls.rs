@@ -34,6 +34,15 @@ pub(crate) const SERVER_NAME: &str = "rolecast";
 
 /// How this node dials.
 pub(crate) fn client_config(trust: &Trust, alpn: &[u8]) -> Result<QuicClientConfig, String> {
+    QuicClientConfig::try_from(tls_client_config(trust, alpn)?).map_err(|why| why.to_string())
+}
+
+/// How this node answers.
+pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConfig, String> {
+    QuicServerConfig::try_from(tls_server_config(trust, alpn)?).map_err(|why| why.to_string())
+}
+
+fn tls_client_config(trust: &Trust, alpn: &[u8]) -> Result<rustls::ClientConfig, String> {
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|why| why.to_string())?
@@ -42,11 +51,10 @@ pub(crate) fn client_config(trust: &Trust, alpn: &[u8]) -> Result<QuicClientConf
         .with_client_cert_resolver(Arc::new(trust.clone()));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
-    QuicClientConfig::try_from(config).map_err(|why| why.to_string())
+    Ok(config)
 }
 
-/// How this node answers.
-pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConfig, String> {
+fn tls_server_config(trust: &Trust, alpn: &[u8]) -> Result<rustls::ServerConfig, String> {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|why| why.to_string())?
@@ -55,7 +63,7 @@ pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConf
     config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    QuicServerConfig::try_from(config).map_err(|why| why.to_string())
+    Ok(config)
 }
 
 /// Whether the key is the one in the chain's first certificate.
@@ -113,6 +121,24 @@ pub fn expiry_of(certificate: &CertificateDer<'_>) -> Option<u64> {
         Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after.as_secs()),
         _ => None,
     }
+}
+
+/// From when a certificate's expiry deserves a warning, in seconds since 1970: a week before, or in the last quarter of a shorter life.
+///
+/// Tools such as cert-manager renew a certificate when a third of its life is left.
+#[must_use]
+pub fn expiry_warning_of(certificate: &CertificateDer<'_>) -> Option<u64> {
+    const WEEK_S: u64 = 7 * 86_400;
+    let expires = expiry_of(certificate)?;
+    // As in `expiry_of`, the date is only in an error.
+    let beginning_of_time = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
+    let usage = webpki::KeyUsage::client_auth();
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    let begins = match certificate.verify_for_usage(&[], &[], &[], beginning_of_time, usage, None, None) {
+        Err(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+        _ => 0,
+    };
+    Some(expires - WEEK_S.min(expires.saturating_sub(begins) / 4))
 }
 
 /// Whether peers with the same roots would let this node in at this time, as client and as server.
@@ -321,5 +347,49 @@ impl ResolvesClientCert for Trust {
 
     fn has_certs(&self) -> bool {
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
+
+    use super::*;
+    use crate::{MeshSecret, NodeKey};
+
+    /// Whether a server goes on after a client's hello.
+    fn agree(client: ClientConfig, server: ServerConfig) -> bool {
+        let name = ServerName::try_from(SERVER_NAME).unwrap();
+        let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
+        let mut server = ServerConnection::new(Arc::new(server)).unwrap();
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).unwrap();
+        server.read_tls(&mut hello.as_slice()).unwrap();
+        server.process_new_packets().is_ok()
+    }
+
+    /// HTTPS turns on the library's feature for TLS 1.2 in the whole program.
+    #[test]
+    #[allow(deprecated)]
+    fn neither_end_of_a_link_speaks_tls_1_2() {
+        let trust = Trust::from_secret(&MeshSecret::generate(), &NodeKey::generate());
+        for (version, is_spoken) in [(&version::TLS13, true), (&version::TLS12, false)] {
+            let all_suites = Arc::new(ring::default_provider());
+            let client = ClientConfig::builder_with_provider(Arc::clone(&all_suites))
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_root_certificates(RootCertStore::empty())
+                .with_no_client_auth();
+            let server = ServerConfig::builder_with_provider(all_suites)
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(trust.clone()));
+            assert!(agree(client.clone(), server.clone()), "{version:?}");
+            let answering = tls_server_config(&trust, ALPN).unwrap();
+            assert_eq!(agree(client, answering), is_spoken, "{version:?}");
+            let dialling = tls_client_config(&trust, ALPN).unwrap();
+            assert_eq!(agree(dialling, server), is_spoken, "{version:?}");
+        }
     }
 }
