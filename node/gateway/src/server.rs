@@ -2,13 +2,16 @@
 
 mod connection;
 pub(crate) mod keys;
+mod listening;
 #[cfg(target_os = "linux")]
 mod liveness;
 mod memory;
 mod session;
 mod socket;
 mod tenants;
+mod tls;
 mod transports;
+mod websocket;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,17 +27,17 @@ use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
 use rolecast::internal::{NodeExt as _, Share};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 
 use self::connection::Connection;
 use self::keys::{Certificate, Keys};
 pub use self::memory::InMemory;
 use self::socket::{ClientSocket, Responding, enable_keepalive};
 use self::tenants::Tenants;
+use self::tls::Tls;
 use crate::api::{Api, ConnectionLimits};
 use crate::auth::guard::Guard;
 use crate::auth::tokens::Tokens;
@@ -109,7 +112,7 @@ impl Settings {
         let mut refusal = io::ErrorKind::AddrNotAvailable.into();
         let addresses = self.address.to_socket_addrs();
         for address in addresses.map_err(|error| self.cannot_listen(error))? {
-            match std::net::TcpListener::bind(address) {
+            match listening::bind(address) {
                 // The node that is being checked may be running, and then holds this address itself.
                 Err(error) if error.kind() != io::ErrorKind::AddrInUse => refusal = error,
                 _ => return self.check_exposure(address),
@@ -193,7 +196,7 @@ struct Listener {
     socket: TcpListener,
     address: SocketAddr,
     guard: Guard,
-    tls: Option<TlsAcceptor>,
+    tls: Option<Tls>,
     is_private: bool,
 }
 
@@ -219,9 +222,10 @@ impl Gateway {
             certificate: certificate.as_ref().map(Certificate::open).transpose()?,
         };
         keys.tokens.replace(token.as_deref(), tokens);
-        let tls = keys.certificate.as_ref().map(Certificate::acceptor);
+        let tls = keys.certificate.clone().map(|own| Tls::new(own));
         let failed = |error| settings.cannot_listen(error);
-        let socket = TcpListener::bind(address).await.map_err(failed)?;
+        let socket = lookup_host(address).await.and_then(listening::bind_any);
+        let socket = socket.and_then(TcpListener::from_std).map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
         let guard =
             Guard::new(keys.tokens.clone(), public_url.clone()).with_origins(allowed_origins);
@@ -397,6 +401,7 @@ impl Listener {
         loop {
             match self.socket.accept().await {
                 Ok((stream, client)) => {
+                    let client = listening::unmapped(client);
                     let memory = shared.api.node.memory();
                     let problem = if !memory.admits(Share::Clients, self.connection_bytes()) {
                         out_of_memory(memory, Share::Clients)
@@ -467,7 +472,7 @@ impl Listener {
             match tls {
                 None => connection.serve(stream).await,
                 Some(tls) => {
-                    if let Ok(Ok(stream)) = timeout(within, tls.accept(stream)).await {
+                    if let Ok(Ok(stream)) = timeout(within, tls.accept(stream, client)).await {
                         connection.serve(stream).await;
                     }
                 }
@@ -555,6 +560,19 @@ impl Drain {
         join_all(leaving).await;
     }
 
+    /// Closes the WebSockets once the node has left, because the exit of the process would cut them off without a close code. It waits only briefly.
+    pub async fn close_websockets(&self) {
+        let is_exiting = &self.sessions.is_exiting;
+        let closing = async {
+            self.api.node.closed().await;
+            is_exiting.send_replace(true);
+            is_exiting.closed().await;
+        };
+        if !is_exiting.is_closed() {
+            let _ = timeout(FLUSH_DELAY, closing).await;
+        }
+    }
+
     /// Waits for the jobs that would be lost with the node, and returns whether there were any.
     async fn jobs_ended(&self) -> bool {
         let mut had_jobs = self.api.tickets.unfinished() > 0;
@@ -586,7 +604,7 @@ struct Refusals(VecDeque<JoinHandle<()>>);
 
 impl Refusals {
     /// Refuses a connection. At the limit, it first closes the oldest one.
-    async fn add(&mut self, stream: TcpStream, tls: Option<TlsAcceptor>, problem: Problem) {
+    async fn add(&mut self, stream: TcpStream, tls: Option<Tls>, problem: Problem) {
         self.0.retain(|refusal| !refusal.is_finished());
         if self.0.len() >= REFUSALS_MAX
             && let Some(mut oldest) = self.0.pop_front()
@@ -601,10 +619,13 @@ impl Refusals {
 }
 
 /// Responds with 503 to a connection beyond the limit.
-async fn refuse(stream: TcpStream, tls: Option<TlsAcceptor>, problem: Problem) {
+async fn refuse(stream: TcpStream, tls: Option<Tls>, problem: Problem) {
     let responding = async {
         match tls {
-            Some(tls) => respond_busy(tls.accept(stream).await?, &problem).await,
+            Some(tls) => {
+                let client = listening::unmapped(stream.peer_addr()?);
+                respond_busy(tls.accept(stream, client).await?, &problem).await
+            }
             None => respond_busy(stream, &problem).await,
         }
     };

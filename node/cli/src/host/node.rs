@@ -8,9 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::StreamExt as _;
 use rolecast::{Filter, Inbox, MeshEvent, MeshEvents, Node, RoleName};
-use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
 use rolecast_gateway::findings::StartCheck;
+use rolecast_gateway::{Drain, Gateway};
 use rolecast_host::{Daemon, Event, raise_file_limit};
 use serde_json::json;
 use tokio::runtime::{Builder, Handle};
@@ -231,13 +231,15 @@ pub(crate) fn run_plan(
             spawn_on_hangup(socket.clone(), key_files, output.clone())?;
         }
         let page = gateway.url();
+        let mut drain = None;
         if page.is_some() || runs_programs {
+            let (serving, handle) = gateway.serve(node.clone());
+            drain = Some(handle.clone());
             let unfinished = end.postpone();
             let end = end.clone();
             tokio::spawn(serve(
-                gateway,
-                start_http_runtime()?,
-                node.clone(),
+                start_http_runtime()?.spawn(serving),
+                handle,
                 task,
                 end,
                 unfinished,
@@ -251,13 +253,17 @@ pub(crate) fn run_plan(
         // Some may have been found while the node took up its roles, or before it was watched.
         log.begin(node.members().await)?;
         let arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(&roles);
-        tokio::select! {
+        let ended = tokio::select! {
             biased;
             // Once the output is closed, further messages would be acknowledged without being shown.
             failure = output.closed() => Err(failure),
             ended = show_messages(&roles, inboxes, output) => ended,
             ended = follow(node, arrivals, broadcasts, events, log, programs, output) => ended,
+        };
+        if let Some(drain) = drain {
+            drain.close_websockets().await;
         }
+        ended
     })?;
     if runs_programs && banner.development_dir.is_none() && !Daemon::ends_container() {
         output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` or `stop --all` ends them while a daemon runs");
@@ -284,16 +290,13 @@ fn start_http_runtime() -> Result<Handle, Failure> {
 
 /// Serves HTTP. After an interrupt, the node stays until its HTTP workers have ended their jobs.
 async fn serve(
-    gateway: Gateway,
-    runtime: Handle,
-    node: Node,
+    serving: JoinHandle<()>,
+    drain: Drain,
     daemon: Option<JoinHandle<()>>,
     mut end: Interrupt,
     unfinished: Postponement,
     output: Output,
 ) {
-    let (serving, drain) = gateway.serve(node);
-    let serving = runtime.spawn(serving);
     let waiting = async {
         // In a container, and for `rolecast dev`, it stops its programs first.
         if let Some(mut daemon) = daemon

@@ -4,7 +4,9 @@ mod addressing;
 mod batches;
 mod findings;
 mod holders;
+mod https;
 mod kept;
+mod metrics;
 mod names;
 mod pub_sub;
 mod schedules;
@@ -15,6 +17,7 @@ mod tickets;
 mod tokens;
 mod views;
 mod visitors;
+mod websocket;
 
 use std::process::Command;
 

@@ -86,6 +86,14 @@ impl Problem {
         }
     }
 
+    pub(crate) fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(crate) fn name(&self) -> &'static str {
+        self.name
+    }
+
     /// The detail, if this is an authorization error.
     pub(crate) fn refusal(&self) -> Option<&str> {
         matches!(

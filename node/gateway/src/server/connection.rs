@@ -79,9 +79,10 @@ impl Connection {
         let this = &self;
         let entry = &entry;
         let service = service_fn(move |request| this.handle(request, entry, opening.clone()));
+        let mut websocket = None;
         let sessions = async {
             while let Some(session) = opened.recv().await {
-                Box::pin(self.serve_frames(session, entry)).await;
+                Box::pin(self.serve_frames(session, entry, &mut websocket)).await;
             }
         };
         // The buffer exceeds the limit on headers, so that `authenticate` gets to refuse them with an explanation.
@@ -101,6 +102,10 @@ impl Connection {
             // A stream must not outlive the token with which it was opened.
             () = self.guard.tokens.withdrawn(|| self.last_grant().clone()) => {}
             () = self.expired() => {}
+        }
+        if let Some(websocket) = websocket {
+            entry.end_program();
+            Box::pin(websocket.close()).await;
         }
     }
 

@@ -11,11 +11,10 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, RootCertStore, ServerConfig};
+use rustls::{CertificateError, RootCertStore};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 
 use super::OpenError;
 use crate::auth::tokens::{TokenList, Tokens};
@@ -102,16 +101,6 @@ impl Certificate {
             tracing::warn!(%error, "the node has no other certificate, so it serves one that clients refuse");
         }
         Ok(Arc::new(certificate))
-    }
-
-    pub(super) fn acceptor(self: &Arc<Self>) -> TlsAcceptor {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .expect("ring supports the default TLS versions")
-            .with_no_client_auth()
-            .with_cert_resolver(self.clone());
-        TlsAcceptor::from(Arc::new(config))
     }
 
     /// Picks up changed files, and tells the mesh when the certificate expires. It never ends.

@@ -128,12 +128,15 @@ struct OpenCall {
 }
 
 impl<'a> Session<'a> {
-    pub(super) async fn run(self, inputs: impl Stream<Item = Input>) {
+    /// Returns the problem with which the node has ended the session. The client gets it in a close frame.
+    pub(super) async fn run(self, inputs: impl Stream<Item = Input>) -> Result<(), Problem> {
         let outbox = self.outbox;
-        if let Err(problem) = self.serve(pin!(inputs)).await {
+        let served = self.serve(pin!(inputs)).await;
+        if let Err(problem) = &served {
             outbox.push(&Frame::new(Kind::Close, 0, problem.body()));
         }
         outbox.close();
+        served
     }
 
     async fn serve(self, mut inputs: impl Stream<Item = Input> + Unpin) -> Result<(), Problem> {

@@ -1,33 +1,20 @@
 //! What carries the frames of the client protocol: a WebSocket, or a streaming GET with POSTs.
 
 use std::collections::HashMap;
-use std::future::ready;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
-use data_encoding::BASE64;
-use futures_util::SinkExt as _;
 use futures_util::stream::{self, StreamExt as _};
-use hyper::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
-    SEC_WEBSOCKET_VERSION, UPGRADE,
-};
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rolecast::internal::{Memory, Share};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Error, Message};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::connection::Connection;
 use super::session::{Input, Session};
+use super::websocket::{self, WebSocket};
 use crate::api::clients::ClientEntry;
 use crate::api::{ApiResult, no_content};
 use crate::auth::guard::bearer;
@@ -37,17 +24,10 @@ use crate::http::body::{self, Body, Incoming, pieces};
 use crate::http::budget::MemoryBudget;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
-use crate::http::signal::when_woken;
 
 pub(super) const PATH: &str = "/v1/connection";
 /// Names the stream to which a POST belongs. It stands in for a token, so it is not in the URL, which proxies log.
 const KEY: &str = "rolecast-connection";
-/// RFC 6455, section 1.3.
-const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// How long a client has to read why its connection ends.
-const CLOSE_READ_WITHIN: Duration = Duration::from_secs(2);
-/// Every WebSocket has such a buffer, and clears it for every read.
-const READ_BUFFER_BYTES: usize = 16 << 10;
 
 /// What the sessions of a gateway share.
 pub(super) struct Sessions {
@@ -56,6 +36,8 @@ pub(super) struct Sessions {
     /// For POSTs, whose clients may have shown no token yet.
     post_budget: MemoryBudget,
     streams: Mutex<HashMap<HeaderValue, mpsc::Sender<Bytes>>>,
+    /// Tells the WebSockets that the process is about to exit. Each has a receiver.
+    pub(super) is_exiting: watch::Sender<bool>,
 }
 
 /// A session whose request has been answered.
@@ -96,7 +78,12 @@ impl Connection {
         self.expires_at.send_replace(None);
         let outbox = Arc::new(Outbox::new());
         let (transport, response) = match parts.method {
-            Method::GET if parts.headers.contains_key(SEC_WEBSOCKET_KEY) => upgrade(parts)?,
+            Method::GET if websocket::is_requested(&parts.headers) => {
+                match websocket::handshake(parts) {
+                    (Some(upgrade), response) => (Transport::WebSocket(upgrade), response),
+                    (None, refusal) => return Ok(refusal),
+                }
+            }
             Method::GET => self.sessions.stream(&outbox),
             Method::POST => {
                 let (message, _permit) =
@@ -125,8 +112,13 @@ impl Connection {
         Ok(response)
     }
 
-    /// Runs a session until it or its transport ends.
-    pub(super) async fn serve_frames(&self, opened: Opened, entry: &ClientEntry<'_>) {
+    /// Runs a session until it or its transport ends. The caller closes the `websocket`, also if it cancels this.
+    pub(super) async fn serve_frames(
+        &self,
+        opened: Opened,
+        entry: &ClientEntry<'_>,
+        websocket: &mut Option<WebSocket>,
+    ) {
         let Opened {
             token,
             outbox,
@@ -142,7 +134,9 @@ impl Connection {
         match transport {
             Transport::WebSocket(upgrade) => {
                 if let Ok(upgraded) = upgrade.await {
-                    serve_websocket(session("websocket"), upgraded).await;
+                    let is_exiting = self.sessions.is_exiting.subscribe();
+                    let opened = WebSocket::new(upgraded, Arc::clone(&outbox), is_exiting).await;
+                    websocket.insert(opened).carry(session("websocket")).await;
                 }
             }
             Transport::Http {
@@ -154,7 +148,7 @@ impl Connection {
                     biased;
                     // Hyper drops the response's body when the client disconnects.
                     _ = ended => {}
-                    () = session("http").run(inputs) => {}
+                    _ = session("http").run(inputs) => {}
                 }
             }
         }
@@ -168,6 +162,7 @@ impl Sessions {
             budget: MemoryBudget::with_reserve(memory, Share::Calls),
             post_budget: MemoryBudget::new(memory, Share::Posts),
             streams: Mutex::default(),
+            is_exiting: watch::Sender::new(false),
         }
     }
 
@@ -222,75 +217,4 @@ impl Drop for Responding {
     fn drop(&mut self) {
         self.sessions.streams().remove(&self.key);
     }
-}
-
-/// The opening handshake of RFC 6455, section 4.2.
-fn upgrade(parts: &mut Parts) -> Result<(Transport, Response<Body>), Problem> {
-    let has = |name, value: &[u8]| {
-        (parts.headers.get(name)).is_some_and(|own| own.as_bytes().eq_ignore_ascii_case(value))
-    };
-    let upgrade = parts.extensions.remove::<OnUpgrade>();
-    let Some(upgrade) =
-        upgrade.filter(|_| has(UPGRADE, b"websocket") && has(SEC_WEBSOCKET_VERSION, b"13"))
-    else {
-        let detail = "the request does not ask for version 13 of WebSocket, probably because a proxy has dropped its Upgrade header: use plain HTTP";
-        return Err(Problem::new(
-            StatusCode::UPGRADE_REQUIRED,
-            "no-upgrade",
-            detail,
-        ));
-    };
-    let key = [parts.headers[SEC_WEBSOCKET_KEY].as_bytes(), WEBSOCKET_GUID].concat();
-    let accept = BASE64.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &key).as_ref());
-    let response = Response::builder()
-        .status(StatusCode::SWITCHING_PROTOCOLS)
-        .header(CONNECTION, "upgrade")
-        .header(UPGRADE, "websocket")
-        .header(SEC_WEBSOCKET_ACCEPT, accept);
-    let response = response
-        .body(body::full(""))
-        .expect("the upgrade's headers are constants or Base64");
-    Ok((Transport::WebSocket(upgrade), response))
-}
-
-async fn serve_websocket(session: Session<'_>, upgraded: Upgraded) {
-    // The outbox has already gathered the frames, so the WebSocket needs no write buffer.
-    let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .write_buffer_size(0)
-        .max_write_buffer_size(8 * MESSAGE_BYTES_MAX)
-        .max_message_size(Some(MESSAGE_BYTES_MAX))
-        .max_frame_size(Some(MESSAGE_BYTES_MAX));
-    let socket =
-        WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config));
-    let (mut sink, mut messages) = socket.await.split();
-    // An attempt to read clears the whole buffer, and the session's task also wakes for everything that it writes.
-    let inputs = when_woken(messages.by_ref()).filter_map(|message| ready(input_of(message)));
-    let outbox = session.outbox;
-    let mut writing = pin!(async {
-        while let Some(frames) = outbox.next().await {
-            sink.send(Message::Binary(frames)).await?;
-        }
-        sink.close().await
-    });
-    tokio::select! {
-        biased;
-        () = session.run(inputs) => {}
-        _ = &mut writing => return,
-    }
-    // Closing a socket with unread bytes resets it, which can destroy the last frames.
-    let closing = async { writing.await.is_ok() && messages.all(|own| ready(own.is_ok())).await };
-    drop(timeout(CLOSE_READ_WITHIN, closing).await);
-}
-
-fn input_of(message: Result<Message, Error>) -> Option<Input> {
-    Some(match message {
-        Ok(Message::Binary(frames)) => Input::Message(frames),
-        Ok(Message::Text(_)) => {
-            Input::Refused(Problem::malformed("frames travel in binary messages"))
-        }
-        Err(Error::Capacity(_)) => Input::Refused(Problem::too_large(MESSAGE_BYTES_MAX)),
-        Ok(Message::Close(_)) | Err(_) => Input::Closed,
-        Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_)) => return None,
-    })
 }
