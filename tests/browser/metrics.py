@@ -23,6 +23,9 @@ FAMILIES = (
     "rolecast_http",
     "rolecast_kept_consumer",
     "rolecast_keeper",
+    "rolecast_job_wait_seconds_bucket",
+    "rolecast_job_run_seconds_bucket",
+    "process_",
 )
 
 

@@ -1,5 +1,6 @@
 """The reference of metrics. The sources say which exist, and a busy node describes them."""
 
+import json
 import re
 from dataclasses import dataclass
 
@@ -63,10 +64,18 @@ def _give_work(node: Node) -> None:
         "POST /v1/kept/resize/consumers/default",
         "POST /v1/kept/resize/limit?bytes_max=1G",
         "POST /v1/queues/resize/jobs?keep=1h&wait=0",
+        "POST /v1/queues/mail/jobs?wait=0",
     ):
-        response = node.call(request)
-        if response.status >= 300:
-            raise Failure(f"{request}: {response.text}")
+        _call(node, request)
+    job = json.loads(_call(node, "POST /v1/queues/mail/take?wait=60"))["job"]
+    _call(node, f"POST /v1/jobs/{job}/done")
+
+
+def _call(node: Node, request: str) -> str:
+    response = node.call(request)
+    if response.status >= 300:
+        raise Failure(f"{request}: {response.text}")
+    return response.text
 
 
 def _parse(scrape: str) -> dict[str, Metric]:
@@ -75,7 +84,7 @@ def _parse(scrape: str) -> dict[str, Metric]:
     for name, kind, sample in re.findall(r"# TYPE (\w+) (\w+)\n(.*)", scrape):
         if name not in meanings:
             raise Failure(f"the metric {name} has no help text")
-        labels = [label for label in re.findall(r'(\w+)="', sample) if label != "node"]
+        labels = [it for it in re.findall(r'(\w+)="', sample) if it not in ("node", "le")]
         metrics[name] = Metric(kind, labels, meanings[name])
     return metrics
 

@@ -1,7 +1,9 @@
 //! The Prometheus endpoint: the node's own metrics, and those of queues, electors, keepers and this gateway.
 
+mod histograms;
 mod kept;
 mod members;
+mod process;
 pub(crate) mod rates;
 pub(crate) mod recorder;
 
@@ -15,7 +17,7 @@ use rolecast::internal::{Memory, NodeExt as _, Share};
 use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleName};
 use serde_json::Value;
 
-use self::recorder::{Family, Kind, Registry};
+use self::recorder::{Family, HistogramSamples, Kind, Labels, Registry};
 use crate::history::History;
 
 /// How many vanished queues keep their counters, and for how long.
@@ -131,6 +133,7 @@ pub(crate) async fn text(
     add_queues(&mut writer, &queues);
     add_programs(&mut writer, programs);
     add_memory(&mut writer, node.memory());
+    process::add(&mut writer);
     let expired = history.expired_credentials(node).await;
     members::add(&mut writer, &node.members().await, &expired);
     let lost = history.lost_seats();
@@ -415,6 +418,14 @@ fn help(name: &str) -> &'static str {
         "http_readers" => "Open event streams on which HTTP clients receive messages.",
         "http_requests_waiting" => "Requests that wait for the reply of an HTTP reader.",
         "http_tickets_waiting" => "Unfinished jobs that have a ticket at this node.",
+        "process_cpu_seconds_total" => "CPU time that the process has used, in user and system mode.",
+        "process_max_fds" => "The limit on the process's open file descriptors.",
+        "process_open_fds" => "Open file descriptors of the process.",
+        "process_resident_memory_bytes" => "The resident memory of the process. Linux only.",
+        "process_start_time_seconds" => "When the process started, in seconds since 1970.",
+        "process_threads" => "Threads of the process. Linux only.",
+        "process_virtual_memory_bytes" => "The virtual memory of the process. Linux only.",
+        "process_virtual_memory_max_bytes" => "The limit on the process's virtual memory.",
         _ => "",
     }
 }
@@ -424,6 +435,9 @@ fn render(registry: &Registry) -> String {
     let mut text = String::new();
     for family in registry.families() {
         write_family(&mut text, &family);
+    }
+    for histogram in registry.histogram_samples() {
+        write_histogram(&mut text, &histogram);
     }
     text
 }
@@ -438,18 +452,39 @@ fn write_family(text: &mut String, family: &Family) {
         Kind::Counter => "counter",
         Kind::Gauge => "gauge",
     };
+    write_head(text, name, kind, &family.help);
+    for (labels, value) in &family.samples {
+        write_sample(text, name, labels, *value);
+    }
+}
+
+/// Appends a histogram in Prometheus's text format, unless it has no samples.
+fn write_histogram(text: &mut String, histogram: &HistogramSamples) {
+    let name = &histogram.name;
+    if !histogram.samples.is_empty() {
+        write_head(text, name, "histogram", &histogram.help);
+    }
+    for sample in &histogram.samples {
+        let name = format!("{name}{}", sample.suffix);
+        write_sample(text, &name, &sample.labels, sample.value);
+    }
+}
+
+fn write_head(text: &mut String, name: &str, kind: &str, help: &str) {
     // Writing to a string cannot fail.
-    if !family.help.is_empty() {
-        let _ = writeln!(text, "# HELP {name} {}", family.help);
+    if !help.is_empty() {
+        let _ = writeln!(text, "# HELP {name} {help}");
     }
     let _ = writeln!(text, "# TYPE {name} {kind}");
-    for (labels, value) in &family.samples {
-        let labels: Vec<String> = labels
-            .iter()
-            .map(|(label, text)| format!("{label}=\"{}\"", escape(text)))
-            .collect();
-        let _ = writeln!(text, "{name}{{{}}} {value}", labels.join(","));
-    }
+}
+
+fn write_sample(text: &mut String, name: &str, labels: &Labels, value: f64) {
+    let labels: Vec<String> = labels
+        .iter()
+        .map(|(label, text)| format!("{label}=\"{}\"", escape(text)))
+        .collect();
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "{name}{{{}}} {value}", labels.join(","));
 }
 
 /// Escapes a label's value, which another node may have chosen.

@@ -19,6 +19,7 @@ use super::compat::{Form, strip_leaving};
 use super::packet::{
     Address, JobHeader, KeptJob, Leasing, Marks, Retries, WorkerRequest, outcome_in, pack,
 };
+use super::timing::Wait;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -53,6 +54,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) begin_by: Option<Instant>,
     /// When it is cancelled, and counts as interrupted.
     pub(crate) end_by: Option<Instant>,
+    /// How long the job has been due, if this is its first attempt.
+    pub(crate) waited: Option<Duration>,
 }
 
 /// Who holds a job's lifecycle while the attempt runs.
@@ -98,7 +101,13 @@ impl Attempt<'_> {
         } else {
             None
         };
+        let mut wait = Wait {
+            timing: &self.backlog.waits,
+            is_kept: matches!(self.holder, Holder::Keepers { .. }),
+            time: self.waited,
+        };
         let outcome = self.conclude(self.send(header).await);
+        wait.time.take_if(|_| matches!(outcome, Outcome::Returned));
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
             Outcome::Returned if matches!(self.holder, Holder::Worker(_)) => {

@@ -29,6 +29,7 @@ use super::crew::Crews;
 use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
 use super::info::SeenTotals;
 use super::leases::Leases;
+use super::timing::Timing;
 use crate::Channel;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -91,6 +92,7 @@ impl Backlogs {
             changed: Notify::new(),
             announcement: Announcement::default(),
             legacy_workers: LegacyWorkers::default(),
+            waits: Timing::of_waits(core.id(), queue),
         });
         backlogs.insert(queue.clone(), Arc::downgrade(&backlog));
         backlog
@@ -152,6 +154,7 @@ pub(crate) struct Backlog {
     changed: Notify,
     pub(super) announcement: Announcement,
     pub(super) legacy_workers: LegacyWorkers,
+    pub(super) waits: Timing,
 }
 
 /// A job in the backlog.

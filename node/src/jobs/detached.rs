@@ -148,6 +148,7 @@ impl Detached {
                 payload: &self.content.payload,
                 headers: &self.content.headers,
                 end_by: None,
+                waited: None,
             };
             let outcome = attempt.run().await;
             match backlog.decide(core, &mut self.lifecycle, outcome) {

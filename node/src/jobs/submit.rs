@@ -406,6 +406,7 @@ impl Submit {
             payload: &self.payload,
             headers: self.headers.get().map_err(NotSent::from)?,
             end_by: self.timeout.map(|_| end_by),
+            waited: (lifecycle.attempt() == 1).then(|| submitted.elapsed()),
         })
     }
 }

@@ -28,6 +28,7 @@ use super::keyed::Assembly;
 use super::leases::Lease;
 use super::packet::{JobHeader, JobReply, send_reply};
 use super::reporting::{Reporter, send_report};
+use super::timing::Timing;
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
@@ -269,6 +270,7 @@ pub(super) struct WorkerState {
     pub(super) queue: RoleName,
     pub(super) dispatcher: Channel,
     pub(super) time_limit: Option<Duration>,
+    pub(super) runs: Timing,
     /// Whether the worker has stopped.
     pub(super) is_stopped: watch::Sender<bool>,
     inner: Mutex<Inner>,
@@ -378,6 +380,7 @@ impl WorkerState {
             dispatcher: dispatcher_channel(core, &queue),
             queue: queue.clone(),
             time_limit: config.time_limit,
+            runs: Timing::of_runs(core.id(), &queue),
             is_stopped: watch::Sender::new(false),
             inner: Mutex::new(Inner {
                 is_gated: config.is_gated,

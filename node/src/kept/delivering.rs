@@ -370,6 +370,7 @@ impl DeliveryTask {
         let request = send(
             Arc::clone(&self.context),
             Arc::clone(delivery),
+            offer.offered_at,
             slot,
             may_reuse_slot,
         );
@@ -482,6 +483,7 @@ impl Offer {
 async fn send(
     context: Arc<AttemptContext>,
     delivery: Arc<Delivery>,
+    offered_at: Instant,
     slot: Slot,
     may_reuse_slot: bool,
 ) -> AttemptEnd {
@@ -517,6 +519,8 @@ async fn send(
         payload,
         headers: &headers_for_worker(&properties),
         end_by: None,
+        waited: (attempt.number == 1)
+            .then(|| Duration::from_millis(delivery.overdue_ms) + offered_at.elapsed()),
     }
     .run()
     .await;

@@ -1,22 +1,28 @@
-//! Collects the counters and gauges that the library reports through the `metrics` facade.
-//!
-//! The library has no histograms, so a map of atomics is all that a recorder needs.
+//! Collects the counters, gauges and histograms that the library reports through the `metrics` facade.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use rolecast::NodeId;
+use rolecast::internal::label_jobs_by_queue;
+
+use super::histograms::{self, Sample};
+use super::process::STARTED_AT;
 
 /// The metrics of this process, once [`collect_metrics`] has installed it.
 pub(crate) static GLOBAL: Registry = Registry::new();
 
 /// Collects the metrics of all nodes of this process that start from here on, unless the program does so itself.
 pub fn collect_metrics() {
+    LazyLock::force(&STARTED_AT);
     // The recorder that was installed first stays.
-    let _ = metrics::set_global_recorder(&GLOBAL);
+    if metrics::set_global_recorder(&GLOBAL).is_ok() {
+        label_jobs_by_queue();
+    }
 }
 
 /// The type of a metric.
@@ -34,12 +40,20 @@ pub(crate) struct Family {
     pub(crate) samples: Vec<(Labels, f64)>,
 }
 
+/// A histogram with the present samples of all its series.
+pub(super) struct HistogramSamples {
+    pub(super) name: String,
+    pub(super) help: String,
+    pub(super) samples: Vec<Sample>,
+}
+
 /// The names and values of a sample's labels.
 pub(crate) type Labels = Vec<(String, String)>;
 
 /// All registered metrics. Updates go to the atomics, and take no lock.
 pub(crate) struct Registry {
     cells: Mutex<Cells>,
+    histograms: Mutex<BTreeMap<String, histograms::Family>>,
     helps: Mutex<BTreeMap<String, String>>,
     /// For each counter, the sum of the series that were dropped.
     forgotten: Mutex<BTreeMap<String, u64>>,
@@ -51,12 +65,13 @@ impl Registry {
     pub(crate) const fn new() -> Self {
         Registry {
             cells: Mutex::new(BTreeMap::new()),
+            histograms: Mutex::new(BTreeMap::new()),
             helps: Mutex::new(BTreeMap::new()),
             forgotten: Mutex::new(BTreeMap::new()),
         }
     }
 
-    /// Reads all metrics, sorted by name.
+    /// Reads all counters and gauges, sorted by name.
     pub(crate) fn families(&self) -> Vec<Family> {
         let cells = self.cells();
         let families = cells.iter().map(|((name, kind), series)| {
@@ -78,6 +93,17 @@ impl Registry {
         families.collect()
     }
 
+    /// Reads all histograms, sorted by name.
+    pub(super) fn histogram_samples(&self) -> Vec<HistogramSamples> {
+        let mut histograms = self.histograms();
+        let all = histograms.iter_mut().map(|(name, family)| HistogramSamples {
+            name: name.clone(),
+            help: self.helps().get(name).cloned().unwrap_or_default(),
+            samples: family.samples(Instant::now()),
+        });
+        all.collect()
+    }
+
     /// Drops the series of a node that has ended.
     pub(crate) fn forget(&self, node: NodeId) {
         let label = ("node".to_owned(), node.to_string());
@@ -88,6 +114,9 @@ impl Registry {
                 *self.forgotten().entry(name.clone()).or_default() += sum;
             }
             series.retain(|labels, _| !labels.contains(&label));
+        }
+        for family in self.histograms().values_mut() {
+            family.forget(&label);
         }
     }
 
@@ -105,15 +134,17 @@ impl Registry {
     }
 
     fn cell(&self, key: &Key, kind: Kind) -> Arc<AtomicU64> {
-        let labels = key.labels();
-        let labels = labels.map(|label| (label.key().to_owned(), label.value().to_owned()));
         let mut cells = self.cells();
         let series = cells.entry((key.name().to_owned(), kind)).or_default();
-        Arc::clone(series.entry(labels.collect()).or_default())
+        Arc::clone(series.entry(labels_of(key)).or_default())
     }
 
     fn cells(&self) -> MutexGuard<'_, Cells> {
         self.cells.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn histograms(&self) -> MutexGuard<'_, BTreeMap<String, histograms::Family>> {
+        (self.histograms.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn helps(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
@@ -131,7 +162,9 @@ impl Recorder for Registry {
         self.describe_counter(name, unit, help);
     }
 
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.describe_counter(name, unit, help);
+    }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         Counter::from_arc(self.cell(key, Kind::Counter))
@@ -141,7 +174,15 @@ impl Recorder for Registry {
         Gauge::from_arc(self.cell(key, Kind::Gauge))
     }
 
-    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::noop()
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+        let mut histograms = self.histograms();
+        let family = histograms.entry(key.name().to_owned()).or_default();
+        Histogram::from_arc(family.register(Instant::now(), labels_of(key)))
     }
+}
+
+fn labels_of(key: &Key) -> Labels {
+    let labels = key.labels();
+    let labels = labels.map(|label| (label.key().to_owned(), label.value().to_owned()));
+    labels.collect()
 }

@@ -76,6 +76,7 @@ impl DeliveryTask {
             let request = send(
                 Arc::clone(&self.context),
                 Arc::clone(&offer.delivery),
+                offer.offered_at,
                 **slot,
                 false,
             );

@@ -47,6 +47,8 @@ pub struct Delivery {
     pub restriction: Restriction,
     /// How long the message has left to live.
     pub left_ms: u64,
+    /// How long ago the message was first due.
+    pub overdue_ms: u64,
     /// The message.
     pub message: Message,
     /// The fencing token of the leader.
@@ -231,6 +233,7 @@ impl Leader<'_> {
             is_last: progress.failures.saturating_add(1) >= policy.attempts,
             restriction: selected.subqueue.clone().unwrap_or_default().restriction,
             left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
+            overdue_ms: turn.now_ms.saturating_sub(slot.due_ms),
             message,
             fence: self.fence(),
         })
