@@ -13,7 +13,8 @@ data:
     store = "/var/lib/rolecast/store"
     store-max = "10G"
 
-    http = "0.0.0.0:7480"
+    # IPv6 and IPv4.
+    http = "[::]:7480"
     http-token-file = "/etc/rolecast/secret/admin.token"
     http-tokens = "/etc/rolecast/secret/tokens.toml"
 

@@ -221,6 +221,10 @@ fn dialable(local: SocketAddr, seeds: &Seeds) -> SocketAddr {
     if towards.is_empty() && !seeds.is_empty() {
         // The location of the mesh is not known yet, so the default route is assumed.
         towards.extend(ELSEWHERE);
+        // A pod in an IPv6 cluster may have a link-local IPv4 address with a default route, at which no peer reaches it.
+        towards.sort_by_key(
+            |to| matches!(interface_towards(local, *to), Some(IpAddr::V4(ip)) if ip.is_link_local()),
+        );
     }
     let ips = towards.into_iter().chain(own);
     let ips: Vec<IpAddr> = ips
