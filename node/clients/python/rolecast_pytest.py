@@ -70,7 +70,7 @@ def _find_command() -> str:
     if found := shutil.which("rolecast"):
         return found
     remedy = "install the wheel rolecast-cli, which is the extra rolecast[cli], or put it in PATH"
-    pytest.fail(f"rolecast_url needs the command `rolecast`: {remedy}", pytrace=False)
+    raise FileNotFoundError(f"rolecast_url needs the command `rolecast`: {remedy}")
 
 
 def _await_ready(node: subprocess.Popen[bytes], events: Path) -> str:
@@ -78,10 +78,9 @@ def _await_ready(node: subprocess.Popen[bytes], events: Path) -> str:
         if (url := _url_in(events)) and _is_ready(url):
             return url
         if node.poll() is not None:
-            why = f"`rolecast dev` has exited with code {node.returncode}; see its stderr"
-            pytest.fail(why, pytrace=False)
+            raise RuntimeError(f"`rolecast dev` has exited with code {node.returncode}; see stderr")
         time.sleep(_POLL_EVERY_S)
-    pytest.fail(f"`rolecast dev` was not ready within {_READY_WITHIN_S:g} s", pytrace=False)
+    raise TimeoutError(f"`rolecast dev` was not ready within {_READY_WITHIN_S:g} s")
 
 
 def _url_in(events: Path) -> str | None:

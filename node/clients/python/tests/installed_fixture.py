@@ -61,9 +61,9 @@ def test_a_missing_or_failing_command_is_explained(
     pytester.makeconftest("import importlib.metadata; importlib.metadata.files = lambda _: None")
     pytester.makepyfile("def test_it(rolecast_url): pass")
     monkeypatch.setenv("PATH", str(pytester.path))
-    pytester.runpytest_subprocess().stdout.fnmatch_lines(["*needs the command*rolecast-cli*"])
+    pytester.runpytest_subprocess().stdout.fnmatch_lines(["E *needs the command*rolecast-cli*"])
     os.chmod(pytester.makefile("", rolecast="#!/bin/sh\necho no space >&2; exit 3"), 0o755)
-    pytester.runpytest_subprocess().stdout.fnmatch_lines(["*exited with code 3*", "no space"])
+    pytester.runpytest_subprocess().stdout.fnmatch_lines(["E *exited with code 3*", "no space"])
 
 
 def test_the_plugin_leaves_room_for_the_patches_of_gevent() -> None:
