@@ -22,7 +22,7 @@ def is_connected(descriptor: int) -> bool:
 
 class Forks(unittest.TestCase):
     # On macOS, every TCP socket has the device 0 and the inode 0.
-    @mock.patch("os.fstat", lambda _: os.stat_result((0,) * 10))
+    @mock.patch("os.fstat", mock.Mock(return_value=os.stat_result((0,) * 10)))
     def test_a_child_loses_the_sockets_of_the_client_and_keeps_those_of_the_program(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as server:
             [address] = Address(f"127.0.0.1:{server.getsockname()[1]}").resolve()

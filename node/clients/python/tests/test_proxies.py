@@ -12,13 +12,14 @@ import urllib.request
 from unittest import mock
 from urllib.parse import urlsplit
 
-from rolecast import NotSent, Unreachable
+from rolecast import NotSent, Unreachable, frames
 from rolecast.address import Address
 from rolecast.channel import Channel
+from rolecast.dialing import _OTHER_ROUTE_WITHIN_S
 
 from .clients import ClientCase
 from .harness import PATIENCE_S, eventually
-from .mock_node import CONNECT, MockNode, document, page, problem_page
+from .mock_node import CONNECT, MockNode, document, page, problem
 from .test_tls import tls_node
 
 NODE = "GET /v1/node"
@@ -86,17 +87,20 @@ class Proxies(ClientCase):
         self.node = self.new_node()
         self.url = f"http://node.test:{self.node.port}"
         self.direct_tries = 0
+        self.names = {"own-name": "127.0.0.1"}
         resolve, connect = _socket.getaddrinfo, Channel._connect
 
         def getaddrinfo(host: str, *rest: int) -> list:
+            host = self.names.get(host, host)
             if host.endswith(".test"):
                 self.direct_tries += 1
                 raise socket.gaierror("unknown name")
-            return resolve("127.0.0.1" if host == "own-name" else host, *rest)
+            return resolve(host, *rest)
 
         def connect_on_loopback(channel: Channel, within: float) -> None:
             if channel.address.place[4][0] != "127.0.0.1":
                 raise ConnectionRefusedError("refused")
+            self.latest_try = (channel.address.proxy, within)
             connect(channel, within)
 
         variables = {"http_proxy": self.proxy.url, "HTTPS_PROXY": self.proxy.url}
@@ -177,8 +181,18 @@ class Proxies(ClientCase):
             self.assertNotIn("word", error.detail)
 
     def test_a_wrong_token_is_reported_through_the_proxy(self) -> None:
-        self.node.on(CONNECT, problem_page(401, "unauthorized"))
-        self.assertEqual(self.failure(self.url).status, 401)
+        refusal = (frames.CLOSE, 0, problem(401, "unauthorized").body)
+        with mock.patch("tests.mock_node._Peer.receive", lambda peer, _: peer.send(*refusal)):
+            self.assertEqual(self.failure(self.url).status, 401)
+
+    def test_after_one_route_has_worked_the_other_is_tried_briefly(self) -> None:
+        mesh = self.connect(f"moved.test:{self.node.port}", patience=PATIENCE_S)
+        mesh.node()
+        self.names["moved.test"] = "127.0.0.1"
+        self.proxy.refusals = {"CONNECT": 503, "GET": 503}
+        self.node.cut()
+        eventually(lambda: mesh.node() and len(self.node.hellos) > 1)
+        self.assertEqual(self.latest_try, (None, _OTHER_ROUTE_WITHIN_S))
 
     def test_after_the_proxy_has_worked_it_comes_first_for_every_node(self) -> None:
         other = self.new_node()

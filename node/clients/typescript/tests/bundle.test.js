@@ -13,7 +13,8 @@ import { mockNode } from "./mock-node.js";
 const CASES = {
   "a package ws that throws, as in an ES module from esbuild": {
     ws: 'throw new Error("Dynamic require is not supported");',
-    expected: /the package ws has not loaded \(Error: Dynamic require is not supported\).*--external:ws/,
+    expected:
+      /the package ws has not loaded \(Error: Dynamic require is not supported\).*--external:ws/,
   },
   "a stub in place of ws": { ws: "", expected: /the package ws has not loaded/ },
   "a proxy dispatcher": {
