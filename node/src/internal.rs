@@ -14,13 +14,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 pub use rolecast_protocol::FilterIndex;
-pub use rolecast_queue::Outcome as AttemptOutcome;
+pub use rolecast_queue::{Outcome as AttemptOutcome, append_traceback};
 use rolecast_transport::Trust;
 
 pub use crate::electors::handover::Handover;
 pub use crate::electors::lock::LockWait;
-pub use rolecast_kept::Ticket;
+pub use rolecast_kept::{JobSelection, PurgePlan, Ticket};
 
+pub use crate::jobs::label_jobs_by_queue;
 pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelling};
 pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
@@ -29,12 +30,12 @@ pub use crate::runtime::memory::{Charge, Memory, Share};
 pub use crate::runtime::timeout::Timeout;
 pub use crate::runtime::watch;
 use crate::{
-    Anycast, Bytes, Inbox, InboxItem, Job, JobError, JobResult, KeptError, KeptInfo, KeptMulticast,
-    KeptSubmit, LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId, Multicast,
-    MulticastStream, Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError, QueueInfo,
-    Receipt, RegisterError, ReplyError, Request, RequestAll, RoleName, Schedule, ScheduleInfo,
-    SendError, SetSchedule, StartError, Submit, Subscribe, Unknown, VisitorToken,
-    VisitorTokenError, Worker,
+    Anycast, Bytes, Inbox, InboxItem, Job, JobError, JobInfo, JobResult, KeptError, KeptInfo,
+    KeptMulticast, KeptSubmit, LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId,
+    Multicast, MulticastStream, Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError,
+    Purge, Queue, QueueInfo, Receipt, RegisterError, ReplyError, Request, RequestAll, RoleName,
+    Schedule, ScheduleInfo, SendError, SetSchedule, StartError, Submit, Subscribe, Unknown,
+    VisitorToken, VisitorTokenError, Worker,
 };
 
 /// Declares extension traits, and implements each method by calling the type's own method of the same name.
@@ -237,6 +238,12 @@ export! {
         fn set_margin(self: &Self, margin: Duration);
     }
 
+    trait QueueExt for Queue {
+        /// Searches the kept jobs, and returns the position at which the search goes on.
+        /// Cancel safe.
+        fn find_jobs(self: &Self, selection: JobSelection) -> impl Future<Output = Result<(Vec<JobInfo>, Option<u64>), KeptError>> + Send;
+    }
+
     trait SubmitExt for Submit {
         /// Whether the node has memory for the job, so that submitting it would not wait.
         fn has_room(self: &Self) -> bool;
@@ -290,6 +297,12 @@ export! {
         fn options(self: Self, options: KeepOptions) -> Self;
         /// Sets how long the job may take once it is due, apart from the timeout for storing it.
         fn done_within(self: Self, timeout: Option<Duration>) -> Self;
+    }
+
+    trait PurgeExt for Purge {
+        /// Counts what the purge would remove, and changes nothing.
+        /// Cancel safe.
+        fn plan(self: &Self) -> impl Future<Output = Result<PurgePlan, KeptError>> + Send;
     }
 
     trait SetScheduleExt for SetSchedule {

@@ -17,6 +17,7 @@
 //! | `crew.rs` | a node's workers of one queue, and the choice of one for a job |
 //! | `worker.rs` | a worker, and its jobs until the program takes them |
 //! | `job.rs` | a job that the program has taken, until it ends |
+//! | `traceback.rs` | whether a failure's traceback goes with its reason |
 //! | `reporting.rs` | a worker's reports to the dispatcher |
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
@@ -27,6 +28,7 @@
 //! | `packet.rs` | the messages between client and worker |
 //! | `result.rs` | results and errors |
 //! | `info.rs` | the state of queues |
+//! | `timing.rs` | the histograms of how long jobs wait and run |
 //! | `compat/` | what only earlier releases need: older encodings of a job, and kept attempts without leases |
 
 mod announcing;
@@ -47,6 +49,8 @@ mod reporting;
 mod result;
 mod submit;
 mod ticket;
+mod timing;
+mod traceback;
 mod worker;
 
 use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PREFIX};
@@ -66,6 +70,8 @@ pub use packet::KeptJob;
 pub use result::{JobError, JobResult};
 pub use submit::{Queue, Submit};
 pub use ticket::{Ticket, TicketState};
+pub use timing::label_jobs_by_queue;
+pub(crate) use traceback::failure_text;
 pub(crate) use worker::Gate;
 pub use worker::{StartWorker, Worker};
 

@@ -67,6 +67,6 @@ pub use qlog::Qlog;
 pub use secret::{MeshSecret, MeshSecrets, ParseSecretError};
 pub use shared::Tasks;
 pub use statement::Statement;
-pub use tls::expiry_of;
+pub use tls::{expiry_of, expiry_warning_of};
 pub use trust::{Trust, TrustError};
 pub use visitor::{VisitorSending, VisitorToken, VisitorTokenError};

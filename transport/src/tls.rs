@@ -134,10 +134,11 @@ pub fn expiry_warning_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     let beginning_of_time = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
     let usage = webpki::KeyUsage::client_auth();
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
-    let begins = match certificate.verify_for_usage(&[], &[], &[], beginning_of_time, usage, None, None) {
-        Err(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
-        _ => 0,
-    };
+    let begins =
+        match certificate.verify_for_usage(&[], &[], &[], beginning_of_time, usage, None, None) {
+            Err(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+            _ => 0,
+        };
     Some(expires - WEEK_S.min(expires.saturating_sub(begins) / 4))
 }
 

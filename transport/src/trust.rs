@@ -420,13 +420,23 @@ impl Trust {
     /// When this node's certificate files stop working, in seconds since 1970: with the first certificate of its chain, or with the last of its CAs.
     #[must_use]
     pub fn expires_unix_s(&self) -> Option<u64> {
+        self.deciding_time(tls::expiry_of)
+    }
+
+    /// From when the expiry of one of the certificates that [`expires_unix_s`](Self::expires_unix_s) looks at deserves a warning.
+    #[must_use]
+    pub fn expiry_warning_unix_s(&self) -> Option<u64> {
+        self.deciding_time(tls::expiry_warning_of)
+    }
+
+    fn deciding_time(&self, time_of: fn(&CertificateDer<'_>) -> Option<u64>) -> Option<u64> {
         let material = self.material();
         let Source::Files(ca_pem) = &material.source else {
             return None;
         };
         let cas = certificates(ca_pem, "the CA file", TrustError::NoCa).ok()?;
-        let last_ca = cas.iter().filter_map(tls::expiry_of).max();
-        let chain = material.presented.cert.iter().filter_map(tls::expiry_of);
+        let last_ca = cas.iter().filter_map(time_of).max();
+        let chain = material.presented.cert.iter().filter_map(time_of);
         chain.chain(last_ca).min()
     }
 

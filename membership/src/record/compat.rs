@@ -47,6 +47,8 @@ pub enum Capability {
     Windows,
     /// The node reads tickets that have a time, and its keeper knows store format 4.
     TimedTickets,
+    /// The node's keeper tells a traceback from the reason that it follows.
+    Tracebacks,
 }
 
 impl Capability {
@@ -66,7 +68,8 @@ impl Capability {
             | Self::Barriers
             | Self::Adoptions
             | Self::Windows
-            | Self::TimedTickets => 3,
+            | Self::TimedTickets
+            | Self::Tracebacks => 3,
         }
     }
 

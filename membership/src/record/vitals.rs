@@ -25,6 +25,12 @@ pub struct Vitals {
     /// The name of the share that fills its memory, while that is nearly full. Release 0.1.4 lacks this field.
     #[serde(deserialize_with = "or_none")]
     pub short_of_memory: Option<String>,
+    /// From when the expiry of its certificate files deserves a warning. Release 0.1.4 lacks this field and the next.
+    #[serde(deserialize_with = "or_none")]
+    pub certificate_warning_unix_s: Option<u64>,
+    /// From when the expiry of its HTTPS certificate deserves a warning.
+    #[serde(deserialize_with = "or_none")]
+    pub https_warning_unix_s: Option<u64>,
 }
 
 /// Tells lasting packet loss on one link from a burst, and from the odd lost packet of an idle link.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{AttemptId, LEASES, Outcome, truncate};
+use rolecast_queue::{AttemptId, LEASES, Outcome, split_traceback, truncate};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -15,6 +15,7 @@ use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
 use super::leases::{INTERRUPTED, Lease};
 use super::packet::{HEADER_BYTES_MAX, JobHeader, KeptJob, REASON_BYTES_MAX, reply_of};
+use super::traceback::failure_text;
 use super::worker::WorkerState;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard, header_getter};
@@ -56,6 +57,7 @@ pub struct Job {
     kept_attempt: Option<KeptAttempt>,
     reply_to: Arc<SharedReplyTo>,
     limit: Option<TimeLimit>,
+    taken_at: Instant,
     /// Whether the program has ended the job.
     has_ended: bool,
     /// Whether a typed worker writes its result as JSON.
@@ -104,6 +106,7 @@ impl Job {
             assembly,
             kept_attempt,
             reply_to,
+            taken_at: Instant::now(),
             has_ended: false,
             wants_json: false,
         }
@@ -208,7 +211,8 @@ impl Job {
     /// # Errors
     /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
     pub async fn failed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
-        let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
+        let text = reason.to_string();
+        let reason = failure_text(&self.worker.core, text, self.lease().is_some()).await;
         self.end(Outcome::Failed(reason)).await
     }
 
@@ -218,7 +222,8 @@ impl Job {
     /// # Errors
     /// As for [`failed`](Self::failed).
     pub async fn reject(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
-        let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
+        let text = reason.to_string();
+        let reason = failure_text(&self.worker.core, text, self.lease().is_some()).await;
         self.end(Outcome::Rejected(reason)).await
     }
 
@@ -331,6 +336,7 @@ impl Job {
 
     /// As [`failed`](Self::failed), without waiting.
     pub(crate) fn fail_now(&mut self, reason: impl fmt::Display) {
+        self.record_run();
         if let Some(reply_to) = self.take_reply_to() {
             let failed = || Outcome::Failed(truncate(reason.to_string(), REASON_BYTES_MAX));
             deliver_now(
@@ -339,6 +345,12 @@ impl Job {
                 self.overdue().unwrap_or_else(failed),
             );
         }
+    }
+
+    /// A job that is given back has not run, and is not recorded.
+    fn record_run(&self) {
+        let is_kept = self.content.kept.is_some();
+        self.worker.runs.record(is_kept, self.taken_at.elapsed());
     }
 
     /// The outcome of the job if its time limit has passed.
@@ -362,6 +374,7 @@ impl Job {
     }
 
     async fn end(&mut self, outcome: Outcome) -> Result<(), ReplyError> {
+        self.record_run();
         let reply_to = self.take_reply_to().ok_or(ReplyError::Gone)?;
         let overdue = self.overdue();
         let is_overdue = overdue.is_some();
@@ -543,7 +556,8 @@ impl WorkerState {
             Outcome::Done(_) => report.done += 1,
             Outcome::Failed(reason) | Outcome::Rejected(reason) | Outcome::Crashed(reason) => {
                 report.failed += 1;
-                report.last_failure = truncate(reason.clone(), REASON_BYTES_MAX / 8);
+                let (reason, _) = split_traceback(reason);
+                report.last_failure = truncate(reason.to_owned(), REASON_BYTES_MAX / 8);
             }
             Outcome::Lost | Outcome::Interrupted { .. } | Outcome::Returned => {}
         }

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use rolecast_kept::{ConsumerId, Found, Page, Query, Reply, Tuning};
+use rolecast_kept::{
+    ConsumerId, Found, Page, PurgePlan, PurgeScope, PurgeSelection, Query, Reply, Tuning,
+};
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_protocol::{Filter, HeaderError};
 use tokio::sync::oneshot;
@@ -99,6 +101,8 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why that one failed; at most 1 KiB of the worker's reason.
     pub reason: String,
+    /// Where it failed: at most 3,000 bytes, which the Python and TypeScript workers take from an exception.
+    pub traceback: Option<String>,
 }
 
 impl Kept {
@@ -155,6 +159,7 @@ impl Kept {
             positions: 0..u64::MAX,
             older: Duration::ZERO,
             is_finished_only: false,
+            is_dead_only: false,
             filter: Ok(Filter::new()),
         }
     }
@@ -460,6 +465,7 @@ impl Stream for DeadLetters {
             consumer: dead.consumer,
             attempts: dead.attempts,
             reason: dead.reason,
+            traceback: dead.traceback,
         })
     }
 }
@@ -523,6 +529,7 @@ pub struct Purge {
     positions: Range<u64>,
     older: Duration,
     is_finished_only: bool,
+    is_dead_only: bool,
     filter: Result<Filter, HeaderError>,
 }
 
@@ -530,6 +537,14 @@ impl Purge {
     /// Only the results of jobs, and the messages that all consumers have finished. It does not go with a filter, since a result has no headers.
     pub fn finished(mut self) -> Self {
         self.is_finished_only = true;
+        self
+    }
+
+    /// Only dead letters. It spares one for which another consumer still waits, or whose job has a result.
+    ///
+    /// Keepers of release 0.1.4 or earlier refuse it with [`KeptError::NeedsUpgrade`].
+    pub fn dead(mut self) -> Self {
+        self.is_dead_only = true;
         self
     }
 
@@ -557,6 +572,51 @@ impl Purge {
         let conditions = filter.conditions();
         conditions.fold(self, |purge, (name, value)| purge.matching(name, value))
     }
+
+    /// Counts what the purge would remove, and changes nothing.
+    ///
+    /// Cancel safe.
+    pub(crate) async fn plan(&self) -> Result<PurgePlan, KeptError> {
+        let (mut selection, scope) = self.checked()?;
+        let mut total = PurgePlan::default();
+        while !selection.positions.is_empty() {
+            let query = Query::PlanPurge(selection.clone(), scope);
+            let Reply::PurgePlan(step, rest) = client::read(&self.kept.core, &query).await? else {
+                return Err(KeptError::unexpected());
+            };
+            selection.positions = rest;
+            total.messages = total.messages.saturating_add(step.messages);
+            total.unfinished = total.unfinished.saturating_add(step.unfinished);
+            total.dead = total.dead.saturating_add(step.dead);
+            total.results = total.results.saturating_add(step.results);
+        }
+        Ok(total)
+    }
+
+    fn checked(&self) -> Result<(PurgeSelection, PurgeScope), KeptError> {
+        let selection = PurgeSelection {
+            role: self.kept.role()?,
+            positions: self.positions.clone(),
+            older_ms: millis(self.older),
+            conditions: conditions_of(&self.filter.clone()?),
+        };
+        let scope = match (self.is_finished_only, self.is_dead_only) {
+            (true, true) => {
+                return Err(KeptError::invalid(
+                    "a dead letter is not finished: purge the dead letters, or what is finished",
+                ));
+            }
+            (true, false) if !selection.conditions.is_empty() => {
+                return Err(KeptError::invalid(
+                    "the result of a finished job has no headers: purge by a filter, or what is finished",
+                ));
+            }
+            (true, false) => PurgeScope::Finished,
+            (false, true) => PurgeScope::Dead,
+            (false, false) => PurgeScope::All,
+        };
+        Ok((selection, scope))
+    }
 }
 
 impl IntoFuture for Purge {
@@ -565,41 +625,36 @@ impl IntoFuture for Purge {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let role = self.kept.role()?;
-            let conditions = conditions_of(&self.filter?);
-            if self.is_finished_only && !conditions.is_empty() {
-                return Err(KeptError::invalid(
-                    "the result of a finished job has no headers: purge by a filter, or what is finished",
-                ));
-            }
-            let older_ms = millis(self.older);
-            let mut left = self.positions;
+            let (mut selection, scope) = self.checked()?;
             let mut total = 0_u64;
-            while !left.is_empty() {
-                let role = role.clone();
-                let query = if self.is_finished_only {
-                    Query::PurgeFinished {
-                        role,
-                        positions: left,
-                        older_ms,
-                    }
-                } else {
-                    Query::Purge {
-                        role,
-                        positions: left,
-                        older_ms,
-                        conditions: conditions.clone(),
-                    }
-                };
+            while !selection.positions.is_empty() {
+                let query = purge_query(selection.clone(), scope);
                 let reply = client::change(&self.kept.core, &query, DEFAULT_TIMEOUT).await?;
                 let Reply::Purged(count, rest) = reply else {
                     return Err(KeptError::unexpected());
                 };
-                left = rest;
+                selection.positions = rest;
                 total = total.saturating_add(count);
             }
             Ok(total)
         })
+    }
+}
+
+fn purge_query(selection: PurgeSelection, scope: PurgeScope) -> Query {
+    match scope {
+        PurgeScope::All => Query::Purge {
+            role: selection.role,
+            positions: selection.positions,
+            older_ms: selection.older_ms,
+            conditions: selection.conditions,
+        },
+        PurgeScope::Finished => Query::PurgeFinished {
+            role: selection.role,
+            positions: selection.positions,
+            older_ms: selection.older_ms,
+        },
+        PurgeScope::Dead => Query::PurgeDead(selection),
     }
 }
 

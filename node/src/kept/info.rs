@@ -220,6 +220,7 @@ impl Node {
         let probes = collect_probes(&core).await.unwrap_or_default();
         let probes = probes.into_iter().filter(|probe| probe.seat > 0);
         let mut all = Vec::from_iter(probes.map(KeeperInfo::new));
+        name_lost_leaders(&mut all);
         let used = core.keepers().leader.store();
         all.sort_by_key(|keeper| {
             let is_used = used.is_some() && keeper.store == used;
@@ -301,6 +302,22 @@ impl Node {
     /// As for `recover_store`.
     pub async fn plan_store_recovery(&self) -> Result<StoreRecovery, KeptError> {
         recover(&self.core(), true).await
+    }
+}
+
+/// A keeper that hears no leader cannot tell an election from a cut link. The answer of a working leader can.
+fn name_lost_leaders(keepers: &mut [KeeperInfo]) {
+    let electing = Some(Trouble::Electing.to_string());
+    let leaders = keepers
+        .iter()
+        .filter(|own| own.is_leader && own.trouble.is_none());
+    for (store, seat) in Vec::from_iter(leaders.map(|own| (own.store, own.seat))) {
+        let is_cut_off = |own: &&mut KeeperInfo| own.store == store && own.trouble == electing;
+        for keeper in keepers.iter_mut().filter(is_cut_off) {
+            keeper.trouble = Some(format!(
+                "it hears nothing from the leader in seat {seat}: if that lasts, check the network between them"
+            ));
+        }
     }
 }
 
@@ -507,5 +524,38 @@ impl StoreRecovery {
             lost_since: recovery.lost_since_ms.map(Duration::from_millis),
             follows_resize: recovery.follows_resize,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keeper(seat: u8, trouble: Option<Trouble>) -> KeeperInfo {
+        let status = KeeperStatus {
+            seat,
+            seats: 3,
+            is_leader: trouble.is_none(),
+            trouble,
+            bytes: 0,
+            bytes_max: 0,
+            room_bytes: 0,
+            missing: 0,
+            commit_index: 0,
+            affiliation: None,
+            health: Health::default(),
+            losses: None,
+        };
+        KeeperInfo::of("00".repeat(32).parse().unwrap(), status)
+    }
+
+    #[test]
+    fn there_is_no_election_while_a_leader_works() {
+        let mut keepers = [keeper(1, Some(Trouble::Electing)), keeper(2, None)];
+        name_lost_leaders(&mut keepers[..1]);
+        assert_eq!(keepers[0].trouble, Some(Trouble::Electing.to_string()));
+        name_lost_leaders(&mut keepers);
+        let trouble = keepers[0].trouble.as_deref().unwrap();
+        assert!(trouble.contains("from the leader in seat 2"), "{trouble}");
     }
 }

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rolecast_kept::{ConsumerId, ConsumerStatus, DEFAULT_CONSUMER, Query, Reply};
+use rolecast_kept::{ConsumerId, ConsumerStatus, DEFAULT_CONSUMER, JobSelection, Query, Reply};
 use rolecast_membership::{CONSUMER_PREFIX, RoleName};
 use rolecast_queue::JobInfo;
 
 use super::KeptError;
-use super::client::Attempts;
+use super::client::{self, Attempts, checked_role};
 use crate::error::NotSent;
 use crate::jobs::jobs_in_memory;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
-use crate::{KeptQueueInfo, Node, Queue, QueueInfo};
+use crate::{KeptQueueInfo, Node, Queue, QueueInfo, Right};
 
 /// How long a view waits for the keepers' leader.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
@@ -113,6 +113,21 @@ impl Queue {
         });
         Ok(jobs)
     }
+
+    /// Searches the kept jobs. If the search has stopped early, it also returns the position at which it goes on.
+    ///
+    /// Cancel safe.
+    pub(crate) async fn find_jobs(
+        &self,
+        selection: JobSelection,
+    ) -> Result<(Vec<JobInfo>, Option<u64>), KeptError> {
+        let consumer = consumer_of(&self.name.clone().map_err(NotSent::from)?)?;
+        checked_role(&self.core, &Ok(consumer.role.clone()), Right::Hold)?;
+        match client::read(&self.core, &Query::FindJobs(consumer, selection)).await? {
+            Reply::FoundJobs(page) => Ok((page.items, page.next)),
+            _ => Err(KeptError::unexpected()),
+        }
+    }
 }
 
 /// Queries the leader with at most one retry, so that listing queues does not wait for keepers that are down.
@@ -174,15 +189,19 @@ fn info_of(consumer: &ConsumerStatus) -> KeptQueueInfo {
     }
 }
 
-async fn kept_jobs(core: &Core, queue: &RoleName) -> Result<Vec<JobInfo>, KeptError> {
+fn consumer_of(queue: &RoleName) -> Result<ConsumerId, KeptError> {
     let named = queue.as_str().strip_prefix(CONSUMER_PREFIX);
     let (name, role) = named
         .and_then(|rest| rest.split_once(':'))
         .unwrap_or((DEFAULT_CONSUMER, queue.as_str()));
-    let consumer = ConsumerId {
+    Ok(ConsumerId {
         role: RoleName::new(role)?,
         name: name.to_owned(),
-    };
+    })
+}
+
+async fn kept_jobs(core: &Core, queue: &RoleName) -> Result<Vec<JobInfo>, KeptError> {
+    let consumer = consumer_of(queue)?;
     if core.check_holding(&consumer.role).is_err() {
         return Ok(Vec::new());
     }

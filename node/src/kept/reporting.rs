@@ -17,7 +17,7 @@ use super::KeptError;
 use super::client::{self, Attempts, is_transient};
 use super::finding::KnownLeader;
 use crate::Node;
-use crate::jobs::{INTERRUPTED, Lease};
+use crate::jobs::{INTERRUPTED, Lease, failure_text};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
@@ -296,6 +296,9 @@ impl ForeignAttempt {
         match &mut outcome {
             // One byte too many makes the keepers drop the result, instead of storing a part of it.
             Some(Outcome::Done(result)) => result.truncate(crate::KEPT_BYTES_MAX + 1),
+            Some(Outcome::Failed(text) | Outcome::Rejected(text)) => {
+                *text = failure_text(&self.core, std::mem::take(text), true).await;
+            }
             // The job may have begun. Only the node that delivered it could rule that out.
             Some(outcome @ Outcome::Interrupted { .. }) if self.terms.runs_once => {
                 *outcome = Outcome::Rejected(INTERRUPTED.to_owned());

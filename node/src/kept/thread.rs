@@ -745,7 +745,7 @@ pub(super) fn send_reply(responder: Responder, reply: &Reply) {
 
 /// The right that a node lacks for a query about one role, for the log; the keeper refuses the query itself.
 fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Right, &'a RoleName)> {
-    use rolecast_kept::{CheckIn, ConsumerId, Query, Reports};
+    use rolecast_kept::{CheckIn, ConsumerId, PurgeSelection, Query, Reports};
     match query {
         Query::Subscribe(ConsumerId { role, .. }, _)
         | Query::SubscribeFrom(ConsumerId { role, .. }, ..)
@@ -758,6 +758,8 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::Tune(ConsumerId { role, .. }, _)
         | Query::RetryNow(ConsumerId { role, .. })
         | Query::PurgeFinished { role, .. }
+        | Query::PurgeDead(PurgeSelection { role, .. })
+        | Query::PlanPurge(PurgeSelection { role, .. }, _)
         | Query::Report(Reports {
             consumer: ConsumerId { role, .. },
             ..
@@ -765,6 +767,7 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::Purge { role, .. }
         | Query::Revive { role, .. }
         | Query::Jobs(ConsumerId { role, .. })
+        | Query::FindJobs(ConsumerId { role, .. }, _)
         | Query::Last(role, _)
         | Query::Read(role, _)
         | Query::Dead(role, _) => (!may.hold(role)).then_some((Right::Hold, role)),

@@ -81,6 +81,10 @@ pub struct MemberInfo {
     pub certificate_expires: Option<SystemTime>,
     /// When the certificate expires with which it serves HTTPS, if it does.
     pub https_expires: Option<SystemTime>,
+    /// From when its certificate or its CA should have been renewed: a week before the expiry, or in the last quarter of a shorter life. Releases up to 0.1.4 do not say.
+    pub certificate_overdue: Option<SystemTime>,
+    /// From when its HTTPS certificate should have been renewed, by the same rule as `certificate_overdue`.
+    pub https_overdue: Option<SystemTime>,
     /// A holder that has read nothing for some seconds, while this member's multicasts, requests or anycasts wait for it.
     pub waits_for: Option<StuckHolder>,
     /// The members to which it has no direct link, although it has tried.
@@ -149,6 +153,8 @@ impl MemberInfo {
             version: version.map(|[major, minor, patch]| format!("{major}.{minor}.{patch}")),
             certificate_expires: vitals.certificate_expires_unix_s.and_then(time),
             https_expires: vitals.https_expires_unix_s.and_then(time),
+            certificate_overdue: vitals.certificate_warning_unix_s.and_then(time),
+            https_overdue: vitals.https_warning_unix_s.and_then(time),
             waits_for: vitals.stuck.map(|(role, node)| StuckHolder { role, node }),
             profile: vitals.profile,
             loses_packets_to: vitals.lossy,

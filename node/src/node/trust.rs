@@ -8,6 +8,7 @@ use std::time::Duration;
 use metrics::{describe_gauge, gauge};
 use rolecast_transport::{
     Credential, MeshSecrets, NodeKey, ParseSecretError, Trust, TrustError, expiry_of,
+    expiry_warning_of,
 };
 use tokio::time::{Instant, sleep};
 
@@ -105,10 +106,14 @@ impl Node {
 
     /// Tells the mesh when the first of these certificates expires, with which this node serves HTTPS. Each is in DER.
     pub(crate) fn set_https_chain<'a>(&self, chain: impl IntoIterator<Item = &'a [u8]>) {
-        let expiries = chain.into_iter().filter_map(|der| expiry_of(&der.into()));
-        let unix_s = expiries.min();
+        let chain = Vec::from_iter(chain.into_iter().map(Into::into));
+        let unix_s = chain.iter().filter_map(expiry_of).min();
+        let warning_unix_s = chain.iter().filter_map(expiry_warning_of).min();
         // A closed node tells nothing.
-        let _ = self.shared().submit(Command::HttpsExpires { unix_s });
+        let _ = self.shared().submit(Command::HttpsExpires {
+            unix_s,
+            warning_unix_s,
+        });
     }
 
     /// The node's certificate and CAs, with which a daemon admits processes.

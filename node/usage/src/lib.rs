@@ -2,6 +2,7 @@
 //!
 //! The two commands and the gateway share this crate; it changes without notice.
 
+pub mod shell;
 pub mod units;
 
 use std::ffi::OsString;

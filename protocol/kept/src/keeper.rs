@@ -32,6 +32,7 @@ mod recurring;
 mod rights;
 mod schedule_status;
 mod scheduler;
+mod searching;
 mod space;
 mod stores;
 mod tickets;

@@ -89,8 +89,9 @@ pub use message::{
 pub use peer::Envelope;
 pub use query::{
     Affiliation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, Health, JobCounts,
-    KeeperStatus, Limit, Losses, Outcome, Page, Participation, Query, Recovery, Reply, Rival,
-    RoleStatus, Start, StoreOptions, Stored, Trouble,
+    JobSelection, KeeperStatus, Limit, Losses, Outcome, Page, Participation, PurgePlan, PurgeScope,
+    PurgeSelection, Query, Recovery, Reply, Rival, RoleStatus, Start, StoreOptions, Stored,
+    Trouble,
 };
 pub use schedule::{
     Run, SCHEDULE_BYTES_MAX, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleChange, ScheduleReply,

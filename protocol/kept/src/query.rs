@@ -157,6 +157,61 @@ pub enum Query {
         /// What its jobs do to earlier ones.
         options: StoreOptions,
     },
+    /// Removes the dead letters that nothing else needs, with the same entry of the log as `Purge`; the reply is [`Reply::Purged`].
+    PurgeDead(PurgeSelection),
+    /// Counts what the next step of a purge would remove; the reply is [`Reply::PurgePlan`].
+    PlanPurge(PurgeSelection, PurgeScope),
+    /// Searches a consumer's jobs; the reply is [`Reply::FoundJobs`].
+    FindJobs(ConsumerId, JobSelection),
+}
+
+/// The messages at which a purge looks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeSelection {
+    /// The role.
+    pub role: RoleName,
+    /// The positions that are left to look at.
+    pub positions: Range<u64>,
+    /// Only messages that were stored at least this long ago.
+    pub older_ms: u64,
+    /// Only messages whose headers meet these conditions.
+    pub conditions: Vec<(String, String)>,
+}
+
+/// Which of the selected messages a purge removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PurgeScope {
+    /// All messages and results.
+    All,
+    /// The results, and the messages that all consumers have finished.
+    Finished,
+    /// The dead letters that have no result, and for which no other consumer waits.
+    Dead,
+}
+
+/// What a purge would remove.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgePlan {
+    /// The number that the purge would report.
+    pub messages: u64,
+    /// The messages that are scheduled, waiting or running.
+    pub unfinished: u64,
+    /// The other messages that are dead letters.
+    pub dead: u64,
+    /// The results of jobs.
+    pub results: u64,
+}
+
+/// Which of a consumer's jobs to find.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobSelection {
+    /// Those that are due and wait for a worker, in the order stored.
+    Waiting {
+        /// The position at which the search begins.
+        from: u64,
+    },
+    /// The one with this id or ticket, in any phase.
+    Named(String),
 }
 
 /// What the messages of a batch do to earlier ones.
@@ -255,6 +310,10 @@ pub enum Reply {
     Schedule(ScheduleReply),
     /// Schedules by name, and whether more follow.
     Schedules(Vec<ScheduleStatus>, bool),
+    /// What a step of a purge would remove, and the positions that are left to look at.
+    PurgePlan(PurgePlan, Range<u64>),
+    /// Jobs by position. A page may be empty although another one follows.
+    FoundJobs(Page<JobInfo>),
     /// A reply that names jobs, with the time for the [ticket](crate::Ticket) of each message or schedule in it. The times travel in a supplement.
     #[serde(skip)]
     WithTimes(Box<Reply>, Vec<Option<u64>>),
@@ -342,6 +401,9 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why that one failed.
     pub reason: String,
+    /// Where it failed, if its worker has said so. It travels in the supplement of the reply.
+    #[serde(skip)]
+    pub traceback: Option<String>,
 }
 
 /// What became of a message.

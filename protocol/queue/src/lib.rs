@@ -22,6 +22,7 @@ mod messages;
 mod rate;
 mod retry;
 mod totals;
+mod traceback;
 mod worker_id;
 
 pub use compat::{Direction, WorkerNumbers, or_default};
@@ -42,4 +43,5 @@ pub use messages::{
 };
 pub use retry::{BackOff, FailedWorkers, Restriction};
 pub use totals::Totals;
+pub use traceback::{append_traceback, split_traceback, with_traceback};
 pub use worker_id::WorkerId;

@@ -51,8 +51,12 @@ impl Driver {
             }
         }
         let expires = trust.expires_unix_s();
+        let warning = trust.expiry_warning_unix_s();
         self.engine.set_trust(self.now, trust.secrets(), &may);
-        self.change_vitals(|vitals| vitals.certificate_expires_unix_s = expires);
+        self.change_vitals(|vitals| {
+            vitals.certificate_expires_unix_s = expires;
+            vitals.certificate_warning_unix_s = warning;
+        });
         self.review_all();
     }
 

@@ -155,7 +155,7 @@ impl Driver {
                     };
                     self.witnessed.saw(&self.engine, sight);
                 }
-                self.counters.calls.increment(1);
+                self.counters.calls.add(Some(&role), 1);
                 self.calls.outstanding.insert(id, slot);
             }
             Err(CallError::Leaving) => slot.fail(NotSent::Closed(self.closing_reason())),

@@ -159,7 +159,10 @@ pub(crate) enum Command {
     /// This node's certificate or its CAs may have been replaced.
     TrustChanged,
     /// Publish when the certificate for HTTPS expires.
-    HttpsExpires { unix_s: Option<u64> },
+    HttpsExpires {
+        unix_s: Option<u64>,
+        warning_unix_s: Option<u64>,
+    },
     /// Revoke a credential, and report the nodes that have not confirmed that; `None` if there is no room.
     Revoke {
         entry: Revocation,
@@ -329,8 +332,14 @@ impl Driver {
             Command::ProcessEnded { node } => self.engine.declare_ended(self.now, node),
             Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
             Command::TrustChanged => self.on_trust_changed(),
-            Command::HttpsExpires { unix_s } => {
-                self.change_vitals(|vitals| vitals.https_expires_unix_s = unix_s);
+            Command::HttpsExpires {
+                unix_s,
+                warning_unix_s,
+            } => {
+                self.change_vitals(|vitals| {
+                    vitals.https_expires_unix_s = unix_s;
+                    vitals.https_warning_unix_s = warning_unix_s;
+                });
             }
             Command::Revoke { entry, done } => {
                 self.revocations();

@@ -378,9 +378,8 @@ impl Driver {
                 flow.taken(id, cost, &accepted, &self.engine);
                 let sight = || flow.accepted(id, &accepted, &batch);
                 self.witnessed.saw(&self.engine, sight);
-                self.counters
-                    .messages_sent
-                    .increment(u64::from(batch.count()));
+                let role = Some(&flow.outbox.role.name);
+                self.counters.messages_sent.add(role, batch.count().into());
                 self.counters.bytes_sent.increment(batch.len_bytes() as u64);
             }
             Err(MulticastError::Full) => return Some(Content::Batch(batch)),
@@ -426,7 +425,8 @@ impl Driver {
                     length: upload.length,
                 };
                 self.witnessed.saw(&self.engine, sight);
-                self.counters.messages_sent.increment(1);
+                let role = Some(&flow.outbox.role.name);
+                self.counters.messages_sent.add(role, 1);
                 let awaited = flow.outbox.has_large_waiters();
                 let seq = flow.skipped.to_outbox_seq(accepted.last);
                 let to = flow.sequence.settlement.nodes(seq);
@@ -494,8 +494,9 @@ impl Driver {
                     let sight = || flow.accepted(id, &accepted, &batch);
                     self.witnessed.saw(&self.engine, sight);
                 }
-                self.counters.messages_sent.increment(1);
-                self.counters.calls.increment(1);
+                let role = Some(&flow.outbox.role.name);
+                self.counters.messages_sent.add(role, 1);
+                self.counters.calls.add(role, 1);
                 slot.sent(self.engine.awaited(call).len());
                 self.begin_call(call, slot);
             }

@@ -81,7 +81,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, sight);
         self.work
             .on_delivered(&self.engine, &self.shared.other_work, inbox, &delivery);
-        self.count(&delivery);
+        self.count(inbox, &delivery);
         let is_usual =
             role.is_none() && matches!(delivery, Delivery::Messages { .. } | Delivery::Call { .. });
         let queue = self.inboxes.queues.get(&inbox).filter(|_| is_usual);
@@ -128,7 +128,8 @@ impl Driver {
                 is_causal,
                 ticket,
             } => {
-                self.counters.messages_delivered.increment(1);
+                let held = self.engine.role_of_inbox(inbox);
+                self.counters.messages_delivered.add(held, 1);
                 let download = self.downloads.announced(key(origin, large));
                 let announced = Announced {
                     origin,
@@ -200,19 +201,20 @@ impl Driver {
         );
     }
 
-    fn count(&mut self, delivery: &Delivery) {
+    fn count(&mut self, inbox: InboxId, delivery: &Delivery) {
         match delivery {
             Delivery::Messages { batch, .. } => {
-                self.counters
-                    .messages_delivered
-                    .increment(u64::from(batch.count()));
+                let held = self.engine.role_of_inbox(inbox);
+                let count = batch.count().into();
+                self.counters.messages_delivered.add(held, count);
                 self.counters
                     .bytes_delivered
                     .increment(batch.len_bytes() as u64);
             }
             Delivery::Call { payload, .. } => {
                 self.calls.arrivals += 1;
-                self.counters.messages_delivered.increment(1);
+                let held = self.engine.role_of_inbox(inbox);
+                self.counters.messages_delivered.add(held, 1);
                 self.counters
                     .bytes_delivered
                     .increment(payload.len() as u64);

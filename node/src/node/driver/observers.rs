@@ -5,7 +5,7 @@
 //! The witness sees every call between the driver and the engine. Without the feature `simulation` it is compiled out.
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
-use rolecast_membership::NodeId;
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
 use rolecast_protocol::Engine;
 
 use crate::node::simulation::Sight;
@@ -14,17 +14,17 @@ use crate::node::simulation::Witness;
 
 pub(crate) struct Counters {
     /// Multicasts, counted once however many holders there are.
-    pub(crate) messages_sent: Counter,
+    pub(crate) messages_sent: Traffic,
     /// Bytes of these multicasts.
     pub(crate) bytes_sent: Counter,
     /// Messages put into inboxes.
-    pub(crate) messages_delivered: Counter,
+    pub(crate) messages_delivered: Traffic,
     /// Bytes of these messages.
     pub(crate) bytes_delivered: Counter,
     /// Multicasts of other nodes that were forwarded, counted once for each recipient.
     pub(crate) messages_relayed: Counter,
     /// Anycasts, unicasts and requests made, a request to all counted once.
-    pub(crate) calls: Counter,
+    pub(crate) calls: Traffic,
     /// Batches that had to wait for the slowest holder.
     pub(crate) full: Counter,
     /// Gaps put into inboxes.
@@ -41,6 +41,21 @@ pub(crate) struct Counters {
     pub(crate) violations: Counter,
     /// Live members, this node included.
     pub(crate) members: Gauge,
+}
+
+/// Counts messages, and separately those for internal roles, such as the calls of queues, keepers and electors.
+pub(crate) struct Traffic {
+    all: Counter,
+    internal: Counter,
+}
+
+impl Traffic {
+    pub(crate) fn add(&self, role: Option<&RoleName>, count: u64) {
+        self.all.increment(count);
+        if role.is_some_and(|role| role.as_str().starts_with(INTERNAL_PREFIX)) {
+            self.internal.increment(count);
+        }
+    }
 }
 
 impl Counters {
@@ -60,15 +75,27 @@ impl Counters {
         let help = "Kept jobs completed on this node whose results the keepers did not confirm.";
         counter("rolecast_kept_results_lost_total", help).increment(0);
         Counters {
-            messages_sent: counter(
-                "rolecast_messages_sent_total",
-                "Multicasts sent, each counted once.",
-            ),
+            messages_sent: Traffic {
+                all: counter(
+                    "rolecast_messages_sent_total",
+                    "Multicasts sent, each counted once.",
+                ),
+                internal: counter(
+                    "rolecast_internal_messages_sent_total",
+                    "The part of rolecast_messages_sent_total that is for internal roles.",
+                ),
+            },
             bytes_sent: counter("rolecast_bytes_sent_total", "Bytes of the multicasts sent."),
-            messages_delivered: counter(
-                "rolecast_messages_delivered_total",
-                "Messages put into inboxes.",
-            ),
+            messages_delivered: Traffic {
+                all: counter(
+                    "rolecast_messages_delivered_total",
+                    "Messages put into inboxes.",
+                ),
+                internal: counter(
+                    "rolecast_internal_messages_delivered_total",
+                    "The part of rolecast_messages_delivered_total that is for internal roles.",
+                ),
+            },
             bytes_delivered: counter(
                 "rolecast_bytes_delivered_total",
                 "Bytes of the messages put into inboxes.",
@@ -77,10 +104,16 @@ impl Counters {
                 "rolecast_messages_relayed_total",
                 "Multicasts that this node relayed for other nodes, counted once per recipient.",
             ),
-            calls: counter(
-                "rolecast_calls_total",
-                "Requests, and messages to one holder, that this node has sent.",
-            ),
+            calls: Traffic {
+                all: counter(
+                    "rolecast_calls_total",
+                    "Requests, and messages to one holder, that this node has sent.",
+                ),
+                internal: counter(
+                    "rolecast_internal_calls_total",
+                    "The part of rolecast_calls_total that is for internal roles.",
+                ),
+            },
             full: counter(
                 "rolecast_window_full_total",
                 "Times that a sender had to wait for its slowest receiver (backpressure).",

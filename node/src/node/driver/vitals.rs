@@ -32,6 +32,7 @@ pub(crate) fn initial(trust: &Trust, profile: Profile) -> Vitals {
     Vitals {
         version: parts.map(|part| part.parse().expect("each part of the version is small")),
         certificate_expires_unix_s: trust.expires_unix_s(),
+        certificate_warning_unix_s: trust.expiry_warning_unix_s(),
         profile: Some(profile),
         ..Vitals::default()
     }

@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp, Zoned};
+use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
 use rolecast::KeptStart;
 
 /// A longer duration is rejected as a mistake.
@@ -134,7 +134,7 @@ fn looks_like_date(text: &str) -> bool {
 fn parse_date(text: &str, default_zone: impl FnOnce() -> Option<TimeZone>) -> Option<SystemTime> {
     let iso = without_spaces(text);
     let time = if iso.contains('[') {
-        iso.parse::<Zoned>().ok()?.timestamp()
+        iso.parse::<ZonedDateTime>().ok()?.timestamp()
     } else if let Ok(time) = iso.parse::<Timestamp>() {
         time
     } else {

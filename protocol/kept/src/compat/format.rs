@@ -71,6 +71,8 @@ pub enum Capability {
     BoundedExpiry,
     /// The jobs of a schedule that allows no overlap are of one group.
     ScheduleGroups,
+    /// A traceback may follow the reason of a dead letter.
+    Tracebacks,
 }
 
 impl Capability {
@@ -96,7 +98,9 @@ impl Capability {
             | Self::RemovalDetails
             | Self::JobIndex
             | Self::GroupRefusal => Format::V3,
-            Self::Records | Self::BoundedExpiry | Self::ScheduleGroups => Format::V4,
+            Self::Records | Self::BoundedExpiry | Self::ScheduleGroups | Self::Tracebacks => {
+                Format::V4
+            }
         }
     }
 }
@@ -264,9 +268,11 @@ impl Query {
             | Query::Tune(..)
             | Query::RetryNow(_)
             | Query::PurgeFinished { .. }
+            | Query::PurgeDead(_)
+            | Query::PlanPurge(..)
             | Query::Schedule(_)
             | Query::Schedules(_) => Format::V3,
-            Query::StoreFreeingIds { .. } => Format::V4,
+            Query::StoreFreeingIds { .. } | Query::FindJobs(..) => Format::V4,
             _ => Format::V1,
         }
     }

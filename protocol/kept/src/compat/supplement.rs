@@ -31,6 +31,8 @@ enum Supplement {
     },
     /// The times for tickets. They follow any other supplement.
     Times(Vec<Option<u64>>),
+    /// One for each dead letter of a page.
+    Tracebacks(Vec<Option<String>>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -97,6 +99,10 @@ impl Reply {
                 let follows_resize = recovery.follows_resize;
                 postcard::to_stdvec(&(self, Supplement::Recovery { follows_resize }))
             }
+            Reply::Dead(page) if page.items.iter().any(|dead| dead.traceback.is_some()) => {
+                let tracebacks = page.items.iter().map(|dead| dead.traceback.clone());
+                postcard::to_stdvec(&(self, Supplement::Tracebacks(tracebacks.collect())))
+            }
             _ => postcard::to_stdvec(self),
         };
         encoded.expect("writing to a Vec cannot fail")
@@ -139,6 +145,11 @@ impl Reply {
             }
             (Reply::Recovery(recovery), Some(Supplement::Recovery { follows_resize })) => {
                 recovery.follows_resize = follows_resize;
+            }
+            (Reply::Dead(page), Some(Supplement::Tracebacks(tracebacks))) => {
+                for (dead, traceback) in page.items.iter_mut().zip(tracebacks) {
+                    dead.traceback = traceback;
+                }
             }
             _ => {}
         }

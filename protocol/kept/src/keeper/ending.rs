@@ -6,13 +6,15 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rolecast_membership::NodeId;
 use rolecast_queue::{
-    AttemptId, Decision, LISTED_ERROR_BYTES_MAX, Lifecycle, Outcome, RetryPolicy, truncate,
+    AttemptId, Decision, LISTED_ERROR_BYTES_MAX, Lifecycle, Outcome, RetryPolicy, split_traceback,
+    truncate, with_traceback,
 };
 
 use super::Order;
 use super::leading::{Leader, Proposal, message_id};
 use super::scheduler::{End, Scheduler, Stage, Turn};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
+use crate::compat::Capability;
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
 use crate::state::consumer::{Consumer, NO_REASON};
 use crate::state::role::Role;
@@ -88,8 +90,9 @@ impl Leader<'_> {
         turn: Turn<'_>,
         scheduler: &mut Scheduler,
         position: u64,
-        outcome: Outcome,
+        mut outcome: Outcome,
     ) -> (Next, Option<Message>) {
+        let traceback = take_traceback(&mut outcome);
         let state = &self.store.state;
         let (role, consumer) = state
             .consumer(turn.id)
@@ -154,9 +157,18 @@ impl Leader<'_> {
             }
             Decision::Requeue if is_returned => Next::Returned,
             Decision::Requeue => Next::Requeued,
-            Decision::GiveUp => Next::Dead {
-                reason: reason(doubt, REASON_BYTES_MAX),
-            },
+            Decision::GiveUp => {
+                let reason = reason(doubt, REASON_BYTES_MAX);
+                let traced = traceback.map(|traceback| with_traceback(&reason, &traceback));
+                let fits = |text: &String| {
+                    state.format.has(Capability::Tracebacks)
+                        && room > text.len()
+                        && consumer.has_room_for_tracebacks()
+                };
+                Next::Dead {
+                    reason: traced.filter(fits).unwrap_or(reason),
+                }
+            }
         };
         (next, None)
     }
@@ -296,4 +308,15 @@ fn done_with(
     let result = Message::new(&properties, if is_dropped { &[] } else { payload });
     let result_bytes = result.as_bytes().len() as u32;
     (Next::Done { result_bytes }, Some(result))
+}
+
+/// Leaves only the reason in the outcome of a failure.
+fn take_traceback(outcome: &mut Outcome) -> Option<String> {
+    let (Outcome::Failed(text) | Outcome::Rejected(text)) = outcome else {
+        return None;
+    };
+    let (reason, traceback) = split_traceback(text);
+    let traceback = traceback.map(str::to_owned);
+    text.truncate(reason.len());
+    traceback
 }

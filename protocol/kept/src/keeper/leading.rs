@@ -29,7 +29,9 @@ use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER};
 use crate::compat::Capability;
 use crate::message;
 use crate::peer::{Relay, Report};
-use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
+use crate::query::{
+    PurgeScope, PurgeSelection, Query, Recovery, Reply, Start, StoreOptions, Trouble,
+};
 use crate::state::role::Table;
 use crate::state::{Effect, Hold, SlotId};
 use crate::store::{INDEX_BYTES, Store};
@@ -310,12 +312,29 @@ impl Leader<'_> {
                 positions,
                 older_ms,
                 conditions,
-            } => self.purge(id, role, positions, older_ms, &conditions, Command::Purge)?,
+            } => {
+                let selection = PurgeSelection {
+                    role,
+                    positions,
+                    older_ms,
+                    conditions,
+                };
+                self.purge(id, &selection, PurgeScope::All)?
+            }
             Query::PurgeFinished {
                 role,
                 positions,
                 older_ms,
-            } => self.purge(id, role, positions, older_ms, &[], Command::PurgeFinished)?,
+            } => {
+                let selection = PurgeSelection {
+                    role,
+                    positions,
+                    older_ms,
+                    conditions: Vec::new(),
+                };
+                self.purge(id, &selection, PurgeScope::Finished)?
+            }
+            Query::PurgeDead(selection) => self.purge(id, &selection, PurgeScope::Dead)?,
             Query::Recover { is_dry_run } => self.recover(id, is_dry_run)?,
             Query::Schedule(request) => self.state.recurring.add(id, from, may, request),
             read => self.state.reads.add(id, may, read),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
 
 use rolecast_membership::{May, RoleName};
-use rolecast_queue::{JobInfo, JobPhase, JobStatus};
+use rolecast_queue::{JobInfo, JobPhase, JobStatus, split_traceback};
 
 use super::leading::{Leader, message_id};
 use super::scheduler::{Scheduler, Turn};
@@ -65,7 +65,10 @@ impl Read {
         match self.asked {
             ReadRequest::Query(
                 _,
-                Query::Roles { .. } | Query::Schedules(_) | Query::Attempt { .. },
+                Query::Roles { .. }
+                | Query::Schedules(_)
+                | Query::Attempt { .. }
+                | Query::FindJobs(..),
             ) => SEARCH_WORK,
             _ => 1,
         }
@@ -198,10 +201,14 @@ impl Leader<'_> {
                 };
                 return self.outcome(&role, waiter);
             }
+            Query::PlanPurge(selection, scope) => self.plan_purge(&selection, scope),
             Query::Roles { only, after } => self.roles(&may, only, after),
             Query::Job(role, position, _) => return self.job(id, role, position),
             Query::Attempt { secret, has_result } => self.find_attempt(&may, secret, has_result),
             Query::Jobs(consumer) => Reply::Jobs(self.jobs(&consumer)),
+            Query::FindJobs(consumer, selection) => {
+                Reply::FoundJobs(self.find_jobs(&consumer, &selection))
+            }
             Query::Schedules(selection) => self.schedules(&may, &selection),
             _ => Reply::Refused,
         })
@@ -251,16 +258,23 @@ impl Leader<'_> {
         (consumer.pending.contains(position) || scheduler.is_being_processed(position)).then(status)
     }
 
-    /// Lists a consumer's jobs. Only the first jobs of a long list have their sender and their id, which have to be read from disk.
     fn jobs(&mut self, id: &ConsumerId) -> Vec<JobInfo> {
         let scheduler = self.state.schedulers.get(id);
         let listed = scheduler.into_iter().flat_map(Scheduler::listed);
+        let with_status = |position| Some((position, self.status_of(id, position)?));
+        let found = listed.take(PAGE_ITEMS).filter_map(with_status).collect();
+        self.describe_jobs(id, found)
+    }
+
+    /// Only the first jobs of a long list get their sender and their id, which have to be read from disk.
+    pub(super) fn describe_jobs(
+        &mut self,
+        id: &ConsumerId,
+        found: Vec<(u64, JobStatus)>,
+    ) -> Vec<JobInfo> {
         let mut jobs = Vec::new();
         let mut read_bytes = 0;
-        for position in Vec::from_iter(listed.take(PAGE_ITEMS)) {
-            let Some(status) = self.status_of(id, position) else {
-                continue;
-            };
+        for (position, status) in found {
             let mut job = JobInfo::default();
             job.status = status;
             job.priority = self
@@ -272,8 +286,10 @@ impl Leader<'_> {
                 stored_ms: self.ticket_time(&id.role, position),
             };
             job.ticket = Some(ticket.to_string());
+            let slot = message_id(&id.role, position);
             if read_bytes < 8 * PAGE_BYTES
-                && let Ok(message) = self.store.read(&message_id(&id.role, position))
+                && self.store.state.slot(&slot).is_some()
+                && let Ok(message) = self.store.read(&slot)
             {
                 let properties = message.properties();
                 read_bytes += message.as_bytes().len();
@@ -344,11 +360,15 @@ impl Leader<'_> {
         });
         let mut wanted: Vec<_> = all.collect();
         wanted.sort_by_key(|(position, _)| *position);
-        self.page(role, wanted, |found, (consumer, dead)| DeadLetter {
-            found,
-            consumer,
-            attempts: dead.attempts,
-            reason: dead.reason.into(),
+        self.page(role, wanted, |found, (consumer, dead)| {
+            let (reason, traceback) = split_traceback(&dead.reason);
+            DeadLetter {
+                found,
+                consumer,
+                attempts: dead.attempts,
+                reason: reason.to_owned(),
+                traceback: traceback.map(str::to_owned),
+            }
         })
     }
 

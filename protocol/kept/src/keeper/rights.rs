@@ -62,6 +62,9 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
         Query::Purge {
             role, conditions, ..
         } => may_hold(role) && filter_of(conditions).is_some(),
+        Query::PurgeDead(selection) | Query::PlanPurge(selection, _) => {
+            may_hold(&selection.role) && filter_of(&selection.conditions).is_some()
+        }
         Query::Revive { role, consumer, .. } => {
             may_hold(role) && consumer.as_ref().is_none_or(|name| name.len() <= 128)
         }
@@ -70,7 +73,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
             may_hold(role)
         }
         Query::Outcome { role, .. } | Query::Job(role, ..) => may_send(role),
-        Query::Jobs(id) => may_hold(&id.role),
+        Query::Jobs(id) | Query::FindJobs(id, _) => may_hold(&id.role),
         Query::Limit(role, _) => may.is_all() && is_plain(role),
         Query::Recover { .. } | Query::Backup(_) | Query::Readmit => may.is_all(),
     }

@@ -230,6 +230,11 @@ impl Consumer {
         }
     }
 
+    /// Tracebacks get only half of the memory for reasons, so that later dead letters still have theirs.
+    pub(crate) fn has_room_for_tracebacks(&self) -> bool {
+        self.reason_bytes < REASON_BYTES_MAX / 2
+    }
+
     pub(super) fn set_last_failure(&mut self, position: u64, last_failure: LastFailure) {
         self.remove_last_failure(position);
         self.last_failure_bytes += last_failure.reason.len() as u64;

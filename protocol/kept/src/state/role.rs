@@ -15,7 +15,7 @@ use super::tags::{TagIndex, Tags};
 use crate::command::{DEFAULT_CONSUMER, Next};
 use crate::compat::{Capability, Format};
 use crate::message::{Kind, Properties};
-use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome};
+use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome, PurgePlan, PurgeScope};
 
 const CONSUMERS_MAX: usize = 64;
 /// Why a job is a dead letter although it has not failed.
@@ -491,6 +491,50 @@ impl Role {
                 .any(|own| own.pending.contains(position) || own.dead.contains_key(&position))
     }
 
+    /// Whether a message waits for a consumer, or for the first one to be created.
+    fn is_waiting(&self, position: u64) -> bool {
+        let mut consumers = self.consumers.values();
+        position < self.first_claimed() || consumers.any(|own| own.pending.contains(position))
+    }
+
+    /// Whether the removal of one consumer's dead letter would take another consumer's work, or the result of a job.
+    pub(crate) fn is_needed_despite_failure(&self, position: u64) -> bool {
+        self.is_waiting(position) || self.results.get(position).is_some()
+    }
+
+    /// Counts what a purge of these ranges would remove.
+    pub(crate) fn plan_purge(&self, ranges: &[Range<u64>], scope: PurgeScope) -> PurgePlan {
+        let mut plan = PurgePlan::default();
+        for range in ranges {
+            let results = super::positions_in(self, Table::Results, range);
+            plan.results += results.len() as u64;
+            let mut removed = super::positions_in(self, Table::Messages, range);
+            if scope == PurgeScope::Finished {
+                removed.retain(|at| !self.is_unfinished(*at) && !self.keys.is_newest(*at));
+                removed.extend(results);
+            } else {
+                removed.extend(
+                    self.attempted_in(range.clone())
+                        .filter(|at| self.is_undecided(*at)),
+                );
+            }
+            removed.sort_unstable();
+            removed.dedup();
+            plan.messages += removed.len() as u64;
+            if scope == PurgeScope::Finished {
+                continue;
+            }
+            for position in removed {
+                if self.is_waiting(position) || self.is_undecided(position) {
+                    plan.unfinished += 1;
+                } else if self.is_unfinished(position) {
+                    plan.dead += 1;
+                }
+            }
+        }
+        plan
+    }
+
     /// Removes a message, and tells a worker that has it to stop; returns whether there was one.
     pub(super) fn cancel(&mut self, position: u64, format: Format) -> bool {
         let was_stored = self.evict(position, Cause::Purged, format);
@@ -672,7 +716,7 @@ impl Role {
         for consumer in consumers {
             if let Some(Dead { attempts, reason }) = consumer.dead.get(&position) {
                 let attempts = *attempts;
-                let reason = reason.to_string();
+                let reason = rolecast_queue::split_traceback(reason).0.to_owned();
                 return Outcome::Dead { attempts, reason };
             }
             is_waiting |= consumer.pending.contains(position);

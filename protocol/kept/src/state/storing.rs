@@ -173,6 +173,13 @@ impl State {
         })
     }
 
+    /// The position of the stored job with this id, or of a recent message with it.
+    pub(crate) fn position_of_job(&self, role: &RoleName, id: &str) -> Option<u64> {
+        let hash = ids::hash(role, id);
+        let stored = || self.roles.get(role)?.jobs.position_of(&hash);
+        self.position_with(role, &hash).or_else(stored)
+    }
+
     pub(super) fn forget_id(&mut self, role: &RoleName, hash: &IdHash) {
         self.ids.forget(ids::owner_of(role), hash);
         if let Some(role) = self.roles.get_mut(role) {
