@@ -219,8 +219,13 @@ groups:
         annotations:
           summary: Senders keep waiting for {{ $labels.holder }}, which holds {{ $labels.role }}.
 
+      # A certificate with a short life is due only in its last quarter. The highest recent value stands for that life.
       - alert: RolecastExpiresSoon
-        expr: min by (job, kind, name) (rolecast_expiry_seconds) < 7 * 24 * 3600
+        expr: |
+          min by (job, kind, name) (
+            rolecast_expiry_seconds{kind="credential"}
+              or rolecast_expiry_seconds <= max_over_time(rolecast_expiry_seconds[3w]) / 4
+          ) < 7 * 24 * 3600
         labels:
           severity: warning
         annotations:

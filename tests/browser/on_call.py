@@ -31,6 +31,7 @@ from checks import (
 from findings import check_findings
 from harness import Failure, Lab, eventually
 from harness.browser import Browser
+from jobs import check_jobs
 
 ADMIN = "sixteen-letters-or-more"
 LIMITED = "another-sixteen-letters"
@@ -46,9 +47,11 @@ class Api:
         self.url = url
         self.fields = {"Authorization": f"Bearer {ADMIN}"}
 
-    def call(self, line: str, body: bytes = b"", status: int = 200) -> Any:
+    def call(
+        self, line: str, body: bytes = b"", status: int = 200, fields: dict[str, str] | None = None
+    ) -> Any:
         with ExitStack() as stack:
-            connection = request(stack, self.url, line, body, fields=self.fields)
+            connection = request(stack, self.url, line, body, fields=self.fields | (fields or {}))
             return json.loads(body_of(connection, status) or "null")
 
     def fail_next(self, queue: str, end: str) -> None:
@@ -165,7 +168,8 @@ def check_queues(browser: Browser, tickets: dict[str, str]) -> None:
     ]
     eventually(rows, "the queues", until=queues.__eq__)
     browser.click("#trouble-list li:first-child button")
-    browser.shows("#queue-table .chosen", "No job is running, retrying or scheduled")
+    browser.shows("#queue-table .chosen", "waitinginvoices@1")
+    browser.shows("#queue-table .chosen", "Not shown: 1 job waiting in the memory of clients.")
     browser.press(ARROW_DOWN + ARROW_DOWN + ENTER)
     jobs = [
         *("running", f"receipt {tickets['receipt']}", ""),
@@ -174,6 +178,8 @@ def check_queues(browser: Browser, tickets: dict[str, str]) -> None:
     ]
     eventually(lambda: browser.texts(".jobs :is(b, .id, pre)"), "the jobs", until=jobs.__eq__)
     expect("the images", browser.texts("img"), [])
+    browser.shows("#queue-heads", "Failed attempts")
+    browser.shows("#queue-table .chosen", "0 done, 2 failed attempts")
     passed("each queue has one row, which opens by keyboard to its jobs and errors")
 
 
@@ -192,10 +198,13 @@ def check_phone(browser: Browser) -> None:
 def check_rates(browser: Browser, api: Api) -> None:
     """The burst of messages was over before this page opened."""
     samples = api.call("GET v1/rates")["samples"]
-    peak = max(sample["sent"] for sample in samples)
+    peak = max(round(sample["sent"] - sample["internal_sent"], 2) for sample in samples)
     # Python rounds a half to even, and JavaScript up.
     digits = Decimal(peak).quantize(Decimal("0.1" if peak < 100 else "1"), ROUND_HALF_UP)
     browser.shows("#rates [data-key=sent]", f"peak {digits:,}/s at")
+    # Only queues and keepers have made requests.
+    browser.shows("#rates [data-key=internal]", "peak")
+    browser.shows("#rates [data-key=requests]", "none in this time")
 
     # No test can wait for an hour, so the page gets that history from a stand-in for `fetch`.
     browser.run("""
@@ -268,6 +277,7 @@ def check_on_call(lab: Lab, browser_name: str) -> None:
     )
     browser.call("POST", "/refresh", {})
     check_rates(browser, api)
+    check_jobs(browser, api.call)
     check_console(browser)
     check_limited_token(browser)
 

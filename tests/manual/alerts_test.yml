@@ -24,6 +24,17 @@ tests:
         eval_time: 1h
         exp_samples: []
 
+  - name: a certificate with a short life raises an alert only if it is not renewed
+    interval: 1m
+    input_series:
+      - { series: 'rolecast_expiry_seconds{job="rolecast", instance="a", kind="https", name="renewed"}', values: 3600-60x39 3600-60x39 }
+      - { series: 'rolecast_expiry_seconds{job="rolecast", instance="a", kind="https", name="forgotten"}', values: 3600-60x60 }
+    promql_expr_test:
+      - expr: count by (name) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples:
+          - { labels: '{name="forgotten"}', value: 1 }
+
   - name: a violation raises its alert
     interval: 1m
     input_series:

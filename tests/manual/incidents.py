@@ -184,10 +184,11 @@ def configured(machine: Machine, line: str) -> Iterator[None]:
 
 
 def issue_certificate(machine: Machine, days: int) -> None:
+    """Issues a certificate for 90 days, of which so many are left."""
     shell(f"""
         cd {machine.path.name}/etc/rolecast
         [[ -e https.key ]] || openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out https.key
-        openssl req -x509 -key https.key -days {days} -subj /CN=rolecast -out next.pem \
+        faketime -f {days - 90:+}d openssl req -x509 -key https.key -days 90 -subj /CN=rolecast -out next.pem \
             -addext subjectAltName=IP:10.0.0.{machine.seat}
         mv next.pem https.pem
     """)

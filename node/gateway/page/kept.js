@@ -120,19 +120,25 @@ async function refreshDead() {
   );
 }
 
-function letterElement(role, { position, consumer, attempts, reason, id, key, age_ms, headers, payload, payload_hex }) {
+function letterElement(role, letter) {
+  const { position, consumer, attempts, reason, id, key, age_ms, headers } = letter;
   const names = [
     id && `id ${id}`,
     key && `key ${key}`,
     `stored ${duration(age_ms)} ago`,
     ...Object.entries(headers).map((pair) => pair.join("=")),
   ];
-  const text = payload ?? payload_hex.slice(0, LETTER_CHARS_MAX).replace(/..(?!$)/g, "$& ");
   const again = () => sendAgain(role, `?${new URLSearchParams({ as: consumer, position })}`);
+  const remove = async () => {
+    await deleteDeadLetter(role, position, byId("dead-outcome"));
+    byId("dead-title").focus();
+    await Promise.all([refreshDead(), refreshKept()]);
+  };
   return element(
     "li",
     {},
     button("Send again", again, { "aria-label": `Send ${position} again to ${consumer}` }),
+    button("Delete", remove, { "aria-label": `Delete ${position}` }),
     element(
       "p",
       {},
@@ -145,8 +151,41 @@ function letterElement(role, { position, consumer, attempts, reason, id, key, ag
       { class: "dim" },
       ...names.filter(Boolean).flatMap((name, at) => [at ? ", " : "", element("span", {}, name)]),
     ),
-    ...(text ? [element("pre", { tabindex: 0 }, shortened(text, LETTER_CHARS_MAX))] : []),
+    ...tracebackElements(letter),
+    ...payloadElements(letter),
   );
+}
+
+/** @param {{ traceback?: string }} letter */
+export function tracebackElements({ traceback }) {
+  return traceback ? [element("pre", { class: "traceback", tabindex: 0, title: "Traceback" }, traceback)] : [];
+}
+
+/** @param {{ payload?: string, payload_hex: string }} message */
+export function payloadElements({ payload, payload_hex }) {
+  const text = payload ?? payload_hex.slice(0, LETTER_CHARS_MAX).replace(/..(?!$)/g, "$& ");
+  const attributes = { class: "payload", tabindex: 0, title: "Payload" };
+  return text ? [element("pre", attributes, shortened(text, LETTER_CHARS_MAX))] : [];
+}
+
+/**
+ * Asks the reader first. The node spares a letter that has been sent again since, or that another consumer still needs.
+ * @param {string} role
+ * @param {number} position
+ * @param {HTMLElement} outcome
+ */
+export async function deleteDeadLetter(role, position, outcome) {
+  if (!confirm(`Delete the dead letter ${position} of ${role}?`)) return;
+  try {
+    const path = `v1/kept/${encodeURIComponent(role)}/purge?dead=true&position=${position}`;
+    const { purged } = await (await call(path, { method: "POST" })).json();
+    const text = purged
+      ? `Deleted the dead letter ${position}.`
+      : `Nothing was deleted: ${position} is no dead letter any more, or another consumer still needs it.`;
+    outcome.replaceChildren(element("span", { class: purged ? "good" : "warning" }, text));
+  } catch (error) {
+    outcome.replaceChildren(...failureText(error, false));
+  }
 }
 
 /**

@@ -7,6 +7,7 @@ import { saveConsumer, showConsumers } from "./consumers.js";
 import { byId, fieldById } from "./dom.js";
 import { refreshElectors } from "./electors.js";
 import { followEvents, keepEventStop } from "./events.js";
+import { findJob } from "./jobs.js";
 import { dead, openDead, refreshKept, sendAgain } from "./kept.js";
 import { showMap } from "./map.js";
 import { filterBy, membersMet, readAddress, refreshMembers, showInternal, showMembers } from "./members.js";
@@ -30,6 +31,11 @@ for (const choice of byId("spans").querySelectorAll("button")) {
 }
 byId("filter").addEventListener("input", () => filterBy(fieldById("filter").value));
 byId("queue-filter").addEventListener("input", () => showQueues());
+byId("job-form").addEventListener("submit", (submit) => {
+  submit.preventDefault();
+  findJob();
+});
+byId("job-id").addEventListener("input", () => fieldById("job-id").value || findJob());
 byId("with-internal").addEventListener("change", () => showInternal(fieldById("with-internal").checked));
 byId("with-links").addEventListener("change", () => {
   byId("event-list").classList.toggle("calm", !fieldById("with-links").checked);

@@ -4,7 +4,7 @@ import { CALM_MS, MEMBERS_MS, noteContact, pollSoon, RETRY_MS, read, sourceNote 
 import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } from "./dom.js";
 import { shownOwners, showOwners } from "./electors.js";
 import { keepEventStop, lines } from "./events.js";
-import { count, duration, hostOf, NO_SITE, ROWS_MAX, serviceOf, shortId } from "./format.js";
+import { count, duration, hostOf, NO_SITE, numberOf, ROWS_MAX, serviceOf, shortId } from "./format.js";
 import { openDead } from "./kept.js";
 import { showMap } from "./map.js";
 import { revealQueue } from "./queues.js";
@@ -251,7 +251,7 @@ function factsOf(member) {
 
 /** @param {WorkerCounts} worker */
 export const workOf = ({ running, done, failed }) =>
-  `${count(running)} running, ${count(done)} done, ${count(failed)} failed`;
+  `${count(running)} running, ${count(done)} done, ${numberOf(failed, "failed attempt")}`;
 
 /**
  * A row below another one, with facts such as `["Holds", "one", "two"]`. Only what changes is built anew.

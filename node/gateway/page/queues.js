@@ -1,33 +1,16 @@
 // The table of queues, with one row for each queue or consumer of kept messages, and the jobs of the open one.
 
-import { intervalFor, load, pollSoon, QUEUES_MS, read, sourceNote } from "./api.js";
+import { intervalFor, load, pollSoon, QUEUES_MS, sourceNote } from "./api.js";
 import { chart, chartCell, doneRate, sampleQueues } from "./charts.js";
 import { button, byId, element, fieldById, follow, oneStop, say, set, sorter } from "./dom.js";
 import { count, duration, numberOf, perSecond, shortened } from "./format.js";
+import { ERROR_CHARS_MAX, jobList, loadJobs, matchesFilter } from "./jobs.js";
 import { openDead } from "./kept.js";
 import { detailsRow, showAddress, workOf } from "./members.js";
-import {
-  lacksWorker,
-  mesh,
-  nameAndHost,
-  nameOf,
-  queueName,
-  queueOfConsumer,
-  roleOfQueue,
-  view,
-  waitedMs,
-} from "./state.js";
+import { lacksWorker, mesh, queueName, queueOfConsumer, roleOfQueue, view, waitedMs } from "./state.js";
 
 /** Each row has a chart, so this table has fewer rows than the others. */
 const QUEUE_ROWS_MAX = 50;
-const JOBS_PER_PHASE_MAX = 20;
-const ERROR_CHARS_MAX = 1_000;
-
-/**
- * The jobs of the open queue, or why they are unknown.
- * @type {{ queue: string, jobs: Job[], error: string }}
- */
-let listing = { queue: "", jobs: [], error: "" };
 
 /** The consumers of kept messages by the names of their queues. @type {Map<string, Consumer>} */
 let consumers = new Map();
@@ -55,20 +38,9 @@ function queuesByWorker(queues) {
 }
 
 export async function refreshJobs() {
-  const { queue } = view;
-  if (!queue) return;
-  try {
-    const { jobs } = await read(`v1/queues/${encodeURIComponent(queue)}/jobs`);
-    listing = { queue, jobs, error: "" };
-  } catch (error) {
-    listing = {
-      queue,
-      jobs: [],
-      error: `The jobs are unknown: ${error.isFromNode ? error.message : "the node did not answer"}.`,
-    };
-  }
-  showQueues(true);
-  return intervalFor(listing.jobs.length, QUEUES_MS);
+  const wait_ms = await loadJobs();
+  if (view.queue) showQueues(true);
+  return wait_ms;
 }
 
 /** The node lists no queue for a consumer that has neither a worker nor a message, so the page adds those. */
@@ -93,7 +65,7 @@ const sortQueues = sorter(
     { key: "retrying", title: "Retrying", value: ({ all_retrying }) => all_retrying, isNumber: true },
     { key: "scheduled", title: "Scheduled", value: ({ scheduled }) => scheduled, isNumber: true },
     { key: "done", title: "Done", value: ({ done }) => done, isNumber: true },
-    { key: "failed", title: "Failed", value: ({ failed }) => failed, isNumber: true },
+    { key: "failed", title: "Failed attempts", value: ({ failed }) => failed, isNumber: true },
   ],
   "queue",
   () => showQueues(),
@@ -101,9 +73,8 @@ const sortQueues = sorter(
 
 export function showQueues(isFresh = false) {
   const all = allQueues();
-  const words = fieldById("queue-filter").value.toLowerCase().split(/\s+/);
   const matching = sortQueues(
-    all.filter(({ queue }) => words.every((word) => queueName(queue).toLowerCase().includes(word))),
+    all.filter(({ queue }) => matchesFilter(queue)),
     isFresh,
   );
   const shown = matching.filter(({ queue }, at) => at < QUEUE_ROWS_MAX || queue === view.queue);
@@ -153,7 +124,7 @@ const showQueueRows = follow(
     });
     const dead = button("", () => openDead(roleOfQueue(key)), { class: "plain bad", title: "Show the dead letters" });
     const [kept, expired] = [element("span"), element("span", { class: "bad" })];
-    const titles = ["Waiting", "Running", "Retrying", "Scheduled", "Done", "Failed"];
+    const titles = ["Waiting", "Running", "Retrying", "Scheduled", "Done", "Failed attempts"];
     const cells = titles.map((title) =>
       element("td", { class: "number", "data-title": title }, element("span"), element("small")),
     );
@@ -218,16 +189,10 @@ function queueCells(queue) {
 /** The row below an open queue, with its workers and its jobs. */
 function queueDetails(colspan) {
   const facts = detailsRow(colspan);
-  const list = element("ol", { class: "jobs" });
-  const note = element("p", { class: "dim" });
-  const showJobs = follow(list, ({ key }) => key, jobLine);
-  facts.root.children[0].prepend(list, note);
+  const jobs = jobList();
+  facts.root.children[0].prepend(...jobs.roots);
   const update = (queue) => {
-    const isKnown = listing.queue === queue.queue;
-    const { shown, leftOut } = chooseJobs(queue, isKnown ? listing.jobs : []);
-    showJobs(shown);
-    const none = shown.length ? "" : "No job is running, retrying or scheduled.";
-    say(note, isKnown ? listing.error || leftOut || none : "Loading the jobs.");
+    jobs.update(queue);
     const where = consumers.get(queue.queue)?.where ?? [];
     facts.update([
       ...queue.workers.map((worker) => [{ node: worker.node }, queue.partial ? "unknown" : workOf(worker)]),
@@ -236,49 +201,6 @@ function queueDetails(colspan) {
     ]);
   };
   return { root: facts.root, update };
-}
-
-/** The first jobs of each phase, those with an error first, and a sentence on the rest. The node's list has limits too. */
-function chooseJobs(queue, jobs) {
-  const shown = [];
-  const rest = [];
-  const totals = { running: queue.running, retrying: queue.all_retrying, scheduled: queue.scheduled };
-  for (const [phase, total] of Object.entries(totals)) {
-    const listed = jobs
-      .filter((job) => job.phase === phase)
-      .sort((a, b) => Number(!a.last_error) - Number(!b.last_error));
-    shown.push(
-      ...listed.slice(0, JOBS_PER_PHASE_MAX).map((job, at) => ({ ...job, key: job.ticket ?? `${phase} ${at}` })),
-    );
-    if (listed.length > JOBS_PER_PHASE_MAX)
-      rest.push(`${count(Math.max(total, listed.length) - JOBS_PER_PHASE_MAX)} more ${phase}`);
-  }
-  // A kept job that is just starting may be listed by its worker and by the keepers.
-  const unique = [...new Map(shown.map((job) => [job.key, job])).values()];
-  return { shown: unique, leftOut: rest.length ? `Not shown: ${rest.join(", ")}.` : "" };
-}
-
-function jobLine() {
-  const [phase, name, state, error] = [
-    element("b"),
-    element("span", { class: "id" }),
-    element("span", { class: "dim" }),
-    element("pre", { class: "bad" }),
-  ];
-  const update = (job) => {
-    say(phase, job.phase);
-    phase.className = { running: "good", retrying: "warning" }[job.phase] ?? "";
-    say(name, [job.name, job.ticket].filter(Boolean).join(" "));
-    const facts = [
-      job.attempt && `${job.phase === "running" ? "attempt" : "after attempt"} ${job.attempt}`,
-      job.node && `at ${nameAndHost(job.node)}`,
-      job.due_in_ms != null && `due in ${duration(job.due_in_ms)}`,
-      job.origin && `from ${nameOf(job.origin)}`,
-    ];
-    say(state, facts.filter(Boolean).join(", "));
-    say(error, shortened(job.last_error ?? "", ERROR_CHARS_MAX).trimEnd());
-  };
-  return { root: element("li", {}, phase, name, state, error), update };
 }
 
 const keepQueueStop = oneStop(byId("queue-table"), ".name");

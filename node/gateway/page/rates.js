@@ -2,17 +2,18 @@
 
 import { load, sourceNote } from "./api.js";
 import { byId, drawn, element, follow, say, set } from "./dom.js";
-import { perSecond, timeOfDay } from "./format.js";
+import { perSecond, sum, timeOfDay } from "./format.js";
 import { mesh } from "./state.js";
 
 const HISTORY_MS = 3_600_000;
 const BOX = { width: 720, height: 60 };
 
-/** The counters are those of the library, so they include the node's own traffic. */
+const TRAFFIC = ["sent", "requests", "delivered"];
 const SERIES = [
   { key: "sent", title: "Multicasts sent", hint: "Each counted once, however many holders it has" },
   { key: "requests", title: "Requests sent", hint: "Requests, and messages to one holder" },
   { key: "delivered", title: "Received", hint: "Multicasts, requests and messages to one holder" },
+  { key: "internal", title: "Internal", hint: "Sent and received for queues, keepers, electors and daemons" },
   {
     key: "skipped",
     title: "Missed by readers",
@@ -108,7 +109,7 @@ const showCharts = follow(
     const update = ({ samples, end_ms, span_ms }) => {
       points = samples.map((sample) => ({
         unix_ms: sample.unix_ms,
-        rate: sample[key],
+        rate: rateOf(sample, key),
         x: BOX.width * (1 - (end_ms - sample.unix_ms) / span_ms),
       }));
       const paths = pathsOf(points);
@@ -121,6 +122,13 @@ const showCharts = follow(
     return { root, update };
   },
 );
+
+/** The node's rates include its internal traffic, which the page shows apart. */
+function rateOf(sample, key) {
+  const internal = (key) => sample[`internal_${key}`] ?? 0;
+  if (key === "internal") return sum(TRAFFIC.map(internal));
+  return Math.max(0, Math.round(100 * (sample[key] - internal(key))) / 100);
+}
 
 const largest = (items, measure) =>
   items.reduce((best, item) => (measure(item) > measure(best) ? item : best), items[0]);

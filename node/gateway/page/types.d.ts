@@ -67,6 +67,8 @@ interface QueueSample {
 }
 
 interface Job {
+  /** A job that was found by a ticket of this node has none. */
+  queue?: string;
   phase: string;
   last_error?: string;
   ticket: string | null;
@@ -120,6 +122,9 @@ interface RateSample {
   sent: number;
   delivered: number;
   requests: number;
+  internal_sent: number;
+  internal_delivered: number;
+  internal_requests: number;
   skipped: number;
 }
 

@@ -2,18 +2,20 @@
 //!
 //! An [`Examiner`] asks the mesh, and the rules are pure functions of the answers.
 //! Their thresholds are those of the alert rules in `contrib`, where those have one.
+//! A command in a remedy is complete, so that it can be pasted into a shell.
 
 mod addresses;
 mod claims;
 mod limits;
 mod machine;
 mod members;
+mod refusals;
 mod schedules;
 mod seats;
 mod start_check;
 mod work;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{OptionFuture, join_all};
 use rolecast::internal::NodeExt as _;
-use rolecast::{KeeperInfo, Node, NodeId};
+use rolecast::{DialError, KeeperInfo, Node, NodeId, RoleName};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -33,7 +35,7 @@ pub use self::start_check::{StartCheck, StartVerdict};
 use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
 use crate::describe::kept::{Keeper, KeptRole};
-use crate::describe::mesh::{Elector, Member, is_internal};
+use crate::describe::mesh::{Credential, Elector, Member, is_internal};
 use crate::describe::schedules::Schedule;
 use crate::describe::unix_ms;
 use crate::describe::values::Hex;
@@ -60,7 +62,7 @@ pub struct Finding {
     /// What is wrong, as a sentence.
     pub problem: String,
     /// What to do about it.
-    pub remedy: &'static str,
+    pub remedy: String,
     /// The queue, role, seat or credential that it concerns; empty if it concerns the whole mesh.
     pub subject: String,
     /// The members that it concerns.
@@ -118,8 +120,12 @@ struct Survey {
     /// Those that are in trouble, or due on other days than under cron.
     schedules: Vec<Schedule>,
     lost_seats: Seats,
-    /// The names of credentials that expired while clients used them.
-    expired_credentials: Vec<String>,
+    /// The credentials that expired while clients used them.
+    expired_credentials: Vec<Credential>,
+    /// The names at which kept messages or jobs wait in vain, and that have a listener.
+    listened_roles: BTreeSet<String>,
+    /// The addresses at which a node has lately answered a dial and did not become a peer, with the reasons.
+    refused_dials: Vec<(SocketAddr, DialError)>,
     machine: Machine,
 }
 
@@ -220,10 +226,9 @@ impl Examiner {
         survey.machine.programs = programs.unwrap_or_default();
         survey.machine.programs.extend(elsewhere);
         let expired = self.history.expired_credentials(node).await;
-        survey.expired_credentials = expired
-            .into_iter()
-            .map(|credential| credential.name)
-            .collect();
+        survey.expired_credentials = expired.iter().map(Credential::from).collect();
+        survey.listened_roles = self.listened_among(work::unserved_names(&survey)).await;
+        survey.refused_dials = self.history.refused_dials();
         // Attached processes do not count as nodes, and neither does the node of a visiting command.
         let is_counted = |member: &&Member| {
             member.daemon.is_none() && (self.started.is_some() || member.link != "self")
@@ -290,6 +295,25 @@ impl Examiner {
         });
         members.await;
         count.load(Ordering::Relaxed)
+    }
+
+    /// Those of the names that some member holds, or subscribes to with a pattern.
+    async fn listened_among(&self, mut names: BTreeSet<String>) -> BTreeSet<String> {
+        if names.is_empty() {
+            return names;
+        }
+        let wanted = names.clone();
+        let members = self.node.members_with(move |_, role| {
+            !is_internal(role) && (role.prefix().is_some() || wanted.contains(role.as_str()))
+        });
+        let members = members.await;
+        let held = BTreeSet::from_iter(members.iter().flat_map(|member| &member.roles));
+        names.retain(|name| {
+            RoleName::new(name).is_ok_and(|role| {
+                held.contains(&role) || held.iter().any(|pattern| pattern.subscribes_to(&role))
+            })
+        });
+        names
     }
 
     async fn ask_kept(&self, keepers: &[Keeper]) -> Vec<KeptRole> {
@@ -376,6 +400,7 @@ fn obstacle_in(survey: &Survey) -> Option<String> {
 
 fn findings_of(survey: &Survey) -> Vec<Finding> {
     let rules = [
+        refusals::refused_dials,
         machine::lost_address,
         machine::alone,
         machine::refused_files,
@@ -422,6 +447,7 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         schedules::other_days,
     ];
     let mut found = Vec::from_iter(rules.iter().flat_map(|rule| limited(rule(survey))));
+    refusals::explain_consequences(survey, &mut found);
     found.sort_by_key(|finding| finding.severity);
     found
 }
@@ -446,19 +472,19 @@ fn limited(mut found: Vec<Finding>) -> Vec<Finding> {
 }
 
 impl Finding {
-    fn critical(kind: &'static str, problem: String, remedy: &'static str) -> Self {
+    fn critical(kind: &'static str, problem: String, remedy: impl Into<String>) -> Self {
         Finding {
             kind,
             severity: Severity::Critical,
             problem,
-            remedy,
+            remedy: remedy.into(),
             subject: String::new(),
             nodes: Vec::new(),
             stands_for: 1,
         }
     }
 
-    fn warning(kind: &'static str, problem: String, remedy: &'static str) -> Self {
+    fn warning(kind: &'static str, problem: String, remedy: impl Into<String>) -> Self {
         Finding::critical(kind, problem, remedy).critical_if(false)
     }
 

@@ -1,4 +1,4 @@
-//! What a node remembers for its findings and metrics, because the mesh forgets it: members that are gone, earlier counts of jobs, and refused clients.
+//! What a node remembers for its findings and metrics, because the mesh forgets it: members that are gone, earlier counts of jobs, refused clients, and refused dials.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast::{
-    CredentialId, CredentialInfo, MemberInfo, MeshEvent, Node, NodeId, QueueInfo, RoleName,
+    CredentialId, CredentialInfo, DialError, MemberInfo, MeshEvent, Node, NodeId, QueueInfo,
+    RoleName,
 };
 use tokio::time::timeout;
 
@@ -21,6 +22,10 @@ const SAMPLED_MS: u64 = 75_000;
 const SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// A refusal of an HTTP client is reported for this long.
 const REFUSAL_REMEMBERED_MS: u64 = 60_000;
+/// A refused dial is reported for this long, unless the address is dialled again.
+const DIAL_REMEMBERED_MS: u64 = 300_000;
+/// The refusals of further addresses are not remembered.
+const REFUSED_DIALS_MAX: usize = 16;
 /// How often a node in a quiet mesh forgets what is too old.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -51,6 +56,8 @@ struct Records {
     samples: VecDeque<Sample>,
     /// When an HTTP client was last refused for lack of room.
     refused_at_ms: Option<u64>,
+    /// The addresses whose last dial was refused, with the reason and the time.
+    refused_dials: BTreeMap<SocketAddr, (DialError, u64)>,
 }
 
 /// What matters of a member once it is gone.
@@ -125,6 +132,15 @@ impl History {
         refused_at_ms.is_some_and(|at_ms| at_ms.abs_diff(unix_ms()) < REFUSAL_REMEMBERED_MS)
     }
 
+    /// The addresses whose last dial was refused, with the reasons.
+    pub(crate) fn refused_dials(&self) -> Vec<(SocketAddr, DialError)> {
+        let records = self.lock();
+        let refusals = records.refused_dials.iter();
+        refusals
+            .map(|(addr, (why, _))| (*addr, why.clone()))
+            .collect()
+    }
+
     /// Notes the queues' counts.
     pub(crate) fn sample(&self, queues: &[QueueInfo]) {
         let now_ms = unix_ms();
@@ -197,12 +213,35 @@ impl Records {
                     self.on_departed(member, matches!(event, MeshEvent::Down(_)), now_ms);
                 }
             }
+            MeshEvent::DialFailed { addr, why } => self.on_dial_failed(*addr, why, now_ms),
+            MeshEvent::LinkUp(node) => {
+                if let Some(member) = self.present.get(node) {
+                    self.refused_dials.remove(&member.addr);
+                }
+            }
             _ => {}
         }
         self.prune(now_ms);
     }
 
+    fn on_dial_failed(&mut self, addr: SocketAddr, why: &DialError, now_ms: u64) {
+        self.refused_dials.remove(&addr);
+        let is_refusal = matches!(
+            why,
+            DialError::AnotherMesh
+                | DialError::RefusedByPeer(_)
+                | DialError::CertificateRefused(_)
+                | DialError::Version(_)
+                | DialError::DuplicateIdentity
+                | DialError::MeshFull
+        );
+        if is_refusal && self.refused_dials.len() < REFUSED_DIALS_MAX {
+            self.refused_dials.insert(addr, (why.clone(), now_ms));
+        }
+    }
+
     fn on_present(&mut self, mut member: Known) {
+        self.refused_dials.remove(&member.addr);
         self.departures
             .retain(|gone| !member.replaces(&gone.member));
         // A node drops its seats before it leaves.
@@ -239,6 +278,8 @@ impl Records {
             .retain(|gone| gone.at_ms.abs_diff(now_ms) < REMEMBERED_MS);
         self.samples
             .retain(|sample| sample.at_ms.abs_diff(now_ms) < SAMPLED_MS);
+        self.refused_dials
+            .retain(|_, (_, at_ms)| at_ms.abs_diff(now_ms) < DIAL_REMEMBERED_MS);
     }
 
     fn lost_seats(&self) -> Seats {
@@ -395,6 +436,24 @@ mod tests {
             assert_eq!(records.lost_seats(), seats);
             records.prune(now_ms + REMEMBERED_MS);
             assert!(records.departures.is_empty() && records.present.is_empty());
+        }
+    }
+
+    #[test]
+    fn refused_dials_are_limited_and_end_with_their_cause() {
+        let mut records = Records::default();
+        let dial = |records: &mut Records, number, why, now_ms| {
+            let addr = node(number).addr;
+            records.on_event(&MeshEvent::DialFailed { addr, why }, now_ms);
+        };
+        for now_ms in [0, DIAL_REMEMBERED_MS] {
+            (1..100).for_each(|number| dial(&mut records, number, DialError::AnotherMesh, now_ms));
+            assert_eq!(records.refused_dials.len(), REFUSED_DIALS_MAX);
+            dial(&mut records, 1, DialError::TimedOut, now_ms);
+            records.on_present(node(2));
+            assert_eq!(records.refused_dials.len(), REFUSED_DIALS_MAX - 2);
+            records.prune(now_ms + DIAL_REMEMBERED_MS);
+            assert!(records.refused_dials.is_empty());
         }
     }
 

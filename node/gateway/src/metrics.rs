@@ -418,7 +418,9 @@ fn help(name: &str) -> &'static str {
         "http_readers" => "Open event streams on which HTTP clients receive messages.",
         "http_requests_waiting" => "Requests that wait for the reply of an HTTP reader.",
         "http_tickets_waiting" => "Unfinished jobs that have a ticket at this node.",
-        "process_cpu_seconds_total" => "CPU time that the process has used, in user and system mode.",
+        "process_cpu_seconds_total" => {
+            "CPU time that the process has used, in user and system mode."
+        }
         "process_max_fds" => "The limit on the process's open file descriptors.",
         "process_open_fds" => "Open file descriptors of the process.",
         "process_resident_memory_bytes" => "The resident memory of the process. Linux only.",

@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | `storing.rs` | `keep=` for messages and jobs, and the tickets of kept jobs |
 //! | `consumers.rs` | `take?as=` |
+//! | `listing.rs` | the lists of a queue's jobs |
 //! | `resources.rs` | `/v1/kept` |
 //! | `schedules.rs` | `/v1/schedules` |
 //!
 //! The library waits half a minute for keepers that are away. This file makes a request fail sooner, and before it has sent anything.
 
 mod consumers;
+mod listing;
 mod resources;
 mod schedules;
 mod storing;

@@ -47,6 +47,7 @@ const FILES: &[(&str, &str)] = files![
     "events.js",
     "findings.js",
     "format.js",
+    "jobs.js",
     "kept.js",
     "main.js",
     "map.js",

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures_util::stream;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
-use rolecast::internal::{AttemptOutcome, ForeignAttempt, NodeExt as _};
+use percent_encoding::percent_decode;
+use rolecast::internal::{AttemptOutcome, ForeignAttempt, NodeExt as _, append_traceback};
 use rolecast::{Job, KeptError, Part, Right};
 use rolecast_usage::units::{parse_duration, parse_rate};
 use schemars::JsonSchema;
@@ -18,7 +19,7 @@ use crate::api::access::Client;
 use crate::api::kept;
 use crate::api::kept::ConsumerTake;
 use crate::api::{Api, ApiResult, Call, NODE, accepts, no_content, object, raw};
-use crate::describe::jobs::{ListedJob, ListedJobs, Queue, Queues, TakenJob, TakenJobs};
+use crate::describe::jobs::{Queue, Queues, TakenJob, TakenJobs};
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{self, Body};
 use crate::http::problem::Problem;
@@ -36,6 +37,7 @@ const REASON_BYTES_MAX: usize = 8 << 10;
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
 const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
+const TRACEBACK: HeaderName = HeaderName::from_static("rolecast-traceback");
 
 /// How a worker ends a job.
 #[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
@@ -249,13 +251,6 @@ impl Api {
         Ok(response)
     }
 
-    pub(super) async fn list_jobs(&self, call: Call<'_>) -> ApiResult {
-        let queue = call.role()?;
-        let jobs = self.node.queue(queue.as_str()).jobs().await?;
-        let jobs = Vec::from_iter(jobs.iter().map(|job| ListedJob::new(queue.as_str(), job)));
-        Ok(object(&ListedJobs { jobs }))
-    }
-
     pub(super) async fn give_job_back(&self, call: Call<'_>) -> ApiResult {
         if call.query.flag("begun")? {
             // The heartbeat marks the job as begun. It fails for a job that is being wound up, whose end is still accepted.
@@ -267,8 +262,14 @@ impl Api {
     pub(super) async fn end_job(&self, call: Call<'_>, end: End) -> ApiResult {
         let number = call.number(0)?;
         let (payload, _permit) = body::read(call.body, BODY_BYTES_MAX, &self.budget).await?;
-        self.end_attempt(call.client, number, end.with(payload))
-            .await?;
+        let mut outcome = end.with(payload);
+        if let AttemptOutcome::Failed(reason) | AttemptOutcome::Rejected(reason) = &mut outcome
+            && let Some(field) = call.parts.headers.get(TRACEBACK)
+        {
+            let traceback = percent_decode(field.as_bytes()).decode_utf8_lossy();
+            *reason = append_traceback(reason, &traceback);
+        }
+        self.end_attempt(call.client, number, outcome).await?;
         Ok(no_content())
     }
 }

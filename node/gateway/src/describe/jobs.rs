@@ -20,7 +20,7 @@ pub(crate) struct Queue {
     pub(crate) running: u64,
     /// Jobs that were done.
     pub(crate) done: u64,
-    /// Jobs that have failed.
+    /// Attempts that have failed, including those that were retried.
     pub(crate) failed: u64,
     /// Jobs that are waiting for a retry.
     pub(crate) retrying: u64,
@@ -72,7 +72,7 @@ pub(crate) struct QueueWorker {
     pub(crate) running: u32,
     /// Jobs that it has done.
     pub(crate) done: u64,
-    /// Jobs that have failed there.
+    /// Attempts that have failed there.
     pub(crate) failed: u64,
     pub(crate) last_failure: Option<String>,
 }
@@ -128,6 +128,9 @@ pub(crate) struct ListedJob {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct ListedJobs {
     pub(crate) jobs: Vec<ListedJob>,
+    /// With `waiting`: pass this as `from` to get the next page, which may be empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next: Option<u64>,
 }
 
 /// A job that has not ended.

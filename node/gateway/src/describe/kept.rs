@@ -111,6 +111,9 @@ pub(crate) struct DeadLetter {
     pub(crate) attempts: u32,
     /// Why the last attempt failed.
     pub(crate) reason: String,
+    /// Where it failed, if the worker has sent a traceback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) traceback: Option<String>,
 }
 
 /// A page of dead letters.
@@ -137,6 +140,9 @@ pub(crate) struct Rewound {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Purged {
     pub(crate) purged: u64,
+    /// In a dry run: how many of them are scheduled, waiting or running.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unfinished: Option<u64>,
 }
 
 /// A keeper's state, and its use of the disk.
@@ -294,6 +300,7 @@ impl From<&rolecast::DeadLetter> for DeadLetter {
             consumer: letter.consumer.clone(),
             attempts: letter.attempts,
             reason: letter.reason.clone(),
+            traceback: letter.traceback.clone(),
         }
     }
 }

@@ -66,6 +66,12 @@ pub(crate) struct Member {
     /// When the member's HTTPS certificate expires, if it serves HTTPS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) https_expires_unix_ms: Option<u64>,
+    /// From when its certificate or its CA should have been renewed.
+    #[serde(skip)]
+    pub(crate) certificate_overdue_unix_ms: Option<u64>,
+    /// From when its HTTPS certificate should have been renewed.
+    #[serde(skip)]
+    pub(crate) https_overdue_unix_ms: Option<u64>,
     /// A holder that has stopped reading, so that this member's messages wait.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) waits_for: Option<StuckHolder>,
@@ -406,6 +412,8 @@ impl From<&MemberInfo> for Member {
             version: member.version.clone(),
             certificate_expires_unix_ms: member.certificate_expires.map(since_1970_ms),
             https_expires_unix_ms: member.https_expires.map(since_1970_ms),
+            certificate_overdue_unix_ms: member.certificate_overdue.map(since_1970_ms),
+            https_overdue_unix_ms: member.https_overdue.map(since_1970_ms),
             unreachable: member.unreachable.clone(),
             profile: member.profile.map(|profile| match profile {
                 Profile::Lan => "lan",

@@ -71,9 +71,14 @@ pub(super) fn retired_keepers(survey: &Survey) -> Vec<Finding> {
         let problem =
             format!("The keeper of seat {seat} at node {node} is retired, and serves nothing.");
         let remedy = if seat > elector_seats(survey) {
-            "Its seat was removed. Stop the node, or add the seat again with `rolecast electors resize`."
+            let seats = seats_with(seat);
+            format!(
+                "Its seat was removed. Stop the node, or add the seat again with `rolecast electors resize {seats}`."
+            )
         } else {
-            "It was replaced. Stop the node, or stop the other keeper of its seat and run `rolecast kept readmit SEAT`."
+            format!(
+                "It was replaced. Stop the node, or stop the other keeper of its seat and run `rolecast kept readmit {seat}`."
+            )
         };
         Finding::warning("keeper-retired", problem, remedy)
             .about(&seat)
@@ -95,7 +100,9 @@ pub(super) fn spare_seats(survey: &Survey) -> Vec<Finding> {
         let node = elector.node.0;
         let problem =
             format!("Node {node} claims seat {seat}, and the electors' last seat is {seats}.");
-        let remedy = "Add the seat with `rolecast electors resize`, or stop the node.";
+        let wanted = seats_with(seat.max(elector.seats));
+        let remedy =
+            format!("Add the seat with `rolecast electors resize {wanted}`, or stop the node.");
         Finding::warning("spare-seat", problem, remedy)
             .about(&seat)
             .at([node])
@@ -121,6 +128,11 @@ pub(super) fn stale_settings(survey: &Survey) -> Vec<Finding> {
         (seat <= seats && stale != seats).then(|| finding.about(&seat).at([node]))
     };
     survey.stale_settings.iter().filter_map(describe).collect()
+}
+
+/// The smallest group that has this seat. The number of seats is always odd.
+fn seats_with(seat: u8) -> u8 {
+    seat | 1
 }
 
 /// Every keeper, with the seat that it claims.

@@ -1,6 +1,7 @@
 //! The rules for the limits of a mesh, of its store and of each node's memory, at which further calls are refused.
 
 use rolecast::internal::Share;
+use rolecast_usage::shell::operands;
 
 use super::members::{id, names};
 use super::{Finding, Survey};
@@ -13,7 +14,7 @@ struct Limit {
     things: String,
     used: u64,
     max: u64,
-    remedy: &'static str,
+    remedy: String,
 }
 
 pub(super) fn nearly_reached(survey: &Survey) -> Vec<Finding> {
@@ -76,12 +77,12 @@ fn remedy_for(share: Option<Share>) -> &'static str {
 }
 
 fn of_mesh(survey: &Survey) -> [Limit; 5] {
-    let limit = |subject: &str, things: &str, used: usize, max, remedy| Limit {
+    let limit = |subject: &str, things: &str, used: usize, max, remedy: &str| Limit {
         subject: subject.to_owned(),
         things: things.to_owned(),
         used: used as u64,
         max,
-        remedy,
+        remedy: remedy.to_owned(),
     };
     let at_electors =
         |count: fn(&Elector) -> usize| survey.electors.iter().map(count).max().unwrap_or(0);
@@ -128,7 +129,7 @@ fn of_mesh(survey: &Survey) -> [Limit; 5] {
             "roles with kept messages or consumers",
             kept_roles.count(),
             10_000,
-            "Purge some with `rolecast kept purge`, and remove their consumers.",
+            "Find the unused ones with `rolecast kept`, purge them, and forget their consumers.",
         ),
     ]
 }
@@ -139,6 +140,9 @@ fn of_roles(survey: &Survey) -> impl Iterator<Item = Limit> {
         things: format!("keys of {}", role.role),
         used: role.keys,
         max: 100_000,
-        remedy: "Purge some with `rolecast kept purge`, or shorten their time to live.",
+        remedy: format!(
+            "Shorten their time to live, or purge old ones. `rolecast kept purge --dry-run --older 1d {}` counts those of yesterday and before.",
+            operands(&[&role.role])
+        ),
     })
 }

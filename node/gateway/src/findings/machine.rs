@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
 
+use rolecast_usage::shell::{operands, word};
 use serde_json::Value;
 
 use super::members::{id, is_node, names};
@@ -47,7 +48,8 @@ pub(super) fn refused_files(survey: &Survey) -> Vec<Finding> {
         && survey.machine.refusals.is_empty()
     {
         let problem = format!("This node could not start again ({why}).");
-        let remedy = "Do not restart the node until `rolecast node --check` passes.";
+        let remedy =
+            "Do not restart the node until its usual command line passes with `--check` added.";
         return vec![Finding::warning("refused-file", problem, remedy)];
     }
     let describe = |why| {
@@ -92,7 +94,10 @@ pub(super) fn failing_programs(survey: &Survey) -> Vec<Finding> {
             on_host(program),
             reason.unwrap_or_default()
         );
-        let remedy = "Read its output with `rolecast logs`, and revert it if its version is new.";
+        let operand = operands(&[name]);
+        let remedy = format!(
+            "On its machine, read its output with `rolecast logs {operand}`. If its version is new, run `rolecast revert {operand}` there."
+        );
         Finding::critical("program-failing", problem, remedy).about(name)
     };
     let programs = survey.machine.programs.iter();
@@ -118,7 +123,14 @@ pub(super) fn waiting_programs(survey: &Survey) -> Vec<Finding> {
             "The program {name}{} does not start, because a program in its `after` is not ready.",
             on_host(program)
         );
-        let remedy = "Start or repair that one; `rolecast programs` shows the state of each.";
+        let remedy = match program["host"].as_str().map(word) {
+            Some(host) => format!(
+                "Start or repair that one; `rolecast programs --on {host}` shows the state of each."
+            ),
+            None => {
+                "Start or repair that one; `rolecast programs` shows the state of each.".to_owned()
+            }
+        };
         Finding::critical("program-waiting", problem, remedy).about(name)
     };
     programs.iter().filter(is_stuck).map(describe).collect()

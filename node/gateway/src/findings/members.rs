@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use rolecast::NodeId;
+use rolecast_usage::shell::word;
 
 use super::{Finding, Survey, duration};
-use crate::describe::mesh::{Identity, Member};
+use crate::describe::mesh::{Credential, Identity, Member};
 
 const DAY_MS: u64 = 86_400_000;
 /// A node warns of its credential's expiry from the same time on.
@@ -80,50 +81,102 @@ pub(super) fn stuck_holders(survey: &Survey) -> Vec<Finding> {
     senders.into_iter().map(describe).collect()
 }
 
+/// Something that expires. Many members may share one credential.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Expiry {
+    expires_ms: u64,
+    /// From when it should have been renewed, if the member says that.
+    overdue_ms: Option<u64>,
+    what: String,
+    remedy: String,
+}
+
+impl Expiry {
+    fn warned_from_ms(&self) -> u64 {
+        let week_before_ms = self.expires_ms.saturating_sub(EXPIRES_SOON_MS);
+        self.overdue_ms.unwrap_or(week_before_ms)
+    }
+}
+
 pub(super) fn expiring(survey: &Survey) -> Vec<Finding> {
-    let renew = "Replace its files. The node picks them up without a restart.";
-    // Many members may share one credential.
     let mut soon = BTreeMap::<_, Vec<_>>::new();
     for member in &survey.members {
-        let of_node = |expires: Option<u64>, what| {
-            let Identity { node, addr, .. } = &member.identity;
-            Some((expires?, format!("{what} of {} at {addr}", node.0), renew))
-        };
-        let credential = member.credential.as_ref().map(|credential| {
-            let remedy = "Replace its file with one from `rolecast credential new`.";
-            (
-                credential.expires_unix_ms,
-                format!("credential {}", credential.name),
-                remedy,
-            )
-        });
-        let all = [
-            credential,
-            of_node(member.certificate_expires_unix_ms, "certificate or the CA"),
-            of_node(member.https_expires_unix_ms, "HTTPS certificate"),
-        ];
-        for expiry in all.into_iter().flatten() {
-            if expiry.0 < survey.now_ms + EXPIRES_SOON_MS {
-                soon.entry(expiry).or_default().push(id(member));
-            }
+        for expiry in expiries_of(member).filter(|own| own.warned_from_ms() < survey.now_ms) {
+            soon.entry(expiry).or_default().push(id(member));
         }
     }
-    let describe = |((expires_ms, what, remedy), nodes): ((u64, String, _), Vec<_>)| {
-        let left_ms = expires_ms.saturating_sub(survey.now_ms);
+    let describe = |(expiry, nodes): (Expiry, Vec<_>)| {
+        let left_ms = expiry.expires_ms.saturating_sub(survey.now_ms);
+        let warned_ms = survey.now_ms - expiry.warned_from_ms();
+        let what = &expiry.what;
         let problem = match left_ms {
             0 => format!("The {what} has expired."),
             _ => format!("The {what} expires in {}.", duration(left_ms)),
         };
-        let finding = Finding::warning("expiry", problem, remedy).critical_if(left_ms < DAY_MS);
-        finding.about(&what).at(nodes)
+        // A certificate with a short life is in its last day from the start.
+        let is_critical = left_ms < DAY_MS.min(warned_ms);
+        let finding = Finding::warning("expiry", problem, expiry.remedy).critical_if(is_critical);
+        finding.about(what).at(nodes)
     };
     soon.into_iter().map(describe).collect()
 }
 
+fn expiries_of(member: &Member) -> impl Iterator<Item = Expiry> {
+    let of_node = |expires_ms: Option<u64>, overdue_ms, what| {
+        let Identity { node, addr, .. } = &member.identity;
+        Some(Expiry {
+            expires_ms: expires_ms?,
+            overdue_ms,
+            what: format!("{what} of {} at {addr}", node.0),
+            remedy: "Replace its files. The node picks them up without a restart.".to_owned(),
+        })
+    };
+    let credential = member.credential.as_ref().map(|credential| Expiry {
+        expires_ms: credential.expires_unix_ms,
+        overdue_ms: None,
+        what: format!("credential {}", credential.name),
+        remedy: renewal_of(credential),
+    });
+    let all = [
+        credential,
+        of_node(
+            member.certificate_expires_unix_ms,
+            member.certificate_overdue_unix_ms,
+            "certificate or the CA",
+        ),
+        of_node(
+            member.https_expires_unix_ms,
+            member.https_overdue_unix_ms,
+            "HTTPS certificate",
+        ),
+    ];
+    all.into_iter().flatten()
+}
+
+/// How to get a credential with the same name and rights.
+fn renewal_of(credential: &Credential) -> String {
+    let send = credential
+        .send
+        .iter()
+        .map(|role| format!(" --send={}", word(role)));
+    let hold = credential
+        .hold
+        .iter()
+        .map(|role| format!(" --hold={}", word(role)));
+    let name_and_rights = word(&credential.name) + &String::from_iter(send.chain(hold));
+    format!(
+        "With ROLECAST_SECRET_FILE set, run `rolecast credential new --name={name_and_rights}`, and replace the credential's file with the output."
+    )
+}
+
 pub(super) fn expired(survey: &Survey) -> Vec<Finding> {
-    let describe = |name: &String| {
+    let describe = |credential: &Credential| {
+        let Credential { id, name, .. } = credential;
         let problem = format!("The credential {name} has expired, and its client is shut out.");
-        let remedy = "Replace its file with one from `rolecast credential new`. If the client is not needed, revoke the old one.";
+        let remedy = format!(
+            "{} If the client is not needed, run `rolecast credential revoke {id}`.",
+            renewal_of(credential)
+        );
         Finding::critical("expiry", problem, remedy).about(&format!("credential {name}"))
     };
     // A client stays a member until it is declared failed.
@@ -135,7 +188,7 @@ pub(super) fn expired(survey: &Survey) -> Vec<Finding> {
     let gone = survey
         .expired_credentials
         .iter()
-        .filter(|name| !in_use.contains(name));
+        .filter(|credential| !in_use.contains(&&credential.name));
     gone.map(describe).collect()
 }
 
@@ -154,7 +207,7 @@ pub(super) fn rotation(survey: &Survey) -> Vec<Finding> {
         "A rotation of the secret is unfinished: {}.",
         list(survey, &groups)
     );
-    let remedy = "Copy the same secret file to every machine, and go on with `rolecast secret promote` or `retire`.";
+    let remedy = "Copy the same secret file to every machine, and go on with the rotation. `rolecast secret promote --help` lists its steps.";
     vec![Finding::warning("rotation", problem, remedy)]
 }
 

@@ -1,6 +1,7 @@
 //! The rules for schedules. The leading keeper says which are in trouble.
 
 use rolecast::ScheduleTrouble;
+use rolecast_usage::shell::operands;
 
 use super::work::quote;
 use super::{Finding, Survey};
@@ -10,7 +11,10 @@ pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
     let describe = |Schedule { name, queue, .. }: &Schedule| {
         let problem = format!("The last job of the schedule {name} has found no worker.");
         let problem = format!("{problem} Its queue is {queue}.");
-        let remedy = "Start a worker, or pause or remove the schedule with `rolecast schedule`.";
+        let schedule = operands(&[name]);
+        let remedy = format!(
+            "Start a worker, or run `rolecast schedule pause {schedule}` or `rolecast schedule remove {schedule}`."
+        );
         Finding::critical("schedule-no-worker", problem, remedy).about(name)
     };
     (with(survey, ScheduleTrouble::NoWorker).map(describe)).collect()
@@ -24,7 +28,9 @@ pub(super) fn failing(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "A job of the schedule {name} has failed, and none has succeeded since.{error}"
         );
-        let remedy = "Fix the cause, and make up for it with `rolecast schedule run`.";
+        let schedule = operands(&[name]);
+        let remedy =
+            format!("Fix the cause, and make up for it with `rolecast schedule run {schedule}`.");
         Finding::warning("schedule-failing", problem, remedy).about(name)
     };
     (with(survey, ScheduleTrouble::Failing).map(describe)).collect()
@@ -35,18 +41,23 @@ pub(super) fn refused(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "The schedule {name} has skipped its last time, because its queue {queue} was at a limit."
         );
-        let remedy =
-            "See `rolecast kept`, make room, and make up for it with `rolecast schedule run`.";
+        let schedule = operands(&[name]);
+        let remedy = format!(
+            "See `rolecast kept`, make room, and make up for it with `rolecast schedule run {schedule}`."
+        );
         Finding::critical("schedule-refused", problem, remedy).about(name)
     };
     (with(survey, ScheduleTrouble::Refused).map(describe)).collect()
 }
 
 pub(super) fn overrunning(survey: &Survey) -> Vec<Finding> {
-    let describe = |Schedule { name, .. }: &Schedule| {
+    let describe = |Schedule { name, queue, .. }: &Schedule| {
         let problem =
             format!("The schedule {name} skips its times, because its last job does not end.");
-        let remedy = "Look for it with `rolecast jobs`, and give the schedule a `--timeout`.";
+        let queue = operands(&[queue]);
+        let remedy = format!(
+            "Look for it with `rolecast jobs {queue}`, and give the schedule a `--timeout`."
+        );
         Finding::warning("schedule-overrunning", problem, remedy).about(name)
     };
     (with(survey, ScheduleTrouble::Overrunning).map(describe)).collect()
@@ -59,7 +70,10 @@ pub(super) fn other_days(survey: &Survey) -> Vec<Finding> {
         // An expression for Quartz may well be meant as it is read here, and has had its warning when it was set.
         let cron = (schedule.cron.as_ref()).filter(|cron| cron.split(' ').count() == 5)?;
         let problem = format!("The schedule {name} has `{cron}`, and {warning}.");
-        let remedy = "Set the schedule again with the expression that you mean.";
+        let schedule = operands(&[name]);
+        let remedy = format!(
+            "Check its next runs with `rolecast schedule show {schedule}`, and set it again with the expression that you mean."
+        );
         Some(Finding::warning("schedule-unlike-cron", problem, remedy).about(name))
     };
     survey.schedules.iter().filter_map(describe).collect()

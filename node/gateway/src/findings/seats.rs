@@ -1,6 +1,7 @@
 //! The rules for electors and keepers.
 
 use rolecast::{KeeperInfo, NodeId};
+use rolecast_usage::shell::operands;
 
 use super::claims::two_stores;
 use super::members::id;
@@ -206,12 +207,12 @@ pub(super) fn full_disks(survey: &Survey) -> Vec<Finding> {
         let is_refusing = is_in_the_way(keeper) || !is_explained && keeper.refused_bytes.is_some();
         let is_member = keeper.standing == "member";
         Some(if is_refusing && is_member {
-            full_disk(keeper, "full, so kept messages are refused").critical_if(true)
+            full_disk(survey, keeper, "full, so kept messages are refused").critical_if(true)
         } else if keeper.room_bytes == 0 && keeper.bytes > 0 {
-            full_disk(keeper, "full").critical_if(is_member)
+            full_disk(survey, keeper, "full").critical_if(is_member)
         // Room for a quarter of what is stored is a fifth of the whole.
         } else if keeper.room_bytes < keeper.bytes.div_ceil(4) {
-            full_disk(keeper, "more than 80 % full")
+            full_disk(survey, keeper, "more than 80 % full")
         } else {
             return None;
         })
@@ -223,12 +224,21 @@ pub(super) fn full_disks(survey: &Survey) -> Vec<Finding> {
 pub(super) fn without_room(survey: &Survey) -> Vec<Finding> {
     let full = answering(survey)
         .filter(|keeper| keeper.standing == "member" && keeper.room_bytes == 0 && keeper.bytes > 0);
-    full.map(|keeper| full_disk(keeper, "full")).collect()
+    full.map(|keeper| full_disk(survey, keeper, "full"))
+        .collect()
 }
 
-fn full_disk(keeper: &Keeper, how: &str) -> Finding {
+fn full_disk(survey: &Survey, keeper: &Keeper, how: &str) -> Finding {
     let problem = format!("The store of keeper {} is {how}.", keeper.seat);
-    let remedy = "Let the consumers catch up, run `rolecast kept purge`, free disk space, or raise `store-max`. If a keeper is short of memory, raise `memory-max` instead.";
+    let largest = survey.kept.iter().max_by_key(|role| role.bytes);
+    let purge = largest.map(|role| {
+        let name = operands(&[&role.role]);
+        format!(" `rolecast kept purge --finished {name}` deletes the results and finished messages of the largest role.")
+    });
+    let remedy = format!(
+        "Let the consumers catch up, free disk space, or raise `store-max`. If a keeper is short of memory, raise `memory-max` instead.{}",
+        purge.unwrap_or_default()
+    );
     let finding = Finding::warning("store-full", problem, remedy);
     finding.about(&keeper.seat).at([keeper.node.0])
 }

@@ -37,6 +37,8 @@ fn member(seat: u8) -> Member {
         version: Some("0.1.3".to_owned()),
         certificate_expires_unix_ms: Some(NOW_MS + 200 * HOUR_MS),
         https_expires_unix_ms: None,
+        certificate_overdue_unix_ms: None,
+        https_overdue_unix_ms: None,
         waits_for: None,
         unreachable: Vec::new(),
         profile: Some("lan"),
@@ -48,6 +50,16 @@ fn member(seat: u8) -> Member {
         rtt_ms: None,
         via: None,
         daemon: None,
+    }
+}
+
+fn credential(expires_unix_ms: u64) -> Credential {
+    Credential {
+        id: "1".to_owned(),
+        name: "shop".to_owned(),
+        expires_unix_ms,
+        send: vec!["orders:*".to_owned()],
+        hold: vec!["prices".to_owned()],
     }
 }
 
@@ -274,13 +286,7 @@ fn members() {
     check(
         |mesh| {
             for member in &mut mesh.members {
-                member.credential = Some(Credential {
-                    id: "1".to_owned(),
-                    name: "shop".to_owned(),
-                    expires_unix_ms: NOW_MS + 3 * HOUR_MS,
-                    send: Vec::new(),
-                    hold: Vec::new(),
-                });
+                member.credential = Some(credential(NOW_MS + 3 * HOUR_MS));
             }
         },
         &["Critical: The credential shop expires in 3 hours."],
@@ -414,7 +420,7 @@ fn only_a_missing_seat_is_to_be_started() {
     survey.keepers[1].reason = Some("its disk is full".to_owned());
     let starts = findings_of(&survey)
         .into_iter()
-        .map(|found| &found.remedy[..13]);
+        .map(|found| found.remedy[..13].to_owned());
     assert_eq!(
         Vec::from_iter(starts),
         ["Its node runs", "Start its nod", "Its node runs"]
@@ -451,7 +457,7 @@ fn the_nodes_own_machine() {
         &["Critical: The program api keeps failing: code 1."],
     );
     check(
-        |mesh| mesh.expired_credentials.push("shop".to_owned()),
+        |mesh| mesh.expired_credentials.push(credential(NOW_MS)),
         &["Critical: The credential shop has expired, and its client is shut out."],
     );
 }
@@ -710,4 +716,73 @@ fn limits() {
             "Warning: There are 60000 claims of locks, and the limit is 65536.",
         ],
     );
+}
+
+#[test]
+fn a_certificate_with_a_short_life_is_healthy_until_its_renewal_is_overdue() {
+    let left = |hours: u64| {
+        move |mesh: &mut Survey| {
+            let expires_ms = NOW_MS + hours * HOUR_MS;
+            mesh.members[1].https_expires_unix_ms = Some(expires_ms);
+            mesh.members[1].https_overdue_unix_ms = Some(expires_ms - 6 * HOUR_MS);
+        }
+    };
+    let what = "The HTTPS certificate of 0202020202 at 10.0.0.2:7400";
+    check(left(7), &[]);
+    check(left(5), &[&format!("Warning: {what} expires in 5 hours.")]);
+    check(left(2), &[&format!("Critical: {what} expires in 2 hours.")]);
+}
+
+#[test]
+fn a_refused_node_blames_neither_the_network_nor_the_electors() {
+    let refusal = (([10, 0, 0, 9], 7400).into(), DialError::AnotherMesh);
+    check(|mesh| mesh.refused_dials.push(refusal.clone()), &[]);
+    let mut survey = healthy();
+    survey.refused_dials.push(refusal);
+    survey.members.truncate(1);
+    survey.electors.truncate(1);
+    survey.keepers.truncate(1);
+    assert!(findings_of(&survey).iter().any(|own| own.kind == "refused"));
+
+    survey.members[0].link = "self";
+    survey.machine.is_alone = true;
+    survey.electors[0].state = "waits";
+    let found = findings_of(&survey);
+    assert_eq!(
+        found[0].problem,
+        "The node at 10.0.0.9:7400 answers, but has another secret or CA than this node."
+    );
+    assert!(found.len() > 3, "{found:?}");
+    for Finding { remedy, .. } in found {
+        assert!(
+            !remedy.contains("UDP") && !remedy.contains("recover"),
+            "{remedy}"
+        );
+    }
+}
+
+#[test]
+fn listeners_are_expected_to_want_what_waits_unless_it_has_keys() {
+    let mut survey = healthy();
+    survey.queues[0] = queue("mail", 1);
+    survey.listened_roles = work::unserved_names(&survey);
+    let problems = findings_of(&survey).into_iter().map(|found| found.problem);
+    assert_eq!(
+        Vec::from_iter(problems),
+        [
+            "The queue mail has 1 job and no worker. It has listeners, which get no jobs.",
+            "The listeners of orders do not get its kept messages, because it has no consumer."
+        ]
+    );
+    survey.kept[0].keys = 1;
+    assert_eq!(Vec::from_iter(work::unserved_names(&survey)), ["mail"]);
+}
+
+#[test]
+fn a_credential_is_renewed_with_its_rights() {
+    let mut survey = healthy();
+    survey.expired_credentials.push(credential(NOW_MS));
+    let remedy = findings_of(&survey).remove(0).remedy;
+    let command = "`rolecast credential new --name=shop --send='orders:*' --hold=prices`";
+    assert!(remedy.contains(command), "{remedy}");
 }

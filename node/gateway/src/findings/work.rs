@@ -1,6 +1,10 @@
 //! The rules for queues and kept messages.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use rolecast::DEFAULT_CONSUMER;
+use rolecast_usage::shell::operands;
 
 use super::{Finding, Survey, duration, number_of};
 use crate::describe::jobs::Queue;
@@ -21,7 +25,9 @@ pub(super) fn paused(survey: &Survey) -> Vec<Finding> {
             name(queue),
             number_of(jobs, "kept job")
         );
-        let remedy = "Run `rolecast kept resume` before they expire.";
+        let (role, consumer) = role_and_consumer(queue);
+        let consumer = operands(&[role, consumer]);
+        let remedy = format!("Run `rolecast kept resume {consumer}` before they expire.");
         Some(Finding::warning("paused", problem, remedy).about(&queue.queue))
     };
     survey.queues.iter().filter_map(describe).collect()
@@ -32,7 +38,15 @@ pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
     queues.sort_by_key(|queue| Reverse(due(queue)));
     let describe = |queue: &Queue| {
         let jobs = number_of(due(queue), "job");
-        let problem = format!("The queue {} has {jobs} and no worker.", name(queue));
+        let listeners = if survey.listened_roles.contains(&queue.queue) {
+            " It has listeners, which get no jobs."
+        } else {
+            ""
+        };
+        let problem = format!(
+            "The queue {} has {jobs} and no worker.{listeners}",
+            name(queue)
+        );
         let remedy = match queue.kept {
             Some(_) => "Start a worker before the kept jobs expire.",
             None => "Start a worker. The jobs are lost if their clients exit.",
@@ -42,24 +56,43 @@ pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
     queues.into_iter().map(describe).collect()
 }
 
-/// A role without a consumer may be a log or a table, unless a worker of its name waits.
+/// A role without a consumer may be a log or a table, unless a worker of its name waits, or a listener.
 pub(super) fn without_consumer(survey: &Survey) -> Vec<Finding> {
-    let is_overlooked = |role: &&KeptRole| {
-        let has_worker = |queue: &Queue| queue.queue == role.role && !queue.workers.is_empty();
-        role.waiting > 0 && role.consumers.is_empty() && survey.queues.iter().any(has_worker)
-    };
     let describe = |KeptRole { role, .. }: &KeptRole| {
+        let has_worker = |queue: &Queue| queue.queue == *role && !queue.workers.is_empty();
+        let name = operands(&[role]);
+        let (receivers, remedy) = if survey.queues.iter().any(has_worker) {
+            let remedy = format!("Run `rolecast kept consumer {name}`, after which they do.");
+            ("workers", remedy)
+        } else if survey.listened_roles.contains(role) {
+            let remedy = format!(
+                "Send without `keep`, or make the listeners consumers: with `--kept`, or as workers with `kept_as` in a program. `rolecast kept read {name}` shows what waits."
+            );
+            ("listeners", remedy)
+        } else {
+            return None;
+        };
         let problem = format!(
-            "The workers of {role} do not get its kept messages, because it has no consumer."
+            "The {receivers} of {role} do not get its kept messages, because it has no consumer."
         );
-        let remedy = "Start a worker with `--kept`, or with `kept_as` in a program.";
-        Finding::warning("no-consumer", problem, remedy).about(role)
+        Some(Finding::warning("no-consumer", problem, remedy).about(role))
     };
-    survey
+    let roles = survey.kept.iter().filter(|role| lacks_consumer(role));
+    roles.filter_map(describe).collect()
+}
+
+/// The names whose listeners may expect the kept messages or jobs that wait there.
+///
+/// A role with keys is left out, because it is usual to store the last value and to publish each change.
+pub(super) fn unserved_names(survey: &Survey) -> BTreeSet<String> {
+    let roles = survey
         .kept
         .iter()
-        .filter(is_overlooked)
-        .map(describe)
+        .filter(|role| lacks_consumer(role) && role.keys == 0);
+    let queues = survey.queues.iter().filter(|queue| lacks_worker(queue));
+    let roles = roles.map(|role| role.role.clone());
+    roles
+        .chain(queues.map(|queue| queue.queue.clone()))
         .collect()
 }
 
@@ -79,7 +112,10 @@ pub(super) fn failing_jobs(survey: &Survey) -> Vec<Finding> {
     let describe = |queue: &Queue| {
         let error = queue.last_failure.as_deref().map(quote).unwrap_or_default();
         let problem = format!("The jobs of {} keep failing.{error}", name(queue));
-        let remedy = "Fix the cause before they run out of attempts.";
+        let queue_name = operands(&[&queue.queue]);
+        let remedy = format!(
+            "Read their errors with `rolecast jobs {queue_name}`, and fix the cause before they run out of attempts."
+        );
         Finding::warning("jobs-failing", problem, remedy).about(&queue.queue)
     };
     queues.into_iter().map(describe).collect()
@@ -98,7 +134,10 @@ pub(super) fn backlogs(survey: &Survey) -> Vec<Finding> {
             name(queue),
             duration(age_ms)
         );
-        let remedy = "Add workers, or look for a job that is stuck with `rolecast jobs`.";
+        let queue_name = operands(&[&queue.queue]);
+        let remedy = format!(
+            "Add workers, or look for a job that is stuck with `rolecast jobs {queue_name}`."
+        );
         Finding::warning("backlog", problem, remedy).about(&queue.queue)
     };
     old.into_iter().map(describe).collect()
@@ -135,8 +174,11 @@ pub(super) fn full_roles(survey: &Survey) -> Vec<Finding> {
         } else {
             format!("The role {role} has used more than 80 % of its limit.")
         };
-        let remedy =
-            "Let its consumers catch up, purge it, or raise the limit with `rolecast kept limit`.";
+        let name = operands(&[role]);
+        let doubled = bytes_max.max(*bytes).saturating_mul(2);
+        let remedy = format!(
+            "Let its consumers catch up, delete its results and finished messages with `rolecast kept purge --finished {name}`, or raise the limit with `rolecast kept limit {name} {doubled}`."
+        );
         Some(
             Finding::warning("role-full", problem, remedy)
                 .critical_if(is_full)
@@ -151,7 +193,10 @@ pub(super) fn dead_letters(survey: &Survey) -> Vec<Finding> {
     roles.sort_by_key(|role| Reverse(role.dead));
     let describe = |KeptRole { role, dead, .. }: &KeptRole| {
         let problem = format!("The role {role} has {}.", number_of(*dead, "dead letter"));
-        let remedy = "Read them with `rolecast kept dead`, fix the cause, and send them again or purge them.";
+        let name = operands(&[role]);
+        let remedy = format!(
+            "Read them with `rolecast kept dead {name}`, and fix the cause. Then retry them with `rolecast kept dead --again {name}`, or delete them with `rolecast kept purge --dead {name}`."
+        );
         Finding::warning("dead-letters", problem, remedy).about(role)
     };
     roles.into_iter().map(describe).collect()
@@ -189,11 +234,22 @@ fn overdue_ms(queue: &Queue) -> Option<u64> {
     in_memory.max(on_disk)
 }
 
-/// The queue of a consumer is named after its role and the consumer.
+fn lacks_consumer(role: &KeptRole) -> bool {
+    role.waiting > 0 && role.consumers.is_empty()
+}
+
 fn name(queue: &Queue) -> String {
+    match role_and_consumer(queue) {
+        (role, DEFAULT_CONSUMER) => role.to_owned(),
+        (role, consumer) => format!("{role} as {consumer}"),
+    }
+}
+
+/// The queue of a consumer is named after its role and the consumer.
+fn role_and_consumer(queue: &Queue) -> (&str, &str) {
     let of_consumer = queue.queue.strip_prefix("rolecast:kept:");
     match of_consumer.and_then(|names| names.split_once(':')) {
-        Some((consumer, role)) => format!("{role} as {consumer}"),
-        None => queue.queue.clone(),
+        Some((consumer, role)) => (role, consumer),
+        None => (&queue.queue, DEFAULT_CONSUMER),
     }
 }

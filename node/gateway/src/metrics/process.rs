@@ -31,7 +31,10 @@ pub(super) fn add(writer: &mut MetricWriter<'_, impl Display>) {
         ("process_start_time_seconds", started_s),
         ("process_threads", number_in(&status, "Threads:")),
         ("process_virtual_memory_bytes", bytes("VmSize:")),
-        ("process_virtual_memory_max_bytes", limit(Resource::RLIMIT_AS)),
+        (
+            "process_virtual_memory_max_bytes",
+            limit(Resource::RLIMIT_AS),
+        ),
     ] {
         writer.add(name, Kind::Gauge, value.map(row));
     }

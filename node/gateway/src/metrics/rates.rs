@@ -32,6 +32,9 @@ struct Totals {
     sent: u64,
     delivered: u64,
     requests: u64,
+    internal_sent: u64,
+    internal_delivered: u64,
+    internal_requests: u64,
     skipped: u64,
 }
 
@@ -46,6 +49,12 @@ pub(crate) struct RateSample {
     delivered: f64,
     /// Requests and messages to one holder, as in `rolecast_calls_total`.
     requests: f64,
+    /// The part of `sent` that is for internal roles.
+    internal_sent: f64,
+    /// The part of `delivered` that is for internal roles.
+    internal_delivered: f64,
+    /// The part of `requests` that is for internal roles, such as those of queues, keepers and electors.
+    internal_requests: f64,
     /// Events that slow readers have missed.
     skipped: f64,
 }
@@ -65,6 +74,9 @@ impl Rates {
             sent: GLOBAL.total("rolecast_messages_sent_total"),
             delivered: GLOBAL.total("rolecast_messages_delivered_total"),
             requests: GLOBAL.total("rolecast_calls_total"),
+            internal_sent: GLOBAL.total("rolecast_internal_messages_sent_total"),
+            internal_delivered: GLOBAL.total("rolecast_internal_messages_delivered_total"),
+            internal_requests: GLOBAL.total("rolecast_internal_calls_total"),
             skipped: losses.skipped.load(Ordering::Relaxed),
         });
     }
@@ -108,6 +120,9 @@ impl History {
             sent: rate(totals.sent, before.sent),
             delivered: rate(totals.delivered, before.delivered),
             requests: rate(totals.requests, before.requests),
+            internal_sent: rate(totals.internal_sent, before.internal_sent),
+            internal_delivered: rate(totals.internal_delivered, before.internal_delivered),
+            internal_requests: rate(totals.internal_requests, before.internal_requests),
             skipped: rate(totals.skipped, before.skipped),
         });
     }

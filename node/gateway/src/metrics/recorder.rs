@@ -96,11 +96,13 @@ impl Registry {
     /// Reads all histograms, sorted by name.
     pub(super) fn histogram_samples(&self) -> Vec<HistogramSamples> {
         let mut histograms = self.histograms();
-        let all = histograms.iter_mut().map(|(name, family)| HistogramSamples {
-            name: name.clone(),
-            help: self.helps().get(name).cloned().unwrap_or_default(),
-            samples: family.samples(Instant::now()),
-        });
+        let all = histograms
+            .iter_mut()
+            .map(|(name, family)| HistogramSamples {
+                name: name.clone(),
+                help: self.helps().get(name).cloned().unwrap_or_default(),
+                samples: family.samples(Instant::now()),
+            });
         all.collect()
     }
 

@@ -75,7 +75,8 @@ pub(super) fn handshake(parts: &mut Parts) -> (Option<OnUpgrade>, Response<Body>
     }
     let key = single(headers, SEC_WEBSOCKET_KEY).filter(|key| is_key(key));
     let Some(key) = key.filter(|_| headers.contains_key(HOST)) else {
-        let detail = "a WebSocket handshake needs a Host, and one Sec-WebSocket-Key with 16 bytes in Base64";
+        let detail =
+            "a WebSocket handshake needs a Host, and one Sec-WebSocket-Key with 16 bytes in Base64";
         return (None, Problem::malformed(detail).response());
     };
     let accept = BASE64.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, GUID].concat()).as_ref());

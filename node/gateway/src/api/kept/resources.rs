@@ -1,7 +1,7 @@
 //! The resources below `/v1/kept`, with which people read and tidy the store.
 
 use hyper::StatusCode;
-use rolecast::internal::NodeExt as _;
+use rolecast::internal::{NodeExt as _, PurgeExt as _};
 use rolecast::{Kept, Purge, SendAgain};
 use rolecast_usage::units::parse_bytes;
 use tokio::sync::SemaphorePermit;
@@ -161,11 +161,22 @@ impl Api {
         } else {
             purge
         };
+        let purge = if call.query.flag("dead")? {
+            purge.dead()
+        } else {
+            purge
+        };
         let purge = set(purge, call.query.duration("older")?, Purge::older);
         let purge = set(purge, call.query.number("position")?, Purge::position);
+        let is_dry_run = call.query.flag("dry_run")?;
         self.reach_keepers(&kept, PATIENCE).await?;
-        let purged = purge.await?;
-        Ok(object(&Purged { purged }))
+        let (purged, unfinished) = if is_dry_run {
+            let plan = purge.plan().await?;
+            (plan.messages, Some(plan.unfinished))
+        } else {
+            (purge.await?, None)
+        };
+        Ok(object(&Purged { purged, unfinished }))
     }
 
     pub(crate) async fn again(&self, call: Call<'_>) -> ApiResult {

@@ -177,7 +177,17 @@ fn purge() -> Route {
         query(
             "finished",
             Kind::Flag,
-            "Delete only job results, and messages that all consumers have finished. Cannot be combined with `where`",
+            "Delete only job results, and messages that all consumers have finished. Cannot be combined with `where` or `dead`",
+        ),
+        query(
+            "dead",
+            Kind::Flag,
+            "Delete only dead letters, except those that another consumer has not finished",
+        ),
+        query(
+            "dry_run",
+            Kind::Flag,
+            "Only count the messages that would be deleted",
         ),
         query(
             "older",

@@ -60,14 +60,19 @@ fn list_jobs() -> Route {
     })
     .named(
         "listJobs",
-        "List the jobs that are running, retrying or scheduled",
+        "List the jobs that are running, retrying or scheduled, or search the kept jobs",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
-    .takes([QUEUE])
+    .takes([
+        QUEUE,
+        query("waiting", Kind::Flag, "List instead up to 50 kept jobs that wait for a worker, in the order stored"),
+        query("from", Kind::Integer(0, u64::MAX), "With `waiting`: start at the job with this position"),
+        query("id", Kind::NonEmpty, "List only the kept job with this id or ticket, in any phase. Cannot be combined with `waiting`"),
+    ])
     .answers(
         Success::new(
             200,
-            "The running jobs, then the retrying jobs, then the scheduled jobs",
+            "The running jobs, then the retrying jobs, then the scheduled jobs; or the jobs that were asked for",
         )
         .json::<ListedJobs>(),
     )
@@ -202,7 +207,7 @@ fn failed() -> Route {
     })
     .named("failed", "Report that an attempt at a job has failed")
     .access(Need::Nothing, Scope::Instance)
-    .takes([JOB])
+    .takes([JOB, TRACEBACK])
     .bytes("The reason")
     .answers(Success::new(
         204,
@@ -217,7 +222,7 @@ fn reject() -> Route {
     })
     .named("reject", "Fail a job without a retry")
     .access(Need::Nothing, Scope::Instance)
-    .takes([JOB])
+    .takes([JOB, TRACEBACK])
     .bytes("The reason")
     .answers(Success::new(
         204,
@@ -323,6 +328,12 @@ fn stop_working() -> Route {
         query("after", Kind::NUMBER, "How many jobs have arrived").required(),
     ])
 }
+
+const TRACEBACK: Parameter = field(
+    "Rolecast-Traceback",
+    Kind::Text,
+    "Where the job has failed, percent-encoded. If the job becomes a dead letter, that keeps the first 3,000 bytes",
+);
 
 /// A worker's settings.
 const TAKING: [Parameter; 19] = [
