@@ -80,6 +80,7 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
     };
     let settings = mesh.node.settings(Part::Visitor("electors"), output)?;
     let seeds = settings.seeds.clone();
+    let mesh_name = settings.mesh_name();
     let on_interrupt = if args.watch {
         OnInterrupt::Done
     } else {
@@ -89,7 +90,9 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
         let view = find(node, &seeds, mesh.wait).await?;
         match &args.action {
             Some(Action::Resize { args, .. }) => return resize::run(args, node, output).await,
-            Some(Action::Recover { args, .. }) => return recover::run(args, node, output).await,
+            Some(Action::Recover { args, .. }) => {
+                return recover::run(args, node, &mesh_name, output).await;
+            }
             None => {}
         }
         let electors = Electors::of(node).await;

@@ -3,6 +3,7 @@
 mod backup;
 mod consumer;
 mod consuming;
+mod deleting;
 mod joining;
 mod limit;
 mod reading;
@@ -15,14 +16,14 @@ mod tickets;
 use std::time::Duration;
 
 use clap::{Arg, Args, Subcommand};
-use rolecast::{Filter, KeptError, Node, ReadmitError, RoleName};
+use rolecast::{Filter, Node, ReadmitError, RoleName};
 use rolecast_gateway::describe;
-use serde_json::json;
 
 use self::backup::BackupArgs;
 use self::consumer::{ConsumerArgs, Named};
 pub(crate) use self::consuming::{ConsumerOptions, listen};
-pub(crate) use self::joining::{failure, find_keepers, not_stored, one_role, visit};
+use self::deleting::{ForgetArgs, PurgeArgs};
+pub(crate) use self::joining::{failure, find_keepers, not_stored, one_role, visit_named};
 use self::limit::LimitArgs;
 use self::reading::{DeadArgs, ReadArgs};
 use self::recover::RecoverArgs;
@@ -78,13 +79,7 @@ enum Action {
     /// Retry a consumer's failed messages now, instead of after their back-off
     Retry(Named),
     /// Delete a consumer and its dead letters, so that no message waits for it
-    Forget {
-        /// The role
-        #[arg(value_parser = one_role)]
-        role: RoleName,
-        /// The consumer's name, as given to --as. A consumer without a name is called default
-        consumer: String,
-    },
+    Forget(ForgetArgs),
     /// Deliver stored messages to a consumer again, from a position or a time
     Rewind(RewindArgs),
     /// Limit the size of a role's messages, so that it cannot fill the store for the others
@@ -100,25 +95,6 @@ enum Action {
         #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
         seat: Option<u8>,
     },
-}
-
-#[derive(Debug, Args)]
-struct PurgeArgs {
-    /// The role or the queue
-    #[arg(value_parser = one_role)]
-    role: RoleName,
-    /// Delete only messages stored at least this long ago, such as 1d
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    older: Option<Duration>,
-    /// Delete only messages with this header. NAME=PREFIX* matches a prefix. If repeated, all must match
-    #[arg(long = "where", alias = "filter", value_name = "NAME=VALUE")]
-    conditions: Vec<String>,
-    /// Delete only the message at this position. The ticket resize@17 has position 17
-    #[arg(long, value_name = "N")]
-    position: Option<u64>,
-    /// Delete only the results of jobs, and the messages that all consumers have finished
-    #[arg(long, conflicts_with = "conditions")]
-    finished: bool,
 }
 
 /// Lets the flags for joining stand before or after a subcommand.
@@ -143,20 +119,20 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
         _ => Filter::new(),
     };
     warn_of_doubtful(&filter, output);
-    visit(
+    visit_named(
         &args.node,
         "kept",
         args.wait,
         output,
-        async |node| match &args.action {
+        async |node, mesh| match &args.action {
             None => status::show(node, only.as_ref(), output).await,
             Some(Action::Read(args)) => reading::read(node, args, output).await,
             Some(Action::Last { role, message_key }) => {
                 reading::last(node, role, message_key, output).await
             }
             Some(Action::Dead(args)) => reading::dead(node, args, output).await,
-            Some(Action::Purge(args)) => purge(node, args, &filter, output).await,
-            Some(Action::Forget { role, consumer }) => forget(node, role, consumer, output).await,
+            Some(Action::Purge(args)) => deleting::purge(node, mesh, args, &filter, output).await,
+            Some(Action::Forget(args)) => deleting::forget(node, mesh, args, output).await,
             Some(Action::Consumer(args)) => consumer::set(node, args, &filter, output).await,
             Some(Action::Pause(named)) => consumer::pause(node, named, output).await,
             Some(Action::Resume(named)) => consumer::resume(node, named, output).await,
@@ -164,51 +140,11 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
             Some(Action::Rewind(args)) => rewind::run(node, args, output).await,
             Some(Action::Limit(args)) => limit::run(node, args, output).await,
             Some(Action::Backup(args)) => backup::run(node, args, output).await,
-            Some(Action::Recover(args)) => recover::run(node, args, output).await,
+            Some(Action::Recover(args)) => recover::run(node, mesh, args, output).await,
             Some(Action::Readmit { seat: Some(seat) }) => readmit(node, *seat, output).await,
             Some(Action::Readmit { seat: None }) => show_namesake(node, "readmit", output).await,
         },
     )
-}
-
-async fn purge(
-    node: &Node,
-    args: &PurgeArgs,
-    filter: &Filter,
-    output: &Output,
-) -> Result<(), Failure> {
-    let role = &args.role;
-    let mut purge = node.kept(role).purge().filter(filter);
-    if args.finished {
-        purge = purge.finished();
-    }
-    if let Some(position) = args.position {
-        purge = purge.position(position);
-    }
-    let purged = purge.older(args.older.unwrap_or_default()).await;
-    let purged = purged.map_err(|error| match error {
-        KeptError::NotSent(_) | KeptError::Invalid { .. } | KeptError::NoKeepers => failure(error),
-        // A purge has several steps, and the earlier ones stay done.
-        _ => Failure::failed(format!("{}; some messages may be purged", failure(error))),
-    })?;
-    if output.is_json() {
-        return output
-            .object(&json!({ "event": "purged", "role": role.as_str(), "messages": purged }));
-    }
-    output.line(format_args!("purged {} of {role}", messages(purged)))
-}
-
-async fn forget(node: &Node, role: &RoleName, name: &str, output: &Output) -> Result<(), Failure> {
-    if !node.kept(role).forget(name).await.map_err(failure)? {
-        return Err(no_consumer(role, name));
-    }
-    if output.is_json() {
-        return output
-            .object(&json!({ "event": "forgotten", "role": role.as_str(), "consumer": name }));
-    }
-    output.line(format_args!(
-        "removed the consumer {name} of {role}; a worker that starts with this name creates it again"
-    ))
 }
 
 async fn readmit(node: &Node, seat: u8, output: &Output) -> Result<(), Failure> {
@@ -271,7 +207,10 @@ const EXAMPLES: &str = "Examples:
   # List the dead letters with their reasons, then retry them
   rolecast kept dead orders
   rolecast kept dead orders --again
-  # Delete old messages with a header
+  # Delete the dead letters, and nothing else
+  rolecast kept purge orders --dead
+  # Count the old messages with a header, then delete them
+  rolecast kept purge orders --older 1d --where region=eu --dry-run
   rolecast kept purge orders --older 1d --where region=eu
   # Free the space of a queue's finished jobs
   rolecast kept purge resize --finished

@@ -68,6 +68,34 @@ mod tests {
         }
     }
 
+    /// `tests/cli/remedies.rs` runs those whose incidents one machine can stage.
+    #[test]
+    fn every_command_in_a_remedy_is_complete() {
+        let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../gateway/src/findings");
+        let mut commands = 0;
+        for file in std::fs::read_dir(rules).unwrap() {
+            let source = std::fs::read_to_string(file.unwrap().path()).unwrap();
+            let code = source.lines().filter(|line| !line.trim().starts_with("//"));
+            let quoted = code.flat_map(|line| line.split('`').skip(1).step_by(2));
+            for command in quoted.filter(|quoted| quoted.starts_with("rolecast ")) {
+                // This is a valid name, seat and size.
+                let filled = |word: &str| {
+                    word.split_once('{')
+                        .map_or(word.to_owned(), |(start, _)| format!("{start}3"))
+                };
+                let words = Vec::from_iter(command.split(' ').map(filled));
+                if let Err(error) = <Cli as clap::Parser>::try_parse_from(&words) {
+                    assert!(!error.use_stderr(), "{command}: {error}");
+                }
+                // Without a role, these would show the role of that name.
+                assert!(words[1] != "kept" || words.len() != 3, "{command}");
+                assert!(!command.contains(char::is_uppercase), "{command}");
+                commands += 1;
+            }
+        }
+        assert!(commands > 25, "only {commands} were found");
+    }
+
     #[test]
     fn the_command_of_another_system_leads_to_ours() {
         assert_eq!(

@@ -1,5 +1,6 @@
 //! How flags, environment variables and the configuration file become the settings of a node.
 
+pub(crate) mod client_url;
 pub(crate) mod config_file;
 pub(crate) mod config_programs;
 pub(crate) mod config_text;

@@ -1,5 +1,6 @@
 //! What every command reads and shows: input, output, errors, signals and the log.
 
+pub(crate) mod changes;
 pub(crate) mod confirm;
 pub(crate) mod duration;
 pub(crate) mod failure;

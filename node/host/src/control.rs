@@ -41,6 +41,8 @@ pub enum Question {
     FailedNodes,
     /// What is wrong in the mesh and on this machine, as one JSON object.
     Findings,
+    /// The URLs at which the daemon serves HTTP, and then the IP addresses and host names of the mesh's other machines.
+    HttpPlaces,
 }
 
 /// What is done to one program.

@@ -149,6 +149,9 @@ pub trait Hooks: Send + Sync {
 
     /// The answer to [`Question::FailedNodes`](crate::control::Question::FailedNodes).
     fn failed_nodes(&self) -> Vec<String>;
+
+    /// The answer to [`Question::HttpPlaces`](crate::control::Question::HttpPlaces), without the URL for the daemon's programs.
+    fn http_places(&self) -> BoxFuture<'_, Vec<String>>;
 }
 
 /// The state of a running daemon.

@@ -15,12 +15,20 @@ pub(crate) struct RecoverArgs {
     /// Skip the confirmation prompt
     #[arg(long, short)]
     yes: bool,
+    /// Only say which electors answer, and what a recovery risks
+    #[arg(long)]
+    dry_run: bool,
 }
 
 const RISK: &str = "recovering risks two owners of one role, if the missing electors still run beyond a partition or start there with their state directories; every role is granted again, and ordered messages that no holder has taken are lost";
 
 /// States the risk, asks a person for confirmation, and has the electors in reach found a group.
-pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Result<(), Failure> {
+pub(crate) async fn run(
+    args: &RecoverArgs,
+    node: &Node,
+    mesh: &str,
+    output: &Output,
+) -> Result<(), Failure> {
     let failed = |error: RecoverError| Failure::failed(error.to_string());
     let electors = node.electors().await;
     if electors
@@ -30,6 +38,15 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
         return Err(failed(RecoverError::NotNeeded));
     }
     output.warn(RISK);
+    output.note(format_args!("this is the mesh of {mesh}"));
+    if args.dry_run {
+        let answering = electors.iter().filter(|elector| elector.seats > 0);
+        return show_plan(
+            &Vec::from_iter(answering.map(|elector| elector.seat)),
+            mesh,
+            output,
+        );
+    }
     if !args.yes {
         confirm(
             "Are the missing electors gone for good? Type yes to recover.",
@@ -39,7 +56,7 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
     }
     let seats = node.recover_electors().await.map_err(failed)?;
     if output.is_json() {
-        return output.object(&json!({ "event": "recovered", "seats": seats }));
+        return output.object(&json!({ "event": "recovered", "seats": seats, "mesh": mesh }));
     }
     let seats: Vec<String> = seats.iter().map(u8::to_string).collect();
     output.line(format_args!(
@@ -47,6 +64,14 @@ pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Res
         if seats.len() == 1 { "seat" } else { "seats" },
         seats.join(", ")
     ))
+}
+
+fn show_plan(seats: &[u8], mesh: &str, output: &Output) -> Result<(), Failure> {
+    if output.is_json() {
+        return output.object(&json!({ "event": "recovery-plan", "seats": seats, "mesh": mesh }));
+    }
+    let seats = Vec::from_iter(seats.iter().map(u8::to_string)).join(", ");
+    output.line(format_args!("nothing was changed; the electors in these seats answer, and would form a new group: {seats}"))
 }
 
 const EXAMPLES: &str = "Example:

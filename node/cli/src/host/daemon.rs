@@ -1,12 +1,14 @@
 //! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
-use rolecast::{Node, NodeBuilder};
+use rolecast::internal::NodeExt as _;
+use rolecast::{MemberInfo, Node, NodeBuilder};
 use rolecast_gateway::findings::Examiner;
 use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, Request};
@@ -14,12 +16,14 @@ use rolecast_host::{
     Daemon, Event, Hooks, Mesh, Refusals, Reloaded, ReloadedKeys, Settings, Tenants,
 };
 use serde_json::json;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::host::reload::{KeyFiles, show_applied};
 use crate::mesh::doctor::report_of;
 use crate::settings::daemon_config::DaemonConfig;
+use crate::settings::elector_number::ElectorNumber;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::interrupt::Interrupt;
@@ -63,7 +67,13 @@ pub(crate) async fn start(
         refusal_log(sender.clone()),
         key_files.http.control,
     );
+    let urls = gateway
+        .url()
+        .into_iter()
+        .chain(key_files.http.public_url.clone());
     let hooks = Arc::new(NodeParts {
+        urls: urls.collect(),
+        runtime: Handle::current(),
         config,
         key_files,
         examiner: gateway.examiner(node),
@@ -82,10 +92,27 @@ pub(crate) async fn start(
 
 /// The parts of the node that its daemon needs.
 struct NodeParts {
+    /// Where the node serves HTTP.
+    urls: Vec<String>,
+    /// A reload reads its files on a thread outside the runtime.
+    runtime: Handle,
     config: DaemonConfig,
     key_files: KeyFiles,
     examiner: Examiner,
     node: Node,
+}
+
+impl NodeParts {
+    /// Whether the file's `elector` says what the node already is, as after a resize. Blocks.
+    fn has_configured_seat(&self) -> bool {
+        let electors = self.runtime.block_on(self.node.electors());
+        let own = electors.iter().find(|own| own.node == self.node.id());
+        let own = own.map(|own| ElectorNumber {
+            seat: own.seat,
+            seats: own.seats,
+        });
+        own.is_some() && own == self.config.elector()
+    }
 }
 
 impl Hooks for NodeParts {
@@ -94,9 +121,11 @@ impl Hooks for NodeParts {
         if let Some(keys) = &self.key_files.keys {
             keys.set_config_refusal(settings.as_ref().err().cloned());
         }
+        let mut restart_keys = self.config.restart_keys();
+        restart_keys.retain(|key| key != "elector" || !self.has_configured_seat());
         Ok(Reloaded {
             settings: settings?,
-            restart_keys: self.config.restart_keys(),
+            restart_keys,
         })
     }
 
@@ -111,6 +140,22 @@ impl Hooks for NodeParts {
     fn failed_nodes(&self) -> Vec<String> {
         let failed = self.examiner.failed_nodes().into_iter();
         Vec::from_iter(failed.map(|(node, addr)| format!("{}@{addr}", node.to_hex())))
+    }
+
+    fn http_places(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async {
+            let members = self.node.members_with(|_, _| false).await;
+            let own_ip = self.node.addr().ip();
+            // On this machine, only the port tells one mesh from another.
+            let is_elsewhere = |member: &MemberInfo| {
+                let ip = member.addr.ip();
+                member.daemon.is_none() && ip != own_ip && !ip.is_loopback()
+            };
+            let others = members.into_iter().filter(is_elsewhere);
+            let names = others.flat_map(|member| [member.addr.ip().to_string(), member.host]);
+            let names = BTreeSet::from_iter(names.filter(|name| !name.is_empty()));
+            self.urls.iter().cloned().chain(names).collect()
+        })
     }
 }
 

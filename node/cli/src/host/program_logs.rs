@@ -41,6 +41,7 @@ struct Log {
 
 /// Prints the logs.
 pub(crate) fn run(args: &LogsArgs, output: &Output) -> Result<(), Failure> {
+    args.daemon.warn_of_url(output);
     let print = async {
         let programs = args.daemon.programs().await?;
         let Some(program) = programs.iter().find(|program| program.program == args.name) else {

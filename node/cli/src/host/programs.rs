@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use crate::host::other_hosts::{Host, OtherHosts};
 use crate::host::reload::{RELOAD_LIMITS, show_applied, warn_of_restart_keys};
 use crate::mesh::session::{OnInterrupt, in_runtime};
+use crate::settings::client_url;
 use crate::settings::config_file::ConfigFile;
 use crate::settings::daemon_config::whole_path;
 use crate::terminal::failure::Failure;
@@ -100,6 +101,13 @@ impl DaemonOptions {
         self.ask(&Request::Programs).await
     }
 
+    /// Warns if no flag names the daemon, and the user's clients go to another mesh.
+    pub(crate) fn warn_of_url(&self, output: &Output) {
+        if let Some(socket) = find_socket().filter(|_| self.config.is_none()) {
+            client_url::warn_if_elsewhere(&socket, output);
+        }
+    }
+
     fn socket(&self) -> Result<PathBuf, Failure> {
         let socket = match &self.config {
             Some(path) => ConfigFile::read(path)?.running_socket(),
@@ -118,6 +126,7 @@ impl DaemonOptions {
 pub(crate) fn run(args: &ProgramsArgs, output: &Output) -> Result<(), Failure> {
     let HostOptions { local, others } = &args.daemon;
     if !others.is_any() {
+        local.warn_of_url(output);
         let list = async || Ok(vec![(None, local.programs().await?)]);
         return until_interrupted(watch(args.watch, list, output), Ok(()));
     }
@@ -271,6 +280,7 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
         }
     };
     if !others.is_any() {
+        local.warn_of_url(output);
         let interrupted = "interrupted: the daemon goes on with the change, and `rolecast programs` shows how it ends";
         let changed = until_interrupted(local.ask(request), Err(Failure::failed(interrupted)))?;
         show_change(&(None, changed))?;

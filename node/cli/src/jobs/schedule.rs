@@ -4,20 +4,24 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::ops::Range;
+use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rolecast::internal::JobOptions;
 use rolecast::{Headers, Node, RoleName, SCHEDULE_BYTES_MAX, ScheduleUpdate, SetSchedule};
 use rolecast_gateway::describe;
 use rolecast_usage::units::parse_back_off;
 use serde_json::json;
 
-use super::schedule_table::{describe_one, next_times, render, times_of};
-use crate::kept::{failure, for_all_actions, one_role, visit};
+use super::schedule_table::{describe_one, next_times, render, settings_of, times_of};
+use crate::kept::{failure, for_all_actions, one_role, visit_named};
 use crate::settings::node_options::NodeOptions;
+use crate::terminal::changes::note_changes;
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::headers::HeaderOptions;
@@ -55,7 +59,13 @@ enum Action {
     Run(Named),
     /// Remove a schedule. The jobs that it has submitted stay
     #[command(aliases = ["rm", "delete"])]
-    Remove(Named),
+    Remove {
+        /// The schedule
+        name: String,
+        /// Only show what would be removed
+        #[arg(long)]
+        dry_run: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -126,11 +136,26 @@ pub(crate) fn run(args: &ScheduleArgs, output: &Output) -> Result<(), Failure> {
         Some(Action::Set(set)) => (set.payload()?, set.headers.parse()?),
         _ => Default::default(),
     };
-    let work = async |node: &Node| match args.action.as_ref().unwrap_or(&Action::List) {
+    let work = async |node: &Node, mesh: &str| match args.action.as_ref().unwrap_or(&Action::List) {
         Action::List => list(node, output).await,
         Action::Set(set) => {
-            let update = set.schedule(node, payload, &headers).await;
-            show_update(&update.map_err(failure)?, "set", output)
+            // The change reports its own errors.
+            let before = node.schedule(&set.name).info().await.ok().flatten();
+            let update = set
+                .schedule(node, payload, &headers)
+                .await
+                .map_err(failure)?;
+            if set.file.is_none() && set.text.is_none() && has_unread_input() {
+                output.warn("the standard input was not read, so the jobs have no payload; to use it, add - after the schedule's name");
+            }
+            if let Some(before) = before {
+                note_changes(
+                    &settings_of(&before),
+                    &settings_of(&update.schedule),
+                    output,
+                );
+            }
+            show_update(&update, "set", output)
         }
         Action::Show(Named { name }) => show(node, name, output).await,
         Action::Pause(Named { name }) => {
@@ -142,9 +167,9 @@ pub(crate) fn run(args: &ScheduleArgs, output: &Output) -> Result<(), Failure> {
             show_update(&update.map_err(failure)?, "resumed", output)
         }
         Action::Run(Named { name }) => run_now(node, name, output).await,
-        Action::Remove(Named { name }) => remove(node, name, output).await,
+        Action::Remove { name, dry_run } => remove(node, mesh, name, *dry_run, output).await,
     };
-    visit(&args.node, "schedule", args.wait, output, work)
+    visit_named(&args.node, "schedule", args.wait, output, work)
 }
 
 impl SetArgs {
@@ -206,6 +231,23 @@ impl SetArgs {
     }
 }
 
+/// Whether the standard input is a file or a pipe with data. It neither waits nor reads, because the input may be meant for a loop around the command.
+fn has_unread_input() -> bool {
+    let stdin = io::stdin();
+    let file = stdin.as_fd().try_clone_to_owned().map(File::from);
+    let Ok(metadata) = file.and_then(|file| file.metadata()) else {
+        return false;
+    };
+    if !metadata.file_type().is_fifo() {
+        return metadata.is_file() && metadata.len() > 0;
+    }
+    let mut polled = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
+    poll(&mut polled, PollTimeout::ZERO).is_ok()
+        && polled[0]
+            .revents()
+            .is_some_and(|events| events.contains(PollFlags::POLLIN))
+}
+
 async fn list(node: &Node, output: &Output) -> Result<(), Failure> {
     let all = node.schedules().await.map_err(failure)?;
     if output.is_json() {
@@ -258,17 +300,38 @@ async fn run_now(node: &Node, name: &str, output: &Output) -> Result<(), Failure
     output.line(human::text(ticket.id()))
 }
 
-async fn remove(node: &Node, name: &str, output: &Output) -> Result<(), Failure> {
-    if !node.schedule(name).remove().await.map_err(failure)? {
+async fn remove(
+    node: &Node,
+    mesh: &str,
+    name: &str,
+    is_dry_run: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let schedule = node.schedule(name);
+    let (exists, event, verb) = if is_dry_run {
+        let info = schedule.info().await.map_err(failure)?;
+        (info.is_some(), "removal-plan", "would remove")
+    } else {
+        (
+            schedule.remove().await.map_err(failure)?,
+            "removed",
+            "removed",
+        )
+    };
+    if !exists {
         return Err(no_schedule(name));
     }
     if output.is_json() {
-        return output.object(&json!({ "event": "removed", "schedule": name }));
+        return output.object(&json!({ "event": event, "schedule": name, "mesh": mesh }));
     }
     output.line(format_args!(
-        "removed {}; a program that sets it creates it again",
+        "{verb} {}; a program that sets it creates it again",
         human::text(name)
-    ))
+    ))?;
+    output.note(format_args!(
+        "in the mesh of {mesh}; the jobs that it has submitted stay"
+    ));
+    Ok(())
 }
 
 fn no_schedule(name: &str) -> Failure {

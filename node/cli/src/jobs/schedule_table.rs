@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rolecast::{JobPhase, ScheduleInfo, ScheduleTrouble, ScheduledJob};
 
+use crate::terminal::changes::Setting;
 use crate::terminal::human;
 use crate::terminal::style::{BAD, DIM, NAME, WARNING};
 use crate::terminal::table::{Cell, Table};
@@ -61,6 +62,21 @@ pub(super) fn describe_one(info: &ScheduleInfo) -> String {
         table.row(vec![Cell::styled(head, DIM), cell]);
     }
     table.render()
+}
+
+/// All that `schedule set` replaces.
+pub(super) fn settings_of(info: &ScheduleInfo) -> [Setting; 5] {
+    let headers = (info.headers.iter()).map(|(name, value)| format!("{name}={value}"));
+    [
+        ("queue", info.queue.to_string()),
+        ("times", times_of(info)),
+        (
+            "payload",
+            String::from_utf8_lossy(&info.payload).into_owned(),
+        ),
+        ("headers", Vec::from_iter(headers).join(", ")),
+        ("options", Vec::from_iter(options_of(info)).join(" ")),
+    ]
 }
 
 pub(super) fn times_of(info: &ScheduleInfo) -> String {

@@ -4,13 +4,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use rolecast::{DEFAULT_CONSUMER, Filter, KeptStart, Node, RoleName, Subscribe};
+use rolecast::{
+    ConsumerInfo, DEFAULT_CONSUMER, Filter, Kept, KeptStart, Node, RoleName, Subscribe,
+};
 use rolecast_usage::units::parse_back_off;
 use serde_json::json;
 
 use super::joining::{failure, one_role};
 use super::{messages, no_consumer, show_namesake, status};
-use crate::terminal::duration::{parse_duration, parse_since};
+use crate::terminal::changes::{Setting, note_changes};
+use crate::terminal::duration::{parse_duration, parse_since, show_duration};
 use crate::terminal::failure::Failure;
 use crate::terminal::output::Output;
 
@@ -81,10 +84,8 @@ pub(super) async fn set(
         .map(KeptStart::Position)
         .or(args.since)
         .or(args.new.then_some(KeptStart::New));
-    if start.is_some()
-        && let Some(info) = kept.info().await.map_err(failure)?
-        && info.consumers.iter().any(|own| own.name == *name)
-    {
+    let before = find(&kept, name).await?;
+    if start.is_some() && before.is_some() {
         output.warn(format_args!("the consumer {name} exists and goes on where it was; `rolecast kept rewind` moves it back"));
     }
     // An empty filter removes the consumer's filter, and `None` leaves it as it is.
@@ -101,7 +102,46 @@ pub(super) async fn set(
         _ => consumer,
     };
     consumer.await.map_err(failure)?;
+    if let Some(before) = before
+        && let Some(after) = find(&kept, name).await?
+    {
+        note_changes(&settings_of(&before), &settings_of(&after), output);
+    }
     status::show(node, Some(role), output).await
+}
+
+async fn find(kept: &Kept, name: &str) -> Result<Option<ConsumerInfo>, Failure> {
+    let info = kept.info().await.map_err(failure)?;
+    let mut consumers = info.into_iter().flat_map(|info| info.consumers);
+    Ok(consumers.find(|own| own.name == name))
+}
+
+/// The keepers do not report the back-off.
+fn settings_of(info: &ConsumerInfo) -> [Setting; 5] {
+    let conditions = info
+        .filter
+        .conditions()
+        .map(|(name, value)| format!("{name}={value}"));
+    let order = if info.is_in_order {
+        "in order"
+    } else {
+        "any order"
+    };
+    [
+        ("filter", Vec::from_iter(conditions).join(", ")),
+        (
+            "attempts",
+            info.attempts
+                .map(|count| count.to_string())
+                .unwrap_or_default(),
+        ),
+        ("order", order.to_owned()),
+        ("lease", info.lease.map(show_duration).unwrap_or_default()),
+        (
+            "time for results",
+            info.keep_results.map(show_duration).unwrap_or_default(),
+        ),
+    ]
 }
 
 pub(super) async fn pause(node: &Node, named: &Named, output: &Output) -> Result<(), Failure> {

@@ -29,10 +29,24 @@ pub(crate) fn visit(
     output: &Output,
     work: impl AsyncFnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    visit_named(options, command, wait, output, async |node, _| {
+        work(node).await
+    })
+}
+
+/// Does what [`visit`] does, and also gives the work the name of the mesh.
+pub(crate) fn visit_named(
+    options: &NodeOptions,
+    command: &'static str,
+    wait: Duration,
+    output: &Output,
+    work: impl AsyncFnOnce(&Node, &str) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let settings = options.settings(Part::Visitor(command), output)?;
+    let mesh = settings.mesh_name();
     session::visit(settings, output, async |node, seeds| {
         find_keepers(node, seeds, wait).await?;
-        work(node).await
+        work(node, &mesh).await
     })
 }
 

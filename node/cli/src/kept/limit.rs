@@ -30,10 +30,18 @@ pub(super) async fn run(node: &Node, args: &LimitArgs, output: &Output) -> Resul
     let (Some(role), Some(Limit(bytes_max))) = (&args.role, args.size) else {
         return show_namesake(node, "limit", output).await;
     };
-    node.kept(role).limit(bytes_max).await.map_err(failure)?;
+    let kept = node.kept(role);
+    // Whoever may not read the role may not limit it either, and that error is the better one.
+    let info = kept.info().await;
+    kept.limit(bytes_max).await.map_err(failure)?;
+    let former = info.ok().flatten().and_then(|info| info.bytes_max);
     if output.is_json() {
-        return output
-            .object(&json!({ "event": "limit", "role": role.as_str(), "bytes_max": bytes_max }));
+        return output.object(&json!({
+            "event": "limit", "role": role.as_str(), "bytes_max": bytes_max, "former_bytes_max": former,
+        }));
+    }
+    if let Some(former) = former.filter(|former| Some(*former) != bytes_max) {
+        output.note(format_args!("the limit was {}", size(former)));
     }
     match bytes_max {
         Some(bytes_max) => output.line(format_args!(

@@ -211,6 +211,9 @@ pub(super) async fn dead(node: &Node, args: &DeadArgs, output: &Output) -> Resul
         details["consumer"] = letter.consumer.as_str().into();
         details["attempts"] = letter.attempts.into();
         details["reason"] = letter.reason.as_str().into();
+        if let Some(traceback) = &letter.traceback {
+            details["traceback"] = traceback.as_str().into();
+        }
         Line::of(&letter.message, role).print(details, &age_of(&letter.message), output)?;
         if !output.is_json() {
             output.line(format_args!(
@@ -219,6 +222,9 @@ pub(super) async fn dead(node: &Node, args: &DeadArgs, output: &Output) -> Resul
                 letter.attempts,
                 human::text(&letter.reason)
             ))?;
+            for line in letter.traceback.iter().flat_map(|text| text.lines()) {
+                output.line(format_args!("          {}", human::text(line)))?;
+            }
         }
     }
     if is_empty {

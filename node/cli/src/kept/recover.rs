@@ -25,8 +25,14 @@ pub(super) struct RecoverArgs {
 }
 
 /// Says what may be lost, asks a person for confirmation, and recovers.
-pub(super) async fn run(node: &Node, args: &RecoverArgs, output: &Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    node: &Node,
+    mesh: &str,
+    args: &RecoverArgs,
+    output: &Output,
+) -> Result<(), Failure> {
     let plan = node.plan_store_recovery().await.map_err(failure)?;
+    output.note(format_args!("this is the mesh of {mesh}"));
     if args.dry_run {
         return show(&plan, true, output);
     }

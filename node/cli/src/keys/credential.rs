@@ -45,6 +45,9 @@ enum CredentialCommand {
         /// The credential file, or the credential's id
         #[arg(value_name = "FILE|ID")]
         which: String,
+        /// Only count the processes that use the credential
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         mesh: Box<MeshOptions>,
     },
@@ -107,7 +110,11 @@ pub(crate) fn run(args: CredentialArgs, output: &Output) -> Result<(), Failure> 
     match args.command {
         CredentialCommand::New(args) => issue(args, output),
         CredentialCommand::Show { file } => show(&read_credential(&file)?, None, output),
-        CredentialCommand::Revoke { which, mesh } => revoke(&which, &mesh, output),
+        CredentialCommand::Revoke {
+            which,
+            dry_run,
+            mesh,
+        } => revoke(&which, dry_run, &mesh, output),
         CredentialCommand::Revoked(mesh) => list(&mesh, output),
         CredentialCommand::Visitor(args) => issue_for_visitor(&args, output),
     }
@@ -200,7 +207,12 @@ fn show(
     ))
 }
 
-fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failure> {
+fn revoke(
+    which: &str,
+    is_dry_run: bool,
+    mesh: &MeshOptions,
+    output: &Output,
+) -> Result<(), Failure> {
     let (revocation, secret) = match which.trim().parse::<CredentialId>() {
         Ok(id) => (Revocation::new(id, ""), None),
         Err(error) if !Path::new(which).exists() => {
@@ -219,6 +231,7 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
     };
     let settings = mesh.node.settings(Part::Visitor("credential"), output)?;
     let trust = settings.trust.clone();
+    let mesh_name = settings.mesh_name();
     visit(settings, output, async |node, seeds| {
         let members = find_mesh(&mut View::of(node), seeds, mesh.wait).await?;
         if let Some(secret) =
@@ -228,11 +241,19 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
                 "no node here says that it trusts the credential's secret {secret}: it is of another mesh or of a retired secret, and nothing was revoked"
             )));
         }
-        let mut in_use = members
+        let in_use = members
             .iter()
             .filter_map(|member| member.credential.as_ref());
-        if secret.is_none() && !in_use.any(|credential| credential.id == revocation.id) {
+        let users = in_use.filter(|own| own.id == revocation.id).count();
+        if secret.is_none() && users == 0 {
             output.warn("no process uses a credential with this id at the moment: check the id for typing errors");
+        }
+        output.note(format_args!(
+            "in the mesh of {mesh_name}, the credential is used by {}",
+            number_of(users, "client")
+        ));
+        if is_dry_run {
+            return show_revocation_plan(revocation.id, users, &mesh_name, output);
         }
         let full = members
             .iter()
@@ -288,12 +309,26 @@ fn revoke(which: &str, mesh: &MeshOptions, output: &Output) -> Result<(), Failur
         }
         let mut object = describe::revocation(&revocation);
         object["unconfirmed"] = unconfirmed.iter().map(|node| node.to_hex()).collect();
+        object["mesh"] = mesh_name.as_str().into();
         if output.is_json() {
             output.object(&object)
         } else {
             output.line(format_args!("the credential {} is revoked", revocation.id))
         }
     })
+}
+
+fn show_revocation_plan(
+    id: CredentialId,
+    users: usize,
+    mesh: &str,
+    output: &Output,
+) -> Result<(), Failure> {
+    if output.is_json() {
+        output.object(&json!({ "event": "revocation-plan", "id": id.to_string(), "clients": users, "mesh": mesh }))
+    } else {
+        output.line(format_args!("would revoke the credential {id}"))
+    }
 }
 
 /// An attached command hears only from its daemon, so it asks that about the `others`. If the daemon cannot say, none of them has confirmed.

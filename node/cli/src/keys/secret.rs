@@ -37,7 +37,13 @@ enum SecretCommand {
     Promote(FileArgs),
     /// Rotation, step 3: remove the secret that does not sign, which invalidates its credentials
     #[command(after_help = ROTATION)]
-    Retire(FileArgs),
+    Retire {
+        #[command(flatten)]
+        args: FileArgs,
+        /// Only say which secret would be removed
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Show the ids of the secrets in the file, as `rolecast members` lists them
     Show(FileArgs),
 }
@@ -50,11 +56,12 @@ struct FileArgs {
 }
 
 pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
+    let is_dry_run = matches!(args.command, SecretCommand::Retire { dry_run: true, .. });
     let (FileArgs { file }, step): (_, Step) = match args.command {
         SecretCommand::New { out } => return generate(out, output),
         SecretCommand::Add(args) => (args, add),
         SecretCommand::Promote(args) => (args, promote),
-        SecretCommand::Retire(args) => (args, retire),
+        SecretCommand::Retire { args, .. } => (args, retire),
         SecretCommand::Show(args) => (args, show),
     };
     let named = || std::env::var_os(SECRET_FILE_VARIABLE).filter(|path| !path.is_empty());
@@ -68,6 +75,12 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
         warning,
         next,
     } = step(before.clone(), &newer).map_err(|why| Failure::usage(format!("{shown} {why}")))?;
+    if let Some(removed) = before.other.as_ref().filter(|_| is_dry_run) {
+        if let Some(warning) = warning {
+            output.warn(warning);
+        }
+        return show_retirement(&path, &after.signing, removed, output);
+    }
     if after != before {
         replace(&path, &after)
             .map_err(|error| Failure::failed(format!("{shown} cannot be written: {error}")))?;
@@ -102,6 +115,23 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
         output.note(format_args!("copy the file to every machine; when `rolecast members` shows {ids} for all nodes, {next}"));
     }
     Ok(())
+}
+
+fn show_retirement(
+    path: &Path,
+    kept: &MeshSecret,
+    removed: &MeshSecret,
+    output: &Output,
+) -> Result<(), Failure> {
+    let file = path.display().to_string();
+    let kept = kept.id().to_string();
+    let removed = removed.id().to_string();
+    if output.is_json() {
+        return output.object(&json!({ "event": "retirement-plan", "file": file, "secrets": [kept], "removed": removed }));
+    }
+    output.line(format_args!(
+        "would remove {removed} from {file}, which invalidates its credentials, and keep {kept}"
+    ))
 }
 
 /// One step of a rotation.

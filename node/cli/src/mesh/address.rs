@@ -311,8 +311,28 @@ impl Address {
         ))
     }
 
+    /// Explains why a worker or a consumer of this name does not get what is sent, if there is one.
+    pub(crate) fn why_not_workers(&self, members: &[MemberInfo]) -> Option<String> {
+        let roles = members.iter().flat_map(|member| &member.roles);
+        let mut queues = roles.filter_map(|role| role.as_str().strip_prefix("rolecast:worker:"));
+        let is_meant = |queue: &str| {
+            let of_consumer = queue.strip_prefix("rolecast:kept:");
+            let names = of_consumer.and_then(|names| names.split_once(':'));
+            names.map_or(queue, |(_, role)| role) == self.name
+        };
+        queues.any(is_meant).then(|| {
+            format!(
+                "{} has workers or consumers, which get only what is sent with `rolecast submit` or `rolecast send --keep`",
+                self.name
+            )
+        })
+    }
+
     fn hint(&self, members: &[MemberInfo]) -> String {
-        if let Some(why) = self.why_not_subscribers(members) {
+        if let Some(why) = self
+            .why_not_subscribers(members)
+            .or_else(|| self.why_not_workers(members))
+        {
             return why;
         }
         let Some(listener) = self.listener() else {

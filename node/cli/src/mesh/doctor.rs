@@ -75,7 +75,7 @@ pub(crate) fn run(args: &DoctorArgs, output: &Output) -> Result<(), Failure> {
     if let Trust::Daemon(socket) = &settings.trust
         && let Some(report) = in_runtime(async { Ok(ask_daemon(socket).await) })?
     {
-        return show(&report, output);
+        return show(&report, &args.node, output);
     }
     visit(settings, output, async |node, seeds| {
         let mut view = View::of(node);
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &DoctorArgs, output: &Output) -> Result<(), Failure> {
         let is_linked = |member: &MemberInfo| member.link != LinkState::Down;
         let deadline = Instant::now() + LINK_PATIENCE;
         (view.settle(deadline, |members| members.iter().all(is_linked))).await;
-        show(&examine(node).await, output)
+        show(&examine(node).await, &args.node, output)
     })
 }
 
@@ -134,9 +134,13 @@ async fn examine(node: &Node) -> Report {
     }
 }
 
-fn show(report: &Report, output: &Output) -> Result<(), Failure> {
+fn show(report: &Report, options: &NodeOptions, output: &Output) -> Result<(), Failure> {
     for finding in &report.findings {
         show_finding(finding, output)?;
+    }
+    let has_command = |finding: &Finding| finding.remedy.contains("`rolecast ");
+    if options.names_mesh() && report.findings.iter().any(has_command) {
+        output.note("to reach this mesh, those commands need the flags that you gave to `doctor`");
     }
     match report
         .findings

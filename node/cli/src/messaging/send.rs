@@ -292,6 +292,13 @@ impl Sending {
                     found = find => found?,
                     refusal = refusal(node, seeds.len()) => return Err(refusal),
                 };
+                let is_received = members.iter().any(|member| self.address.means(member));
+                if matches!(self.mode, Mode::Publish)
+                    && !is_received
+                    && let Some(why) = self.address.why_not_workers(&members)
+                {
+                    output.warn(why);
+                }
                 let timeout = self.patience.timeout();
                 let channel = self.address.channel(node);
                 let role = channel.role().expect("`Address` checks its name").clone();

@@ -10,6 +10,7 @@ use rolecast_host::{Settings, create_public, default_directory, default_socket};
 
 use crate::settings::config_file::ConfigFile;
 use crate::settings::config_text::decode;
+use crate::settings::elector_number::ElectorNumber;
 use crate::terminal::failure::Failure;
 
 /// Where the configuration is.
@@ -106,6 +107,11 @@ impl DaemonConfig {
             keys.get(*name) != self.first_keys.get(*name) && !RELOADED_KEYS.contains(&name.as_str())
         };
         names.into_iter().filter(needs_restart).cloned().collect()
+    }
+
+    /// The seat that the file names at present.
+    pub(crate) fn elector(&self) -> Option<ElectorNumber> {
+        ConfigFile::read(&self.spelled).ok()?.elector
     }
 
     /// Makes the directory of the programs, and keeps it theirs when a link in the path of the file is switched.

@@ -9,6 +9,7 @@ use rolecast::{Limits, Node, NodeBuilder, Profile, StartError};
 use rolecast_host::{Mesh, find_socket};
 use serde::Deserialize;
 
+use crate::settings::client_url::{self, URL_VARIABLE};
 use crate::settings::config_file::ConfigFile;
 use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::ElectorNumber;
@@ -170,6 +171,9 @@ impl NodeOptions {
         let Some(socket) = self.daemon_socket(&file, part) else {
             return self.settings_with(file, part, |name| std::env::var(name).ok(), output);
         };
+        if self.config.is_none() {
+            client_url::warn_if_elsewhere(&socket, output);
+        }
         let seeds = vec![format!("the daemon at {}", socket.display())];
         let trust = if self.certificates.is_any() {
             self.choose_trust(&file, part, |_| None)?
@@ -184,6 +188,11 @@ impl NodeOptions {
             settings.builder = settings.builder.service(name, self.instance.unwrap_or(0));
         }
         Ok(Settings { seeds, ..settings })
+    }
+
+    /// Whether flags say which mesh to join, so that another command needs them too.
+    pub(crate) fn names_mesh(&self) -> bool {
+        !self.seeds.is_empty() || self.config.is_some()
     }
 
     pub(crate) fn config_path(&self) -> Option<&Path> {
@@ -358,8 +367,12 @@ impl NodeOptions {
         let has_credential = self.credential.is_some()
             || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|value| !value.is_empty());
         if seeds.is_empty() && (has_credential || matches!(part, Part::Visitor(_))) {
+            let ignored = match variable(URL_VARIABLE) {
+                Some(url) if !url.is_empty() => format!("; only the clients use {URL_VARIABLE}"),
+                _ => String::new(),
+            };
             return Err(Failure::usage(format!(
-                "no daemon was found on this machine, and no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}; for a first try, run `rolecast dev` in another terminal"
+                "no daemon was found on this machine, and no seed says where the mesh is: pass --seed HOST:PORT, the address of any of its nodes, or set {SEED_VARIABLE}; for a first try, run `rolecast dev` in another terminal{ignored}"
             )));
         }
         Ok(seeds)
@@ -399,6 +412,11 @@ impl NodeOptions {
 }
 
 impl Settings {
+    /// Completes "the mesh of", for a command that deletes something.
+    pub(crate) fn mesh_name(&self) -> String {
+        self.seeds.join(", ")
+    }
+
     /// Refuses longer payloads, for a command that gathers each in memory.
     pub(crate) fn limit_payloads(&mut self, bytes_max: u64) {
         self.limits.large_bytes_max = bytes_max;

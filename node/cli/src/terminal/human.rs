@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 pub(crate) use rolecast_gateway::describe::unix_ms;
+pub(crate) use rolecast_usage::shell::word as shell_word;
 
 /// A payload as text: what could confuse a terminal is escaped, and bytes that are no UTF-8 show as `\x..`.
 pub(crate) fn payload(bytes: &[u8]) -> String {
@@ -26,16 +27,6 @@ pub(crate) fn payload(bytes: &[u8]) -> String {
 /// Formats a text for the terminal as [`payload`] does, with control characters escaped.
 pub(crate) fn text(text: &str) -> String {
     payload(text.as_bytes())
-}
-
-/// A text as one word of a shell's command line.
-pub(crate) fn shell_word(text: &str) -> String {
-    let plain = |c: char| c.is_alphanumeric() || "_-./:@%+,=".contains(c);
-    if !text.is_empty() && text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }
 
 /// Bytes in the units of `--store-max`.

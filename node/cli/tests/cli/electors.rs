@@ -276,6 +276,8 @@ fn a_lost_majority_fails_the_check_until_it_is_recovered() {
         elector.signal(Signal::SIGTERM);
         assert_eq!(elector.wait(), Some(0));
     }
+    let plan = place.visit(&seed, &["electors", "recover", "--dry-run"]);
+    assert!(plan.stdout.ends_with("a new group: 1\n"), "{plan:?}");
     let checked = place.visit(&seed, &["electors", "--check"]);
     assert!(
         checked.code == Some(1) && checked.stdout.contains("electors recover"),

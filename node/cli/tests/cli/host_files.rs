@@ -108,3 +108,18 @@ fn a_damaged_state_concerns_only_its_program() {
     assert_eq!(machine.await_ready("sleeper"), sleeper);
     assert_ne!(machine.await_ready("crashed"), crashed);
 }
+
+#[test]
+fn a_reload_asks_for_no_restart_if_the_elector_has_the_seats_of_its_file() {
+    let mut machine = Machine::with_store();
+    let mut asks_for_restart = |from: &str, to: &str| {
+        machine.node = machine.node.replace(from, to);
+        machine.configure("");
+        machine
+            .shell("rolecast reload")
+            .stderr
+            .contains("need a restart of the daemon: elector")
+    };
+    assert!(!asks_for_restart("'1/1'", "'1 of 1'"));
+    assert!(asks_for_restart("'1 of 1'", "'1/3'"));
+}

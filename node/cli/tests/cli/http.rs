@@ -5,6 +5,7 @@ mod batches;
 mod findings;
 mod holders;
 mod https;
+mod job_lists;
 mod kept;
 mod metrics;
 mod names;

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rolecast_test_support::{Ended, Process, eventually_some, run, tool};
+use rolecast_test_support::{Ended, Process, eventually, eventually_some, run, tool};
 use serde_json::Value;
 
 use crate::place::{Place, spawn};
@@ -33,6 +33,41 @@ impl Machine {
         };
         machine.replier("one", "echo one");
         machine
+    }
+
+    /// A running daemon that is the only keeper of its mesh, and serves HTTP.
+    pub(crate) fn with_store() -> Self {
+        let mut machine = Machine::new();
+        machine.node += "elector = '1/1'\nstore = 'store'\nhttp = '127.0.0.1:0'\n";
+        machine.start("");
+        eventually("the store works", || machine.run(&["kept"]).code == Some(0));
+        machine
+    }
+
+    /// Runs a line of a shell in which `rolecast` is the command, and expects that it succeeds.
+    #[track_caller]
+    pub(crate) fn shell(&self, line: &str) -> Ended {
+        let binary = env!("CARGO_BIN_EXE_rolecast");
+        let mut shell = Command::new("sh");
+        shell.args([
+            "-c",
+            &format!("rolecast() {{ \"$0\" \"$@\"; }}; {line}"),
+            binary,
+        ]);
+        shell
+            .env_clear()
+            .env("ROLECAST_ATTACH", self.place.path("host.sock"));
+        shell.current_dir(self.place.path(""));
+        let ended = run(shell, "");
+        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
+        ended
+    }
+
+    /// Starts a listener or a worker, and waits until it runs.
+    pub(crate) fn attach(&self, args: &[&str]) -> Process {
+        let process = spawn(self.command(&[&["--json"], args].concat()));
+        process.event("started");
+        process
     }
 
     pub(crate) fn configure(&self, programs: &str) {

@@ -3,6 +3,7 @@
 mod benchmarks;
 mod check;
 mod credentials;
+mod deleting;
 mod demo;
 mod dev;
 mod electors;
@@ -23,5 +24,6 @@ mod posix;
 mod pub_sub;
 mod queues;
 mod raw;
+mod remedies;
 mod secret_files;
 mod usage;

@@ -51,6 +51,7 @@ impl Supervisor {
         let hooks = Arc::clone(&self.hooks);
         let restart_keys = self.restart_keys.clone();
         let applied = self.applied.clone();
+        let programs_url = self.tenants.url().to_owned();
         let to_process = peer.to_process.clone();
         self.tasks.spawn(async move {
             let answer = match question {
@@ -59,6 +60,9 @@ impl Supervisor {
                 Question::Unconfirmed(id) => unconfirmed(&node, &id).await,
                 Question::FailedNodes => Ok(hooks.failed_nodes()),
                 Question::Findings => Ok(vec![hooks.findings().await]),
+                Question::HttpPlaces => {
+                    Ok([vec![programs_url], hooks.http_places().await].concat())
+                }
             };
             let json = serde_json::to_string(&answer).expect("an answer's maps have string keys");
             // The command may have gone.

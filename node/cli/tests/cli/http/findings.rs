@@ -1,6 +1,7 @@
 //! The incidents that one machine can stage in a moment: `doctor` names each, and nothing else. `tests/manual/incidents.py` has the others.
 
 use std::net::UdpSocket;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rolecast_test_support::eventually;
 use serde_json::Value;
@@ -133,6 +134,63 @@ fn a_wrong_advertise_is_named() {
     expect(&served, &["warning advertise"]);
     drop(wrong);
     expect(&served, &[]);
+}
+
+#[test]
+fn another_secret_is_named() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let seed = served.addr();
+    let other_place = Place::new();
+    let refused = Served::start(&other_place, &["--seed", &seed]);
+    expect(
+        &refused,
+        &[&format!("critical refused {seed}"), "critical alone"],
+    );
+    assert!(!refused.get("v1/findings", &[]).body.contains("UDP"));
+    expect(&served, &[]);
+}
+
+#[test]
+fn a_certificate_with_a_short_life_is_named_only_in_its_last_quarter() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let now = rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap();
+    let hour = Duration::from_secs(3_600);
+    let _nodes = [("fresh", 23), ("overdue", 5)].map(|(name, hours_left)| {
+        let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+        params.not_after = now + hours_left * hour;
+        params.not_before = params.not_after - 24 * hour;
+        let key = rcgen::KeyPair::generate().unwrap();
+        let key_file = format!("{name}.key");
+        place.write(name, &params.self_signed(&key).unwrap().pem());
+        place.write(&key_file, &key.serialize_pem());
+        Served::start(
+            &place,
+            &[
+                "--seed",
+                &served.addr(),
+                "--http-cert",
+                name,
+                "--http-key",
+                &key_file,
+            ],
+        )
+    });
+    eventually("both certificates are known", || {
+        let members = served.get("v1/members", &[]).body;
+        members.matches("https_expires_unix_ms").count() == 2
+    });
+    let findings = served.json("v1/findings");
+    let mut findings = findings["findings"].as_array().unwrap().clone();
+    findings.retain(|finding| finding["kind"] == "expiry");
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    let problem = findings[0]["problem"].as_str().unwrap();
+    assert!(
+        problem.ends_with("expires in 4 hours.") || problem.ends_with("expires in 5 hours."),
+        "{problem}"
+    );
+    assert_eq!(findings[0]["severity"], "warning");
 }
 
 #[test]

@@ -24,9 +24,8 @@ fn https_takes_tls_1_2_and_1_3_and_logs_each_cause_of_failure_once() {
         let quiet = ["-o", "/dev/null", "-w", "%{http_code}"];
         output(served.begin("healthz", &[&quiet, options].concat()))
     };
-    let trusting = |options: &[&str]| {
-        status(&[&["--cacert", authority.to_str().unwrap()], options].concat())
-    };
+    let trusting =
+        |options: &[&str]| status(&[&["--cacert", authority.to_str().unwrap()], options].concat());
     assert_eq!(trusting(&["--tlsv1.3"]), "200");
     assert_eq!(trusting(&["--tls-max", "1.2"]), "200");
 

@@ -130,7 +130,12 @@ fn a_message_is_stored_once_outlives_its_keeper_and_goes_to_each_consumer() {
     served
         .get("v1/kept/orders/last?key=other", &[])
         .is_problem(404, "no-message", false);
-    for (query, purged) in [("older=1d", 0), ("where=region=eu", 1), ("", 1)] {
+    for (query, purged) in [
+        ("older=1d", 0),
+        ("dry_run=true", 2),
+        ("where=region=eu", 1),
+        ("", 1),
+    ] {
         assert_eq!(
             post(&served, &format!("kept/orders/purge?{query}"), "")["purged"],
             purged,

@@ -72,7 +72,10 @@ fn a_job_has_one_wait_and_a_run_for_each_attempt() {
         let labels = format!("kept=\"{is_kept}\"");
         for (name, count) in [("wait", 1.0), ("run", 2.0)] {
             let figure = |suffix: &str, bucket: &str| {
-                served.job_figure(&format!("{name}_seconds_{suffix}"), &(labels.clone() + bucket))
+                served.job_figure(
+                    &format!("{name}_seconds_{suffix}"),
+                    &(labels.clone() + bucket),
+                )
             };
             let case = format!("{name}, {labels}");
             eventually(&case, || figure("count", "") == Some(count));

@@ -119,7 +119,9 @@ fn an_opening_handshake_is_checked_as_section_4_2_says() {
         let head = Client::request(&served, &HANDSHAKE.replacen(old, new, 1)).1;
         let case = format!("{old:?} as {new:?}: {head}");
         assert_eq!(head[9..12], status.to_string(), "{case}");
-        let lines = head.lines().filter(|line| line.starts_with("sec-websocket"));
+        let lines = head
+            .lines()
+            .filter(|line| line.starts_with("sec-websocket"));
         let expected = match status {
             101 => vec!["sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo="],
             426 => vec!["sec-websocket-version: 13"],
@@ -143,7 +145,11 @@ fn the_close_code_says_what_the_client_has_done_wrong() {
         ("a reserved bit", frame(BINARY | 0x40, b""), 1002),
         ("an unknown opcode", frame(0x83, b""), 1002),
         ("half a close code", frame(CLOSE, &[3]), 1002),
-        ("a reserved code", frame(CLOSE, &1005_u16.to_be_bytes()), 1002),
+        (
+            "a reserved code",
+            frame(CLOSE, &1005_u16.to_be_bytes()),
+            1002,
+        ),
         ("text", frame(TEXT, b"hello"), 1003),
         ("a reason without UTF-8", frame(CLOSE, &[3, 232, 255]), 1007),
         ("no hello", frame(BINARY, b"hello"), 1008),

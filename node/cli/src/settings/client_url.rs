@@ -1,0 +1,134 @@
+//! `ROLECAST_URL`, which the Python and TypeScript clients follow and the command does not.
+//!
+//! The command sends nothing to that URL. It asks its daemon where its own mesh is, and compares.
+
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use rolecast_host::control::{self, Question};
+use tokio::net::lookup_host;
+use tokio::runtime::Builder;
+use tokio::time::timeout;
+
+use crate::terminal::human;
+use crate::terminal::output::Output;
+
+pub(crate) const URL_VARIABLE: &str = "ROLECAST_URL";
+/// How long the daemon and the name service together may delay a command.
+const COMPARED_WITHIN: Duration = Duration::from_secs(3);
+
+/// The host and the port of a URL.
+#[derive(Debug, PartialEq, Eq)]
+struct Authority {
+    host: String,
+    port: u16,
+}
+
+/// Warns if none of the variable's URLs seems to lead into the mesh of the daemon at this socket. Blocks.
+pub(crate) fn warn_if_elsewhere(socket: &Path, output: &Output) {
+    let urls = std::env::var(URL_VARIABLE).unwrap_or_default();
+    let wanted = Vec::from_iter(urls.split(',').filter_map(Authority::parse));
+    if wanted.is_empty() {
+        return;
+    }
+    // The command's own runtime reports such a failure.
+    let Ok(runtime) = Builder::new_current_thread().enable_all().build() else {
+        return;
+    };
+    let mut is_elsewhere = false;
+    let compare = async {
+        // A daemon of release 0.1.4 does not say, and one that is down is reported later.
+        if let Ok(places) = control::inquire(socket, &Question::HttpPlaces).await {
+            // It stays so if the name service does not answer in time.
+            is_elsewhere = true;
+            is_elsewhere = !is_any_among(&wanted, &places).await;
+        }
+    };
+    runtime.block_on(async { timeout(COMPARED_WITHIN, compare).await.ok() });
+    runtime.shutdown_background();
+    if is_elsewhere {
+        let Authority { host, port } = &wanted[0];
+        output.warn(format_args!(
+            "{URL_VARIABLE} points to port {port} of {}, but this command ignores it, and uses the daemon at {}; for another mesh, pass --seed and --secret-file",
+            human::text(host),
+            socket.display()
+        ));
+    }
+}
+
+/// `places` is the answer to [`Question::HttpPlaces`].
+async fn is_any_among(wanted: &[Authority], places: &[String]) -> bool {
+    let own = places.iter().filter(|place| place.contains("://"));
+    let own = Vec::from_iter(own.filter_map(|url| Authority::parse(url)));
+    let is_machine = |name: &str| places.iter().any(|place| place.eq_ignore_ascii_case(name));
+    if wanted
+        .iter()
+        .any(|url| own.contains(url) || is_machine(&url.host))
+    {
+        return true;
+    }
+    for url in wanted {
+        let addresses = lookup_host((url.host.as_str(), url.port)).await;
+        for address in addresses.into_iter().flatten() {
+            let ip = address.ip();
+            let is_served = |own: &Authority| own.port == url.port && own.listens_at(ip);
+            if is_machine(&ip.to_string()) || own.iter().any(is_served) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+impl Authority {
+    /// As in the clients, the scheme may be left out.
+    fn parse(url: &str) -> Option<Self> {
+        let url = url.trim();
+        let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+        let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+        let (host, port) = match authority.rsplit_once(':') {
+            Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
+            _ if scheme.eq_ignore_ascii_case("https") => (authority, 443),
+            _ => (authority, 80),
+        };
+        let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
+        (!host.is_empty()).then_some(Authority { host, port })
+    }
+
+    /// Whether a listener of this machine that is bound to this host gets the connections to an address.
+    fn listens_at(&self, ip: IpAddr) -> bool {
+        let is_local = || UdpSocket::bind((ip, 0)).is_ok();
+        let bound = self.host.parse::<IpAddr>();
+        bound.is_ok_and(|bound| bound == ip || bound.is_unspecified() && is_local())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_url_leads_into_the_mesh_if_it_names_the_daemon_or_another_of_its_machines() {
+        let places = [
+            "http://0.0.0.0:7480/",
+            "http://[::1]:7481/",
+            "https://ops.example/mesh/",
+            "192.0.2.2",
+            "rack-7",
+        ];
+        let places = places.map(str::to_owned);
+        for (urls, is_among) in [
+            ("127.0.0.1:7480", true),
+            ("http://[::1]:7481", true),
+            ("https://OPS.example:443/mesh", true),
+            ("http://192.0.2.2:80", true),
+            ("http://192.0.2.3:7480, http://rack-7:7480", true),
+            ("http://127.0.0.1:7481", false),
+            ("http://192.0.2.3:7481", false),
+        ] {
+            let wanted = Vec::from_iter(urls.split(',').filter_map(Authority::parse));
+            assert_eq!(is_any_among(&wanted, &places).await, is_among, "{urls}");
+        }
+    }
+}
