@@ -15,7 +15,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
 
-from . import operations
+from . import operations, tracebacks
 from .calls import Call, Query, Steps, segment
 from .connection import Connection
 from .draining import Drainable, drained_on_sigterm
@@ -263,7 +263,9 @@ class BaseJob(Readable):
                 raise MayHaveArrived(detail, type="gone")
         return None
 
-    def _end(self, how: str, body: Body, is_hurried: bool = False) -> Steps[bool]:
+    def _end(
+        self, how: str, body: Body, is_hurried: bool = False, error: BaseException | None = None
+    ) -> Steps[bool]:
         """Tell the node of its end. Unless it `is_hurried`, try while the node may still hold it."""
         if self.has_ended:
             raise ValueError("the job has ended already")
@@ -280,6 +282,9 @@ class BaseJob(Readable):
         self.has_ended = True
         try:
             call = operations.telling(f"{self._path}/{how}", body, timeout, self._via)
+            # Only a kept job can become a dead letter.
+            if error is not None and self.position is not None:
+                call.fields = tracebacks.fields_of(error)
             was_taken = yield from operations.tell(call, what, persists)
         except BaseException:
             self.has_ended = False
@@ -288,12 +293,14 @@ class BaseJob(Readable):
         self._needs_heartbeats = False
         return was_taken
 
-    def _end_without_result(self, how: str, reason: str) -> Steps[bool]:
+    def _end_without_result(
+        self, how: str, reason: str, error: BaseException | None = None
+    ) -> Steps[bool]:
         if not self.has_ended:
             self.failure = reason
         # A reason may quote a file name that is not UTF-8.
         encoded = reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
-        return self._end(how, Body(encoded))
+        return self._end(how, Body(encoded), error=error)
 
     def _is_unfinished(self, result: Returned) -> bool:
         """Say whether its function has returned because it saw the loss.
@@ -335,9 +342,11 @@ class BaseJob(Readable):
             return self._deliver(_NO_RESULT)
         return self._give_reason("reject", f"its result {problem}")
 
-    def _give_reason(self, how: str, reason: str) -> Steps[None]:
+    def _give_reason(
+        self, how: str, reason: str, error: BaseException | None = None
+    ) -> Steps[None]:
         if not self.has_ended:
-            yield from self._end_without_result(how, reason[:_REASON_CHARS_MAX])
+            yield from self._end_without_result(how, reason[:_REASON_CHARS_MAX], error)
 
     def _deliver(self, result: Body) -> Steps[None]:
         try:
@@ -353,7 +362,7 @@ class BaseJob(Readable):
     def _fail(self, error: BaseException) -> Steps[None]:
         """End it with what its function raised."""
         logger.warning("a job of %s has failed", self.queue, exc_info=error)
-        return self._give_reason("failed", _reason_of(error))
+        return self._give_reason("failed", _reason_of(error), error)
 
     def _abandon(self) -> Steps[None]:
         """Fail it unless it has ended, because its worker let go of it."""

@@ -47,6 +47,8 @@ class DeadLetter(KeptMessage):
     attempts: int
     reason: str
     """Why its last attempt failed."""
+    traceback: str | None = None
+    """Where it failed, if the worker's function has raised an exception."""
 
 
 class BaseKept:
@@ -71,7 +73,9 @@ class BaseKept:
     def _dead(self, start: int) -> Steps[tuple[list[DeadLetter], int | None]]:
         said = yield from self._ask("GET", "dead", {"from": start})
         letters = [
-            DeadLetter(*_fields(one), one["consumer"], one["attempts"], one["reason"])
+            DeadLetter(
+                *_fields(one), one["consumer"], one["attempts"], one["reason"], one.get("traceback")
+            )
             for one in said["dead"]
         ]
         return letters, said["next"]
@@ -85,9 +89,15 @@ class BaseKept:
             raise
 
     def _purge(
-        self, older: Seconds | None, where: Mapping[str, str] | None, finished: bool
+        self,
+        older: Seconds | None,
+        where: Mapping[str, str] | None,
+        finished: bool,
+        dead: bool,
+        dry_run: bool,
     ) -> Steps[int]:
         query: Query = {"older": older, "finished": finished or None, "where": conditions_of(where)}
+        query = {**query, "dead": dead or None, "dry_run": dry_run or None}
         return int((yield from self._ask("POST", "purge", query))["purged"])
 
     def _again(self, consumer: str | None, position: int | None) -> Steps[int]:
@@ -161,12 +171,15 @@ class Kept(BaseKept):
         older: Seconds | None = None,
         where: Mapping[str, str] | None = None,
         finished: bool = False,
+        dead: bool = False,
+        dry_run: bool = False,
     ) -> int:
         """Remove all messages, or those of at least this age and with these headers; count them.
 
         With `finished=True`, only those that every consumer has finished are removed.
+        With `dead=True`, only dead letters are removed. With `dry_run=True`, it only counts.
         """
-        return self._caller.run(self._purge(older, where, finished))
+        return self._caller.run(self._purge(older, where, finished, dead, dry_run))
 
     def dead(self) -> Iterator[DeadLetter]:
         """Give the dead letters of all consumers."""

@@ -58,7 +58,10 @@ class Ticket(BaseTicket):
         return self._caller.run(self._result(seconds_of(timeout)))
 
     def state(self) -> JobState:
-        """Say whether the job is `waiting`, `running`, `done` or `failed`."""
+        """Say whether the job is `waiting`, `running`, `done` or `failed`.
+
+        A job that was cancelled or has expired counts as `failed`; `status` tells them apart.
+        """
         return self._caller.run(self._state())
 
     def status(self) -> JobStatus:

@@ -61,6 +61,7 @@ _STATES: dict[JobPhase, JobState] = {
     "running": "running",
     "done": "done",
     "failed": "failed",
+    "cancelled": "failed",
     "expired": "failed",
 }
 
@@ -405,10 +406,6 @@ class BaseTicket:
 
     def _state(self) -> Steps[JobState]:
         phase = (yield from self._progress()).phase
-        if phase == "cancelled":
-            error = MayHaveArrived(f"ticket {self.id} was cancelled", type="gone", status=404)
-            error.phase = phase
-            raise error
         return _STATES.get(phase, "waiting")
 
     def _progress(self) -> Steps[JobStatus]:

@@ -27,7 +27,7 @@ export interface Call {
   /** The result of `targetOf` for a call that has not waited, if it is known. */
   target?: string | undefined;
   body?: Body | undefined;
-  headers?: Record<string, string>;
+  headers?: Record<string, string> | undefined;
   /** How long the node may take; by default the client's timeout. */
   timeoutMs?: number;
   /** Whether it goes to a role, and the program has set no timeout. */

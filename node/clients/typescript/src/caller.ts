@@ -145,7 +145,10 @@ export class Caller {
    * so that is a warning and not an error. While `persists` is true, it waits for the node.
    */
   async answer(
-    answer: Pick<Call, "path" | "body" | "via" | "needsNode" | "isUnhurried" | "timeoutMs">,
+    answer: Pick<
+      Call,
+      "path" | "body" | "headers" | "via" | "needsNode" | "isUnhurried" | "timeoutMs"
+    >,
     what: string,
     persists?: () => boolean,
   ): Promise<boolean> {
@@ -154,6 +157,7 @@ export class Caller {
       method: "POST",
       path,
       body,
+      headers: answer.headers,
       via,
       needsNode,
       isUnhurried,

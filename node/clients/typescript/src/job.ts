@@ -15,6 +15,7 @@ import {
   type WirePayload,
 } from "./payload.js";
 import { elapsedMs, type Instant, instant, now, sleep } from "./time.js";
+import { tracebackHeaders } from "./traceback.js";
 
 /** A job in the node's JSON. */
 export interface WireJob extends WirePayload {
@@ -185,6 +186,7 @@ export class Attempt {
   #ending: Promise<boolean> | undefined;
   #isStopped = false;
   #partsRead = 0;
+  #traceback: Record<string, string> | undefined;
 
   /** The job has arrived on `link`, no earlier than `since`. */
   constructor(worker: WorkerState, wire: WireJob, link: Link, since: Instant) {
@@ -234,6 +236,12 @@ export class Attempt {
       this.#ending = undefined;
       throw error;
     }
+  }
+
+  /** Fails it with what its handler has thrown. A dead letter keeps the stack trace of that. */
+  async failWith(thrown: unknown): Promise<void> {
+    if (this.job.position !== undefined) this.#traceback = tracebackHeaders(thrown);
+    await this.job.fail(describe(thrown));
   }
 
   /** Waits for an end that the handler has begun and not awaited. */
@@ -305,6 +313,7 @@ export class Attempt {
     const call = {
       path: `/v1/jobs/${this.#number}/${end}`,
       body,
+      headers: this.#traceback,
       via: this.#link,
       needsNode: this.#needsNode,
       timeoutMs: isBack ? BACK_WITHIN_MS : caller.timeoutMs,

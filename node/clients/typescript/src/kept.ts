@@ -59,6 +59,7 @@ interface WireDead extends WireKept {
   consumer: string;
   attempts: number;
   reason: string;
+  traceback?: string;
 }
 
 /** A message as the keepers have stored it. */
@@ -95,12 +96,15 @@ export class DeadLetter extends KeptMessage {
   readonly attempts: number;
   /** Why the last attempt failed. */
   readonly reason: string;
+  /** Where it failed, if the worker's handler has thrown an error. */
+  readonly traceback: string | undefined;
 
   constructor(wire: WireDead) {
     super(wire);
     this.consumer = wire.consumer;
     this.attempts = wire.attempts;
     this.reason = wire.reason;
+    this.traceback = wire.traceback;
   }
 }
 
@@ -153,15 +157,27 @@ export class Kept {
     return (await this.#post<{ again: number }>("again", query, options)).again;
   }
 
-  /** Deletes all messages, or those that are this old, match `where` and are `finished`, and counts them. */
+  /**
+   * Deletes all messages, or those that are this old, match `where` and are `finished`, and counts them.
+   *
+   * With `dead`, it deletes only dead letters. With `dryRun`, it only counts.
+   */
   async purge(
-    options: Abortable & { older?: Duration; where?: MessageHeaders; finished?: boolean } = {},
+    options: Abortable & {
+      older?: Duration;
+      where?: MessageHeaders;
+      finished?: boolean;
+      dead?: boolean;
+      dryRun?: boolean;
+    } = {},
   ): Promise<number> {
-    checkSelection("purge", options, ["older", "where", "finished", "signal"]);
+    checkSelection("purge", options, ["older", "where", "finished", "dead", "dryRun", "signal"]);
     const query = {
       older: toSeconds(options.older),
       where: conditionsOf(options.where),
       finished: options.finished || undefined,
+      dead: options.dead || undefined,
+      dry_run: options.dryRun || undefined,
     };
     return (await this.#post<{ purged: number }>("purge", query, options)).purged;
   }

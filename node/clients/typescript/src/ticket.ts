@@ -126,14 +126,20 @@ export class Ticket {
     throw new MayHaveArrived(message, { type: "timeout" });
   }
 
-  /** Says whether the job is `waiting`, `running`, `done` or `failed`. */
+  /**
+   * Says whether the job is `waiting`, `running`, `done` or `failed`.
+   *
+   * A job that was cancelled or has expired counts as `failed`; `status` tells them apart.
+   */
   async state(options: Abortable = {}): Promise<JobState> {
     try {
       const answer = await this.#look(this.#lookup(options.signal));
       if (answer.status !== 202) return "done";
       return parse<WireTicket>(answer).state === "running" ? "running" : "waiting";
     } catch (error) {
-      if (!this.#isOutcome(error) || error.type === "gone") throw error;
+      if (!this.#isOutcome(error)) throw error;
+      if (error.phase === "cancelled") return "failed";
+      if (error.type === "gone") throw error;
       return error.type === "result-dropped" ? "done" : "failed";
     }
   }

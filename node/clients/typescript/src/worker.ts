@@ -355,7 +355,10 @@ export class Worker implements Drainable {
       const { caller, queue } = this.#state;
       const isExpected = attempt.job.lost || (attempt.hasEnded && error instanceof LeftByLoop);
       if (!isExpected) caller.warn(`a job of ${queue} has failed:`, error);
-      if (!attempt.hasEnded) await attempt.job.fail(describe(error));
+      if (attempt.hasEnded) return;
+      await (error instanceof LeftByLoop
+        ? attempt.job.fail(describe(error))
+        : attempt.failWith(error));
       return;
     }
     if (attempt.hasEnded) await attempt.awaitEnd();
@@ -365,7 +368,7 @@ export class Worker implements Drainable {
       await attempt.job.fail("its handler has stopped, because the job was lost");
       return;
     }
-    const finished = this.#finish(attempt.job, result);
+    const finished = this.#finish(attempt, result);
     if (!attempt.hasShortResult) return finished;
     this.#finishing++;
     this.#grantSoon();
@@ -400,14 +403,15 @@ export class Worker implements Drainable {
   }
 
   /** Ends a job with what its handler returned. The work is done, so it is never retried. */
-  async #finish(job: Job, result: unknown): Promise<void> {
+  async #finish(attempt: Attempt, result: unknown): Promise<void> {
+    const { job } = attempt;
     try {
       await job.done(result as Payload);
     } catch (error) {
       if (kindOf(result) === "AsyncGenerator") {
         // Its body runs while the result is sent, so the work is not done.
         this.#state.caller.warn(`a job of ${job.queue} has failed:`, error);
-        await job.fail(describe(error));
+        await attempt.failWith(error);
         return;
       }
       const problem = `cannot be sent: ${describe(error)}`;

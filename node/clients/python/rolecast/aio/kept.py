@@ -43,12 +43,15 @@ class Kept(BaseKept):
         older: Seconds | None = None,
         where: Mapping[str, str] | None = None,
         finished: bool = False,
+        dead: bool = False,
+        dry_run: bool = False,
     ) -> int:
         """Remove all messages, or those of at least this age and with these headers; count them.
 
         With `finished=True`, only those that every consumer has finished are removed.
+        With `dead=True`, only dead letters are removed. With `dry_run=True`, it only counts.
         """
-        return await self._caller.run(self._purge(older, where, finished))
+        return await self._caller.run(self._purge(older, where, finished, dead, dry_run))
 
     async def dead(self) -> AsyncGenerator[DeadLetter, None]:
         """Give the dead letters of all consumers, for `async for`."""
