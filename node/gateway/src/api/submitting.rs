@@ -155,10 +155,7 @@ impl Api {
     pub(super) async fn ticket_status(&self, call: Call<'_>) -> ApiResult {
         let status = match kept_ticket(&call) {
             Some(id) => self.kept_ticket_status(id).await?,
-            None => match self.tickets.find(call.number(0)?, Duration::ZERO).await? {
-                TicketStatus::Ended(_, phase) => JobStatus::of(phase),
-                TicketStatus::Unfinished(status) => status,
-            },
+            None => self.tickets.status(call.number(0)?)?,
         };
         Ok(object(&Progress::from(&status)))
     }

@@ -163,6 +163,14 @@ impl Tickets {
         }
     }
 
+    /// The progress of a ticket's job. Unlike its outcome, that is known of a cancelled job too.
+    pub(crate) fn status(&self, number: u64) -> Result<JobStatus, Problem> {
+        let table = self.table();
+        let unfinished = table.unfinished.get(&number).map(Unfinished::status);
+        let ended = || Some(JobStatus::of(table.outcomes.get(&number)?.phase));
+        unfinished.or_else(ended).ok_or_else(gone)
+    }
+
     /// Cancels a ticket's job, or forgets its outcome.
     pub(crate) fn delete(&self, number: u64) -> Result<(), Problem> {
         let mut table = self.table();
