@@ -10,7 +10,7 @@ import sys
 import textwrap
 from functools import partial
 
-from machines import ROOT, SECRETS, Machine, await_healthy, main, retry, start
+from machines import ROOT, SECRETS, Machine, Step, await_healthy, main, retry, start
 
 MANIFEST = (ROOT / "contrib/kubernetes/rolecast.yaml").read_text()
 
@@ -81,7 +81,7 @@ def use_the_mesh(machines: list[Machine]) -> None:
 
 
 if __name__ == "__main__":
-    networks = {
+    networks: dict[str, list[Step]] = {
         "host": [use_only_ipv6, list_the_seeds, start, use_the_mesh],
         "pod": [use_only_ipv6, start_pods, use_the_mesh],
     }

@@ -103,13 +103,20 @@ impl Served {
 
     /// What a metric without labels of its own says.
     fn figure(&self, name: &str) -> f64 {
+        self.figures([name])[0]
+    }
+
+    /// The values of several metrics in one scrape.
+    fn figures<const N: usize>(&self, names: [&str; N]) -> [f64; N] {
         let metrics = self.get("metrics", &[]).body;
-        let start = format!("{name}{{");
-        let mut lines = metrics.lines();
-        let line = lines
-            .find(|line| line.starts_with(&start))
-            .expect("it is there");
-        line.rsplit(' ').next().unwrap().parse().unwrap()
+        names.map(|name| {
+            let start = format!("{name}{{");
+            let mut lines = metrics.lines();
+            let line = lines
+                .find(|line| line.starts_with(&start))
+                .expect("it is there");
+            line.rsplit(' ').next().unwrap().parse().unwrap()
+        })
     }
 
     /// Sends a body, and expects that all is well.

@@ -144,8 +144,11 @@ fn the_traffic_of_jobs_counts_as_internal() {
         ("messages_delivered", 2),
     ] {
         eventually(&format!("users have {count} of the {name}"), || {
-            let internal = served.figure(&format!("rolecast_internal_{name}_total"));
-            let all = served.figure(&format!("rolecast_{name}_total"));
+            // A scrape makes calls of its own.
+            let [internal, all] = served.figures([
+                &format!("rolecast_internal_{name}_total"),
+                &format!("rolecast_{name}_total"),
+            ]);
             (all - internal - f64::from(count)).abs() < 0.5
         });
     }
