@@ -39,6 +39,14 @@ groups:
         annotations:
           summary: The store is full, and refuses kept messages.
 
+      - alert: RolecastTwoStores
+        expr: max by (job) (rolecast_keepers_stores) > 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Two stores have met, so nodes that start cannot use kept messages.
+
       # The rules above take the best view of the mesh, which hides a node that is cut off from it.
       - alert: RolecastNodeCutOff
         expr: |
@@ -49,6 +57,14 @@ groups:
           severity: warning
         annotations:
           summary: The node {{ $labels.instance }} runs, but is cut off from a part of the mesh.
+
+      - alert: RolecastElectorLinkCut
+        expr: max by (job) (rolecast_elector_link_cut) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Two electors reach each other only through a third node, so it is not safe to restart one.
 
       - alert: RolecastElectorDown
         expr: max by (job, seat) (rolecast_elector_state) == 0

@@ -507,7 +507,7 @@ def power_is_cut(machines: list[Machine]) -> None:
 def link_is_cut(machines: list[Machine]) -> None:
     incident = Incident(machines)
     with dropping(machines[0], "ip saddr 10.0.0.2"):
-        incident.expect(alerts=[], findings=["cut-link"])
+        incident.expect(alerts=["ElectorLinkCut"], findings=["cut-link"])
 
 
 def address_changes(machines: list[Machine]) -> None:

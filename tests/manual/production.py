@@ -71,7 +71,7 @@ def scrape_the_metrics(machines: list[Machine]) -> None:
     assert named
     # These exist only during an incident, or with a certificate or a credential.
     named -= {"rolecast_stuck_holder", "rolecast_packet_loss", "rolecast_expiry_seconds"}
-    named -= {"rolecast_schedule_trouble", "rolecast_short_of_memory"}
+    named -= {"rolecast_schedule_trouble", "rolecast_short_of_memory", "rolecast_elector_link_cut"}
     # Some metrics exist only for a consumer, or for a role with a limit.
     machine.run("rolecast submit reports --text monthly --keep 1h --no-wait")
     machine.run("rolecast kept limit reports 1G")

@@ -22,6 +22,7 @@ command = ["false"]
 # The labels of the metrics that need a fault or a credential. Their help comes from the sources.
 RARE = {
     "rolecast_credential_expiry_seconds": [],
+    "rolecast_elector_link_cut": ["from", "to"],
     "rolecast_expiry_seconds": ["kind", "name"],
     "rolecast_packet_loss": ["from", "to"],
     "rolecast_schedule_trouble": ["schedule", "queue", "trouble"],

@@ -11,6 +11,7 @@ mod machine;
 mod members;
 mod refusals;
 mod schedules;
+mod seating;
 mod seats;
 mod start_check;
 mod work;
@@ -31,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::machine::Machine;
+pub(crate) use self::seating::Seating;
 pub use self::start_check::{StartCheck, StartVerdict};
 use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
@@ -395,7 +397,13 @@ fn obstacle_in(survey: &Survey) -> Option<String> {
         found.extend(full);
     }
     let first = found.into_iter().next().map(|finding| finding.problem);
-    first.or_else(|| seats::cut_link(survey))
+    // The node that would be restarted may be the only relay of a cut link.
+    first.or_else(|| {
+        let (from, to) = seats::cut_links(survey).into_iter().next()?;
+        Some(format!(
+            "Elector {from} has no direct link to elector {to}."
+        ))
+    })
 }
 
 fn findings_of(survey: &Survey) -> Vec<Finding> {

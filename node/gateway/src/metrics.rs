@@ -18,6 +18,7 @@ use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleNa
 use serde_json::Value;
 
 use self::recorder::{Family, HistogramSamples, Kind, Labels, Registry};
+use crate::findings::Seating;
 use crate::history::History;
 
 /// How many vanished queues keep their counters, and for how long.
@@ -135,9 +136,12 @@ pub(crate) async fn text(
     add_memory(&mut writer, node.memory());
     process::add(&mut writer);
     let expired = history.expired_credentials(node).await;
-    members::add(&mut writer, &node.members().await, &expired);
+    let (members, electors, keepers) =
+        tokio::join!(node.members(), node.electors(), node.keepers());
+    members::add(&mut writer, &members, &expired);
+    let seating = Seating::new(&members, &electors, &keepers);
     let lost = history.lost_seats();
-    add_electors(&mut writer, &node.electors().await, counters, lost.elector);
+    add_electors(&mut writer, &electors, &seating, counters, lost.elector);
     let changes = node
         .own_elector()
         .map(|own| (vec![], own.leader_changes as f64));
@@ -146,7 +150,7 @@ pub(crate) async fn text(
         Kind::Counter,
         changes,
     );
-    kept::add(&mut writer, node, counters, lost.keeper).await;
+    kept::add(&mut writer, node, &keepers, &seating, counters, lost.keeper).await;
     let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
         (
@@ -184,22 +188,19 @@ pub(crate) async fn text(
 fn add_electors(
     writer: &mut MetricWriter<'_, impl Display>,
     electors: &[ElectorInfo],
+    seating: &Seating,
     counters: &Counters,
     has_lost_one: bool,
 ) {
     let leads = electors
         .iter()
         .any(|elector| elector.state == ElectorState::Leads);
-    let named = electors.iter().flat_map(|elector| {
-        let group = elector.group.iter().copied();
-        group.chain([elector.seat, elector.seats])
-    });
     let before = if leads {
         0
     } else {
         counters.seats.load(Ordering::Relaxed)
     };
-    let seats = named.fold(before, u8::max);
+    let seats = seating.electors.max(before);
     counters.seats.store(seats, Ordering::Relaxed);
     let states = (1..=seats).map(|seat| {
         let votes = electors.iter().any(|elector| {
@@ -211,6 +212,13 @@ fn add_electors(
     writer.add("rolecast_elector_state", Kind::Gauge, states);
     let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
     writer.add("rolecast_electors_leader", Kind::Gauge, leader);
+    let cut = seating.cut_links.iter().map(|(from, to)| {
+        (
+            vec![("from", from.to_string()), ("to", to.to_string())],
+            1.0,
+        )
+    });
+    writer.add("rolecast_elector_link_cut", Kind::Gauge, cut);
 }
 
 fn add_memory(writer: &mut MetricWriter<'_, impl Display>, memory: &Memory) {
@@ -355,6 +363,7 @@ fn help(name: &str) -> &'static str {
         "program_restarts_total" => "Times that an instance of the program has failed.",
         "program_state" => "Always 1. The label gives the program's state.",
         "elector_state" => "1 if the seat's elector votes, 0 if it does not or is gone.",
+        "elector_link_cut" => "1 while the electors of two seats have no direct link.",
         "electors_leader" => "1 if the electors have a leader.",
         "electors_leader_changes_total" => "Changes of leader that this node's elector has seen.",
         "keeper_leader_changes_total" => "Changes of leader that the keeper has seen.",
@@ -368,6 +377,7 @@ fn help(name: &str) -> &'static str {
             "The longest wait of an unfinished message, counted from when it was due."
         }
         "keeper_state" => "1 if the seat's keeper is in service, 0 if it is not or is gone.",
+        "keepers_stores" => "How many different stores the working keepers have.",
         "keepers_leader" => "1 if the keepers have a leader.",
         "keeper_disk_bytes" => "The size of the keeper's files.",
         "keeper_limit_bytes" => "The keeper's limit for the size of its files.",

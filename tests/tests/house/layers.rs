@@ -72,9 +72,11 @@ const MEMBERSHIP: Layers = &[
 const GATEWAY: Layers = &[
     &[&["describe"]],
     &[&["http"], &["history"]],
-    &[&["auth"], &["daemon"], &["metrics"]],
+    &[&["auth"], &["daemon"]],
+    &[&["findings"]],
+    &[&["metrics"]],
     &[&["frames"]],
-    &[&["streams"], &["jobs"], &["findings"]],
+    &[&["streams"], &["jobs"]],
     &[&["api"]],
     &[&["server"]],
 ];

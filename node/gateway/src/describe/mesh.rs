@@ -208,6 +208,9 @@ pub(crate) struct Elector {
     pub(crate) reason: Option<String>,
     /// The other nodes that claim its seat.
     pub(crate) waiting: Vec<Hex>,
+    /// The seats of the group in which it votes.
+    #[serde(skip)]
+    pub(crate) group: Vec<u8>,
 }
 
 /// All electors.
@@ -487,6 +490,7 @@ impl Elector {
             channels: elector.channels,
             reason: elector.reason.clone(),
             waiting: Hex::all(&elector.waiting),
+            group: elector.group.clone(),
         }
     }
 }

@@ -8,13 +8,19 @@ use super::seats::elector_seats;
 use super::{Finding, Survey};
 use crate::describe::kept::OtherKeeper;
 
-pub(super) fn two_stores(survey: &Survey) -> Vec<Finding> {
+/// The working keepers of each store.
+pub(super) fn stores(survey: &Survey) -> BTreeMap<String, Vec<NodeId>> {
     let mut stores: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
     for (_, keeper) in all_keepers(survey).filter(|(_, keeper)| keeper.reason.is_none()) {
         if let Some(store) = keeper.store {
             stores.entry(store).or_default().push(keeper.node.0);
         }
     }
+    stores
+}
+
+pub(super) fn two_stores(survey: &Survey) -> Vec<Finding> {
+    let stores = stores(survey);
     if stores.len() < 2 {
         return Vec::new();
     }

@@ -22,12 +22,13 @@ const SILENT: &str = "Look for an overloaded or paused machine, or one that UDP 
 const RUNS: &str = "Its node runs, so remove the cause that it names, or read its log. Restart no other one until then.";
 const CATCH_UP: &str = "Restart no other keeper until it has caught up. If it does not, check its disk and its network.";
 
-/// The number of seats as the voting electors say it, or else as any does.
+/// The number of seats as the voting electors say it, or else as any does. A group grows only once all its voters ask for more seats.
 pub(super) fn elector_seats(survey: &Survey) -> u8 {
     let named = |elector: &Elector| elector.seat.max(elector.seats);
     let electors = survey.electors.iter();
     let voters = (electors.clone()).filter(|elector| matches!(elector.state, "leads" | "votes"));
-    let seats = voters.map(named).max();
+    let taken = voters.clone().flat_map(|voter| &voter.group).copied().max();
+    let seats = voters.map(named).min().max(taken);
     seats.or(electors.map(named).max()).unwrap_or(0)
 }
 
@@ -70,27 +71,34 @@ pub(super) fn absent_electors(survey: &Survey) -> Vec<Finding> {
     found
 }
 
-/// Describes a link between two electors that is cut. The node that would be restarted may be their only relay.
-pub(super) fn cut_link(survey: &Survey) -> Option<String> {
+/// The pairs of seats whose electors have no direct link.
+pub(super) fn cut_links(survey: &Survey) -> Vec<(u8, u8)> {
     let seat_of = |node: &NodeId| {
         let mut electors = survey.electors.iter();
         Some(electors.find(|elector| elector.node.0 == *node)?.seat)
     };
-    survey.members.iter().find_map(|member| {
+    let links = survey.members.iter().filter_map(|member| {
         let from = seat_of(&id(member))?;
-        let to = member.unreachable.iter().find_map(seat_of)?;
-        Some(format!(
-            "Elector {from} has no direct link to elector {to}."
-        ))
-    })
+        let unreachable = member.unreachable.iter().filter_map(seat_of);
+        Some(unreachable.map(move |to| (from, to)))
+    });
+    links.flatten().collect()
+}
+
+/// The number of seats as the working keepers say it, or else as any does.
+pub(super) fn keeper_seats(survey: &Survey) -> u8 {
+    let named = |keeper: &Keeper| keeper.seat.max(keeper.seats);
+    let keepers = survey.keepers.iter();
+    let working = keepers.clone().filter(|keeper| keeper.reason.is_none());
+    let taken = working.clone().map(|keeper| keeper.seat).max();
+    // A keeper may ask for more seats than its store has, but never reports fewer.
+    let seats = working.map(named).min().max(taken);
+    seats.or(keepers.map(named).max()).unwrap_or(0)
 }
 
 pub(super) fn absent_keepers(survey: &Survey) -> Vec<Finding> {
     let keepers = &survey.keepers;
-    let named = |keeper: &Keeper| keeper.seat.max(keeper.seats);
-    let working = keepers.iter().filter(|keeper| keeper.reason.is_none());
-    let seats = working.map(named).max();
-    let seats = seats.or(keepers.iter().map(named).max()).unwrap_or(0);
+    let seats = keeper_seats(survey);
     let mut found = Vec::new();
     if seats == 0 && survey.lost_seats.keeper {
         found.push(Finding::critical(

@@ -77,6 +77,7 @@ fn healthy() -> Survey {
         channels: 0,
         reason: None,
         waiting: Vec::new(),
+        group: vec![1, 2, 3],
     };
     let keeper = |seat| Keeper {
         event: "keeper",
@@ -379,6 +380,21 @@ fn an_expired_certificate_forbids_a_restart() {
     assert_eq!(obstacle_in(&survey), None);
     survey.members[1].certificate_expires_unix_ms = Some(NOW_MS);
     assert!(obstacle_in(&survey).unwrap().contains("has expired"));
+}
+
+#[test]
+fn the_seats_that_count_for_a_restart_are_those_of_the_group() {
+    let mut growing = healthy();
+    growing.electors[0].seats = 5;
+    growing.keepers[0].seats = 5;
+    assert_eq!(obstacle_in(&growing), None);
+    growing.electors.iter_mut().for_each(|own| own.seats = 5);
+    let missing = Some("Elector 4 of 5 is missing.");
+    assert_eq!(obstacle_in(&growing).as_deref(), missing);
+
+    let mut shrinking = healthy();
+    shrinking.electors[0].group = vec![1, 2, 3, 4, 5];
+    assert_eq!(obstacle_in(&shrinking).as_deref(), missing);
 }
 
 #[test]

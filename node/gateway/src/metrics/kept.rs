@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rolecast::{ConsumerInfo, KeeperInfo, KeptInfo, Node, ScheduleInfo};
+use rolecast::{ConsumerInfo, KeeperInfo, KeeperStanding, KeptInfo, Node, ScheduleInfo};
 use tokio::time::timeout;
 
 use super::{Counters, MetricWriter};
+use crate::findings::Seating;
 use crate::metrics::recorder::Kind;
 
 /// How long a scrape waits for the leading keeper.
@@ -17,12 +18,13 @@ const ROLES_WITHIN: Duration = Duration::from_secs(3);
 pub(super) async fn add(
     writer: &mut MetricWriter<'_, impl Display>,
     node: &Node,
+    keepers: &[KeeperInfo],
+    seating: &Seating,
     counters: &Counters,
     has_lost_one: bool,
 ) {
-    let keepers = node.keepers().await;
-    add_keepers(writer, &keepers, counters, has_lost_one);
-    add_each_keeper(writer, &keepers);
+    add_keepers(writer, keepers, seating, counters, has_lost_one);
+    add_each_keeper(writer, keepers);
     if !keepers.iter().any(|keeper| keeper.is_leader) {
         return;
     }
@@ -56,6 +58,7 @@ fn add_schedules(writer: &mut MetricWriter<'_, impl Display>, schedules: &[Sched
 fn add_keepers(
     writer: &mut MetricWriter<'_, impl Display>,
     keepers: &[KeeperInfo],
+    seating: &Seating,
     counters: &Counters,
     has_lost_one: bool,
 ) {
@@ -65,8 +68,7 @@ fn add_keepers(
     } else {
         counters.keeper_seats.load(Ordering::Relaxed)
     };
-    let named = keepers.iter().map(|keeper| keeper.seat.max(keeper.seats));
-    let seats = named.fold(before, u8::max);
+    let seats = seating.keepers.max(before);
     counters.keeper_seats.store(seats, Ordering::Relaxed);
     let states = (1..=seats).map(|seat| {
         let works = (keepers.iter()).any(|keeper| keeper.seat == seat && keeper.trouble.is_none());
@@ -75,6 +77,8 @@ fn add_keepers(
     writer.add("rolecast_keeper_state", Kind::Gauge, states);
     let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
     writer.add("rolecast_keepers_leader", Kind::Gauge, leader);
+    let stores = (seats > 0).then(|| (vec![], seating.stores as f64));
+    writer.add("rolecast_keepers_stores", Kind::Gauge, stores);
     let is_refusing = keepers.iter().any(|keeper| keeper.refused_bytes.is_some());
     let refusing = leads.then(|| (vec![], f64::from(is_refusing)));
     writer.add("rolecast_keepers_refusing", Kind::Gauge, refusing);
@@ -87,7 +91,9 @@ fn add_keepers(
 fn add_each_keeper(writer: &mut MetricWriter<'_, impl Display>, keepers: &[KeeperInfo]) {
     let mut add = |name, kind, value: fn(&KeeperInfo) -> f64| {
         let row = |keeper: &KeeperInfo| (vec![("seat", keeper.seat.to_string())], value(keeper));
-        let answering = keepers.iter().filter(|keeper| keeper.seats > 0);
+        let answering = keepers
+            .iter()
+            .filter(|keeper| keeper.seats > 0 && keeper.standing != KeeperStanding::Retired);
         writer.add(name, kind, answering.map(row));
     };
     add("rolecast_keeper_disk_bytes", Kind::Gauge, |own| {

@@ -125,6 +125,47 @@ fn a_single_machine_is_healthy_whatever_its_seeds() {
 }
 
 #[test]
+fn a_removed_seat_is_not_reported_as_down() {
+    let place = Place::new();
+    let first = Served::start(
+        &place,
+        &["--elector", "1/3", "--store", "1", "--state-dir", "s1"],
+    );
+    let seed = first.addr();
+    let _others = [2, 3].map(|seat| {
+        let args = format!("--elector {seat}/3 --store {seat} --state-dir s{seat} --seed {seed}");
+        Served::start(&place, &Vec::from_iter(args.split(' ')))
+    });
+    eventually("all seats work", || {
+        first.get("readyz?restart=true", &[]).status == 200
+    });
+    let resized = place.visit(&seed, &["electors", "resize", "1"]);
+    assert_eq!(resized.code, Some(0), "{resized:?}");
+    eventually("only the first seat has metrics", || {
+        let metrics = first.get("metrics", &[]).body;
+        metrics.contains("seat=\"1\"") && !metrics.contains("seat=\"2\"")
+    });
+}
+
+#[test]
+fn two_stores_are_counted() {
+    let place = Place::new();
+    let both = ["a", "b"].map(|store| {
+        let served = Served::start(&place, &["--elector", "1/1", "--store", store]);
+        served.post("v1/roles/orders/messages?keep=1h", store);
+        served
+    });
+    assert_eq!(both[0].figure("rolecast_keepers_stores") as u64, 1);
+    let [a, b] = both.each_ref().map(Served::addr);
+    let between = Served::start(&place, &["--seed", &a, "--seed", &b]);
+    eventually("the stores have met", || {
+        let metrics = between.get("metrics", &[]).body;
+        let mut lines = metrics.lines();
+        lines.any(|line| line.starts_with("rolecast_keepers_stores{") && line.ends_with(" 2"))
+    });
+}
+
+#[test]
 fn a_wrong_advertise_is_named() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
