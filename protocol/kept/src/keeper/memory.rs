@@ -11,7 +11,7 @@ use super::scheduler::Scheduler;
 const ENTRY_BYTES: u64 = 128;
 
 impl Keeper {
-    /// Estimates the keeper's memory, and adapts to an allowance. Until the first call, there is no limit.
+    /// Estimates the memory that the keeper needs, and adapts to an allowance. Until the first call, there is no limit.
     pub fn fit_memory(&mut self, allowance: u64) -> u64 {
         // The size at the last tick is exact enough while the limit is far.
         let mut size = self.store.size();
@@ -28,6 +28,7 @@ impl Keeper {
         let needed = size.memory_bytes + ENTRY_BYTES * (paused + size.grouped);
         self.store.is_index_full = needed > allowance / 8 * 7;
         self.store.is_memory_short = self.store.is_index_full || used - windows > allowance / 8 * 7;
-        used
+        // The groups are indexed only when a worker asks, and their memory must be free then.
+        used.max(needed + windows)
     }
 }

@@ -58,6 +58,28 @@ pub(crate) fn short_backlog(seed: u64) {
     looks_after_a_restart(500, 2, seed);
 }
 
+/// The node's other shares must not take that memory, and `doctor` has to name it.
+#[test]
+fn a_backlog_that_fills_the_allowance_counts_before_it_is_indexed() {
+    const ALLOWANCE: u64 = 1 << 20;
+    let mut cluster = Cluster::new(1, 32 << 20, 1);
+    cluster.states = None;
+    cluster.start_all();
+    cluster.await_members(1);
+    cluster.subscribe(&consumer("a", "idle"));
+    let grouped = |number: usize| {
+        let headers = &format!("rolecast-group:{number}\n");
+        Message::new(&Properties { headers, ..PLAIN }, b"")
+    };
+    for first in (0..5_000).step_by(BATCH) {
+        cluster.store_all("a", &Vec::from_iter((first..first + BATCH).map(grouped)));
+    }
+    cluster.run_for(1_000);
+    let keeper = cluster.nodes[0].keeper.as_mut().unwrap();
+    let counted = keeper.fit_memory(ALLOWANCE);
+    assert!(counted > ALLOWANCE / 8 * 7, "{counted} bytes");
+}
+
 #[test]
 fn a_longer_backlog_makes_no_turn_longer() {
     // Both backlogs fill whole replies to a backup, which are the longest turns.
