@@ -15,6 +15,8 @@ import sys
 import zipfile
 from pathlib import Path
 
+import third_party
+
 ROOT = Path(__file__).resolve().parents[1]
 LICENSES = ("LICENSE-APACHE", "LICENSE-MIT")
 # The oldest macOS for which Rust builds by default on Apple silicon.
@@ -28,6 +30,7 @@ Summary: The rolecast command, which runs the nodes that the Python client conne
 License-Expression: MIT OR Apache-2.0
 License-File: LICENSE-APACHE
 License-File: LICENSE-MIT
+License-File: THIRD-PARTY-LICENSES
 """
 WHEEL = """\
 Wheel-Version: 1.0
@@ -61,6 +64,7 @@ def pack(command: bytes, version: str, folder: Path) -> Path:
     files = {
         script: command,
         **{f"{info}/licenses/{file}": (ROOT / file).read_bytes() for file in LICENSES},
+        f"{info}/licenses/{third_party.FILE}": third_party.notices().encode(),
         f"{info}/METADATA": METADATA.format(version=version).encode(),
         f"{info}/WHEEL": WHEEL.format(tag=tag).encode(),
     }
