@@ -14,10 +14,10 @@ concurrency:
 
 jobs:
   check:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The checks of compatibility read the released commits.
           fetch-depth: 0
@@ -25,8 +25,8 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
-      # The oldest version that the TypeScript client supports.
-      - uses: actions/setup-node@v4
+      # The night also tests the oldest and the newest versions that the clients support.
+      - uses: actions/setup-node@v7
         with:
           node-version: 20
       - uses: Swatinem/rust-cache@v2
@@ -43,7 +43,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@1.95.0
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo

@@ -10,11 +10,11 @@ permissions:
 
 jobs:
   list:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     outputs:
       jobs: ${{ steps.list.outputs.jobs }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: echo "jobs=$(.ci/night --list | cut -d ' ' -f 1 | jq --raw-input . | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
 
@@ -25,11 +25,11 @@ jobs:
       fail-fast: false
       matrix:
         job: ${{ fromJSON(needs.list.outputs.jobs) }}
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     # Above the longest limit in .ci/night.
     timeout-minutes: 170
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # Some jobs build released commits, and cargo cannot install from a shallow clone.
           fetch-depth: 0
@@ -37,9 +37,9 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 20
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       # Only root may make the network namespaces that some jobs need.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" NO_SKIPS=1 NIGHT_BUDGET=35m .ci/night ${{ matrix.job }}

@@ -20,10 +20,10 @@ jobs:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev python3 python3-venv
         env:
           DEBIAN_FRONTEND: noninteractive
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@1.95.0
       - run: .ci/release command "$GITHUB_REF_NAME"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: command-${{ matrix.runner }}
           path: dist/
@@ -32,7 +32,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@1.95.0
       - name: install the GNU tools that the script uses
         run: |
@@ -41,7 +41,7 @@ jobs:
             echo "$(brew --prefix "$tools")/libexec/gnubin" >>"$GITHUB_PATH"
           done
       - run: '"$(brew --prefix)/bin/bash" .ci/release command "$GITHUB_REF_NAME"'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: command-macos
           path: dist/
@@ -53,17 +53,17 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # cargo cannot install from a shallow clone.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@1.95.0
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         if: matrix.what == 'npm'
         with:
           node-version: 20
       - run: .ci/release ${{ matrix.what }} "$GITHUB_REF_NAME"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.what }}
           path: dist/
@@ -74,7 +74,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           path: dist
           merge-multiple: true
