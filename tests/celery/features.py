@@ -1,9 +1,11 @@
 # mypy: disable-error-code="import-not-found"
 """Celery's features with one node and the worker `first`, which these tests share one at a time."""
 
+import os
 import sys
 import time
 from collections.abc import Callable
+from importlib import import_module
 from threading import Thread
 from typing import Any
 from unittest import TestCase
@@ -12,6 +14,7 @@ from unittest.mock import patch
 from celery import chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
+from rolecast import Mesh
 
 from application import make_app
 from deployment import Deployment, result_of
@@ -248,6 +251,21 @@ def a_worker_dies(it: Deployment) -> None:
     assert sorted(again) == [("killed-late", True), ("killed-prefetched", True)], again
 
 
+def listed_by_task_id(it: Deployment) -> None:
+    result = it.task("add", 1, 2).apply_async(countdown=600, queue="unserved")
+    with Mesh(it.nodes[0].url) as mesh:
+        (job,) = mesh.jobs("celery:queue:unserved")
+        assert job["name"].startswith(f"{result.id}:"), job
+        mesh.ticket(job["ticket"]).cancel()
+
+
+def a_url_without_a_host_follows_the_environment(it: Deployment) -> None:
+    for url in ("http://127.0.0.1:1", "http://127.0.0.1:2"):
+        with patch.dict(os.environ, ROLECAST_URL=url):
+            location = import_module("rolecast.celery.urls").Location.of_urls(["rolecast://"])
+            assert url in repr(location.mesh(1, False))
+
+
 TESTS: list[Callable[[Deployment], None]] = [
     results,
     waiting_callers_are_told,
@@ -263,4 +281,6 @@ TESTS: list[Callable[[Deployment], None]] = [
     old_versions_are_refused,
     a_worker_dies,
     dead_letters,
+    listed_by_task_id,
+    a_url_without_a_host_follows_the_environment,
 ]

@@ -31,6 +31,7 @@ from .bindings import Binding
 from .envelope import Envelope
 from .mailbox import Mailbox
 from .prefetch import UNLIMITED, SharedCount, acknowledge
+from .urls import stored_key
 
 if TYPE_CHECKING:
     from .transport import Transport
@@ -125,7 +126,7 @@ class Channel(virtual.Channel):
 
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: Any) -> None:
         """Return when the message is on disk in each stored queue that it is for."""
-        job_id = message["properties"].setdefault(_ID_PROPERTY, uuid.uuid4().hex)
+        job_id = message["properties"].setdefault(_ID_PROPERTY, _new_id(message))
         properties = dict(message["properties"])
         del properties[_ID_PROPERTY]
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
@@ -403,6 +404,12 @@ def _fail_task(task_id: str, reason: str) -> None:
         current_app.backend.mark_as_failure(task_id, OperationalError(reason))
     except Exception as error:
         logger.error("the failure of the task %s is not recorded: %s", task_id, error)
+
+
+def _new_id(message: Envelope) -> str:
+    """Begin with the task's id, by which people find it. A task may be sent again with that id."""
+    task_id, unique = envelope.task_id_of(message), uuid.uuid4().hex
+    return unique if task_id is None else stored_key(f"{task_id}:{unique}")
 
 
 def _delay_s(message: Envelope) -> float:

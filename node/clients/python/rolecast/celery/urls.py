@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import ssl
 from collections.abc import Mapping, Sequence
@@ -64,7 +65,9 @@ class Location:
 
     def mesh(self, patience: float, shuffle: bool) -> Mesh:
         """Give a client, which all threads share."""
-        return _mesh(self.addresses, self.token, self.ca_file, patience, shuffle)
+        # The variables change between the tests of a program.
+        environment = os.environ.get("ROLECAST_URL"), os.environ.get("ROLECAST_TOKEN")
+        return _mesh(self.addresses, self.token, self.ca_file, patience, shuffle, environment)
 
 
 def stored_key(key: str) -> str:
@@ -88,6 +91,7 @@ def _mesh(
     ca_file: str | None,
     patience: float,
     shuffle: bool,
+    _environment: tuple[str | None, str | None],
 ) -> Mesh:
     tls = ssl.create_default_context(cafile=ca_file) if ca_file else None
     return Mesh(addresses or None, shuffle=shuffle, token=token, tls=tls, patience=patience)
