@@ -24,7 +24,7 @@ from .frames import Item
 from .headers import NO_HEADERS, Headers, conditions_of
 from .lease import now
 from .payload import Body, Readable, body_of_result
-from .times import Moment, Seconds, moment_of, range_of, seconds_of
+from .times import BackOff, Moment, Seconds, moment_of, range_of, seconds_of
 
 logger = logging.getLogger("rolecast")
 
@@ -53,7 +53,7 @@ class ConsumerSettings(TypedDict, total=False):
 
     where: Mapping[str, str] | None
     attempts: int | None
-    back_off: tuple[Seconds, Seconds] | None
+    back_off: BackOff | None
     in_order: bool | None
     start: int | Literal["new"] | None
     since: Moment | None

@@ -24,7 +24,7 @@ from .frames import with_fields
 from .headers import NO_HEADERS, Headers, from_fields
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 from .retry import Retry
-from .times import Moment, Seconds, moment_of, range_of, seconds_of
+from .times import BackOff, Moment, Seconds, delay_of, range_of, seconds_of
 from .wildcards import warn_of_foreign_wildcard, warn_of_published_pattern
 
 logger = logging.getLogger("rolecast")
@@ -204,7 +204,7 @@ class JobOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
     priority: int | None
     attempts: int | None
-    back_off: tuple[Seconds, Seconds] | None
+    back_off: BackOff | None
     deadline: Seconds | None
     timeout: Seconds | None
     key: str | None
@@ -228,7 +228,7 @@ class Submission:
     body: Body
     priority: int | None = None
     attempts: int | None = None
-    back_off: tuple[Seconds, Seconds] | None = None
+    back_off: BackOff | None = None
     deadline: float | None = None
     timeout: float | None = None
     key: str | None = None
@@ -309,7 +309,7 @@ class Submission:
             "wait": wait,
             "keep": self.keep,
             "id": self.id,
-            "delay": moment_of(self.delay),
+            "delay": delay_of(self.delay),
             "message_key": self.message_key,
             "replace": self.replace or None,
             "group": self.group,
@@ -518,7 +518,7 @@ def query_of(function: str, given: Mapping[str, object], known: type) -> Query:
     check_keywords(function, given, known)
     query: dict[str, Any] = {name: value for name, value in given.items() if value is not False}
     if "delay" in query:
-        query["delay"] = moment_of(query["delay"])
+        query["delay"] = delay_of(query["delay"])
     return query
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import os
 from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
 from urllib.parse import unquote, urlsplit
 
 
@@ -34,12 +35,22 @@ def proxy_for(scheme: str, authority: str) -> Proxy | None:
     proxies = request.getproxies_environment()
     if scheme not in proxies or request.proxy_bypass_environment(authority, proxies):  # type: ignore[attr-defined]
         return None
+    if any(_is_in_network(authority, entry.strip()) for entry in proxies.get("no", "").split(",")):
+        return None
     variable = f"{scheme}_proxy"
     try:
         return _parse(variable, proxies[scheme])
     except ValueError:
         # Neither the value nor the parser's error is shown, because they may contain a password.
         raise ValueError(f"{variable} is no address such as http://proxy:3128") from None
+
+
+def _is_in_network(authority: str, network: str) -> bool:
+    """`urllib` compares only texts, while curl and Requests also take addresses and networks."""
+    try:
+        return ip_address(urlsplit(f"//{authority}").hostname or "") in ip_network(network, False)
+    except ValueError:
+        return False
 
 
 def _parse(variable: str, url: str) -> Proxy:

@@ -14,7 +14,7 @@ from .errors import NotSent, RolecastError
 from .headers import Headers
 from .operations import JobStatus, TicketT, check_keywords, status_of
 from .payload import NO_JSON, Payload, Readable, body_of, payload_of, with_headers
-from .times import Seconds, range_of
+from .times import BackOff, Seconds, range_of
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -36,7 +36,7 @@ class ScheduleOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
     priority: int | None
     attempts: int | None
-    back_off: tuple[Seconds, Seconds] | None
+    back_off: BackOff | None
     timeout: Seconds | None
     keep: Seconds | None
     group: str | None

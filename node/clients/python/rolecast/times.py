@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from datetime import date, datetime, time, timedelta, timezone
 from math import inf
-from typing import TypeAlias, overload
+from typing import SupportsFloat, TypeAlias, overload
 
 Seconds: TypeAlias = float | str | timedelta
 """A duration: a number of seconds, a `timedelta`, or a text such as `"1h30m"` or `"2 weeks"`."""
 
 Moment: TypeAlias = Seconds | date
 """A duration from now, a `datetime`, or an ISO date. Without a zone, it is local time."""
+
+BackOff: TypeAlias = tuple[Seconds, Seconds] | Seconds
+"""The first pause and the longest one, also as in `"1s..10m"`, or one constant pause."""
 
 _UNIT_S = {
     name: seconds
@@ -44,22 +48,40 @@ def seconds_of(duration: Seconds) -> float: ...
 @overload
 def seconds_of(duration: Seconds | None) -> float | None: ...
 def seconds_of(duration: Seconds | None) -> float | None:
-    """Convert a duration to seconds, and raise a `ValueError` for a text that is none."""
+    """Convert a duration to seconds, and raise a `ValueError` or a `TypeError` if it is none."""
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if not isinstance(duration, str):
+    if duration is None or isinstance(duration, int | float):
         return duration
-    seconds = _parse_duration(duration.strip())
-    if seconds is None:
-        raise ValueError(
-            f'a duration is seconds, or a text in units up to weeks such as "1h30m", not {duration!r}'
-        )
-    return seconds
+    is_text = isinstance(duration, str)
+    if is_text and (seconds := _parse_duration(duration.strip())) is not None:
+        return seconds
+    # Such as a `Decimal`, or a number of NumPy.
+    if not is_text and isinstance(duration, SupportsFloat):
+        return float(duration)
+    expected = 'seconds, a timedelta, or a text in units up to weeks such as "1h30m"'
+    raise (ValueError if is_text else TypeError)(f"a duration is {expected}, not {duration!r}")
 
 
-def range_of(pauses: tuple[Seconds, Seconds] | None) -> str | None:
+def range_of(back_off: BackOff | None) -> str | None:
     """Write a back-off as a parameter."""
-    return None if pauses is None else "{:f}..{:f}".format(*map(seconds_of, pauses))
+    if back_off is None:
+        return None
+    pauses: list[Seconds]
+    if isinstance(back_off, str):
+        pauses = [*back_off.split("..")]
+    else:
+        pauses = [*back_off] if isinstance(back_off, Iterable) else [back_off]
+    if len(pauses) not in (1, 2):
+        raise ValueError(f"a back-off is the first pause and the longest one, not {back_off!r}")
+    return f"{seconds_of(pauses[0]):f}..{seconds_of(pauses[-1]):f}"
+
+
+def delay_of(delay: Moment | None) -> Seconds | None:
+    """Give a delay as the node reads it. One that has passed, as `due - now` may have, is zero."""
+    if isinstance(delay, int | float | timedelta) and seconds_of(delay) < 0:
+        return 0.0
+    return moment_of(delay)
 
 
 def moment_of(moment: Moment | None) -> Seconds | None:

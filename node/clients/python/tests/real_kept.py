@@ -28,14 +28,15 @@ class KeptMessages(RealCase):
         later = datetime.now(timezone.utc) + timedelta(days=2)
         for delay in [later, later.isoformat(), later.astimezone().strftime("%F %T"), "1d 24h"]:
             options = {"keep": "1w", "delay": delay, "back_off": ("1s", timedelta(minutes=1))}
-            ticket = self.mesh.submit(self.name, wait=False, **options)
+            ticket = self.mesh.submit(self.name, b"x", wait=False, **options)
             self.assertAlmostEqual(ticket.status().due_in, 2 * 86_400, delta=600)
         with self.assertRaises(RolecastError) as raised:
             ticket.result(timeout="50 msecs")
         self.assertEqual(raised.exception.type, "timeout")
         timeout = timedelta(minutes=1)
-        sent = self.mesh.send(self.name, keep="2 hours", delay=date(2020, 1, 1), timeout=timeout)
-        self.assertFalse(sent.is_duplicate)
+        for past in (date(2020, 1, 1), timedelta(seconds=-1)):
+            sent = self.mesh.send(self.name, b"x", keep="2 hours", delay=past, timeout=timeout)
+            self.assertFalse(sent.is_duplicate)
 
     def jobs(self, **options):
         jobs = self.mesh.work(self.name, **options)

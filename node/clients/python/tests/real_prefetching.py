@@ -59,7 +59,10 @@ class Prefetching(unittest.TestCase):
         self.assertFalse(jobs.has_ended)
         jobs.done(job, "done")
         eventually(lambda: jobs.has_ended)
-        self.assertEqual((first.result(PATIENCE_S).text, second.state()), ("done", "waiting"))
+        self.assertEqual(first.result(PATIENCE_S).text, "done")
+        # It may reach the node's worker while that is leaving, and counts as running until it is back.
+        eventually(lambda: second.state() == "waiting")
+        self.assertEqual(second.status().attempt, 0)
 
     def test_taking_an_event_has_a_timeout(self):
         with self.mesh.events(self.id()) as events:

@@ -16,6 +16,7 @@ from rolecast import NotSent, Unreachable, frames
 from rolecast.address import Address
 from rolecast.channel import Channel
 from rolecast.dialing import _OTHER_ROUTE_WITHIN_S
+from rolecast.proxies import proxy_for
 
 from .clients import ClientCase
 from .harness import PATIENCE_S, eventually
@@ -170,6 +171,12 @@ class Proxies(ClientCase):
         self.failure(self.url)
         self.failure(self.url, proxy=True)
         self.assertEqual(self.proxy.heads, [])
+
+    def test_no_proxy_takes_addresses_and_networks(self) -> None:
+        os.environ["no_proxy"] = "example.com, ::1, 10.0.0.0/8,fd00::/8"
+        for exempt in ("[::1]:7480", "10.1.2.3:7480", "[fd00::7]"):
+            self.assertIsNone(proxy_for("http", exempt), exempt)
+        self.assertIsNotNone(proxy_for("http", "11.0.0.1:7480"))
 
     def test_a_refusal_by_the_proxy_is_named_and_temporary(self) -> None:
         for scheme, status in [("http", 401), ("http", 403), ("http", 503), ("https", 407)]:

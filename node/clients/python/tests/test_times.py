@@ -8,7 +8,8 @@ from datetime import date, datetime, timedelta
 from pathlib import Path
 from unittest import mock
 
-from rolecast.times import moment_of, seconds_of
+from rolecast import times
+from rolecast.times import moment_of, range_of, seconds_of
 
 PAGE = Path(__file__).parents[4] / "docs/reference/times.md"
 
@@ -45,3 +46,17 @@ class Times(unittest.TestCase):
         self.assertEqual(moment_of(date(2027, 1, 5)), "2027-01-04T23:00:00+00:00")
         self.assertEqual(moment_of(datetime(2027, 1, 5, 8)), "2027-01-05T07:00:00+00:00")
         self.assertEqual(repr(moment_of(20270105)), "20270105.0")
+
+    def test_a_date_is_no_duration(self):
+        self.assertRaisesRegex(TypeError, "a duration is", seconds_of, datetime(2027, 1, 5))
+
+    def test_a_delay_that_has_passed_is_none(self):
+        for delay in (-0.001, -5, timedelta(days=-1)):
+            self.assertEqual(times.delay_of(delay), 0)
+
+    def test_a_back_off_is_a_pair_a_text_or_one_pause(self):
+        for pauses in (("1s", timedelta(minutes=10)), [1, 600], "1s..10m"):
+            self.assertEqual(range_of(pauses), "1.000000..600.000000")
+        for pause in ("15", "15s", 15, timedelta(seconds=15)):
+            self.assertEqual(range_of(pause), "15.000000..15.000000")
+        self.assertRaisesRegex(ValueError, "a back-off is", range_of, (1, 2, 3))

@@ -30,6 +30,10 @@ export type Duration =
 /** A duration from now, a `Date`, a `Temporal.Instant`, or an ISO date. Without a zone, it is local time. */
 export type Moment = Duration | Date | { readonly epochMilliseconds: number } | string;
 
+/** The first pause and the longest one, also as in `"1s..10m"`, or one constant pause. */
+export type BackOff =
+  readonly [Duration, Duration] | `${number}${string}..${number}${string}` | Duration;
+
 const UNIT_MS = new Map<string, number>(
   UNITS.flatMap(([ms, names]) => names.map((name) => [name, ms] as const)),
 );
@@ -61,8 +65,23 @@ export function toSeconds(duration: Duration | undefined): string | undefined {
 }
 
 /** Writes the first and the longest pause of a back-off as the node reads them. */
-export function toRange(pauses: readonly [Duration, Duration] | undefined): string | undefined {
-  return pauses?.map(toSeconds).join("..");
+export function toRange(backOff: BackOff | undefined): string | undefined {
+  // Programs without types pass null too.
+  if (backOff === undefined || backOff === null) return undefined;
+  const pauses = (
+    typeof backOff === "string" ? backOff.split("..") : [backOff].flat()
+  ) as Duration[];
+  if (pauses.length < 1 || pauses.length > 2) {
+    throw new RangeError(`a back-off is the first pause and the longest one, not ${backOff}`);
+  }
+  return `${toSeconds(pauses[0])}..${toSeconds(pauses.at(-1))}`;
+}
+
+/** Writes a delay as the node reads it. One that has passed, as `due - Date.now()` may have, is zero. */
+export function toDelay(delay: Moment | undefined): string | undefined {
+  if (typeof delay === "number") return toSeconds(Math.max(delay, 0));
+  const isAge = typeof delay === "string" && delay.trim().endsWith(" ago");
+  return isAge || delay === null ? toSeconds(delay as Duration) : toMoment(delay);
 }
 
 /** Writes a point in time as the node reads it, which does not know this machine's zone. */

@@ -3,7 +3,7 @@
 /** The client of a Rolecast node, for Node.js and browsers. Begin with {@link Mesh}. */
 
 export type { Addresses, MeshOptions } from "./caller.js";
-export type { Duration, Moment } from "./durations.js";
+export type { BackOff, Duration, Moment } from "./durations.js";
 export {
   Closed,
   JobFailed,

@@ -2,7 +2,14 @@
 
 import { type Query, segment } from "./call.js";
 import type { Caller } from "./caller.js";
-import { type Duration, type Moment, toMoment, toRange, toSeconds } from "./durations.js";
+import {
+  type BackOff,
+  type Duration,
+  type Moment,
+  toMoment,
+  toRange,
+  toSeconds,
+} from "./durations.js";
 import { hasType } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
@@ -20,7 +27,7 @@ export interface ConsumerSettings {
   /** How often a message is tried before it becomes a dead letter. */
   attempts?: number | undefined;
   /** The first and the longest pause before a retry. */
-  backOff?: readonly [Duration, Duration] | undefined;
+  backOff?: BackOff | undefined;
   /** Runs the messages one at a time and in order. */
   inOrder?: boolean | undefined;
   /** How long the keepers wait for a worker's node that has fallen silent; 15 s by default. */

@@ -2,7 +2,7 @@
 
 import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
-import { type Duration, toRange, toSeconds } from "./durations.js";
+import { type BackOff, type Duration, toRange, toSeconds } from "./durations.js";
 import { hasType, malformed, NotSent } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
 import type { Answer } from "./link.js";
@@ -30,7 +30,7 @@ export interface ScheduleOptions extends Abortable {
   /** How often each job is tried; by default as the queue's consumer says. */
   attempts?: number | undefined;
   /** The first and the longest pause before a retry. */
-  backOff?: readonly [Duration, Duration] | undefined;
+  backOff?: BackOff | undefined;
   /** A job that is not done after this long becomes a dead letter. */
   timeout?: Duration | undefined;
   /** The time to live of each job and its result; seven days by default. */

@@ -3,7 +3,7 @@
 import { bytesOf } from "./bytes.js";
 import { type Call, parse, type Query, secondsLeft, segment, setBatch } from "./call.js";
 import type { Caller } from "./caller.js";
-import { type Duration, type Moment, toMoment, toMs, toSeconds } from "./durations.js";
+import { type Duration, type Moment, toDelay, toMs, toSeconds } from "./durations.js";
 import type { Problem, RolecastError } from "./errors.js";
 import { headersOfReply, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
@@ -287,7 +287,7 @@ export async function requestAll(
 /** Returns the parameters that store a message or a job. */
 export function keepQuery(options: KeepOptions): Query {
   const { keep, delay, replace } = options;
-  return { keep: toSeconds(keep), delay: toMoment(delay), replace: replace || undefined };
+  return { keep: toSeconds(keep), delay: toDelay(delay), replace: replace || undefined };
 }
 
 const FOREIGN_WILDCARD = /(?:^|[:/.])([>#+])(?:$|[:/.])/;

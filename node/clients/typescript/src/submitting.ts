@@ -2,7 +2,7 @@
 
 import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
-import { type Duration, toMs, toRange } from "./durations.js";
+import { type BackOff, type Duration, toMs, toRange } from "./durations.js";
 import { hasType, MayHaveArrived, RolecastError } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
 import type { Answer } from "./link.js";
@@ -23,7 +23,7 @@ export interface SubmitOptions extends Abortable, KeepOptions {
   /** How often the job is tried; 3 times by default. */
   attempts?: number | undefined;
   /** The first and the longest pause before a retry. */
-  backOff?: readonly [Duration, Duration] | undefined;
+  backOff?: BackOff | undefined;
   /** The job does not begin after this time. */
   deadline?: Duration | undefined;
   /** How long to wait for the result; without a limit by default. */

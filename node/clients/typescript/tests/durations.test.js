@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { toMoment, toMs } from "../dist/durations.js";
+import { toDelay, toMoment, toMs, toRange } from "../dist/durations.js";
 
 const PAGE = readFileSync(new URL("../../../../docs/reference/times.md", import.meta.url), "utf8");
 
@@ -31,4 +31,16 @@ test("local dates become UTC, and those with a zone are left to the node", () =>
   assert.equal(toMoment(new Date(0)), "1970-01-01T00:00:00.000Z");
   assert.equal(toMoment({ epochMilliseconds: 0 }), "1970-01-01T00:00:00.000Z");
   assert.equal(toMoment("2 hours ago"), "7200.000");
+});
+
+test("a delay that has passed is none, and an age is no delay", () => {
+  assert.equal(toDelay(-1), "0.000");
+  assert.equal(toDelay("2 hours"), "7200.000");
+  assert.throws(() => toDelay("2 hours ago"), RangeError);
+});
+
+test("a back-off is a pair, a text or one pause", () => {
+  for (const pauses of [[1000, "10m"], "1s..10m"]) assert.equal(toRange(pauses), "1.000..600.000");
+  for (const pause of [15_000, "15s"]) assert.equal(toRange(pause), "15.000..15.000");
+  assert.throws(() => toRange([1, 2, 3]), /a back-off is/);
 });
