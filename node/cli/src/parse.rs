@@ -83,7 +83,8 @@ mod tests {
                     word.split_once('{')
                         .map_or(word.to_owned(), |(start, _)| format!("{start}3"))
                 };
-                let words = Vec::from_iter(command.split(' ').map(filled));
+                let spread = command.replace("{role_and_consumer}", "{role} {consumer}");
+                let words = Vec::from_iter(spread.split(' ').map(filled));
                 if let Err(error) = <Cli as clap::Parser>::try_parse_from(&words) {
                     assert!(!error.use_stderr(), "{command}: {error}");
                 }

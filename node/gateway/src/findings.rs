@@ -468,8 +468,9 @@ fn limited(mut found: Vec<Finding>) -> Vec<Finding> {
         let first = &rest[0];
         found.push(Finding {
             problem: format!(
-                "{} There are {} more like this.",
+                "{} There {} {} more like this.",
                 first.problem,
+                if rest.len() == 2 { "is" } else { "are" },
                 rest.len() - 1
             ),
             stands_for: rest.len(),

@@ -68,6 +68,17 @@ fn the_remedies_for_kept_messages_that_wait() {
 }
 
 #[test]
+fn a_consumer_that_a_stray_job_has_added_can_be_removed() {
+    let machine = Machine::with_store();
+    let _billing = machine.attach(&[
+        "work", "orders", "--kept", "--as", "billing", "--with", "cat",
+    ]);
+    machine.shell("rolecast kept consumer orders billing");
+    machine.shell("rolecast submit orders --text x --keep 1h --no-wait");
+    cure(&machine, "no-worker orders");
+}
+
+#[test]
 fn receivers_of_another_kind_are_named() {
     let machine = Machine::with_store();
     let _listener = machine.attach(&["listen", "orders"]);

@@ -47,9 +47,16 @@ pub(super) fn without_worker(survey: &Survey) -> Vec<Finding> {
             "The queue {} has {jobs} and no worker.{listeners}",
             name(queue)
         );
+        let (role, consumer) = role_and_consumer(queue);
+        let role_and_consumer = operands(&[role, consumer]);
+        let has_others = |kept: &KeptRole| kept.role == role && kept.consumers.len() > 1;
         let remedy = match queue.kept {
-            Some(_) => "Start a worker before the kept jobs expire.",
-            None => "Start a worker. The jobs are lost if their clients exit.",
+            // A job for a role that has only named consumers adds the default one, which then gets every message.
+            Some(_) if survey.kept.iter().any(has_others) => format!(
+                "Start a worker before the kept jobs expire. If {role} should have only its other consumers, `rolecast kept forget {role_and_consumer}` removes this one with its jobs."
+            ),
+            Some(_) => "Start a worker before the kept jobs expire.".to_owned(),
+            None => "Start a worker. The jobs are lost if their clients exit.".to_owned(),
         };
         Finding::critical("no-worker", problem, remedy).about(&queue.queue)
     };

@@ -276,7 +276,12 @@ impl From<NotSent> for Problem {
             | NotSent::TooManyCalls { .. } => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             _ => (StatusCode::BAD_REQUEST, "malformed"),
         };
-        Problem::new(status, name, error.to_string())
+        // This error is frequent, and a search of the members for each would cost too much.
+        let hint = match error {
+            NotSent::NoHolder { .. } => "; workers and consumers get only jobs and kept messages",
+            _ => "",
+        };
+        Problem::new(status, name, format!("{error}{hint}"))
     }
 }
 

@@ -157,7 +157,7 @@ impl Tickets {
             (Some(job), _) => Ok(TicketStatus::Unfinished(job.status())),
             (None, Some(Ended { outcome, phase })) => match outcome {
                 Some(outcome) => Ok(TicketStatus::Ended(outcome.clone(), *phase)),
-                None => Err(gone().in_phase(*phase)),
+                None => Err(gone_because("the job was cancelled").in_phase(*phase)),
             },
             (None, None) => Err(gone()),
         }
@@ -325,6 +325,10 @@ pub(crate) fn compact(payload: &Bytes) -> Bytes {
 
 fn gone() -> Problem {
     let detail = "this node does not know the ticket: it was deleted, its outcome was too old to keep or did not fit into the node's `memory-max`, another node gave it out, or this one has restarted";
+    gone_because(detail)
+}
+
+fn gone_because(detail: &'static str) -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "gone", detail).may_have_arrived(true)
 }
 
