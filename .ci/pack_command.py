@@ -71,6 +71,7 @@ def pack(command: bytes, version: str, folder: Path) -> Path:
     records = "".join(record_of(path, content) for path, content in files.items())
     files[f"{info}/RECORD"] = f"{records}{info}/RECORD,,\n".encode()
 
+    folder.mkdir(parents=True, exist_ok=True)
     wheel = folder / f"{name}-{tag}.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         for path, content in files.items():

@@ -96,7 +96,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/name: rolecast
-      # A node stops once its workers have finished their jobs. Make this longer than your longest job.
+      # A node waits for the running jobs that would be lost with it. Make this longer than the longest of those.
       terminationGracePeriodSeconds: 900
       automountServiceAccountToken: false
       # Service links would add variables named ROLECAST_*, which could clash with the command's own settings.
