@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 pub use rolecast_protocol::FilterIndex;
-pub use rolecast_queue::{Outcome as AttemptOutcome, append_traceback};
+pub use rolecast_queue::{Outcome as AttemptOutcome, append_traceback, split_traceback};
 use rolecast_transport::Trust;
 
 pub use crate::electors::handover::Handover;

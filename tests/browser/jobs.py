@@ -69,6 +69,12 @@ def check_search(browser: Browser, call: Call, ticket: str) -> None:
     browser.shows("#job-outcome", "Cancelled the job orders@1")
     expect("the stored messages", call("GET v1/kept/orders/messages")["messages"], [])
 
+    call("POST v1/queues/print/jobs?wait=0&keep=1h&delay=30m&id=task-7:a1b2", status=202)
+    find(browser, "task-7", "scheduled")
+    browser.click("#found-jobs .remove")
+    browser.confirm()
+    browser.shows("#job-outcome", "Cancelled the job print@")
+
     number = call("POST v1/queues/scan/jobs?wait=0", status=202)["ticket"]
     find(browser, str(number), "waiting")
     expect("the queue without a worker", call("GET v1/queues/scan")["waiting"], 1)

@@ -152,7 +152,7 @@ async function refreshFound() {
   let note = "";
   try {
     for (const queue of queues.slice(0, SEARCHED_QUEUES_MAX)) {
-      const { jobs } = await read(`${jobsPath(queue)}?${new URLSearchParams({ id })}`);
+      const jobs = await jobsWithId(queue, id);
       if (asked !== search.asked) return;
       for (const job of jobs) lines.push(foundLine(job, await contentOf(job)));
     }
@@ -168,6 +168,13 @@ async function refreshFound() {
   if (asked !== search.asked) return;
   byId("found-jobs").replaceChildren(...lines);
   say(byId("job-note"), note);
+}
+
+/** The id of a Celery task's job is the task's id and a suffix, and the keepers look up only whole ids. */
+async function jobsWithId(queue, id) {
+  const { jobs } = await read(`${jobsPath(queue)}?${new URLSearchParams({ id })}`);
+  if (jobs.length > 0 || TICKET.test(id)) return jobs;
+  return (await read(jobsPath(queue))).jobs.filter(({ name }) => name?.startsWith(`${id}:`));
 }
 
 /** The queues of the role in a ticket, or else those that match the filter. */
@@ -211,7 +218,7 @@ async function contentOf(job) {
   const stored = page[list].find(
     (own) => own.position === position && (!own.consumer || queueOfConsumer(role, own.consumer) === job.queue),
   );
-  return stored ? [...tracebackElements(stored), ...payloadElements(stored)] : [];
+  return stored ? [...tracebackElements(job), ...payloadElements(stored)] : [];
 }
 
 /** @param {Job} job */

@@ -1,6 +1,6 @@
 //! The traceback of a failed attempt, which shares one text with the attempt's reason.
 //!
-//! Programs compare reasons, so only the way from a worker to its dead letter sees that text whole.
+//! Programs compare reasons, so that text is whole only in the store, and on its way there and to the gateway's search.
 
 use crate::lifecycle::truncate;
 

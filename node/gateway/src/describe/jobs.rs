@@ -1,5 +1,6 @@
 //! Queues, jobs and tickets.
 
+use rolecast::internal::split_traceback;
 use rolecast::{Job, JobInfo, JobPhase, JobStatus, QueueInfo};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -122,6 +123,9 @@ pub(crate) struct ListedJob {
     pub(crate) ticket: Option<String>,
     /// The id of a kept job, or the key of a keyed one.
     pub(crate) name: Option<String>,
+    /// With `id`: where the last attempt has failed, if its worker has said so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) traceback: Option<String>,
 }
 
 /// The jobs of a queue.
@@ -266,10 +270,19 @@ impl From<&JobStatus> for Progress {
 
 impl ListedJob {
     pub(crate) fn new(queue: &str, job: &JobInfo) -> Self {
+        let (reason, traceback) = job
+            .status
+            .last_error
+            .as_deref()
+            .map(split_traceback)
+            .unzip();
+        let mut status = job.status.clone();
+        status.last_error = reason.map(str::to_owned);
         ListedJob {
             event: "job",
             queue: queue.to_owned(),
-            progress: Progress::from(&job.status),
+            progress: Progress::from(&status),
+            traceback: traceback.flatten().map(str::to_owned),
             priority: job.priority,
             origin: job.origin.map(Hex),
             ticket: job.ticket.clone(),

@@ -132,6 +132,12 @@ impl Leader<'_> {
             }
             _ => NO_REASON.to_owned(),
         };
+        let traced = |reason: String, has_room: bool| {
+            let text = (traceback.as_ref()).map(|traceback| with_traceback(&reason, traceback));
+            let is_allowed = has_room && state.format.has(Capability::Tracebacks);
+            text.filter(|text| is_allowed && room > text.len())
+                .unwrap_or(reason)
+        };
         let next = match decision {
             Decision::Finish(payload) => {
                 return match selected.stage {
@@ -151,24 +157,21 @@ impl Leader<'_> {
                 let pause_ms = pause.as_millis() as u64;
                 state.format.recordable(Next::Failed {
                     pause_ms,
-                    reason: reason("", LISTED_ERROR_BYTES_MAX),
+                    reason: traced(
+                        reason("", LISTED_ERROR_BYTES_MAX),
+                        consumer.has_room_for_last_tracebacks(),
+                    ),
                     is_suspect: lifecycle.restriction().is_suspect,
                 })
             }
             Decision::Requeue if is_returned => Next::Returned,
             Decision::Requeue => Next::Requeued,
-            Decision::GiveUp => {
-                let reason = reason(doubt, REASON_BYTES_MAX);
-                let traced = traceback.map(|traceback| with_traceback(&reason, &traceback));
-                let fits = |text: &String| {
-                    state.format.has(Capability::Tracebacks)
-                        && room > text.len()
-                        && consumer.has_room_for_tracebacks()
-                };
-                Next::Dead {
-                    reason: traced.filter(fits).unwrap_or(reason),
-                }
-            }
+            Decision::GiveUp => Next::Dead {
+                reason: traced(
+                    reason(doubt, REASON_BYTES_MAX),
+                    consumer.has_room_for_tracebacks(),
+                ),
+            },
         };
         (next, None)
     }

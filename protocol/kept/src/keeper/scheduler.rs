@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
-use rolecast_queue::{AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId};
+use rolecast_queue::{
+    AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId, split_traceback,
+};
 
 use super::compat::workers::UnleasedWorkers;
 use super::index::{ConsumerView, Index, Pause, Subqueue};
@@ -518,7 +520,7 @@ impl Scheduler {
         if let Some(Stage::Running(attempt, _)) = self.stage_of(position) {
             status.attempt = attempt.number;
         }
-        status.last_error = last_failure.map(|last_failure| last_failure.reason.to_string());
+        status.last_error = last_failure.map(|own| split_traceback(&own.reason).0.to_owned());
         match (self.stage_of(position), view.pause(position)) {
             (
                 Some(

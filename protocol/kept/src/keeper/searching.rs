@@ -1,6 +1,6 @@
 //! The leader's search for a consumer's waiting jobs, and for one job by its id.
 
-use rolecast_queue::{JobInfo, JobPhase, JobStatus, split_traceback};
+use rolecast_queue::{JobInfo, JobPhase, JobStatus};
 
 use super::leading::Leader;
 use crate::command::{ConsumerId, DEFAULT_CONSUMER};
@@ -43,7 +43,7 @@ impl Leader<'_> {
         (found, next)
     }
 
-    /// The job with an id that its sender has given it, or else with this ticket.
+    /// The job with an id that its sender has given it, or else with this ticket. Its last error includes the traceback.
     fn named_job(&self, id: &ConsumerId, name: &str) -> Option<(u64, JobStatus)> {
         let state = &self.store.state;
         let by_ticket = || {
@@ -53,7 +53,12 @@ impl Leader<'_> {
         };
         let position = state.position_of_job(&id.role, name).or_else(by_ticket)?;
         let status = self.status_of(id, position);
-        Some((position, status.or_else(|| self.end_of(id, position))?))
+        let mut status = status.or_else(|| self.end_of(id, position))?;
+        let (_, consumer) = state.consumer(id)?;
+        if let Some(last_failure) = consumer.last_failures.get(&position) {
+            status.last_error = Some(last_failure.reason.to_string());
+        }
+        Some((position, status))
     }
 
     /// The status of a job that has no work going on at this consumer; `None` if it was never the consumer's.
@@ -62,7 +67,7 @@ impl Leader<'_> {
         if let Some(dead) = consumer.dead.get(&position) {
             let mut status = JobStatus::of(JobPhase::Failed);
             status.attempt = dead.attempts;
-            status.last_error = Some(split_traceback(&dead.reason).0.to_owned());
+            status.last_error = Some(dead.reason.to_string());
             return Some(status);
         }
         let phase = match role.outcome(position, id.name == DEFAULT_CONSUMER) {

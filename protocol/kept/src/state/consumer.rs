@@ -235,6 +235,11 @@ impl Consumer {
         self.reason_bytes < REASON_BYTES_MAX / 2
     }
 
+    /// The same for the messages that are being retried.
+    pub(crate) fn has_room_for_last_tracebacks(&self) -> bool {
+        self.last_failure_bytes < LAST_FAILURE_BYTES_MAX / 2
+    }
+
     pub(super) fn set_last_failure(&mut self, position: u64, last_failure: LastFailure) {
         self.remove_last_failure(position);
         self.last_failure_bytes += last_failure.reason.len() as u64;

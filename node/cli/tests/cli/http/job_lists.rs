@@ -46,7 +46,7 @@ fn found(served: &Served, query: &str) -> Value {
 }
 
 #[test]
-fn only_a_dead_letter_shows_the_traceback_of_a_job() {
+fn a_found_job_and_a_dead_letter_have_a_traceback_beside_their_reason() {
     let place = Place::new();
     let served = start(&place, &[]);
     let ticket = submit(&served, "keep=1h&attempts=2&back_off=1h..1h");
@@ -55,6 +55,9 @@ fn only_a_dead_letter_shows_the_traceback_of_a_job() {
     eventually("the job waits for its retry", || {
         served.json(&status)["last_error"] == "bounced"
     });
+    let retrying = served.json(&format!("v1/queues/mail/jobs?id={ticket}"));
+    assert_eq!(retrying["jobs"][0]["last_error"], "bounced");
+    assert_eq!(retrying["jobs"][0]["traceback"], "mail.py:7\n\x1b[2Jé");
     served.post("v1/kept/mail/consumers/default/retry", "");
     end_next(&served, "failed");
 
