@@ -242,7 +242,6 @@ class AioSignals(Signals):
 
 UVLOOP = """
 import asyncio, sys, uvloop, rolecast.aio
-asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
 async def main(url, queue):
     async def shout(job):
         return job.text.upper()
@@ -256,7 +255,7 @@ async def main(url, queue):
         await asyncio.to_thread(input)
         mesh.drain()
         await worker
-asyncio.run(main(*sys.argv[1:]))
+uvloop.run(main(*sys.argv[1:]))
 """
 GEVENT = f"""
 from gevent import monkey; monkey.patch_all()

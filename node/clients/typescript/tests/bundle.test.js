@@ -22,7 +22,8 @@ const CASES = {
     // A dispatcher is recognised by the name of its class, and reading `Headers` creates the usual one.
     setup: `
       Headers;
-      const dispatcher = globalThis[Symbol.for("undici.globalDispatcher.1")];
+      const of = (version) => globalThis[Symbol.for("undici.globalDispatcher." + version)];
+      const dispatcher = of(2) ?? of(1);
       Object.defineProperty(dispatcher.constructor, "name", { value: "ProxyAgent" });`,
     expected: /Node.js 22/,
   },

@@ -65,7 +65,8 @@ for (const [name, node] of Object.entries(TRANSPORTS)) {
 
   test(`over ${name}, a long stream arrives even if it cannot be iterated`, async (t) => {
     const url = await mockNode(t, ({ body }, response) => sendJson(response, body.length), node);
-    const stream = new Blob([new Uint8Array(2_000_000)]).stream();
+    // In Node.js 20.5, a blob's stream hangs unless it is read at once.
+    const stream = new Response(new Uint8Array(2_000_000)).body;
     stream[Symbol.asyncIterator] = undefined;
     assert.equal((await new Mesh(url).submit("size", stream)).json(), 2_000_000);
   });

@@ -50,6 +50,7 @@ test("a dispatcher that is no proxy is not used while the node can be reached", 
 });
 
 test("a fetch that hangs does not hide why the node cannot be reached", async (t) => {
+  if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
   const { fetch } = globalThis;
   globalThis.fetch = (_, { signal }) =>
     new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));

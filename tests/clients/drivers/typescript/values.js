@@ -97,7 +97,7 @@ function messageOf(message) {
 function payloadOf(payload) {
   if (typeof payload === "string") return payload;
   if ("hex" in payload) return Buffer.from(payload.hex, "hex");
-  if ("streamed" in payload) return new Blob([generate(payload.streamed)]).stream();
+  if ("streamed" in payload) return new Response(generate(payload.streamed)).body;
   return generate(payload.generated);
 }
 
