@@ -31,7 +31,7 @@ pub(super) async fn run(node: &Node, args: &LimitArgs, output: &Output) -> Resul
         return show_namesake(node, "limit", output).await;
     };
     let kept = node.kept(role);
-    // Whoever may not read the role may not limit it either, and that error is the better one.
+    // A failure to read the former limit is ignored: if a right is missing, the change reports that more clearly.
     let info = kept.info().await;
     kept.limit(bytes_max).await.map_err(failure)?;
     let former = info.ok().flatten().and_then(|info| info.bytes_max);

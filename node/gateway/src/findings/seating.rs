@@ -11,7 +11,7 @@ use crate::describe::mesh::{Elector, Member};
 pub(crate) struct Seating {
     /// The number of electors' seats, without those that are spare or were removed.
     pub(crate) electors: u8,
-    /// The same for the keepers.
+    /// The number of keepers' seats, without those that are spare or were removed.
     pub(crate) keepers: u8,
     /// How many different stores the working keepers have.
     pub(crate) stores: usize,

@@ -235,7 +235,7 @@ impl Consumer {
         self.reason_bytes < REASON_BYTES_MAX / 2
     }
 
-    /// The same for the messages that are being retried.
+    /// Tracebacks of messages that are being retried get only half of the memory for their reasons, so that later failures still have theirs.
     pub(crate) fn has_room_for_last_tracebacks(&self) -> bool {
         self.last_failure_bytes < LAST_FAILURE_BYTES_MAX / 2
     }
