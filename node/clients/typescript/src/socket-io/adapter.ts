@@ -2,7 +2,7 @@
  * A Socket.IO adapter, with which rooms, broadcasts and acknowledgements span several servers.
  *
  * `ClusterAdapter` handles what other servers ask. Asking them differs from it in two ways:
- * local sockets do not wait for the mesh, and a request does not wait for a server that has gone.
+ * local sockets do not wait for the mesh, and a request does not wait for a server that has closed.
  */
 
 import {

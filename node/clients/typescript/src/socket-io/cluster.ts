@@ -6,8 +6,12 @@
  * the result of an empty message to `NAME:server:*`, a *probe*, lists those that are there.
  * The first resumes after a broken connection. Each server is a program of its own for that, or a
  * new one would run the old commands that a crashed one has left.
+ *
+ * A server that closes says goodbye. One that vanishes without that may only be cut off from its
+ * node, and still have its clients, so a request that has found it waits until it times out.
  */
 
+import { MessageType } from "socket.io-adapter";
 import type { Mesh, Message, Sent, Stream } from "../index.js";
 import { LINGERS, type ListenOptions, SOLE_PROGRAM } from "../role-reader.js";
 import { decode, encode } from "./encoding.js";
@@ -34,14 +38,8 @@ export interface Gathered {
   error: Error | undefined;
 }
 
-/** A request that waits, and so wants to know which servers are still there. */
-interface Watcher {
-  onProbe(present: string[]): void;
-  onError(error: Error): void;
-}
-
-/** The pause between the probes for all requests that wait. This is a guess. */
-const PROBE_EVERY_MS = 250;
+/** The namespace of a goodbye, which no adapter has. */
+const WHOLE_SERVER = "";
 
 /** Sends to the other servers, and receives from them. A failure to send is a warning. */
 export class Cluster {
@@ -53,8 +51,7 @@ export class Cluster {
   readonly #requests = new Map<string | undefined, (response: Packet) => void>();
   readonly #sending = new Set<Promise<unknown>>();
   readonly #gathering = new Set<Promise<unknown>>();
-  readonly #watchers = new Set<Watcher>();
-  #isWatching = false;
+  readonly #onGoodbye = new Set<(server: string) => void>();
   #isFailing = false;
 
   constructor(mesh: Mesh, name: string) {
@@ -67,7 +64,10 @@ export class Cluster {
   async join(onPacket: (packet: Packet) => void): Promise<void> {
     try {
       // In this order, a server that a probe finds also gets the request.
-      await this.#listen(this.#all, { [SOLE_PROGRAM]: `socket.io ${this.id}` }, onPacket);
+      await this.#listen(this.#all, { [SOLE_PROGRAM]: `socket.io ${this.id}` }, (packet) => {
+        if (packet.nsp !== WHOLE_SERVER) return onPacket(packet);
+        for (const listener of this.#onGoodbye) listener(packet.uid);
+      });
       await this.#listen(
         this.#serverPrefix + this.id,
         { release: true, [LINGERS]: true },
@@ -83,7 +83,12 @@ export class Cluster {
   async leave(): Promise<void> {
     // `io.close()` has just run the handlers of `disconnect`, which often call `fetchSockets`.
     while (this.#gathering.size > 0) await Promise.all(this.#gathering);
-    for (const stream of this.#streams.splice(0).reverse()) await stream.close();
+    const [commands, responses] = this.#streams.splice(0);
+    await responses?.close();
+    await commands?.close();
+    await Promise.all(this.#sending);
+    // This comes last, so that it overtakes no response, and no later probe finds this server.
+    if (responses) this.tell({ uid: this.id, nsp: WHOLE_SERVER, type: MessageType.ADAPTER_CLOSE });
     await Promise.all(this.#sending);
   }
 
@@ -125,59 +130,38 @@ export class Cluster {
     return { servers, end: () => this.#requests.delete(requestId) };
   }
 
-  /** Sends a request to all servers, and waits until each has responded or gone. */
+  /** Sends a request to all servers, and waits until each has responded or said goodbye. */
   gather(request: Packet, timeoutMs: number): Promise<Gathered> {
     const responses: Packet[] = [];
-    let missing: string[] | undefined;
-    let awaitOnly: (isAwaited: (server: string) => boolean) => void;
+    const finished = new Set<string>();
+    let found: string[] | undefined;
+    let onFinished: (server: string) => void;
     const asked = this.ask(request, (response) => {
       responses.push(response);
-      awaitOnly((server) => server !== response.uid);
+      onFinished(response.uid);
     });
     const gathered = new Promise<Gathered>((resolve) => {
+      const missing = () => found?.filter((server) => !finished.has(server));
       const end = (error?: Error) => {
         this.#gathering.delete(gathered);
+        this.#onGoodbye.delete(onFinished);
         clearTimeout(timer);
-        this.#watchers.delete(watcher);
         asked.end();
         resolve({ responses, error });
       };
-      awaitOnly = (isAwaited) => {
-        missing = missing?.filter(isAwaited);
-        if (missing?.length === 0) end();
+      const timer = setTimeout(() => end(timeoutError(missing(), timeoutMs)), timeoutMs);
+      onFinished = (server) => {
+        finished.add(server);
+        if (missing()?.length === 0) end();
       };
-      const dropGone = (present: string[]) => awaitOnly((server) => present.includes(server));
-      const timer = setTimeout(() => end(timeoutError(missing, timeoutMs)), timeoutMs);
-      const watcher = { onProbe: dropGone, onError: end };
+      this.#onGoodbye.add(onFinished);
       asked.servers.then((servers) => {
-        if (!this.#gathering.has(gathered)) return;
-        missing = servers;
-        this.#watchers.add(watcher);
-        void this.#watch();
-        dropGone(servers);
+        found = servers;
+        if (missing()?.length === 0) end();
       }, end);
     });
     this.#gathering.add(gathered);
     return gathered;
-  }
-
-  /** Sends one probe at a time: one for each request would delay the responses of a busy server. */
-  async #watch(): Promise<void> {
-    if (this.#isWatching) return;
-    this.#isWatching = true;
-    while (this.#watchers.size > 0) {
-      await new Promise<void>((resolve) => setTimeout(resolve, PROBE_EVERY_MS));
-      // A later request may wait for a server that this probe is too early to find.
-      const watchers = [...this.#watchers];
-      if (watchers.length === 0) break;
-      try {
-        const present = await this.probe();
-        for (const watcher of watchers) watcher.onProbe(present);
-      } catch (error) {
-        for (const watcher of watchers) watcher.onError(error as Error);
-      }
-    }
-    this.#isWatching = false;
   }
 
   #publish(role: string, payload: Uint8Array | undefined): Promise<Sent> {

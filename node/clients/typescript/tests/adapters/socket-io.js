@@ -280,9 +280,12 @@ await step("a server whose connection is cut misses nothing, and a new one is sp
   };
   const sender = await start("sender", firstNode);
   const cut = await start("cut", `http://127.0.0.1:${proxy.address().port}`);
+  cut.io.of("/").adapter.sids.set("user", new Set());
+  cut.io.of("/").sockets.set("user", { id: "user", handshake: {}, rooms: [], data: {} });
   isDown = true;
   for (const socket of sockets) socket.destroy();
   const cutAt = performance.now();
+  const fetching = sender.io.timeout(PATIENCE_MS).fetchSockets();
   await eventually(async () => assert.equal(await sender.io.of("/").adapter.serverCount(), 1));
   assert.ok(performance.now() - cutAt > 2500, "requests have not waited for the server's return");
   sender.io.serverSideEmit("news", "meanwhile");
@@ -291,40 +294,33 @@ await step("a server whose connection is cut misses nothing, and a new one is sp
   isDown = false;
   for (const socket of sockets) socket.resume();
   await eventually(async () => assert.equal(await sender.io.of("/").adapter.serverCount(), 3));
+  assert.equal((await fetching).length, 1, "the request has left out the server that was cut");
   await sender.io.fetchSockets();
   assert.deepEqual(heard, [["cut", "meanwhile"]]);
   for (const { mesh } of [sender, cut, later]) await mesh.close();
   proxy.close();
 });
 
-await step("requests that wait share their probes", async () => {
-  b.child.kill("SIGSTOP");
-  const probes = await a.run(async ({ io, mesh }) => {
-    const requests = Array.from({ length: 20 }, () => io.timeout(600).fetchSockets());
-    let count = 0;
-    mesh.publish = (role, ...rest) => {
-      if (role.endsWith("*")) count++;
-      return Object.getPrototypeOf(mesh).publish.call(mesh, role, ...rest);
-    };
-    await Promise.allSettled(requests);
-    delete mesh.publish;
-    return count;
-  });
-  b.child.kill("SIGCONT");
-  assert.ok(probes <= 3, `${probes} probes`);
+await step("a request stops waiting for a server that closes", async () => {
+  const [mesh, other] = [new Mesh(firstNode), new Mesh(firstNode)];
+  const io = new Server({ adapter: await createAdapter(mesh, { name: "closing" }) });
+  const closing = new Server({ adapter: await createAdapter(other, { name: "closing" }) });
+  closing.on("news", () => closing.of("/").adapter.close());
+  assert.deepEqual(await io.serverSideEmitWithAck("news"), []);
+  await Promise.all([mesh.close(), other.close()]);
 });
 
-await step("a request stops waiting for a server that is killed", async () => {
+await step("a request fails if a server vanishes, and later ones do without it", async () => {
   b.child.kill("SIGSTOP");
-  await assert.rejects(a.run(serversOfSockets, 300), /timeout reached/);
   const fetching = c.run(async ({ io }, pid) => {
-    const sockets = io.timeout(30_000).fetchSockets();
+    const sockets = io.timeout(4000).fetchSockets();
     // This follows the request, which has then gone to all three.
-    const count = await io.of("/").adapter.serverCount();
+    await io.of("/").adapter.serverCount();
     process.kill(pid, "SIGKILL");
-    return [count, (await sockets).map((socket) => socket.data.server).sort()];
+    return (await sockets).length;
   }, b.child.pid);
-  assert.deepEqual(await fetching, [3, ["a", "c"]]);
+  await assert.rejects(fetching, /no response from 1 of the Socket.IO servers/);
+  await eventually(async () => assert.deepEqual(await a.run(serversOfSockets, 1000), ["a", "c"]));
   assert.deepEqual(await c.run(vote), ["a", "c"]);
 });
 
