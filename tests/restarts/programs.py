@@ -15,7 +15,8 @@ from record import Damage, damages
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-TYPESCRIPT = ROOT / "node/clients/typescript"
+CLIENTS = ROOT / "node/clients"
+TYPESCRIPT = CLIENTS / "typescript"
 
 # A message counts as lost if it is still missing this long after the last send has ended.
 _LOST_AFTER_S = 2
@@ -65,15 +66,17 @@ class Page:
         return "".join(f"{line}\n" for line in self._browser.run("return lines"))
 
 
-def start(lab: Lab, name: str, cluster: Cluster) -> Process:
-    """Start the process with this name."""
+def start(lab: Lab, name: str, cluster: Cluster, clients: Path = CLIENTS) -> Process:
+    """Start the process with this name. `clients` may be the folder of a release's clients."""
     env = {"ROLECAST_URL": ",".join(cluster.urls), "ROLECAST_TOKEN": TOKEN}
-    env["PYTHONPATH"] = f"{ROOT / 'node/clients/python'}:{HERE}"
+    env["PYTHONPATH"] = f"{clients / 'python'}:{HERE}"
+    if clients != CLIENTS:
+        env["RELEASED_CLIENT"] = "1"
     python = ROOT / "target/python/bin/python"
     commands: dict[str, Sequence[object]] = {
         "python": [python, HERE / "python_program.py"],
         "celery": [ROOT / "target/celery/bin/python", HERE / "celery_program.py"],
-        "typescript": ["node", TYPESCRIPT / "tests/restarts/program.js"],
+        "typescript": ["node", clients / "typescript/tests/restarts/program.js"],
         "socket.io": ["node", TYPESCRIPT / "tests/restarts/socket-io.js", lab.port(), lab.port()],
     }
     return lab.start(*commands[name], name=name, env=env)
