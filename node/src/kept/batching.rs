@@ -12,7 +12,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{BatchBuilder, Limit, Message, Query, Reply, StoreOptions, Stored, sender_id};
+use rolecast_kept::{
+    Annotation, BatchBuilder, Limit, Message, Query, Reply, StoreOptions, Stored, sender_id,
+};
 use rolecast_membership::RoleName;
 use rolecast_protocol::TRANSFER_BYTES_MIN;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -54,6 +56,7 @@ pub(super) struct Placed {
     pub(super) stored_ms: Option<u64>,
     pub(super) is_duplicate: bool,
     pub(super) has_evicted_id: bool,
+    pub(super) replaced: u64,
 }
 
 /// The options that all messages of a batch share.
@@ -285,9 +288,10 @@ impl Batcher {
             } else {
                 attempts.next(&self.core, &query, deadline).await
             };
-            error = match reply.map(Reply::split_times) {
-                Ok((Reply::Stored(outcomes), times)) => return self.answer(batch, outcomes, times),
-                Ok((Reply::FullWithRepeats(known), times)) => {
+            error = match reply.map(Reply::split_annotations) {
+                Ok((Reply::Stored(outcomes), added)) => return self.answer(batch, outcomes, added),
+                Ok((Reply::FullWithRepeats(known), added)) => {
+                    let times = added.map(|added| added.stored_ms);
                     answer_repeats(&mut batch, known.into_iter().zip(times));
                     KeptError::Full
                 }
@@ -413,7 +417,7 @@ impl Batcher {
         &mut self,
         batch: Vec<Outgoing>,
         outcomes: Vec<Stored>,
-        times: impl Iterator<Item = Option<u64>>,
+        annotations: impl Iterator<Item = Annotation>,
     ) {
         self.stored_at = Instant::now();
         let unsent = &self.core.keepers().unsent;
@@ -421,9 +425,10 @@ impl Batcher {
         // The errors by role and group. The group is `None` if the whole role is refused.
         let mut refusals = BTreeMap::new();
         let outcomes = outcomes.into_iter().flat_map(results_per_message);
-        for (outgoing, (outcome, stored_ms)) in batch.into_iter().zip(outcomes.zip(times)) {
+        for (outgoing, (outcome, added)) in batch.into_iter().zip(outcomes.zip(annotations)) {
             let outcome = outcome.map(|placed| Placed {
-                stored_ms,
+                stored_ms: added.stored_ms,
+                replaced: added.replaced,
                 ..placed
             });
             let role = outgoing.role;
@@ -528,6 +533,7 @@ fn answer_repeats(batch: &mut [Outgoing], known: impl Iterator<Item = (Option<u6
                 stored_ms,
                 is_duplicate: true,
                 has_evicted_id: false,
+                replaced: 0,
             }));
         }
     }
@@ -548,6 +554,7 @@ fn results_per_message(outcome: Stored) -> impl Iterator<Item = Result<Placed, L
             stored_ms: None,
             is_duplicate,
             has_evicted_id,
+            replaced: 0,
         })
     });
     placed.chain(limit.map(Err))

@@ -417,10 +417,10 @@ impl Schedule {
             only_for: self.only_for.clone(),
         });
         let reply = client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
-        let (Reply::Schedule(reply), mut times) = reply.split_times() else {
+        let (Reply::Schedule(reply), mut annotations) = reply.split_annotations() else {
             return Err(KeptError::unexpected());
         };
-        let stored_ms = times.next().flatten();
+        let stored_ms = annotations.next().and_then(|first| first.stored_ms);
         Err(match reply {
             ScheduleReply::Missing => KeptError::NoSchedule { name },
             ScheduleReply::Foreign => KeptError::ForeignSchedule { name },
@@ -448,11 +448,11 @@ async fn select(
 ) -> Result<(Vec<ScheduleInfo>, bool), KeptError> {
     match client::read(core, &Query::Schedules(selection))
         .await?
-        .split_times()
+        .split_annotations()
     {
-        (Reply::Schedules(page, has_more), times) => {
-            let page = page.into_iter().zip(times);
-            let page = page.map(|(status, stored_ms)| ScheduleInfo::new(status, stored_ms));
+        (Reply::Schedules(page, has_more), annotations) => {
+            let page = page.into_iter().zip(annotations);
+            let page = page.map(|(status, added)| ScheduleInfo::new(status, added.stored_ms));
             Ok((page.collect(), has_more))
         }
         _ => Err(KeptError::unexpected()),

@@ -51,6 +51,14 @@ impl KeptReceipt {
         self.placed.has_evicted_id
     }
 
+    /// How many stored messages this one has [replaced](crate::KeptMulticast::replace).
+    ///
+    /// It is 0 if the keepers have not said: those of release 0.1.4 never do, and none does after its first reply was lost.
+    #[must_use]
+    pub fn replaced(&self) -> u64 {
+        self.placed.replaced
+    }
+
     /// Waits until there is a consumer, and every consumer has finished with the message. It waits through any outage of the keepers.
     ///
     /// Cancel safe.
@@ -109,6 +117,7 @@ impl KeptTicket {
             stored_ms,
             is_duplicate: false,
             has_evicted_id: false,
+            replaced: 0,
         };
         KeptTicket::new(core, queue, placed)
     }
@@ -131,6 +140,12 @@ impl KeptTicket {
     #[must_use]
     pub fn has_evicted_id(&self) -> bool {
         self.placed.is_some_and(|placed| placed.has_evicted_id)
+    }
+
+    /// How many stored jobs this one has replaced, by its key or by [rescheduling](crate::KeptSubmit::reschedule); see [`KeptReceipt::replaced`].
+    #[must_use]
+    pub fn replaced(&self) -> u64 {
+        self.placed.map_or(0, |placed| placed.replaced)
     }
 
     /// Waits for the job's result. Once the keepers have answered, it waits through any outage of theirs.

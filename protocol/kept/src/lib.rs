@@ -88,7 +88,7 @@ pub use message::{
 };
 pub use peer::Envelope;
 pub use query::{
-    Affiliation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, Health, JobCounts,
+    Affiliation, Annotation, CheckIn, ConsumerStatus, DeadLetter, Expiry, Found, Health, JobCounts,
     JobSelection, KeeperStatus, Limit, Losses, Outcome, Page, Participation, PurgePlan, PurgeScope,
     PurgeSelection, Query, Recovery, Reply, Rival, RoleStatus, Start, StoreOptions, Stored,
     Trouble,

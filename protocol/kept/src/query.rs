@@ -314,20 +314,30 @@ pub enum Reply {
     PurgePlan(PurgePlan, Range<u64>),
     /// Jobs by position. A page may be empty although another one follows.
     FoundJobs(Page<JobInfo>),
-    /// A reply that names jobs, with the time for the [ticket](crate::Ticket) of each message or schedule in it. The times travel in a supplement.
+    /// A reply with an annotation for each message or schedule in it. The annotations travel in a supplement.
     #[serde(skip)]
-    WithTimes(Box<Reply>, Vec<Option<u64>>),
+    Annotated(Box<Reply>, Vec<Annotation>),
 }
 
 impl Reply {
-    /// The reply itself, and an endless list of the [times](Reply::WithTimes) for its tickets.
-    pub fn split_times(self) -> (Reply, impl Iterator<Item = Option<u64>>) {
-        let (reply, times) = match self {
-            Reply::WithTimes(reply, times) => (*reply, times),
+    /// The reply itself, and an endless list of its annotations.
+    pub fn split_annotations(self) -> (Reply, impl Iterator<Item = Annotation>) {
+        let (reply, annotations) = match self {
+            Reply::Annotated(reply, annotations) => (*reply, annotations),
             reply => (reply, Vec::new()),
         };
-        (reply, times.into_iter().chain(std::iter::repeat(None)))
+        let blanks = std::iter::repeat(Annotation::default());
+        (reply, annotations.into_iter().chain(blanks))
     }
+}
+
+/// What a leader adds about a message or a schedule in its reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Annotation {
+    /// The time for the [ticket](crate::Ticket) of the job.
+    pub stored_ms: Option<u64>,
+    /// How many stored messages this one has replaced. The reply to a repeated batch has 0.
+    pub replaced: u64,
 }
 
 /// What became of one message of a batch, or of several in a row.

@@ -134,7 +134,11 @@ pub(crate) struct SlotId {
 /// What an entry has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    Stored(Vec<Stored>),
+    Stored {
+        outcomes: Vec<Stored>,
+        /// For each message, how many earlier ones it has replaced. It is empty if the batch cannot replace any, or is repeated.
+        replaced: Vec<u64>,
+    },
     /// The sender has moved on to a later batch.
     Outdated,
     Count(u64),

@@ -270,7 +270,7 @@ impl Store {
             checksum: crc32fast::hash(&entry),
         });
         let effect = self.state.apply(&entry, address);
-        if let Effect::Stored(outcomes) = &effect {
+        if let Effect::Stored { outcomes, .. } = &effect {
             self.note_placement(&entry, address, outcomes);
         }
         Some(effect)

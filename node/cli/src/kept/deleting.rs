@@ -187,6 +187,6 @@ pub(super) async fn forget(
     Ok(())
 }
 
-fn number_of(count: u64, thing: &str) -> String {
+pub(super) fn number_of(count: u64, thing: &str) -> String {
     human::number_of(usize::try_from(count).unwrap_or(usize::MAX), thing)
 }

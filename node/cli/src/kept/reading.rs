@@ -6,7 +6,7 @@ use rolecast_gateway::describe;
 use serde_json::{Value, json};
 
 use super::joining::{failure, one_role};
-use super::messages;
+use super::{messages, no_consumer};
 use crate::terminal::failure::Failure;
 use crate::terminal::headers;
 use crate::terminal::human;
@@ -188,10 +188,17 @@ pub(super) async fn last(
 }
 
 pub(super) async fn dead(node: &Node, args: &DeadArgs, output: &Output) -> Result<(), Failure> {
+    let role = &args.role;
+    // This is a warning, because released scripts expect success.
+    if let Some(name) = &args.consumer
+        && let Ok(info) = node.kept(role).info().await
+        && !info.is_some_and(|info| info.consumers.iter().any(|own| own.name == *name))
+    {
+        output.warn(no_consumer(role, name));
+    }
     if args.again {
         return again(node, args, output).await;
     }
-    let role = &args.role;
     let mut letters = node.kept(role).dead_from(args.position.unwrap_or(0));
     let mut is_empty = true;
     while let Some(letter) = letters.next().await.map_err(failure)?

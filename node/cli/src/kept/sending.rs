@@ -85,6 +85,8 @@ pub(crate) struct KeptSend {
 struct Stored {
     messages: u64,
     duplicates: u64,
+    /// The earlier messages that these have replaced.
+    replaced: u64,
     /// The ids that the keepers have forgotten early, to make room for these.
     evicted_ids: u64,
     last_position: Option<u64>,
@@ -197,6 +199,7 @@ impl KeptSend {
             let is_duplicate = receipt.is_duplicate();
             stored.messages += 1;
             stored.duplicates += u64::from(is_duplicate);
+            stored.replaced += receipt.replaced();
             stored.last_position = Some(position);
             if receipt.has_evicted_id() {
                 if stored.evicted_ids == 0 {
@@ -280,7 +283,7 @@ impl KeptSend {
             return output.object(&json!({
                 "event": "receipt", "mode": "kept", "role": role.as_str(), "messages": stored.messages,
                 "duplicates": stored.duplicates, "unknown": unknown, "position": stored.last_position,
-                "evicted_ids": stored.evicted_ids, "ms": took.as_secs_f64() * 1_000.0,
+                "replaced": stored.replaced, "evicted_ids": stored.evicted_ids, "ms": took.as_secs_f64() * 1_000.0,
             }));
         }
         let Some(last) = stored.last_position else {
@@ -294,8 +297,12 @@ impl KeptSend {
                 human::count(some)
             ),
         };
+        let replaced = match stored.replaced {
+            0 => String::new(),
+            some => format!("; replaced {} with the same key", messages(some)),
+        };
         output.line(format_args!(
-            "{} to {NAME}{role}{NAME:#}, {GOOD}on disk{GOOD:#}, {} @{last} in {}{}{repeats}",
+            "{} to {NAME}{role}{NAME:#}, {GOOD}on disk{GOOD:#}, {} @{last} in {}{}{repeats}{replaced}",
             messages(stored.messages),
             if stored.messages == 1 {
                 "at"

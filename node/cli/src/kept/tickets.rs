@@ -9,6 +9,7 @@ use rolecast_gateway::describe::{add_job_status, add_payload};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use super::deleting::number_of;
 use super::joining::{failure, one_role, storing_problem, visit};
 use crate::settings::node_options::NodeOptions;
 use crate::terminal::duration::{parse_duration, show_duration};
@@ -84,11 +85,18 @@ pub(crate) async fn submit(
             state.unwrap_or_default()
         ));
     }
+    if ticket.replaced() > 0 {
+        let same = if reschedules { "id" } else { "key" };
+        output.note(format_args!(
+            "replaced {} with the same {same}",
+            number_of(ticket.replaced(), "earlier job")
+        ));
+    }
     if !waits {
         return if output.is_json() {
             let mut object = json!({
                 "event": "ticket", "queue": queue_of(&ticket), "ticket": ticket.id(), "duplicate": ticket.is_duplicate(),
-                "evicted_id": ticket.has_evicted_id(),
+                "evicted_id": ticket.has_evicted_id(), "replaced": ticket.replaced(),
             });
             if let Some(status) = &first {
                 add_job_status(&mut object, status);

@@ -209,6 +209,12 @@ fn a_message_that_fails_becomes_a_dead_letter_and_can_be_sent_again() {
     assert!(store.ok("kept dead orders", "").stdout.contains("no stock"));
     assert!(store.ok("kept", "").stdout.contains("billing"));
 
+    let mistyped = store.ok("kept dead orders --as biling --again", "");
+    assert!(
+        mistyped.stderr.contains("no consumer biling"),
+        "{mistyped:?}"
+    );
+
     store.place.write("mended", "");
     assert_eq!(
         store.events("kept dead orders --again", "retried")[0]["messages"],
@@ -540,11 +546,17 @@ fn a_consumer_starts_where_it_is_told_and_is_rewound() {
 #[test]
 fn a_role_replaces_its_values_keeps_to_its_limit_and_counts_what_expires() {
     let store = Store::new();
-    store.ok("send a --keep 1h --message-key k --replace", "1\n2\n");
+    store.ok("send a --keep 1h --message-key k", "0\n0\n");
+    let sent = store.ok("send a --keep 1h --message-key k --replace", "1\n2\n");
+    assert!(sent.stdout.contains("replaced 3 messages"), "{sent:?}");
     assert_eq!(store.ok("kept read a --raw", "").stdout, "2\n");
-    store.ok(
+    let submitted = store.ok(
         "submit a --keep 1h --message-key k --replace --no-wait",
         "3",
+    );
+    assert!(
+        submitted.stderr.contains("replaced 1 earlier job"),
+        "{submitted:?}"
     );
     assert_eq!(store.ok("kept read a --raw", "").stdout, "3\n");
 
@@ -663,7 +675,11 @@ fn a_queue_shows_its_kept_jobs_and_a_scheduled_one_is_moved() {
     assert_eq!([&queue["scheduled"], &queue["all_waiting"]], [1, 0]);
 
     let moved = format!("{submit} --reschedule --group Zoë --back-off 1h..1h");
-    assert_eq!(ticket(&moved)["duplicate"], false);
+    let moved = ticket(&moved);
+    assert_eq!(
+        [&moved["duplicate"], &moved["replaced"]],
+        [&json!(false), &json!(1)]
+    );
     let fail = "echo no line to $ROLECAST_GROUP >&2; exit 1";
     let _worker = store.consume(&["work", "remind", "--with", fail]);
     let job = eventually_some("the job has failed once", || {

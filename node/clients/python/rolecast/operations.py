@@ -97,6 +97,8 @@ class Sent:
     """
     skipped: tuple[str, ...] = ()
     """With `ack=True`: the nodes at which a listener was too slow for it."""
+    replaced: int = 0
+    """With `replace=True`: how many stored messages it has replaced."""
 
     if not TYPE_CHECKING:
 
@@ -278,6 +280,7 @@ class Submission:
             ticket._via = answer.via
             answer.via.rely_on(float("inf"))
         ticket.is_duplicate = said.get("duplicate", False)
+        ticket.replaced = said.get("replaced", 0)
         if ticket.is_duplicate and "phase" in said:
             ticket.duplicate_of = status_of(said)
         return ticket
@@ -345,6 +348,8 @@ class BaseTicket:
         """Whether `Mesh.submit` found a kept job with the same `id`, whose ticket this is."""
         self.duplicate_of: JobStatus | None = None
         """If so: how far that job had come."""
+        self.replaced = 0
+        """With `replace` or `reschedule`: how many stored jobs this one has replaced."""
         self._endpoint = endpoint
         self._has_reached_node = False
         self._via: Connection | None = None
@@ -510,6 +515,7 @@ def sent_of(said: dict[str, Any]) -> Sent:
         outcome=said.get("outcome"),
         reason=said.get("reason"),
         has_evicted_id=said.get("evicted_id", False),
+        replaced=said.get("replaced", 0),
     )
 
 

@@ -24,6 +24,8 @@ export interface Sent {
   isDuplicate: boolean;
   /** With `keep` and `id`: whether the keepers forgot an older id early, to make room. */
   hasEvictedId: boolean;
+  /** With `replace`: how many stored messages it has replaced. */
+  replaced: number;
   /** With `keep` and `ack`: what became of it within the timeout. It was stored in any case. */
   outcome: "taken" | "dead" | "expired" | "purged" | "waiting" | "unknown" | undefined;
   /** If the outcome is `dead`: why its last attempt failed. */
@@ -63,6 +65,7 @@ export function sentOf(wire: WireSent): Sent {
     skipped: wire.skipped ?? [],
     isDuplicate: wire.duplicate ?? false,
     hasEvictedId: wire.evicted_id ?? false,
+    replaced: wire.replaced ?? 0,
     outcome: wire.outcome ?? undefined,
     reason: wire.reason ?? undefined,
   };

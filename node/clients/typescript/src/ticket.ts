@@ -39,6 +39,7 @@ export interface WireTicket {
   due_in_ms?: number | null;
   last_error?: string | null;
   duplicate?: boolean;
+  replaced?: number;
 }
 
 /** The result of a job. */
@@ -76,6 +77,8 @@ export class Ticket {
   readonly isDuplicate: boolean;
   /** If so: how far that job had come. */
   readonly duplicateOf: JobStatus | undefined;
+  /** With `replace` or `reschedule`: how many stored jobs this one has replaced. */
+  readonly replaced: number;
   readonly #caller: Caller;
   /** The way to the only node that knows a job which is not kept. */
   readonly #via: Link | undefined;
@@ -86,6 +89,7 @@ export class Ticket {
     this.id = /^\d+$/.test(String(id)) ? Number(id) : id;
     this.isDuplicate = issued?.duplicate ?? false;
     this.duplicateOf = issued?.duplicate && issued.phase ? statusOf(issued) : undefined;
+    this.replaced = issued?.replaced ?? 0;
     this.#caller = caller;
     this.#via = typeof this.id === "number" ? link : undefined;
     this.#path = `/v1/tickets/${segment(String(id))}`;

@@ -151,6 +151,9 @@ pub(crate) struct Ticket {
     /// Present if storing its id made the keepers forget an older id of the role before its 24 hours were over. Sending that older message again would store it twice.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) evicted_id: bool,
+    /// With `replace` or `reschedule`: how many stored jobs it has replaced, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) replaced: Option<u64>,
 }
 
 /// A number that only one node knows, or the ticket of a kept job, which all nodes know.
@@ -301,6 +304,7 @@ impl Ticket {
             progress: status.map(Progress::from),
             duplicate: None,
             evicted_id: false,
+            replaced: None,
         }
     }
 }

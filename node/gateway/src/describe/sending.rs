@@ -66,6 +66,9 @@ pub(crate) struct SentToKeepers {
     /// Present if storing its id made the keepers forget an older id of the role before its 24 hours were over. Sending that older message again would store it twice.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) evicted_id: bool,
+    /// With `replace`: how many stored messages it has replaced, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) replaced: Option<u64>,
     /// With `ack`: how the delivery to the consumers has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("enum" = ["taken", "dead", "expired", "purged", "waiting", "unknown"]))]

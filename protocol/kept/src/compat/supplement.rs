@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::command::Tuning;
 use crate::compat::Format;
 use crate::query::{
-    Affiliation, Health, JobCounts, KeeperStatus, Limit, Losses, Reply, RoleStatus, Stored,
+    Affiliation, Annotation, Health, JobCounts, KeeperStatus, Limit, Losses, Reply, RoleStatus,
+    Stored,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -29,8 +30,8 @@ enum Supplement {
     Recovery {
         follows_resize: bool,
     },
-    /// The times for tickets. They follow any other supplement.
-    Times(Vec<Option<u64>>),
+    /// These follow any other supplement.
+    Annotations(Vec<Annotation>),
     /// One for each dead letter of a page.
     Tracebacks(Vec<Option<String>>),
 }
@@ -92,9 +93,10 @@ impl Reply {
                 ))
             }
             Reply::Status(status) => postcard::to_stdvec(&(self, supplement_of(status))),
-            Reply::WithTimes(reply, times) => {
-                postcard::to_extend(&Supplement::Times(times.clone()), reply.encode())
-            }
+            Reply::Annotated(reply, annotations) => postcard::to_extend(
+                &Supplement::Annotations(annotations.clone()),
+                reply.encode(),
+            ),
             Reply::Recovery(recovery) => {
                 let follows_resize = recovery.follows_resize;
                 postcard::to_stdvec(&(self, Supplement::Recovery { follows_resize }))
@@ -114,9 +116,9 @@ impl Reply {
         let (mut reply, rest) = postcard::take_from_bytes(bytes).ok()?;
         let (first, rest) = postcard::take_from_bytes(rest).ok().unzip();
         let second = rest.and_then(|rest| postcard::from_bytes(rest).ok());
-        let (first, times) = match (first, second) {
-            (Some(Supplement::Times(times)), _) => (None, Some(times)),
-            (first, Some(Supplement::Times(times))) => (first, Some(times)),
+        let (first, annotations) = match (first, second) {
+            (Some(Supplement::Annotations(all)), _) => (None, Some(all)),
+            (first, Some(Supplement::Annotations(all))) => (first, Some(all)),
             (first, _) => (first, None),
         };
         match (&mut reply, first) {
@@ -153,8 +155,8 @@ impl Reply {
             }
             _ => {}
         }
-        Some(match times {
-            Some(times) => Reply::WithTimes(Box::new(reply), times),
+        Some(match annotations {
+            Some(all) => Reply::Annotated(Box::new(reply), all),
             None => reply,
         })
     }

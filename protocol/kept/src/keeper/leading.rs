@@ -701,10 +701,13 @@ impl Leader<'_> {
         let (id, reply) = match (proposal, effect) {
             (Proposal::Store { id, roles, jobs }, effect) => {
                 self.state.changed.extend(roles);
-                (
-                    id,
-                    self.with_times_of_jobs(reply_to(effect), &jobs.unwrap_or_default()),
-                )
+                let reply = match effect {
+                    Effect::Stored { outcomes, replaced } => {
+                        self.reply_to_batch(outcomes, &replaced, &jobs.unwrap_or_default())
+                    }
+                    effect => reply_to(effect),
+                };
+                (id, reply)
             }
             (Proposal::Configure { id, .. } | Proposal::Reply(id, _), Effect::Limit(limit)) => {
                 (id, Reply::Limit(limit))
@@ -778,7 +781,7 @@ impl Leader<'_> {
             }
             (Proposal::Recur(pending), effect) => {
                 let outcomes = match effect {
-                    Effect::Stored(outcomes) => outcomes,
+                    Effect::Stored { outcomes, .. } => outcomes,
                     _ => Vec::new(),
                 };
                 self.on_schedules_committed(pending, &outcomes);
@@ -842,7 +845,7 @@ pub(super) fn message_id(role: &RoleName, position: u64) -> SlotId {
 
 fn reply_to(effect: Effect) -> Reply {
     match effect {
-        Effect::Stored(outcomes) => Reply::Stored(outcomes),
+        Effect::Stored { outcomes, .. } => Reply::Stored(outcomes),
         Effect::Outdated => Reply::Unknown,
         Effect::Count(count) => Reply::Count(count),
         Effect::Expired { .. } => Reply::Count(0),

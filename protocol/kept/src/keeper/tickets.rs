@@ -1,4 +1,4 @@
-//! The times that the leader adds to its replies, so that a ticket identifies its job.
+//! The times that the leader adds to its replies, so that a ticket identifies its job, and its other annotations.
 
 use rolecast_membership::RoleName;
 
@@ -6,7 +6,7 @@ use super::Keeper;
 use super::leading::Leader;
 use crate::compat::Capability;
 use crate::message;
-use crate::query::{Reply, Stored};
+use crate::query::{Annotation, Reply, Stored};
 use crate::schedule::{ScheduleReply, ScheduleStatus};
 
 impl Keeper {
@@ -26,11 +26,28 @@ impl Leader<'_> {
 
     /// Adds the times for the jobs of a batch to the reply to that batch.
     pub(super) fn with_times_of_jobs(&self, reply: Reply, batch: &[u8]) -> Reply {
-        let positions = match &reply {
-            _ if batch.is_empty() => return reply,
+        let times = self.times_of_jobs(&reply, batch);
+        annotate(reply, &times, &[])
+    }
+
+    /// The reply to a batch that has just been applied. `jobs` is the batch, or is empty if that has no jobs.
+    pub(super) fn reply_to_batch(
+        &self,
+        outcomes: Vec<Stored>,
+        replaced: &[u64],
+        jobs: &[u8],
+    ) -> Reply {
+        let reply = Reply::Stored(outcomes);
+        let times = self.times_of_jobs(&reply, jobs);
+        annotate(reply, &times, replaced)
+    }
+
+    fn times_of_jobs(&self, reply: &Reply, batch: &[u8]) -> Vec<Option<u64>> {
+        let positions = match reply {
+            _ if batch.is_empty() => return Vec::new(),
             Reply::Stored(outcomes) => Vec::from_iter(outcomes.iter().flat_map(positions_in)),
             Reply::FullWithRepeats(known) => known.clone(),
-            _ => return reply,
+            _ => return Vec::new(),
         };
         let times = message::items(batch)
             .zip(positions)
@@ -38,7 +55,7 @@ impl Leader<'_> {
                 item.properties.job_options()?;
                 self.ticket_time(&item.role, position?)
             });
-        with_times(reply, times.collect())
+        times.collect()
     }
 
     /// Adds the times for the jobs that a reply about schedules names.
@@ -58,15 +75,20 @@ impl Leader<'_> {
             }
             _ => Vec::new(),
         };
-        with_times(reply, times)
+        annotate(reply, &times, &[])
     }
 }
 
-fn with_times(reply: Reply, times: Vec<Option<u64>>) -> Reply {
-    if times.iter().all(Option::is_none) {
+/// Either list may be empty.
+fn annotate(reply: Reply, times: &[Option<u64>], replaced: &[u64]) -> Reply {
+    let annotations = (0..times.len().max(replaced.len())).map(|index| Annotation {
+        stored_ms: times.get(index).copied().flatten(),
+        replaced: replaced.get(index).copied().unwrap_or(0),
+    });
+    if annotations.clone().all(|one| one == Annotation::default()) {
         return reply;
     }
-    Reply::WithTimes(Box::new(reply), times)
+    Reply::Annotated(Box::new(reply), annotations.collect())
 }
 
 /// The position of each message that an outcome stands for, or that of its original; `None` if it was refused.

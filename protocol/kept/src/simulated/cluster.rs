@@ -432,10 +432,10 @@ impl Cluster {
                 Output::Reply(id, reply) => {
                     let is_first = self.nodes[node].unanswered.remove(&id);
                     assert!(is_first, "{id:?} has a second reply: {reply:?}");
-                    if let Reply::WithTimes(_, times) = &reply {
-                        self.ticket_times.clone_from(times);
+                    if let Reply::Annotated(_, annotations) = &reply {
+                        self.ticket_times = annotations.iter().map(|one| one.stored_ms).collect();
                     }
-                    Event::Reply(id, Some(reply.split_times().0))
+                    Event::Reply(id, Some(reply.split_annotations().0))
                 }
                 Output::Consumer(consumer, order) => Event::Order(node, consumer, order),
                 Output::Expired(expiry) => Event::Expired(expiry),

@@ -133,7 +133,10 @@ impl State {
         let items = message::items(batch);
         let outcomes = Vec::from_iter(items.map(|item| self.store_one(&item, address, &mode)));
         self.take_steps(steps, batch, &outcomes);
-        Effect::Stored(outcomes)
+        Effect::Stored {
+            outcomes,
+            replaced: Vec::new(),
+        }
     }
 
     /// Applies the steps of an entry. `outcomes` has one item for each job of the batch.

@@ -1,6 +1,6 @@
 //! Applying a batch: which of its messages are stored, and which are duplicates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast_membership::RoleName;
 
@@ -85,6 +85,7 @@ impl State {
             return repeated;
         }
         let mut outcomes = Vec::new();
+        let mut replaced = Vec::new();
         // The later messages of a group must not be stored without one that was refused.
         let mut refused = BTreeMap::new();
         for item in message::items(batch) {
@@ -94,11 +95,14 @@ impl State {
             } else {
                 group().and_then(|group| refused.get(&group))
             };
+            let giving_way = self.count_replaced(&item, mode);
             let outcome = match limit {
                 // A duplicate is stored already, and must not be reported as refused.
                 Some(&limit) if self.original_of(&item).is_none() => Stored::Refused(limit),
                 _ => self.store_one(&item, address, mode),
             };
+            let is_stored = matches!(outcome, Stored::At(_) | Stored::Evicting(_));
+            replaced.extend(giving_way.map(|count| if is_stored { count } else { 0 }));
             if let Stored::Refused(limit) = outcome
                 && self.format.has(Capability::GroupRefusal)
             {
@@ -120,7 +124,27 @@ impl State {
             stored_ms: self.head.stamp.now_ms,
             outcomes: outcomes.clone(),
         });
-        Effect::Stored(outcomes)
+        Effect::Stored { outcomes, replaced }
+    }
+
+    /// How many stored messages give way to this one if it is stored; `None` if the mode replaces none.
+    fn count_replaced(&self, item: &Item<'_>, mode: &StoreMode) -> Option<u64> {
+        let replaces = mode.earlier == Earlier::Removed;
+        if !replaces && mode.running.is_none() {
+            return None;
+        }
+        let Some(role) = self.roles.get(&item.role) else {
+            return Some(0);
+        };
+        let key = Some(item.properties.key).filter(|key| replaces && !key.is_empty());
+        let mut positions = BTreeSet::new();
+        positions.extend(key.into_iter().flat_map(|key| role.keys.positions_of(key)));
+        positions.extend(
+            self.position_of(item)
+                .filter(|first| self.is_rescheduled(&item.role, *first, mode)),
+        );
+        positions.retain(|position| role.messages.get(*position).is_some());
+        Some(positions.len() as u64)
     }
 
     /// The effect of a batch that must not be stored again.
@@ -128,7 +152,10 @@ impl State {
         let last = self.repeats.batches.get(&sender)?;
         (number <= last.number).then(|| {
             if number == last.number {
-                Effect::Stored(last.outcomes.clone())
+                Effect::Stored {
+                    outcomes: last.outcomes.clone(),
+                    replaced: Vec::new(),
+                }
             } else {
                 Effect::Outdated
             }

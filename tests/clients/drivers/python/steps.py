@@ -165,9 +165,8 @@ def describe(value: Any) -> Any:
         return _attributes(value, names if value.job_key else [*names, "payload"])
     if not dataclasses.is_dataclass(value):
         # A stream, an ownership or a ticket.
-        names = [
-            name for name in ("fence", "id", "is_duplicate", "duplicate_of") if hasattr(value, name)
-        ]
+        known = ("fence", "id", "is_duplicate", "duplicate_of", "replaced")
+        names = [name for name in known if hasattr(value, name)]
         return handle_of(value) | _attributes(value, names)
     names = [field.name for field in dataclasses.fields(value) if field.repr]
     described = _attributes(value, names)

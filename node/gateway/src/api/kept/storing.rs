@@ -166,6 +166,7 @@ impl Storing {
             position,
             duplicate: receipt.is_duplicate(),
             evicted_id: receipt.has_evicted_id(),
+            replaced: (receipt.replaced() > 0).then(|| receipt.replaced()),
             outcome: None,
             attempts: None,
             reason: None,
@@ -271,6 +272,7 @@ impl Api {
         let state = Ticket {
             duplicate: Some(ticket.is_duplicate()),
             evicted_id: ticket.has_evicted_id(),
+            replaced: (ticket.replaced() > 0).then(|| ticket.replaced()),
             ..Ticket::new(TicketId::Kept(ticket.id().to_owned()), status.as_ref())
         };
         let mut response = accepted(&state);
