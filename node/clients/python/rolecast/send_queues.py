@@ -79,7 +79,7 @@ class SendQueues:
             del self._send_queues[send_queue.name]
 
     def pause(self, send_queue: SendQueue, exchange: Exchange) -> None:
-        """Put a call that has failed back in its place, and send nothing until `resume`."""
+        """Put an admitted call back in its place, and send nothing until `resume`."""
         send_queue.is_paused = True
         if exchange.is_ordered and (
             send_queue.probe is None or exchange.place < send_queue.probe.place

@@ -19,7 +19,7 @@ from .calls import Answer, Call, Endpoint, Steps, may_repeat, segment
 from .coalescing import Coalescer, SharedAttempt
 from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError
-from .send_queues import SendQueues
+from .send_queues import SendQueue, SendQueues
 
 T = TypeVar("T")
 
@@ -246,7 +246,15 @@ class Session:
             return
         if not send_queue.is_paused:
             self.call_later(pause, partial(self._send_queues.resume, send_queue))
+            self._hold_back_unconnected(send_queue)
         self._send_queues.pause(send_queue, exchange)
+
+    def _hold_back_unconnected(self, send_queue: SendQueue) -> None:
+        """Keep the calls that wait for a connection from overtaking a call that is repeated."""
+        for exchange in [other for other in self._unconnected if other.send_queue is send_queue]:
+            del self._unconnected[exchange]
+            self._limit(exchange, exchange.began + exchange.call.queued_max)
+            self._send_queues.pause(send_queue, exchange)
 
     def _on_turn(self, exchange: Exchange) -> None:
         send_queue, waited_s = exchange.send_queue, time.monotonic() - exchange.began

@@ -323,6 +323,26 @@ class AioConnecting(Connecting):
         first, second = on_loop(main)
         self.assertEqual((first.type, second.id, len(self.node.of(SEND))), ("no-holder", "a", 2))
 
+    @mock.patch("rolecast.driver.SILENT_MAX_S", 10 * PATIENCE_S)
+    def test_sends_that_wait_for_a_connection_do_not_overtake_those_that_are_repeated(self):
+        async def main():
+            async with aio.Mesh([self.node.url, self.other.url]) as mesh:
+
+                def start(texts):
+                    sends = [mesh.send("chat", text, keep=60, id=text) for text in texts]
+                    return list(map(asyncio.create_task, sends))
+
+                written = start("ab")
+                await asyncio.to_thread(self.node.wait_for, SEND, 2)
+                self.node.peers[0].is_silent = True
+                self.stall(mesh, 9)
+                await asyncio.gather(*written, *start("cd"))
+
+        self.node.on(SEND, Stream([]))
+        self.other.on(SEND, SENT)
+        on_loop(main)
+        self.assertEqual(b"".join(send.body for send in self.other.of(SEND)), b"abcd")
+
     def test_loops_that_follow_each_other_share_the_connection(self):
         self.node.on(SEND, SENT)
         mesh = aio.Mesh(self.node.url)
