@@ -227,11 +227,14 @@ class Endpoint:
         hello = {"protocol": 1, "token": self._token, "program": self._program, "agent": agent}
         return frames.frame(frames.HELLO, 0, json.dumps(hello | {"moves": True}).encode())
 
-    def retry(self, call: Call, began: float, first: RolecastError) -> Retry:
-        """Give the pauses between the attempts at a call that began at this monotonic time."""
+    def retry(self, call: Call, began: float, first: RolecastError, fails_over: bool) -> Retry:
+        """Give the pauses between the attempts at a call that began at this monotonic time.
+
+        `fails_over` says that the call leaves a node that is cut off from its mesh.
+        """
         spent = time.monotonic() - began
         # The time for which a node had the call does not count against the patience.
-        has_had_it = first.may_have_arrived or first.type == "closed"
+        has_had_it = fails_over or first.may_have_arrived or first.type == "closed"
         patience = self.patience - (0.0 if has_had_it else spent)
         if call.patience is not None:
             patience = min(patience, call.patience - spent)

@@ -71,6 +71,8 @@ class Exchange:
     place = 0
     is_admitted = False
     connection: Connection | None = None
+    was_node_ready = False
+    """Whether the node of that connection was ready when the attempt began."""
     number = 0
     """Its id on that connection, or 0 until its frame is made."""
     deadline = inf
@@ -127,6 +129,7 @@ class Connection:
         self.on_confirmed: Callable[[], object] = lambda: None
         """What is called when a doubt ends."""
         self.is_open = True
+        """Whether it takes further calls."""
         self.heard_at = time.monotonic()
         self.output: list[bytes] = []
         self.urgent: list[bytes] = []
@@ -150,6 +153,11 @@ class Connection:
     def is_last_resort(self) -> bool:
         """Whether any other node would be better."""
         return self.is_stopping or not self.is_ready
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether it takes no further calls, and awaits no response."""
+        return not self.is_open and not self._open
 
     def rely_on(self, seconds: float) -> None:
         """Record that the program has something for so long that only this node knows."""
@@ -226,6 +234,20 @@ class Connection:
         """Say whether a call is held up by its own file, and not by the node."""
         upload = self._uploads.get(exchange.number)
         return upload is not None and upload.is_reading
+
+    def retire(self, reason: str) -> None:
+        """Take no further calls, and fail the open ones, except sends that must not arrive twice.
+
+        Such a send awaits its response, because only this node can say that it was not sent.
+        """
+        self.is_open, self.closed_at = False, time.monotonic()
+        exchanges = [*self._open.values(), *self._backlog]
+        self._backlog.clear()
+        for exchange in exchanges:
+            call, number = exchange.call, exchange.number
+            if call.kind != "short" or call.is_repeatable or not number or number in self._uploads:
+                self.cancel(exchange)
+                self._on_outcome(exchange, self.cut_off(reason, was_sent=number != 0))
 
     def close(self, reason: str, unread: bytes = b"") -> None:
         """Fail the open calls. The node is known not to have read the frames in `unread`."""

@@ -264,6 +264,8 @@ class Driver:
         for connection in list(self._transports):
             if closes:
                 self._disconnect(connection, ConnectionError("the program has closed it"))
+            elif connection.is_spent:
+                self._disconnect(connection, ConnectionError("it is not needed"))
             elif connection.is_in_doubt and now >= self._silence_ends_at(connection):
                 self._disconnect(connection, TimeoutError("timed out"))
         if session.poll_dial():
@@ -293,8 +295,8 @@ class Driver:
             transport.close()
             return
         # A stopping node finishes its calls, and its streams move or end there.
-        if former and not former.is_ready and not former.is_stopping:
-            self._disconnect(former, ConnectionError("it is cut off from its mesh"))
+        if former and former.is_open and not former.is_ready and not former.is_stopping:
+            session.retire(former, "it is cut off from its mesh")
         self._transports[connection] = transport
         if isinstance(transport, PlainHttp):
             transport.begin(

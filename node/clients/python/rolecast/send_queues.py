@@ -26,6 +26,8 @@ class SendQueue:
     """Whether a call waits for its next attempt, and holds back the later ones."""
     probe: Exchange | None = None
     """An ordered call that is being repeated. Until it ends, only one call is open at a time."""
+    is_draining = False
+    """Whether calls are open at a former node, and hold back the others until all have ended."""
     last_success = 0
     """The greatest place of a call that has succeeded."""
 
@@ -118,7 +120,9 @@ class SendQueues:
 
     def _admit(self, send_queue: SendQueue, exchange: Exchange) -> bool:
         kind = exchange.call.kind
-        if send_queue.is_paused or (send_queue.probe and send_queue.open_count):
+        if send_queue.is_paused or send_queue.is_draining:
+            return False
+        if send_queue.probe and send_queue.open_count:
             return False
         if self._holds and self._is_held(exchange.call):
             return False
@@ -139,6 +143,8 @@ class SendQueues:
         kind = exchange.call.kind
         exchange.is_admitted = False
         send_queue.open_count -= 1
+        if not send_queue.open_count:
+            send_queue.is_draining = False
         self._free[kind] += 1
         if crowded := self._crowded[kind]:
             self._crowded[kind] = []

@@ -170,6 +170,13 @@ class Session:
                 self._send(exchange)
         return is_better
 
+    def retire(self, former: Connection, reason: str) -> None:
+        """Leave a node that is cut off. The sends that stay there hold back the later ones."""
+        for exchange in self.exchanges:
+            if exchange.connection is former and exchange.send_queue is not None:
+                exchange.send_queue.is_draining = True
+        former.retire(reason)
+
     def handle_unreachable(self, error: RolecastError) -> None:
         """Take the reason why no address has given a connection."""
         for exchange in self._end_dial():
@@ -228,8 +235,18 @@ class Session:
             exchange.error = error
         if not may_repeat(call, exchange.body, error):
             raise error
-        exchange.retry = exchange.retry or self._endpoint.retry(call, exchange.began, error)
+        fails_over = self._is_failing_over(exchange)
+        if fails_over or exchange.retry is None:
+            exchange.retry = self._endpoint.retry(call, exchange.began, error, fails_over)
         self._attempt_after(exchange, exchange.retry.pause_after(error))
+
+    def _is_failing_over(self, exchange: Exchange) -> bool:
+        """Say whether the node of an attempt is cut off, and the client has left it or is about to."""
+        connection, current = exchange.connection, self.current
+        if connection is None or connection.is_ready:
+            return False
+        has_left = not connection.is_open and current is not None and current.is_ready
+        return has_left or (exchange.was_node_ready and len(self._endpoint.addresses) > 1)
 
     def _on_unsent(self, exchange: Exchange, error: RolecastError) -> None:
         """Send a publish alone at once, because the error of its batch need not be its own."""
@@ -280,7 +297,7 @@ class Session:
             and not (connection.is_in_doubt and connection is self.current)
             and not (connection.no_streams and exchange.credit)
         ):
-            exchange.connection = connection
+            exchange.connection, exchange.was_node_ready = connection, connection.is_ready
             self._coalescer.start(connection, exchange)
         else:
             self._unconnected[exchange] = None

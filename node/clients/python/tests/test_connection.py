@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import threading
+import time
 import unittest
 from contextlib import closing
 from types import SimpleNamespace
@@ -45,6 +46,8 @@ READ = "GET /v1/roles/chat/messages"
 WORK = "POST /v1/queues/q/work"
 NOT_READY = (frames.HELLO, 0, b'{"ready": false}')
 SENT = document({"id": "a", "holders": 1})
+NO_QUORUM = problem(503, "no-quorum")
+SHORT_PATIENCE_S = 0.25
 
 
 class Frames(unittest.TestCase):
@@ -174,6 +177,50 @@ class Connecting(ClientCase):
         with self.assertLogs("rolecast"), mesh.listen("chat") as messages:
             in_thread(lambda: self.node.wait_for(READ) and self.node.peers[0].send(*NOT_READY))
             self.assertEqual(next(messages).text, "x")
+
+    def cut_off(self, then):
+        """Give an answer: the node has the call for longer than the patience, and is then cut off."""
+
+        def send(call):
+            time.sleep(2 * SHORT_PATIENCE_S)
+            call.peer.send(*NOT_READY)
+            then(call)
+
+        return SimpleNamespace(send=send)
+
+    def test_a_send_with_an_id_does_not_wait_for_a_node_that_is_cut_off(self):
+        self.node.on(SEND, self.cut_off(then=lambda _: None))
+        self.other.on(SEND, SENT)
+        mesh = self.connect([self.node.url, self.other.url], patience=SHORT_PATIENCE_S)
+        self.assertEqual(mesh.send("chat", "x", keep=60, id="x").id, "a")
+
+    def test_a_send_is_repeated_if_its_node_refuses_it_on_being_cut_off(self):
+        self.node.on(SEND, self.cut_off(then=NO_QUORUM.send), NO_QUORUM)
+        self.other.on(SEND, SENT)
+        mesh = self.connect([self.node.url, self.other.url], patience=SHORT_PATIENCE_S)
+        self.assertEqual(mesh.send("chat", "x", keep=60).id, "a")
+
+    def test_a_send_that_a_former_node_has_not_stored_is_repeated_before_later_ones(self):
+        def refuse_after_the_move(call):
+            eventually(lambda: mesh.node()["node"] == self.other.url)
+            later.append(in_thread(mesh.send, "chat", "b", keep=60))
+            time.sleep(SHORT_PATIENCE_S)
+            NO_QUORUM.send(call)
+
+        later = []
+        self.node.on(SEND, self.cut_off(then=refuse_after_the_move))
+        self.other.on(SEND, SENT)
+        mesh = self.connect([self.node.url, self.other.url], patience=SHORT_PATIENCE_S)
+        mesh.send("chat", "a", keep=60)
+        later[0]()
+        self.assertEqual([send.body for send in self.other.of(SEND)], [b"a", b"b"])
+        eventually(lambda: self.node.peers[0].has_left)
+
+    def test_a_send_is_not_repeated_at_a_cut_off_node_that_is_the_only_one(self):
+        self.node.on(SEND, self.cut_off(then=NO_QUORUM.send), SENT)
+        self.node.hellos_to_send, self.node.hello = [{}], {"ready": False}
+        with self.assertRaisesRegex(NotSent, "no-quorum"):
+            self.connect(self.node.url, patience=SHORT_PATIENCE_S).send("chat", "x", keep=60)
 
     def stall(self, mesh, seconds):
         """Have the connection's last frame be so old."""

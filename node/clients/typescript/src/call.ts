@@ -127,6 +127,7 @@ export function requestOf(call: Call, link: Link, waitedMs: number): Request {
     body,
     isUrgent: call.kind === "urgent",
     isUnhurried: call.isUnhurried,
+    isMovable: call.isRepeatable === true && call.via === undefined && canResend(call),
     credit: call.stream?.credit,
   };
 }

@@ -259,6 +259,13 @@ export class Connection implements Link {
     }
   }
 
+  /** Breaks off the calls that can be repeated at another node without this node's response. */
+  cutMovableCalls(): void {
+    for (const call of this.#calls.values()) {
+      if (call.request.isMovable) this.#breakOff(call, "it is cut off from its mesh");
+    }
+  }
+
   /** Closes the transport, and fails the open calls. */
   end(why: unknown): void {
     if (this.#hasEnded) return;

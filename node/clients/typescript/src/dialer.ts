@@ -70,6 +70,11 @@ export class Dialer {
     return this.current !== undefined && this.current.doubtedSince === undefined;
   }
 
+  /** Whether it knows the addresses of several nodes. */
+  get hasAlternatives(): boolean {
+    return this.#urls.length > 1;
+  }
+
   /** Returns the link for a call, if there is one. A mock of `fetch` gets all calls but streams. */
   linkFor(call: Call): Link | undefined {
     const { via } = call;
@@ -301,10 +306,12 @@ export class Dialer {
     if (!(current instanceof Connection)) return;
     // A visitor's streams resume at the same node without a loss, and a browser has few sockets.
     const isDouble = former.isVisitor && former.node === current.node;
+    const isCutOff = former.state === "unready" && current.state === "ready";
     if (former.isSilent) {
       former.end("it was silent");
-    } else if (isDouble || (former.state === "unready" && current.state === "ready")) {
+    } else if (isDouble || isCutOff) {
       former.cutStreams();
+      if (isCutOff) former.cutMovableCalls();
       former.retire();
     }
   }

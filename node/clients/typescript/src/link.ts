@@ -25,6 +25,8 @@ export interface Request {
   /** Whether it is a renewal or a heartbeat, which passes all other calls. */
   isUrgent: boolean;
   isUnhurried: (() => boolean) | undefined;
+  /** Whether another node may get it too, even if it has arrived at this one. */
+  isMovable?: boolean;
   /** For a stream: its first credit. */
   credit: Credit | undefined;
 }

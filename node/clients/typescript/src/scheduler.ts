@@ -167,7 +167,7 @@ class PendingCall implements Receiver {
   readonly #promise: Resolvers;
   readonly #timeoutMs: number;
   readonly #unsubscribe: (() => void) | undefined;
-  #attempt: { link: Link; exchange: Exchange } | undefined;
+  #attempt: { link: Link; exchange: Exchange; wasReady: boolean } | undefined;
   #retry: Retry | undefined;
   /** The error of an attempt that may have arrived. No later one can say that nothing was sent. */
   #doubt: RolecastError | undefined;
@@ -192,6 +192,7 @@ class PendingCall implements Receiver {
     this.#attempt = {
       link,
       exchange: link.start(requestOf(this.call, link, sentAt - this.began), this),
+      wasReady: link.state === "ready",
     };
     this.dueAt = sentAt + this.#silenceMs();
     this.#scheduler.sweepBy(this.dueAt);
@@ -251,6 +252,8 @@ class PendingCall implements Receiver {
       this.#doubt = error;
       this.#retry = new Retry(Math.min(leftMs, patienceMs));
     }
+    // The time that a call has lost at a node that is cut off says nothing about the next node.
+    if (this.#isFailingOver()) this.#retry = new Retry(Math.min(leftMs, patienceMs));
     // A node that stops gives back an awaited job, however long that has waited there.
     const spentMs = error.type === "closed" ? 0 : waitedMs;
     this.#retry ??= new Retry(Math.min(leftMs, patienceMs - spentMs));
@@ -292,6 +295,14 @@ class PendingCall implements Receiver {
     const calls = parts.split().map((part) => this.#detach(part));
     this.#end();
     return calls;
+  }
+
+  /** Says whether the attempt's node is cut off, and the client has left it or is about to. */
+  #isFailingOver(): boolean {
+    if (this.#attempt?.link.state !== "unready") return false;
+    const { dialer } = this.#scheduler;
+    const hasLeft = dialer.linkFor(this.call)?.state === "ready";
+    return hasLeft || (this.#attempt.wasReady && dialer.hasAlternatives);
   }
 
   #succeed(answer: Answer): void {

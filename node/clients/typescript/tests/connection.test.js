@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { FrameWriter, frameReader } from "../dist/frames.js";
 import { Mesh } from "../dist/index.js";
 import {
@@ -14,6 +15,7 @@ import {
 } from "./mock-node.js";
 
 const PATIENT = { patience: "30s", onWarning() {} };
+const SHORT_PATIENCE_MS = 250;
 
 test("frames are read however their bytes are split", () => {
   const bytes = new FrameWriter().add(3, 70_000, Buffer.from("grün")).add(9, 0).take();
@@ -257,6 +259,53 @@ test("a listener leaves a node that is no longer ready", async (t) => {
   const stream = await mesh.listen("chat", { release: true, signal: AbortSignal.timeout(30_000) });
   assert.equal((await stream.next()).value.text(), "hello");
   await stream.close();
+});
+
+/** Returns two nodes. The first is cut off while it has a send, and then passes that to `onCutOff`. */
+async function cutOffNodes(t, onCutOff) {
+  const stored = [];
+  const cutOff = async (_, response) => {
+    await sleep(2 * SHORT_PATIENCE_MS);
+    response.sendHello({ ready: false });
+    onCutOff(response);
+  };
+  const store = ({ body }, response) => sendJson(response, { position: stored.push(`${body}`) });
+  const node = { hello: { node: "b" } };
+  return { url: [await mockNode(t, cutOff), await mockNode(t, store, node)], stored };
+}
+
+const refuse = (response) => sendProblem(response, 503, "no-quorum");
+
+test("a send with an id does not wait for a node that is cut off", async (t) => {
+  const { url, stored } = await cutOffNodes(t, () => {});
+  const mesh = new Mesh({ url, patience: `${SHORT_PATIENCE_MS}ms` });
+  const options = { keep: "1h", signal: AbortSignal.timeout(10_000) };
+  await Promise.all(["a", "b"].map((id) => mesh.send("orders", id, { ...options, id })));
+  assert.deepEqual(stored, ["a", "b"]);
+});
+
+test("a send that a cut-off node has not stored is repeated at the next node", async (t) => {
+  for (const delayMs of [0, 500]) {
+    let later;
+    const { url, stored } = await cutOffNodes(t, async (response) => {
+      if (delayMs > 0) await sleep(delayMs);
+      later ??= mesh.send("orders", "b", { keep: "1h" });
+      if (delayMs > 0) await sleep(delayMs);
+      refuse(response);
+    });
+    const mesh = new Mesh({ url, patience: `${SHORT_PATIENCE_MS}ms` });
+    await mesh.send("orders", "a", { keep: "1h" });
+    await later;
+    assert.deepEqual(stored, ["a", "b"]);
+  }
+});
+
+test("a send is not repeated at a cut-off node that is the only one", async (t) => {
+  const refused = [];
+  const { url } = await cutOffNodes(t, (response) => refused.push(refuse(response)));
+  const mesh = new Mesh({ url: url[0], patience: `${SHORT_PATIENCE_MS}ms` });
+  await assert.rejects(mesh.send("orders", "a", { keep: "1h" }), { type: "no-quorum" });
+  assert.equal(refused.length, 1);
 });
 
 test("a reader resumes while its program is busy with a message", async (t) => {
