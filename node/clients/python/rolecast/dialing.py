@@ -2,6 +2,9 @@
 
 A broken connection does not mean that its node has failed: proxies restart, and balancers close live
 connections. Only that node knows the program's locks and its jobs that are not kept, so it comes first.
+
+A failover has to be quick, so the attempts at the other addresses overlap, as in RFC 8305, section 5.
+The first connection has no such deadline, and goes to the first address that works, even if it is slow.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from http.client import BadStatusLine, RemoteDisconnected
 from math import inf
 
@@ -20,7 +24,7 @@ from .address import Address
 from .calls import Endpoint
 from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError, Unreachable, error_of, reason_of
-from .greenlets import Flag
+from .greenlets import Flag, start_thread
 from .transports import Buffered, NoAffinity, NoUpgrade, PlainHttp, Transport, WebSocket
 
 CONNECT_WITHIN_S = 10.0
@@ -36,6 +40,8 @@ _BUFFERED = (
     "pass on WebSocket, for which this program needs the package `websockets`"
 )
 
+# The "connection attempt delay" that RFC 8305 recommends.
+_STAGGER_S = 0.25
 # With several addresses, a silent one must not use up the leases. This and the others are guesses.
 _NEXT_ADDRESS_AFTER_S = 3.0
 # If one route has worked, the node is probably just away, and a silent proxy must not delay its return.
@@ -104,17 +110,17 @@ class Dial:
 
     def _try_each(self, addresses: list[Address], within_max: float) -> Greeted | None:
         """Try each IP address once. A node that stops or is not ready is the last resort."""
-        last_resort: Greeted | None = None
+        attempts, former = _Attempts(), self._former
         for address, within in self._candidates(addresses):
-            former = self._former
-            if former and former.address.route == address.route and not self._is_left:
-                greeted = self._find_again(former, address, within)
+            if former is None:
+                attempts.run(partial(self._try, address, min(within, within_max)))
+            elif former.address.route == address.route and not self._is_left:
+                attempts.run(partial(self._find_again, former, address, within))
             else:
-                greeted = self._try(address, min(within, within_max))
-            if greeted and not greeted.connection.is_last_resort:
-                return greeted
-            last_resort = last_resort or greeted
-        return last_resort
+                attempts.start(partial(self._try, address, min(within, within_max)))
+            if attempts.has_ready_node:
+                break
+        return attempts.await_best()
 
     def _candidates(self, addresses: list[Address]) -> Iterator[tuple[Address, float]]:
         """Give what to try, and for how long: first the former address, or last if that was left."""
@@ -194,6 +200,57 @@ class Dial:
                     connection = Connection(transport.channel.address, self._on_outcome)
                     connection.handle_bytes(received)
                     return Greeted(connection, transport)
+
+
+class _Attempts:
+    """Attempts to reach a node, in the order of preference."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._outcomes: dict[int, Greeted | None] = {}
+        self._ended = Flag()
+
+    @property
+    def has_ready_node(self) -> bool:
+        """Whether an attempt has reached a node that is no last resort."""
+        return any(not greeted.connection.is_last_resort for greeted in self._reached())
+
+    def run(self, attempt: Callable[[], Greeted | None]) -> None:
+        """Make an attempt, and wait for its end."""
+        self._count += 1
+        self._record(self._count, attempt)
+
+    def start(self, attempt: Callable[[], Greeted | None]) -> None:
+        """Begin an attempt, and wait until the next one is due."""
+        self._count += 1
+        record = partial(self._record, self._count, attempt)
+        try:
+            start_thread(record, "rolecast-dial")
+        except RuntimeError:
+            record()
+        until = time.monotonic() + _STAGGER_S
+        while self._count not in self._outcomes and not self.has_ready_node:
+            if (left := until - time.monotonic()) <= 0:
+                return
+            self._ended.wait(left)
+
+    def await_best(self) -> Greeted | None:
+        """Wait for a ready node. If no attempt reaches one, give the first last resort."""
+        while len(self._outcomes) < self._count and not self.has_ready_node:
+            self._ended.wait()
+        reached = self._reached()
+        # An attempt that is still running must not keep the unused connections open.
+        self._outcomes = {}
+        return min(reached, key=lambda greeted: greeted.connection.is_last_resort, default=None)
+
+    def _record(self, number: int, attempt: Callable[[], Greeted | None]) -> None:
+        greeted = attempt()
+        self._outcomes[number] = greeted
+        self._ended.set()
+
+    def _reached(self) -> list[Greeted]:
+        outcomes = map(self._outcomes.get, range(1, self._count + 1))
+        return [greeted for greeted in outcomes if greeted]
 
 
 def _not_sent(address: Address, error: Exception, has_reached: bool) -> RolecastError:

@@ -301,6 +301,15 @@ class Connecting(ClientCase):
             used = {self.connect(urls, shuffle=shuffle).node()["node"] for _ in range(25)}
             self.assertEqual(used, set(expected))
 
+    @mock.patch("rolecast.dialing._NEXT_ADDRESS_AFTER_S", 2 * PATIENCE_S)
+    def test_a_silent_address_does_not_delay_the_move_from_a_node_that_stops(self):
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            silent_url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+            mesh = self.connect([self.node.url, silent_url, self.other.url])
+            mesh.node()
+            self.node.peers[0].send(frames.HELLO, 0, b'{"stopping": true}')
+            eventually(lambda: mesh.node()["node"] == self.other.url, within=PATIENCE_S / 4)
+
     def test_each_address_of_a_name_is_tried(self):
         self.node.on(CONNECT, page(503))
         places = [

@@ -7,7 +7,7 @@ import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./err
 import { fetchKind, type Http, lookupFrom, withFetch } from "./http.js";
 import { type Link, SingleRequests } from "./link.js";
 import { nodeProcess } from "./runtime.js";
-import { afterSilence, Condition, now, unlessAborted } from "./time.js";
+import { afterSilence, Condition, now, onAbort, unlessAborted } from "./time.js";
 import { isVisitorToken, type TokenCache } from "./token.js";
 import { NoConnection, openTransport, type Transport } from "./transports.js";
 
@@ -20,6 +20,8 @@ const LIMITS = {
   oneOfSeveral: { upgradeWithinMs: 1300, withinMs: 4000 },
   browser: { upgradeWithinMs: 7000, withinMs: 20_000 },
 };
+/** The "connection attempt delay" that RFC 8305 recommends. */
+const STAGGER_MS = 250;
 /** How often other nodes are tried while this one refuses calls, or is only a last resort. */
 const LEAVE_EVERY_MS = { refusing: 250, lastResort: 5000 };
 /** A balancer that picks one of three nodes at random misses the right one so often in 1 % of cuts. */
@@ -195,27 +197,50 @@ export class Dialer {
     }
   }
 
+  /**
+   * A failover has to be quick, so its attempts overlap, as in RFC 8305, section 5. The first
+   * connection has no such deadline, and the former node is worth waiting for.
+   */
   async #dialEach(first: number, token: string | undefined, signal: AbortSignal): Promise<void> {
     const errors: unknown[] = [];
+    const former = this.#latest;
     const wasSilent = this.current?.isSilent;
+    const race = new AbortController();
+    const unsubscribe = onAbort(signal, () => race.abort());
+    const running = new Set<number>();
+    const ended = new Condition();
     let lastResort: Link | undefined;
-    for (let turn = 0; turn < this.#urls.length && !signal.aborted; turn++) {
-      const index = (first + turn) % this.#urls.length;
+    let best: Link | undefined;
+    const attempt = async (index: number) => {
+      running.add(index);
       try {
-        const link = await this.#dialHome(this.#urls[index] as string, this.#latest, token, signal);
+        const link = await this.#dialHome(this.#urls[index] as string, former, token, race.signal);
         // The node that was in use has running jobs, whose ends only it can take.
-        const isFormer = !this.current && link.url === this.#latest?.url;
-        if (link.state === "ready" || (link.state === "stopping" && isFormer)) {
-          lastResort?.retire();
-          return wasSilent && this.isConnected ? link.retire() : this.#use(link);
-        }
-        if (lastResort || this.isConnected) link.retire();
+        const isFormer = !this.current && link.url === former?.url;
+        if (best) link.retire();
+        else if (link.state === "ready" || (link.state === "stopping" && isFormer)) best = link;
+        else if (lastResort || this.isConnected) link.retire();
         else lastResort = link;
       } catch (error) {
         errors.push(error);
         // Calls with short timeouts would otherwise never get past a node that hangs.
         if (signal.aborted) this.#index = index + 1;
       }
+      running.delete(index);
+      ended.notify();
+    };
+    for (let turn = 0; turn < this.#urls.length && !best && !signal.aborted; turn++) {
+      const index = (first + turn) % this.#urls.length;
+      const waitMs = former && former.url !== this.#urls[index] ? STAGGER_MS : Infinity;
+      void attempt(index);
+      await ended.until(() => best !== undefined || !running.has(index), undefined, waitMs);
+    }
+    await ended.until(() => best !== undefined || running.size === 0);
+    unsubscribe();
+    race.abort();
+    if (best) {
+      lastResort?.retire();
+      return wasSilent && this.isConnected ? best.retire() : this.#use(best);
     }
     if (lastResort) return this.#use(lastResort);
     if (errors.length === 0) return;
@@ -327,7 +352,7 @@ export class Dialer {
     const { signal } = givingUp;
     const giveUp = () => givingUp.abort();
     const cancelTimer = afterSilence(withinMs, giveUp);
-    abandoned.addEventListener("abort", giveUp);
+    const unsubscribe = onAbort(abandoned, giveUp);
     // A proxy may check the token too. A page would need permission for each header.
     const headers = nodeProcess ? headersOf(token) : {};
     let transport: Transport | undefined;
@@ -362,7 +387,7 @@ export class Dialer {
       throw new NotSent(why.message, why);
     } finally {
       cancelTimer();
-      abandoned.removeEventListener("abort", giveUp);
+      unsubscribe();
     }
   }
 

@@ -5,7 +5,7 @@ import { createServer } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Mesh } from "../dist/index.js";
-import { mockNode, sendJson, simpleNode, skippingClock, until } from "./mock-node.js";
+import { mockNode, sendJson, sendProblem, simpleNode, skippingClock, until } from "./mock-node.js";
 
 test("after a suspension, no call is written to a connection that has been forgotten", async (t) => {
   const skip = skippingClock(t);
@@ -88,6 +88,28 @@ test("a name with two addresses leads past a node that hangs", async (t) => {
   hung.once("connection", () => givingUp.abort());
   await assert.rejects(mesh.publish("chat", "x", { signal: givingUp.signal }));
   await mesh.publish("chat", "x", { signal: AbortSignal.timeout(15_000) });
+});
+
+test("a silent address does not delay the move from a node that stops", async (t) => {
+  let silentSocket;
+  const silent = createServer((socket) => {
+    silentSocket ??= socket;
+    socket.on("error", () => {}).resume();
+  });
+  await once(silent.listen(0, "127.0.0.1"), "listening");
+  t.after(() => silent.close());
+  const stop = (_, response) => {
+    response.sendHello({ stopping: true });
+    sendProblem(response, 503, "closed");
+  };
+  const url = [
+    await mockNode(t, stop),
+    `http://127.0.0.1:${silent.address().port}`,
+    await mockNode(t, simpleNode(), { hello: { node: "b" } }),
+  ];
+  // The silent address has 4 s to respond.
+  await new Mesh({ url, patience: "3s" }).send("chat", "x");
+  await until(() => silentSocket.destroyed);
 });
 
 test("an idle connection stays open, unless the process has many", async (t) => {
