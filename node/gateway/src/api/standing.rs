@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use rolecast::internal::NodeExt as _;
 use rolecast::{
-    ElectorInfo, ElectorState, LinkState, MemberInfo, MeshEvent, MeshEvents, NodeId, RoleName,
+    ElectorInfo, ElectorState, LinkState, Liveness, MemberInfo, MeshEvent, MeshEvents, NodeId,
+    RoleName,
 };
 use tokio::time::timeout;
 
@@ -80,15 +81,19 @@ impl Api {
                 Box::pin(self.node.electors()).await
             };
             let seats = electors.iter().map(seats_of).max();
+            let is_silent = |elector: &&ElectorInfo| elector.state == ElectorState::Silent;
+            let silent = electors.iter().filter(is_silent).count();
+            // An isolated node is slow to declare others failed. Late answers alone may only be this node's own load.
+            let has_suspect = members
+                .iter()
+                .any(|member| has_seat(member) && member.liveness == Liveness::Suspect);
+            let reached = electors.len() - if has_suspect { silent } else { 0 };
             // A mesh may have no electors, and those that have left are gone for every node.
-            let is_in_minority =
-                seats.map_or(has_elector_failed, |seats| electors.len() <= seats / 2);
+            let is_in_minority = seats.map_or(has_elector_failed, |seats| reached <= seats / 2);
             self.standing.send_if_modified(|standing| {
                 std::mem::replace(&mut standing.is_in_minority, is_in_minority) != is_in_minority
             });
-            let is_silent = |elector: &ElectorInfo| elector.state == ElectorState::Silent;
-            let asks_again =
-                !seated.is_empty() && (is_in_minority || electors.iter().any(is_silent));
+            let asks_again = !seated.is_empty() && (is_in_minority || silent > 0);
             let change = next_change_of_seats(&mut events, &seated);
             let event = if asks_again {
                 match timeout(ASK_AGAIN_AFTER, change).await {
@@ -99,7 +104,12 @@ impl Api {
                 change.await
             };
             match event {
-                Some(MeshEvent::Lagged(_) | MeshEvent::Renewed(_)) => {}
+                Some(
+                    MeshEvent::Lagged(_)
+                    | MeshEvent::Renewed(_)
+                    | MeshEvent::Suspected(_)
+                    | MeshEvent::AliveAgain(_),
+                ) => {}
                 Some(event) => has_elector_failed = matches!(event, MeshEvent::Down(_)),
                 None => return,
             }
@@ -121,7 +131,7 @@ impl Api {
     }
 }
 
-/// The next event after which other nodes than these may hold the seats.
+/// The next event after which other nodes than these may hold the seats, or be within reach.
 async fn next_change_of_seats(events: &mut MeshEvents, seated: &[NodeId]) -> Option<MeshEvent> {
     loop {
         let event = events.next().await?;
@@ -132,7 +142,10 @@ async fn next_change_of_seats(events: &mut MeshEvents, seated: &[NodeId]) -> Opt
             MeshEvent::RoleTakenUp { role, .. } | MeshEvent::RoleDropped { role, .. } => {
                 is_seat(role)
             }
-            MeshEvent::Left(node) | MeshEvent::Down(node) => seated.contains(node),
+            MeshEvent::Suspected(node)
+            | MeshEvent::AliveAgain(node)
+            | MeshEvent::Left(node)
+            | MeshEvent::Down(node) => seated.contains(node),
             MeshEvent::Lagged(_) | MeshEvent::Renewed(_) => true,
             _ => false,
         };

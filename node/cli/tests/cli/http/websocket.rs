@@ -2,12 +2,13 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use nix::sys::signal::Signal;
-use rolecast_test_support::PATIENCE;
+use rolecast_test_support::{PATIENCE, eventually};
 
 use super::Served;
-use crate::place::Place;
+use crate::place::{Place, spawn};
 
 /// The key is the example of section 1.3.
 const HANDSHAKE: &str = "GET /v1/connection HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
@@ -91,6 +92,51 @@ fn hello(token: &str) -> Vec<u8> {
 fn start_with_token(place: &Place) -> Served {
     place.write("token", TOKEN);
     Served::start(place, &["--http-token-file", "token"])
+}
+
+#[test]
+fn a_node_that_loses_the_other_electors_says_so_before_it_declares_them_failed() {
+    let place = Place::new();
+    // The default profile leaves seconds between a suspicion and its end.
+    let start = |args: &[&str]| {
+        let node = [
+            "node",
+            "--listen",
+            "127.0.0.1:0",
+            "--json",
+            "--secret-file",
+            "mesh.secret",
+        ];
+        spawn(place.command(&[&node[..], args].concat()))
+    };
+    let node = start(&["--elector", "1/3", "--http", "127.0.0.1:0"]);
+    let started = node.event("started");
+    let [seed, url] = ["addr", "http"].map(|key| started[key].as_str().unwrap().to_owned());
+    let served = Served { node, url };
+    let others = ["2/3", "3/3"].map(|seat| start(&["--elector", seat, "--seed", &seed]));
+    eventually("all electors vote", || {
+        served.get("readyz?restart=true", &[]).status == 200
+    });
+    let mut client = Client::request(&served, HANDSHAKE).0;
+    client.write(&frame(BINARY, &hello(TOKEN)));
+    let mut await_hello = |text| {
+        let deadline = Instant::now() + PATIENCE;
+        while !String::from_utf8_lossy(&client.payload_of(BINARY)).contains(text) {
+            assert!(Instant::now() < deadline, "no hello has {text}");
+            client.write(&frame(PING, b""));
+        }
+    };
+    await_hello(r#""ready":true"#);
+    others
+        .iter()
+        .for_each(|other| other.signal(Signal::SIGSTOP));
+    await_hello(r#""ready":false"#);
+    let members = served.json("v1/members")["members"].clone();
+    assert_eq!(members.as_array().unwrap().len(), 3, "{members}");
+    others
+        .iter()
+        .for_each(|other| other.signal(Signal::SIGCONT));
+    await_hello(r#""ready":true"#);
 }
 
 #[test]
