@@ -58,6 +58,14 @@ groups:
         annotations:
           summary: The node {{ $labels.instance }} runs, but is cut off from a part of the mesh.
 
+      # A node that is back within seconds of each crash is never down for long enough.
+      - alert: RolecastNodeRestarting
+        expr: changes(process_start_time_seconds{job="rolecast"}[15m]) > 3
+        labels:
+          severity: warning
+        annotations:
+          summary: The node {{ $labels.instance }} keeps restarting.
+
       - alert: RolecastElectorLinkCut
         expr: max by (job) (rolecast_elector_link_cut) > 0
         for: 1m
@@ -221,7 +229,9 @@ groups:
           summary: The program {{ $labels.program }} on {{ $labels.instance }} does not start.
 
       - alert: RolecastMessagesLost
-        expr: increase(rolecast_gaps_total[15m]) > 0
+        expr: |
+          increase(rolecast_gaps_total[15m]) > 0
+            or increase(rolecast_http_events_lagged_total[15m]) > 0
         labels:
           severity: warning
         annotations:

@@ -9,7 +9,7 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
-  - name: a repair, a burst, a quick retry, an old gap and another job's target raise no alert
+  - name: a repair, a burst, a quick retry, an old gap, readers that leave, an upgrade with its rollback and another job's target raise no alert
     interval: 1m
     input_series:
       - { series: 'up{job="other", instance="z"}', values: 0x60 }
@@ -19,6 +19,8 @@ tests:
       - { series: 'rolecast_schedule_trouble{job="rolecast", instance="b", schedule="poll", trouble="failing"}', values: _x10 1 stale }
       - { series: 'rolecast_gaps_total{job="rolecast", instance="b"}', values: 7x60 }
       - { series: 'rolecast_violations_total{job="rolecast", instance="b"}', values: 0x60 }
+      - { series: 'rolecast_http_events_skipped_total{job="rolecast", instance="b"}', values: 0+1x60 }
+      - { series: 'process_start_time_seconds{job="rolecast", instance="b"}', values: 1x9 600x4 900x45 }
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertstate="firing"}[1h])
         eval_time: 1h
@@ -34,6 +36,18 @@ tests:
         eval_time: 1h
         exp_samples:
           - { labels: '{name="forgotten"}', value: 1 }
+
+  - name: a slow listener and a crash loop raise their alerts
+    interval: 1m
+    input_series:
+      - { series: 'rolecast_http_events_lagged_total{job="rolecast", instance="a"}', values: 0 0 800x8 }
+      - { series: 'process_start_time_seconds{job="rolecast", instance="b"}', values: 0+60x10 }
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="RolecastMessagesLost"}', value: 1 }
+          - { labels: '{alertname="RolecastNodeRestarting"}', value: 1 }
 
   - name: a violation raises its alert
     interval: 1m

@@ -85,12 +85,14 @@ pub(crate) struct Losses {
     /// How often a filter without a reader was released early, to make room.
     pub(crate) filters: AtomicU64,
     skipped: AtomicU64,
+    lagged: AtomicU64,
     logged_at: Mutex<Option<Instant>>,
 }
 
 impl Losses {
-    /// Counts events that a reader has missed, and logs the first ones in a while.
-    pub(crate) fn count_skipped(&self, role: &RoleName, events: u64) {
+    /// Counts events that a reader has missed, `lagged` of them while it was connected, and logs the first ones in a while.
+    pub(crate) fn count_skipped(&self, role: &RoleName, events: u64, lagged: u64) {
+        self.lagged.fetch_add(lagged, Ordering::Relaxed);
         self.skipped.fetch_add(events, Ordering::Relaxed);
         // The option is well-formed at every point.
         let mut logged_at = (self.logged_at.lock()).unwrap_or_else(PoisonError::into_inner);
@@ -165,6 +167,12 @@ pub(crate) async fn text(
         "rolecast_http_events_skipped_total",
         Kind::Counter,
         [(vec![], skipped)],
+    );
+    let lagged = gauges.losses.lagged.load(Ordering::Relaxed) as f64;
+    writer.add(
+        "rolecast_http_events_lagged_total",
+        Kind::Counter,
+        [(vec![], lagged)],
     );
     let evictions = [
         ("role", roles.load(Ordering::Relaxed)),
@@ -420,6 +428,9 @@ fn help(name: &str) -> &'static str {
         "http_requests_total" => "HTTP requests answered, by class of status.",
         "http_events_skipped_total" => {
             "Events that HTTP readers missed while slow or disconnected."
+        }
+        "http_events_lagged_total" => {
+            "The part of rolecast_http_events_skipped_total that connected readers missed because they fell behind."
         }
         "http_evictions_total" => {
             "Roles and filters of disconnected readers, and results of jobs, that were released early to make room."

@@ -88,6 +88,8 @@ pub(crate) struct Backlog {
     memory: EventMemory,
     /// How many events readers have missed, since that was last counted.
     skipped: u64,
+    /// The part of `skipped` that connected readers have missed.
+    lagged: u64,
     is_closed: bool,
 }
 
@@ -184,6 +186,7 @@ impl Backlog {
             } else {
                 self.log_mut(found).skipped += 1;
                 self.skipped += 1;
+                self.lagged += 1;
                 event.report_skip();
             }
         }
@@ -268,6 +271,7 @@ impl Backlog {
             let mut writer = EventWriter::new(format, reader.tag, cursor.reader, capacity);
             if let missed @ 1.. = log.first().min(end).saturating_sub(next) {
                 self.skipped += missed;
+                self.lagged += missed;
                 reader.next += missed;
                 // The notice has the id of the last missed event, so a reader that resumes from it is not told twice.
                 writer.write(reader.next - 1, &Serialized::skipped(Some(missed)));
@@ -355,6 +359,11 @@ impl Backlog {
     /// Takes the number of events that readers have missed.
     pub(crate) fn take_skipped(&mut self) -> u64 {
         std::mem::take(&mut self.skipped)
+    }
+
+    /// Takes the number of events that connected readers have missed, which [`Self::take_skipped`] includes.
+    pub(crate) fn take_lagged(&mut self) -> u64 {
+        std::mem::take(&mut self.lagged)
     }
 
     pub(crate) fn bytes(&self) -> usize {

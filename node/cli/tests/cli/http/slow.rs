@@ -84,8 +84,11 @@ fn check_receipts(payload_bytes: usize, name: &str) {
         );
         assert_eq!(slow.next().unwrap()["event"], "skipped");
         skipped_in_all += skipped.len();
-        let counted = holder.figure("rolecast_http_events_skipped_total");
-        assert_eq!(counted as usize, skipped_in_all);
+        let counted = holder.figures([
+            "rolecast_http_events_skipped_total",
+            "rolecast_http_events_lagged_total",
+        ]);
+        assert_eq!(counted.map(|count| count as usize), [skipped_in_all; 2]);
     }
 }
 

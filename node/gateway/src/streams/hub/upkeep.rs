@@ -75,7 +75,10 @@ impl Hub {
 
     pub(super) fn count_losses_of(&self, program: &mut Program) {
         if let skipped @ 1.. = program.backlog.take_skipped() {
-            self.arrivals.losses.count_skipped(&self.role, skipped);
+            let lagged = program.backlog.take_lagged();
+            self.arrivals
+                .losses
+                .count_skipped(&self.role, skipped, lagged);
         }
     }
 }
