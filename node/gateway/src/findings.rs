@@ -439,6 +439,7 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         members::expired,
         members::rotation,
         members::versions,
+        members::old_programs,
         members::profiles,
         work::paused,
         work::without_worker,

@@ -303,6 +303,19 @@ fn members() {
             "Warning: The nodes run different versions: 0.1.2 or earlier on 0202020202 at 10.0.0.2:7400; 0.1.3 on 0101010101 at 10.0.0.1:7400.",
         ],
     );
+    check(
+        |mesh| {
+            for member in &mut mesh.members {
+                member.version = Some("0.1.5".to_owned());
+            }
+            let mut command = member(4);
+            command.identity.service = "rolecast-work".to_owned();
+            mesh.members.push(command);
+        },
+        &[
+            "Warning: The nodes are upgraded, but some programs are not, so tickets have no suffix, failed jobs have no traceback, and moving listeners report possible losses: 0.1.3 on 0404040404 at 10.0.0.4:7400.",
+        ],
+    );
 }
 
 #[test]
