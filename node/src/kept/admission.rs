@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use rolecast_kept::{
-    CheckIn, ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Query, Reply, Tuning,
+    CheckIn, ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Query, Reply, RoleStatus, Tuning,
 };
 use rolecast_membership::RoleName;
 
@@ -28,6 +28,8 @@ pub struct Admission {
     /// The conditions that the consumer had when this worker started without any.
     pub(super) inherited_filter: Option<String>,
     pub(super) start: KeptStart,
+    /// How many messages from its start on were already removed when this worker created the consumer.
+    pub(super) missed: u64,
     pub(super) timeout: Duration,
     /// The store's era when the worker was last admitted. Each recovery begins a new era.
     pub(super) era: Option<u64>,
@@ -62,6 +64,9 @@ impl Admission {
     /// # Errors
     /// The keepers do not answer, or a limit is reached.
     pub async fn request(&mut self, has_local_rival: bool) -> Result<bool, KeptError> {
+        if self.era.is_none() && !self.is_waiting {
+            self.look_for_missed().await;
+        }
         let query = Query::CheckIn(CheckIn {
             consumer: self.consumer.clone(),
             settings: self.settings.clone(),
@@ -101,27 +106,57 @@ impl Admission {
                 "the consumer {name} of {role} was forgotten, so this worker gets no more messages; restart the worker to create the consumer again"
             ));
         }
+        if let (missed @ 1.., KeptStart::Position(start)) = (self.missed, self.start) {
+            return Some(format!(
+                "the new consumer {name} of {role} starts at @{start}, but at least {missed} messages from there on are already removed; create each consumer before its messages are sent, or send with `history`"
+            ));
+        }
         let filter = self.inherited_filter.as_ref()?;
         Some(format!(
             "this worker names no filter, but the consumer {name} of {role} still has {filter}, and discards all other messages; to remove that, run `rolecast kept consumer {role} {name} --no-where`"
         ))
     }
 
-    async fn look_for_filter(&mut self) {
-        let query = Query::Roles {
-            only: Some(self.consumer.role.clone()),
-            after: None,
-        };
-        if self.settings.conditions.is_none()
-            && let Ok(Reply::Roles(roles, _)) = client::read(&self.core, &query).await
+    /// Warns if the consumer does not exist yet, and is to start before messages that are gone.
+    async fn look_for_missed(&mut self) {
+        if let KeptStart::Position(start) = self.start
+            && let Some(role) = self.role_status().await
+            && !role
+                .consumers
+                .iter()
+                .any(|own| own.name == self.consumer.name)
         {
-            let consumers = roles.into_iter().flat_map(|role| role.consumers);
+            let wanted = role.next_position.saturating_sub(start.max(1));
+            self.missed = wanted.saturating_sub(role.messages);
+            self.warn();
+        }
+    }
+
+    async fn look_for_filter(&mut self) {
+        if self.settings.conditions.is_none()
+            && let Some(role) = self.role_status().await
+        {
+            let consumers = role.consumers.into_iter();
             let own = consumers.filter(|own| own.name == self.consumer.name);
             let conditions = own.filter_map(|own| own.settings.conditions).flatten();
             let conditions =
                 Vec::from_iter(conditions.map(|(name, value)| format!("{name}={value}")));
             self.inherited_filter = (!conditions.is_empty()).then(|| conditions.join(" "));
-            self.warn();
+            if self.inherited_filter.is_some() {
+                self.warn();
+            }
+        }
+    }
+
+    /// `None` if the store lacks the role, or the keepers do not answer.
+    async fn role_status(&self) -> Option<RoleStatus> {
+        let query = Query::Roles {
+            only: Some(self.consumer.role.clone()),
+            after: None,
+        };
+        match client::read(&self.core, &query).await {
+            Ok(Reply::Roles(roles, _)) => roles.into_iter().next(),
+            _ => None,
         }
     }
 
@@ -143,6 +178,7 @@ impl Admission {
     fn set_forgotten(&mut self, is_forgotten: bool) {
         if !std::mem::replace(&mut self.is_forgotten, is_forgotten) && is_forgotten {
             self.inherited_filter = None;
+            self.missed = 0;
             self.warn();
         }
     }

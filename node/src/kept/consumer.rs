@@ -187,6 +187,7 @@ impl Subscribe {
             start: self.start,
             tuning: self.tuning,
             inherited_filter: None,
+            missed: 0,
             timeout: self.timeout,
             era: None,
             is_waiting: false,

@@ -1,7 +1,7 @@
 //! Kept messages: sent to nobody, taken later, given up, read again and purged.
 
 use std::io::Write as _;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
@@ -10,7 +10,7 @@ use rolecast_test_support::{Ended, Process, eventually, eventually_some, run, to
 use serde_json::{Value, json};
 
 use crate::machine::Machine;
-use crate::place::{Place, spawn_with};
+use crate::place::{Place, spawn_logging, spawn_with};
 
 /// A mesh with one keeper.
 struct Store {
@@ -513,6 +513,19 @@ fn a_worker_with_another_filter_waits_until_the_first_one_is_gone() {
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait(), Some(0));
     assert_eq!(second.event("job")["headers"], json!({ "region": "us" }));
+}
+
+#[test]
+fn a_new_consumer_is_told_of_the_messages_that_are_gone_from_its_start() {
+    let store = Store::new();
+    let _billing = store.consume(&words("listen a --kept --as billing"));
+    store.ok("send a --keep 1h --until-taken", "1\n2\n3\n");
+    let line = format!(
+        "listen a --kept --as shipping --from 2 --listen 127.0.0.1:0 --secret-file mesh.secret --seed {}",
+        store.seed
+    );
+    let shipping = spawn_logging(store.place.command(&words(&line)), Stdio::null());
+    shipping.await_stderr("at least 2 messages");
 }
 
 #[test]
