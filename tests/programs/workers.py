@@ -282,6 +282,24 @@ exec sleep 600""",
     assert eventually(lambda: result.exists() and result.read_text()) == "HELLO"
 
 
+def test_a_server_whose_port_is_checked_stops_first_although_it_listens(machine: Machine) -> None:
+    source = f"""#!{sys.executable}
+import socket, time
+from rolecast import Mesh
+
+port = socket.create_server(("127.0.0.1", 8000))
+progress = Mesh().listen("progress")
+print("listening", flush=True)
+time.sleep(600)
+"""
+    machine.install("one", source)
+    machine.configure('[program.web]\ncommand = ["./one"]\ncheck = { tcp = "127.0.0.1:8000" }\n')
+    machine.start_daemon()
+    await_log(machine, "web", "listening")
+    machine.ok("restart", "web")
+    assert "in use" not in machine.ok("logs", "web")
+
+
 def test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s(machine: Machine) -> None:
     machine.configure('http = "127.0.0.1:7480"\nelector = "1/1"\n' + SLEEPS)
     machine.start_daemon(before=["unshare", "-n", "sh", "-c", 'ip l set lo up; exec "$@"', ""])

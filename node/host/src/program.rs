@@ -33,7 +33,7 @@ use crate::guardian::cgroup;
 use crate::instance::{AttachedNodes, Instance, Processes};
 use crate::process::Launch;
 use crate::scale::{Load, Scale};
-use crate::settings::{Program, Replace, Settings};
+use crate::settings::{Program, Replace, Settings, Test};
 use crate::store::{Release, Run, Store, Version};
 use crate::tenants::Tenants;
 use crate::versions::Original;
@@ -477,10 +477,12 @@ impl Supervised {
         false
     }
 
-    /// Whether a successor starts beside the instance that it replaces. A program that is not in the mesh may need a port or a file to itself.
+    /// Whether a successor starts beside the instance that it replaces. A program that is not in the mesh may need a port or a file to itself, and one whose port is checked does.
     fn starts_first(&self) -> bool {
         let program = &self.desired.program;
-        let default = self.is_meshed || !program.roles.is_empty();
+        let has_port = (program.check.as_ref())
+            .is_some_and(|check| matches!(check.test, Test::Http { .. } | Test::Tcp(_)));
+        let default = self.is_meshed && !has_port || !program.roles.is_empty();
         program
             .replace
             .map_or(default, |replace| replace == Replace::StartFirst)

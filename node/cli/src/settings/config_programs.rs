@@ -119,7 +119,7 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
             program.stop_signal = signal.ok_or(wanted)?.to_string();
         }
         // `"stop-first"`: Whether a deploy or a restart starts the new instance before it stops the old one (`"start-first"`), or afterwards.
-        // [default: "start-first" if the program has `roles`, attaches or uses the HTTP API, otherwise "stop-first"]
+        // [default: "start-first" if the program has `roles`, or uses the mesh and has no check of a port, otherwise "stop-first"]
         "replace" => {
             program.replace = Some(match word(&value).as_str() {
                 "start-first" => Replace::StartFirst,
