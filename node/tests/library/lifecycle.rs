@@ -222,6 +222,25 @@ async fn dropping_the_last_handle_leaves_the_mesh() {
 }
 
 #[tokio::test]
+async fn dropping_the_last_handle_warns_only_if_that_ends_a_subscription() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    // With a single dispatcher, another test's thread could switch the warning off for all threads.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+    let _default = tracing::subscriber::set_default(subscriber.finish());
+    for is_kept in [false, true] {
+        let node = builder(&MeshSecret::generate()).start().await.unwrap();
+        let mut watch = node.watch();
+        let subscription = node.subscribe("prices").await.unwrap();
+        let _kept = is_kept.then_some(subscription);
+        drop(node);
+        within(async { while watch.next().await.is_some() {} }).await;
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(log.contains("ends its subscriptions"), is_kept, "{log}");
+    }
+}
+
+#[tokio::test]
 async fn a_node_with_a_state_directory_is_the_same_node_in_a_later_incarnation() {
     within(async {
         let secret = MeshSecret::generate();

@@ -57,6 +57,13 @@ impl Inboxes {
         self.shared_calls.has_subscription(inbox)
     }
 
+    /// Whether the program has a subscription that it has not dropped.
+    pub(super) fn has_subscriptions(&self) -> bool {
+        self.readers
+            .keys()
+            .any(|inbox| self.is_subscription(*inbox))
+    }
+
     /// Ends all inboxes; what was delivered may still be taken.
     pub(super) fn close(&mut self, reason: ClosedReason) {
         self.announcing.clear();

@@ -108,6 +108,11 @@ impl Driver {
             return;
         }
         tracing::info!(%reason, "the node is shutting down");
+        if reason == ClosedReason::Dropped && self.inboxes.has_subscriptions() {
+            tracing::warn!(
+                "the last `Node` was dropped, which ends its subscriptions; keep a clone for as long as they should run, and call `shutdown` to end them"
+            );
+        }
         let known = self.now + self.announcement_delay();
         self.phase = Phase::Answering {
             reason,
