@@ -497,10 +497,11 @@ impl Dispatcher {
 
     /// Some of the workers that take jobs, free or not.
     fn alternatives(&self, now: Time) -> Vec<WorkerId> {
-        let workers = self
-            .workers
-            .iter()
-            .filter(|(id, worker)| worker.is_alternative(now) && !self.silent.contains(&id.node));
+        let successes = self.workers.values().filter_map(|own| own.succeeded_at);
+        let succeeded_at = successes.max();
+        let workers = self.workers.iter().filter(|(id, worker)| {
+            worker.is_alternative(now, succeeded_at) && !self.silent.contains(&id.node)
+        });
         workers.map(|(id, _)| *id).take(ALTERNATIVES_MAX).collect()
     }
 

@@ -557,3 +557,46 @@ fn suspects_run_side_by_side_unless_one_is_isolated() {
         assert_eq!(counts, granted);
     }
 }
+
+#[test]
+fn a_retry_stops_waiting_for_a_stalled_worker_when_the_other_proves_healthy() {
+    let mut dispatcher = Dispatcher::new();
+    let mut tell = |seconds, from: u8, query| {
+        let now = NOW + Duration::from_secs(seconds);
+        dispatcher.handle_query(now, QueryId(from.into()), node(from), query);
+        let mut replies = grants(&mut dispatcher);
+        replies.retain(|(_, workers)| !workers.is_empty());
+        replies
+    };
+    let report = |free, done, failed| {
+        let report = WorkerReport {
+            free,
+            running: 1 - free,
+            done,
+            failed,
+            ..WorkerReport::default()
+        };
+        DispatchQuery::Report(report, ReportDetails::default())
+    };
+    let retry = || {
+        DispatchQuery::Demand(Demand {
+            heads: vec![QueueHead {
+                priority: 0,
+                age_ms: 900,
+            }],
+            avoids: vec![vec![node(100).into()].into()],
+            ..Demand::default()
+        })
+    };
+    tell(0, 101, report(0, 0, 0));
+    tell(0, 100, report(1, 0, 2));
+    assert_eq!(tell(0, 1, retry()), []);
+    // A success early in the stall, a failure, and then a success.
+    for (seconds, done, failed, is_granted) in
+        [(30, 1, 2, false), (70, 1, 3, false), (80, 2, 3, true)]
+    {
+        tell(seconds, 101, report(0, 0, 0));
+        let granted = tell(seconds, 100, report(1, done, failed));
+        assert_eq!(!granted.is_empty(), is_granted, "after {seconds} s");
+    }
+}

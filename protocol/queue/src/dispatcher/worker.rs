@@ -13,6 +13,8 @@ use crate::worker_id::WorkerId;
 pub(super) const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A worker without a job or a free slot for this long does not count as an alternative for retries.
 const IDLE_MAX: Duration = Duration::from_secs(5);
+/// Nor does a worker whose slots have been taken by the same jobs for this long, if another completes jobs. This is a guess.
+const STALLED_MAX: Duration = Duration::from_secs(60);
 /// A worker that has missed three heartbeats has gone, although its node has others.
 const UNREPORTED_MAX: Duration = Duration::from_secs(20);
 /// A worker that gets jobs is probed at this interval at most, which is about the time in which a probe finds it silent.
@@ -26,6 +28,10 @@ pub(super) struct WorkerEntry {
     probed_at: Time,
     /// When the worker last reported a job or a free slot, or first reported neither.
     active_at: Time,
+    /// When the worker last had a free slot, or ended a job.
+    progressed_at: Time,
+    /// When the worker last completed a job, unless it has failed one since.
+    pub(super) succeeded_at: Option<Time>,
     /// How many jobs were granted since the worker's first report.
     granted: u64,
     /// The count of arrived jobs in the first report.
@@ -81,6 +87,12 @@ impl WorkerEntry {
             arrived >= self.granted || now.since(all.last_granted_at) >= GRANT_TIMEOUT
         };
         self.suspects_in_flight.take_if(is_over);
+        if is_first || newly_ended > 0 || self.report.free > 0 {
+            self.progressed_at = now;
+        }
+        if newly_ended > 0 {
+            self.succeeded_at = (report.failed == self.report.failed).then_some(now);
+        }
         let was_active = self.is_active();
         self.report = report;
         self.details = details;
@@ -134,9 +146,14 @@ impl WorkerEntry {
         self.report.free > 0 || self.report.running > 0
     }
 
-    /// Whether it takes jobs, free or not.
-    pub(super) fn is_alternative(&self, now: Time) -> bool {
-        !self.details.is_draining && (self.is_active() || now < self.active_at + IDLE_MAX)
+    /// Whether it takes jobs, free or not. `succeeded_at` is the latest such time of all workers.
+    ///
+    /// A worker that may hang is waited for only as long as the others may be broken.
+    pub(super) fn is_alternative(&self, now: Time, succeeded_at: Option<Time>) -> bool {
+        let is_stalled = self.report.free == 0
+            && succeeded_at.is_some_and(|at| at >= self.progressed_at + STALLED_MAX);
+        let takes_jobs = self.is_active() || now < self.active_at + IDLE_MAX;
+        takes_jobs && !is_stalled && !self.details.is_draining
     }
 
     /// Whether the suspects that it has, or is about to get, allow a job with this restriction.
