@@ -50,6 +50,7 @@ pub(crate) struct Gossip {
     next_round: Option<Time>,
     /// Limits how often changes of this node's record go out at once.
     own_changes: Budget,
+    is_own_delayed: bool,
 }
 
 impl Gossip {
@@ -63,6 +64,7 @@ impl Gossip {
             last_round: None,
             next_round: None,
             own_changes: Budget::default(),
+            is_own_delayed: false,
         }
     }
 
@@ -86,11 +88,17 @@ impl Gossip {
     /// Gossips a change of this node's record; frequent changes are limited to one per round, so peers see only a few of them.
     pub(crate) fn push_own(&mut self, now: Time, entry: Entry, encoded: Option<&[u8]>) {
         let credit = self.period * (OWN_AT_ONCE - 1);
-        if self.own_changes.spend(now, self.period, credit) {
-            self.push(now, entry, encoded);
-        } else {
+        self.is_own_delayed = !self.own_changes.spend(now, self.period, credit);
+        if self.is_own_delayed {
             self.push_slowly(now, entry, encoded);
+        } else {
+            self.push(now, entry, encoded);
         }
+    }
+
+    /// Whether the last change of this node's record had to wait for a regular round.
+    pub(crate) fn is_own_delayed(&self) -> bool {
+        self.is_own_delayed
     }
 
     /// Gossips the accusers of a member.

@@ -209,6 +209,12 @@ impl Membership {
         pieces::cut(self.registry.own_stored().since(Stamp { epoch, version }))
     }
 
+    /// Whether the own record changes so often that gossip has delayed its last change.
+    #[must_use]
+    pub fn is_own_gossip_delayed(&self) -> bool {
+        self.gossip.is_own_delayed()
+    }
+
     /// Says whether packets may not get through this attached node's daemon. Gossip then goes over the node's other links.
     pub fn set_daemon_lost(&mut self, is_lost: bool) {
         if std::mem::replace(&mut self.peers.is_daemon_lost, is_lost) != is_lost && is_lost {

@@ -1,6 +1,8 @@
 //! Waiting until the other members know this node's record.
 //!
 //! The changes go to each member in its session, and the session's acknowledgement confirms them.
+//!
+//! Gossip delays the changes of a node that makes many. A subscription that nobody waits for then goes over the open links too, so that it is known as soon as a rare one is.
 
 use rolecast_membership::{Capability, Member, Time};
 
@@ -15,6 +17,8 @@ pub(super) struct Announcing {
     wanted: u64,
     /// The latest one that was reported as announced.
     reported: u64,
+    /// The latest one with a subscription that gossip has delayed.
+    hurried: u64,
 }
 
 impl Engine {
@@ -50,11 +54,39 @@ impl Engine {
         if let Some(session) = self.cx.links.session(at.node, at.epoch) {
             session.version_arrived = version;
         }
+        self.hurry_to(at);
         self.report_announced();
     }
 
+    /// Sends a new subscription over the open links, if gossip delays it. It opens no link, so its cost does not grow with an idle mesh.
+    pub(super) fn hurry_subscription(&mut self) {
+        if !self.cx.group.membership.is_own_gossip_delayed() {
+            return;
+        }
+        self.announcing.hurried = self.record().version;
+        let open = self
+            .cx
+            .links
+            .awake()
+            .filter(|(_, peer)| peer.is_linked() && !peer.is_idle_closed());
+        let members = open.filter_map(|(node, _)| self.other(node));
+        for to in Vec::from_iter(members.map(recipient)) {
+            self.hurry_to(to);
+        }
+    }
+
+    /// One batch of changes is in flight to a peer at a time, and its acknowledgement brings the next.
+    fn hurry_to(&mut self, to: Recipient) {
+        let arrived = self.version_at(to);
+        if arrived < self.announcing.hurried && arrived >= self.cx.version_sent(to) {
+            self.cx.send_awaited_changes(to);
+        }
+    }
+
     fn report_announced(&mut self) {
-        let Announcing { wanted, reported } = self.announcing;
+        let Announcing {
+            wanted, reported, ..
+        } = self.announcing;
         if reported >= wanted {
             return;
         }
@@ -80,10 +112,7 @@ impl Engine {
             let has_proxy = are_many && is_remote_process(member);
             !has_proxy && Capability::Differences.is_supported_by(&member.record)
         });
-        members.map(|member| Recipient {
-            node: member.record.identity.id,
-            epoch: member.record.identity.epoch,
-        })
+        members.map(recipient)
     }
 
     fn version_at(&self, member: Recipient) -> u64 {
@@ -91,6 +120,13 @@ impl Engine {
         let session = peer.and_then(|peer| peer.session.as_ref());
         let session = session.filter(|session| session.peer_epoch == member.epoch);
         session.map_or(0, |session| session.version_arrived)
+    }
+}
+
+fn recipient(member: &Member) -> Recipient {
+    Recipient {
+        node: member.record.identity.id,
+        epoch: member.record.identity.epoch,
     }
 }
 

@@ -104,6 +104,7 @@ impl Engine {
         self.join_shared_flows(inbox, &role);
         if inbox == own.inbox {
             self.add_holder(self.cx.me.id, self.cx.me.epoch, own.registration, &role);
+            self.hurry_subscription();
         }
         self.finish_step(now);
         let calls = own.calls;

@@ -119,11 +119,17 @@ impl Context {
         self.send_changes_as(to, true);
     }
 
+    /// The latest version of this node's record that was queued for a peer.
     #[inline]
-    fn send_changes_as(&mut self, to: Recipient, is_awaited: bool) {
+    pub(crate) fn version_sent(&self, to: Recipient) -> u64 {
         let session = self.links.get(to.node).and_then(|p| p.session.as_ref());
         let session = session.filter(|session| session.peer_epoch == to.epoch);
-        let sent = session.map_or(0, |session| session.version_sent);
+        session.map_or(0, |session| session.version_sent)
+    }
+
+    #[inline]
+    fn send_changes_as(&mut self, to: Recipient, is_awaited: bool) {
+        let sent = self.version_sent(to);
         if sent < self.group.membership.record().version {
             self.send_changes_since(to, sent, is_awaited);
         }

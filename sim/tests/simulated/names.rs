@@ -37,6 +37,26 @@ fn first_messages_to_many_roles_share_packets_and_none_is_held_back() {
 }
 
 #[test]
+fn frequent_subscriptions_are_known_as_soon_as_a_rare_one() {
+    Check::new().seeds(0..2).run(|sim| async move {
+        sim.fix_latency(secs(1) / 2_000);
+        let nodes = sim.start(3).await;
+        sim.sleep(secs(5)).await;
+        let mut subscriptions = Vec::new();
+        for number in 0..60 {
+            let role = format!("user:{number}");
+            subscriptions.push(nodes[1].subscribe(&role).await.unwrap());
+            // Every second one follows while the first is in flight.
+            if number % 2 == 1 {
+                sim.sleep(secs(1) / 40).await;
+                let holders = nodes[0].channel(&role).holders().await.unwrap();
+                assert_eq!(holders, [nodes[1].id()], "{role}");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_sender_that_does_not_wait_hears_of_a_stuck_holder_also_in_a_role_that_it_has_used() {
     Check::new().seeds(0..1).run(|sim| async move {
         let nodes = sim.start(2).await;
