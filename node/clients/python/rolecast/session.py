@@ -36,6 +36,8 @@ _SEARCH_EVERY_S = 0.1
 _SEARCH_FOR_S = 2.0
 # A node answers a switch within about 2 s, but the call may wait behind long payloads.
 _SWITCHED_WITHIN_S = 20.0
+# A node that is cut off refuses a send after 5 s, unless it has passed the send on and cannot know.
+_REFUSED_WITHIN_S = 6.0
 
 
 class Session:
@@ -172,8 +174,10 @@ class Session:
 
     def retire(self, former: Connection, reason: str) -> None:
         """Leave a node that is cut off. The sends that stay there hold back the later ones."""
+        deadline = time.monotonic() + _REFUSED_WITHIN_S
         for exchange in self.exchanges:
             if exchange.connection is former and exchange.send_queue is not None:
+                self._limit(exchange, min(exchange.deadline, deadline))
                 exchange.send_queue.is_draining = True
         former.retire(reason)
 

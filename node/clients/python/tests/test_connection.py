@@ -216,6 +216,14 @@ class Connecting(ClientCase):
         self.assertEqual([send.body for send in self.other.of(SEND)], [b"a", b"b"])
         eventually(lambda: self.node.peers[0].has_left)
 
+    @mock.patch("rolecast.session._REFUSED_WITHIN_S", SHORT_PATIENCE_S)
+    def test_a_send_that_a_former_node_does_not_refuse_soon_may_have_arrived(self):
+        self.node.on(SEND, self.cut_off(then=lambda _: None))
+        mesh = self.connect([self.node.url, self.other.url], timeout=PATIENCE_S)
+        sending = in_thread(self.assertRaises, MayHaveArrived, mesh.send, "chat", "x", keep=60)
+        eventually(lambda: self.node.peers and self.node.peers[0].has_left, within=PATIENCE_S / 4)
+        sending()
+
     def test_a_send_is_not_repeated_at_a_cut_off_node_that_is_the_only_one(self):
         self.node.on(SEND, self.cut_off(then=NO_QUORUM.send), SENT)
         self.node.hellos_to_send, self.node.hello = [{}], {"ready": False}
