@@ -1,5 +1,8 @@
 """SIGTERM for the workers of this process: the first signal drains them, a later one ends the process.
 
+This module never ends a process that has a SIGTERM handler of its own. That handler decides when the
+process exits, and the running jobs go on until then, however often the signal is repeated.
+
 A signal that follows the first within a moment is an echo of it, and is not counted: systemd signals
 every process of a service, and a master such as gunicorn's then signals its children again.
 
@@ -91,7 +94,7 @@ class _Sigterm:
             self._changed.wait_for(
                 lambda: hung not in self._hung or self._workers.keys() <= self._hung
             )
-            if hung not in self._hung:
+            if hung not in self._hung or self._has_own_handler():
                 return
         self._exit()
 
@@ -191,10 +194,13 @@ class _Sigterm:
                     threading.Thread(target=self._raise_again, daemon=True).start()
 
     def _drain(self) -> bool:
-        """Count a signal, and drain the workers; say whether it is the second."""
+        """Count a signal, and drain the workers; say whether it is the second, which ends the process."""
         workers = list(self._workers)
         is_echo = self._signals > 0 and time.monotonic() < self._first_signal_at + _ECHO_WITHIN_S
         if not workers or is_echo:
+            return False
+        # gunicorn repeats the signal every second until its worker process has exited.
+        if self._signals and self._has_own_handler():
             return False
         if not self._signals:
             self._first_signal_at = time.monotonic()
@@ -204,6 +210,12 @@ class _Sigterm:
         for worker in workers:
             worker.drain()
         return is_second
+
+    def _has_own_handler(self) -> bool:
+        """Say whether the program has installed a handler, before or after the client's."""
+        return _reaches_program(self._previous) or _reaches_program(
+            signal.getsignal(signal.SIGTERM)
+        )
 
     def _exit(self) -> None:
         try:
@@ -236,13 +248,24 @@ def note_hung(worker: Drainable, is_hung: bool) -> None:
 
 
 def exit_without(hung: Drainable) -> None:
-    """After SIGTERM, end the process as soon as only workers that hang are left, unless this one recovers."""
+    """After SIGTERM, end the process as soon as only workers that hang are left, unless this one recovers.
+
+    A process with a SIGTERM handler of its own is not ended.
+    """
     _sigterm.exit_without(hung)
 
 
 def echo_wait_s() -> float:
     """Say how long a drained worker has to stay, so that an echo does not kill the program's clean-up."""
     return _sigterm.echo_wait_s()
+
+
+def _reaches_program(handler: Any) -> bool:
+    """Say whether a handler is the program's, or a handler of the client that calls the program's."""
+    # Another copy of this module has a class of its own, so only the name tells its handler.
+    if getattr(handler, "__qualname__", None) == _Sigterm._on_signal.__qualname__:
+        return _reaches_program(handler.__self__._previous)
+    return callable(handler)
 
 
 def _terminate() -> None:

@@ -25,6 +25,17 @@ threads = [threading.Thread(target=work) for _ in range(2)]
 [thread.join() for thread in threads]
 """
 RESTORED = "\nprint('default', signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)"
+NO_ECHO = "import rolecast.draining; rolecast.draining._ECHO_WITHIN_S = 0\n"
+# It prints a numbered line for each signal, and calls the handler that it has replaced.
+OWN_HANDLER = """
+numbers = iter(range(9))
+def handle():
+    def handler(*arguments):
+        if callable(former):
+            former(*arguments)
+        os.write(1, b"signal %d\\n" % next(numbers))
+    former = signal.signal(signal.SIGTERM, handler)
+"""
 
 
 class Workers(RealCase):
@@ -50,6 +61,22 @@ class Workers(RealCase):
         self.assertEqual(ticket.result(PATIENCE_S).text, "SLOW")
         worker.expect("True")
         self.assertEqual((worker.wait(), waiting.state()), (0, "waiting"))
+
+    def check_repeats_spare_the_job(self, main):
+        worker = self.worker(NO_ECHO + OWN_HANDLER + main)
+        ticket = self.slow_job(worker)
+        for number in range(3):
+            worker.send_signal(signal.SIGTERM)
+            worker.expect(f"signal {number}")
+        worker.tell()
+        result = ticket.result(PATIENCE_S)
+        self.assertEqual((result.text, result.attempts, worker.wait()), ("SLOW", 1, 0))
+
+    def test_repeats_do_not_end_a_program_with_its_own_handler(self):
+        self.check_repeats_spare_the_job("handle(); work()")
+
+    def test_repeats_do_not_end_a_program_with_its_own_handler_and_workers_in_threads(self):
+        self.check_repeats_spare_the_job("handle()" + IN_THREADS)
 
     def test_sigterm_does_not_wait_for_a_scheduled_job_that_hangs(self):
         worker = self.worker()
@@ -107,6 +134,57 @@ class Workers(RealCase):
 
 class AioWorkers(Workers):
     is_aio = True
+
+
+class OwnHandlers(RealCase):
+    def worker(self, main):
+        source = HEAD + BLOCKING + NO_ECHO + OWN_HANDLER + main
+        worker = self.lab.python(source, self.node.url, self.name)
+        self.addCleanup(worker.kill)
+        return worker
+
+    def test_a_later_handler_that_calls_the_clients_counts_as_the_programs(self):
+        worker = self.worker("""
+for job in rolecast.Mesh(url).work(queue):
+    handle()
+    for _ in range(3):
+        signal.raise_signal(signal.SIGTERM)
+    job.done()""")
+        self.mesh.submit(self.name, "x", wait=False)
+        self.assertEqual(worker.wait(), 0)
+
+    def test_the_handler_of_another_copy_of_the_client_does_not_count(self):
+        worker = self.worker(f"""
+first = rolecast.Mesh(url).work(queue)
+next(first).done()
+for module in [module for module in sys.modules if module.startswith("rolecast")]:
+    del sys.modules[module]
+{NO_ECHO}
+for job in rolecast.Mesh(url).work(queue + "-2"):
+    first.close()
+    for _ in range(2):
+        signal.raise_signal(signal.SIGTERM)
+    job.done()""")
+        for queue in (self.name, f"{self.name}-2"):
+            self.mesh.submit(queue, "x", wait=False)
+        self.assertEqual(worker.wait(), 128 + signal.SIGTERM)
+
+    def test_a_scheduled_job_that_hangs_does_not_end_the_program(self):
+        worker = self.worker("""
+handle()
+threading.Thread(target=work, daemon=True).start()
+signal.pause()
+for thread in threading.enumerate():
+    if thread.name == "rolecast-substitute":
+        thread.join()""")
+        schedule = self.mesh.schedule(self.name)
+        schedule.set(self.name, "slow", cron="0 3 29 2 *", timeout=3)
+        self.mesh.submit(self.name, "is it there?", timeout=PATIENCE_S)
+        schedule.run_now()
+        worker.expect("hangs")
+        self.mesh.submit(self.name, "b", timeout=PATIENCE_S)
+        worker.send_signal(signal.SIGTERM)
+        self.assertEqual(worker.wait(), 0)
 
 
 class Threads(RealCase):

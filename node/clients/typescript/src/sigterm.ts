@@ -1,6 +1,9 @@
 /**
  * SIGTERM for the workers of this process: the first signal drains them, a later one ends it.
  *
+ * This module never ends a process that has a SIGTERM handler of its own. That handler decides when
+ * the process exits, and the running jobs go on until then, however often the signal is repeated.
+ *
  * A signal that follows the first within a moment is an echo, and is not counted: systemd signals
  * every process of a service, and a parent such as npm then signals its child again.
  */
@@ -27,7 +30,7 @@ const SHARED = Symbol.for("rolecast.drainOnSigterm");
 
 const workers = new Set<Drainable>();
 let isListening = false;
-let stop: { since: number; hasOtherHandler: boolean } | undefined;
+let stop: { since: number; hadOwnHandler: boolean } | undefined;
 
 /** Has SIGTERM drain a worker, until the returned function is called. */
 export function drainOnSigterm(worker: Drainable): () => void {
@@ -52,9 +55,9 @@ function register(worker: Drainable): () => void {
 
 function onSigterm(): void {
   if (stop === undefined) {
-    stop = { since: now(), hasOtherHandler: handlerCount() > 1 };
+    stop = { since: now(), hadOwnHandler: hasOwnHandler() };
     for (const worker of workers) worker.drain();
-  } else if (now() - stop.since >= ECHO_WITHIN_MS) {
+  } else if (now() - stop.since >= ECHO_WITHIN_MS && !hasOwnHandler()) {
     const exit = () => nodeProcess?.exit(EXIT_CODE);
     afterIfAlive(GIVE_BACK_WITHIN_MS, exit);
     Promise.all([...workers].map((worker) => worker.giveBack())).then(exit, exit);
@@ -62,16 +65,16 @@ function onSigterm(): void {
 }
 
 /**
- * How many listeners handle SIGTERM. Those of the package `signal-exit`, which many libraries use,
- * do not: they end the process only if there is no other listener.
+ * Whether the program handles SIGTERM. The listeners of the package `signal-exit`, which many
+ * libraries use, do not count: they end the process only if there is no other listener.
  */
-function handlerCount(): number {
+function hasOwnHandler(): boolean {
   const emitters: ({ count?: number } | undefined)[] = [
     Reflect.get(globalThis, Symbol.for("signal-exit: emitter")),
     Reflect.get(nodeProcess ?? {}, "__signal_exit_emitter__"),
   ];
   const passive = emitters.reduce((sum, emitter) => sum + (emitter?.count ?? 0), 0);
-  return (nodeProcess?.listenerCount("SIGTERM") ?? 0) - passive;
+  return (nodeProcess?.listenerCount("SIGTERM") ?? 0) > passive + (isListening ? 1 : 0);
 }
 
 function stopListening(): void {
@@ -79,7 +82,7 @@ function stopListening(): void {
   nodeProcess?.removeListener("SIGTERM", onSigterm);
   isListening = false;
   // Without the workers the signal would have ended the program, so a server must not outlive it.
-  if (stop && !stop.hasOtherHandler) {
+  if (stop && !stop.hadOwnHandler) {
     afterIfAlive(EXIT_WITHIN_MS, terminate);
   }
   stop = undefined;
@@ -87,6 +90,6 @@ function stopListening(): void {
 
 function terminate(): void {
   // The kernel ignores a signal to process 1 of a container, unless that has a handler.
-  if (nodeProcess?.pid === 1) nodeProcess.exit(EXIT_CODE);
+  if (nodeProcess?.pid === 1 && !hasOwnHandler()) nodeProcess.exit(EXIT_CODE);
   else nodeProcess?.kill(nodeProcess.pid, "SIGTERM");
 }

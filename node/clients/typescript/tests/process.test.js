@@ -123,4 +123,39 @@ describe("a process", { concurrency: 4 }, () => {
       setTimeout(() => {}, 6000);`;
     assert.equal(await run(t, code), 0);
   });
+
+  const HANDLER = `process.on("SIGTERM", () => {});`;
+  for (const [what, { before = "", between = "", exitCode }] of Object.entries({
+    "its own handler": { before: HANDLER, exitCode: 7 },
+    "a handler that it has added since the first": { between: HANDLER, exitCode: 7 },
+    "no handler": { exitCode: 143 },
+    "a handler that the first has used up": {
+      before: `process.once("SIGTERM", () => {});`,
+      exitCode: 143,
+    },
+  })) {
+    test(`exits with ${exitCode} after a second SIGTERM if it has ${what}`, async (t) => {
+      const code = `
+        const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+        ${before}
+        await mesh.work("jobs", async ({ signal }) => {
+          process.emit("SIGTERM");
+          ${between}
+          await sleep(600);
+          process.emit("SIGTERM");
+          await sleep(${exitCode === 143 ? 10_000 : 500});
+          if (!signal.aborted) process.exitCode = 7;
+        });`;
+      assert.equal(await run(t, code), exitCode);
+    });
+  }
+
+  test("is not ended as process 1 if it has added a handler since SIGTERM", async (t) => {
+    const code = `
+      Object.defineProperties(process, { kill: { value: () => process.exit(7) }, pid: { value: 1 } });
+      setInterval(() => {}, 1000);
+      await mesh.work("jobs", () => process.emit("SIGTERM"));
+      ${HANDLER}`;
+    assert.equal(await run(t, code), 7);
+  });
 });
