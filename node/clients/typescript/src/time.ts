@@ -126,34 +126,42 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
 
 /** A condition variable: tasks wait here for a state that other tasks change. */
 export class Condition {
-  #changed: Promise<void> | undefined;
-  #wake: (() => void) | undefined;
+  readonly #waiters = new Set<() => void>();
 
   /** Has every waiting task check its state again. */
   notify(): void {
-    this.#wake?.();
-    this.#wake = undefined;
-    this.#changed = undefined;
+    if (this.#waiters.size === 0) return;
+    for (const wake of this.#waiters) wake();
+    this.#waiters.clear();
   }
 
   /** Waits for the next `notify`. */
   changed(): Promise<void> {
-    this.#changed ??= new Promise((wake) => {
-      this.#wake = wake;
-    });
-    return this.#changed;
+    return new Promise((wake) => this.#waiters.add(wake));
   }
 
-  /** Waits until `isMet` is true or `withinMs` have passed. It rejects when the signal aborts. */
+  /**
+   * Waits until `isMet` is true or `withinMs` have passed. It rejects when the signal aborts.
+   *
+   * A timeout or an abort wakes only this task, because thousands may wait on one condition.
+   */
   async until(isMet: () => boolean, signal?: AbortSignal, withinMs = Infinity): Promise<void> {
     let isOver = false;
-    const unsubscribe = onAbort(signal, () => this.notify());
-    const cancel = after(withinMs, () => {
+    let wake = () => {};
+    const giveUp = () => {
       isOver = true;
-      this.notify();
-    });
+      this.#waiters.delete(wake);
+      wake();
+    };
+    const unsubscribe = onAbort(signal, giveUp);
+    const cancel = after(withinMs, giveUp);
     try {
-      while (!signal?.aborted && !isOver && !isMet()) await this.changed();
+      while (!signal?.aborted && !isOver && !isMet()) {
+        await new Promise<void>((resolve) => {
+          wake = resolve;
+          this.#waiters.add(wake);
+        });
+      }
       signal?.throwIfAborted();
     } finally {
       cancel();
