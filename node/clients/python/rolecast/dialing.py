@@ -49,8 +49,7 @@ _OTHER_ROUTE_WITHIN_S = 1.0
 # How long a program that relies on its former node waits for that, and delays all its calls.
 _FORMER_WITHIN_S = 3.0
 _FORMER_AGAIN_AFTER_S = 0.1
-# How often and for how long a balancer may lead to other nodes than the former one.
-_STRANGERS_MAX = 12
+# For how long a balancer may lead to other nodes than the former one.
 _STRANGERS_WITHIN_S = 1.0
 # With these, a proxy says that it has no route: to any node, or only for WebSocket.
 _NO_ROUTE = {404, 429, 500, 502, 503, 504}
@@ -148,11 +147,14 @@ class Dial:
                 return None
             Flag().wait(_FORMER_AGAIN_AFTER_S)
         until = time.monotonic() + _STRANGERS_WITHIN_S
-        for _ in range(_STRANGERS_MAX if former.node else 0):
+        strangers: list[object] = []
+        while former.node:
             if greeted.connection.node == former.node:
                 greeted.connection.relied_on_until = former.relied_on_until
                 break
-            if isinstance(greeted.transport, str) or time.monotonic() >= until:
+            strangers.append(greeted.connection.node)
+            is_over = time.monotonic() >= until or _rules_out_others(strangers)
+            if is_over or isinstance(greeted.transport, str):
                 break
             greeted = self._try(address, _STRANGERS_WITHIN_S) or greeted
         return greeted
@@ -251,6 +253,12 @@ class _Attempts:
     def _reached(self) -> list[Greeted]:
         outcomes = map(self._outcomes.get, range(1, self._count + 1))
         return [greeted for greeted in outcomes if greeted]
+
+
+def _rules_out_others(reached: list[object]) -> bool:
+    """Whether a balancer that picks at random would have led to one more node in 99 % of all cases."""
+    count = len(set(reached))
+    return (count / (count + 1)) ** len(reached) < 0.01
 
 
 def _not_sent(address: Address, error: Exception, has_reached: bool) -> RolecastError:

@@ -24,8 +24,8 @@ const LIMITS = {
 const STAGGER_MS = 250;
 /** How often other nodes are tried while this one refuses calls, or is only a last resort. */
 const LEAVE_EVERY_MS = { refusing: 250, lastResort: 5000 };
-/** A balancer that picks one of three nodes at random misses the right one so often in 1 % of cuts. */
-const HOME_SEARCH = { tries: 12, withinMs: 2000 };
+/** For how long a balancer may lead to other nodes than the former one. */
+const HOME_SEARCH_MS = 2000;
 /** A proxy restarts within this time. After it, the jobs of a dead node may run elsewhere. */
 const RETURN_WITHIN_MS = 5000;
 const SPREADS = "spreads this program's requests over several nodes, without session affinity";
@@ -265,12 +265,14 @@ export class Dialer {
     const hasHome = cut instanceof Connection && cut.wasCut && cut.url === url && !cut.isVisitor;
     if (!hasHome || first.node === cut.node) return first;
     const searching = new AbortController();
-    const cancelTimer = afterSilence(HOME_SEARCH.withinMs, () => searching.abort());
+    const cancelTimer = afterSilence(HOME_SEARCH_MS, () => searching.abort());
     let home: Link | undefined;
-    for (let tries = 1; tries < HOME_SEARCH.tries && !home && !searching.signal.aborted; tries++) {
+    const strangers = [first.node];
+    while (!home && !searching.signal.aborted && !rulesOutOthers(strangers)) {
       const link = await this.#dial(url, token, searching.signal).catch(() => undefined);
       if (link?.node === cut.node) home = link;
       else link?.retire();
+      strangers.push(link?.node ?? first.node);
     }
     cancelTimer();
     if (home) first.retire();
@@ -411,6 +413,12 @@ export class Dialer {
       if (connection.wasCut) this.#cut = { connection, at: now() };
     };
   }
+}
+
+/** Whether a balancer that picks at random would have led to one more node in 99 % of all cases. */
+function rulesOutOthers(reached: unknown[]): boolean {
+  const count = new Set(reached).size;
+  return (count / (count + 1)) ** reached.length < 0.01;
 }
 
 function headersOf(token: string | undefined): Record<string, string> {

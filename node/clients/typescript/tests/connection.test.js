@@ -108,6 +108,21 @@ test("after a balancer has cut its connection, a client returns to the same node
   assert.deepEqual(await new Mesh({ url, ...PATIENT }).node(), { turn: 4 });
 });
 
+test("the more nodes a balancer has, the longer a client looks for its own", async (t) => {
+  for (const names of [`a${"bcdef".repeat(3)}a`, `a${"b".repeat(7)}`]) {
+    let turn = 0;
+    const node = {
+      get hello() {
+        return { node: names[turn++] };
+      },
+    };
+    const respond = (_, response) =>
+      turn === 1 ? response.socket.destroy() : sendJson(response, { turn });
+    const url = await mockNode(t, respond, node);
+    assert.deepEqual(await new Mesh({ url, ...PATIENT }).node(), { turn: names.length });
+  }
+});
+
 test("a job and a lock stay with their node while its proxy restarts", async (t) => {
   t.mock.method(performance, "now", () => 0);
   const calls = { own: [], other: [] };
