@@ -265,12 +265,11 @@ class Connecting(ClientCase):
 
     @mock.patch("rolecast.dialing._STRANGERS_WITHIN_S", PATIENCE_S)
     def test_the_more_nodes_a_balancer_has_the_longer_it_looks(self):
-        for names in ("a" + "bcdef" * 3 + "a", "a" + "b" * 7):
-            self.node.hellos.clear()
-            self.node.hellos_to_send = [{"node": name} for name in names]
-            self.node.on("GET /v1/roles", BreakOff(), document({"roles": []}))
-            self.connect(self.node.url, patience=PATIENCE_S).roles()
-            self.assertEqual(len(self.node.hellos), len(names))
+        for node, names in ((self.node, "a" + "bcdef" * 3 + "a"), (self.other, "a" + "b" * 7)):
+            node.hellos_to_send = [{"node": name} for name in names]
+            node.on("GET /v1/roles", BreakOff(), document({"roles": []}))
+            self.connect(node.url, patience=PATIENCE_S).roles()
+            self.assertEqual(len(node.hellos), len(names))
 
     @mock.patch("rolecast.dialing._FORMER_WITHIN_S", PATIENCE_S)
     def test_a_job_waits_for_its_node_although_another_one_answers(self):
