@@ -222,7 +222,9 @@ impl Repair {
         // This node can tell that only if all requested messages were addressed to itself, and it has received them.
         let held = flow.held();
         let claim = flow.claim().filter(|_| pull.last <= held);
-        let knows_all = claim.is_some_and(|claim| claim.from <= pull.first);
+        // Once the origin has gone, having the last ones is enough: a peer that they do not address has no use for earlier ones.
+        let has_ended = !cx.group.is_present(pull.key);
+        let knows_all = claim.is_some_and(|claim| claim.from <= pull.first || has_ended);
         let known = known.filter(|_| knows_all).map(|known| known.set.clone());
         if !may_answer {
             return;

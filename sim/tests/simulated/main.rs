@@ -2,6 +2,7 @@
 
 mod attached;
 mod backlog;
+mod causal_deploy;
 mod checker;
 mod credentials;
 mod elector_restarts;
