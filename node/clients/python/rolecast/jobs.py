@@ -214,17 +214,23 @@ class BaseJob(Readable):
         timeout = int(timeout_ms) / 1_000
         return min(time_limit or inf, timeout + min(timeout, _HANGS_AFTER_S))
 
-    def _attach(self, worker: Drainable, alive: float, via: Connection | None, sent: float) -> None:
+    def _attach(
+        self, worker: Drainable, config: WorkerConfig, via: Connection | None, sent: float
+    ) -> None:
         """Record that it has just arrived. Its lease counts from when the node has `sent` it."""
         self._worker = worker
-        self._alive = alive
+        self._alive = config.alive
+        self._is_ordered = self.group is not None or bool(config.consumer.get("in_order"))
         self._via = via
         self._taken_at = time.monotonic()
         self._extend(sent, sent, via)
 
     def _extend(self, sent: float, answered: float, via: Connection | None) -> None:
-        """Take a heartbeat. The node counts from its start, and the keepers from the node's answer."""
-        self._valid_until = min(sent + self._alive, answered + self._lease_s)
+        """Take a heartbeat. The node counts `alive` from its start, and renews the lease meanwhile."""
+        self._valid_until = sent + self._alive
+        if self._is_ordered:
+            # A node that has lost the keepers stops such a job, and waits only one lease for it.
+            self._valid_until = min(self._valid_until, answered + self._lease_s)
         if self.position is None and via is not None:
             via.rely_on(self._alive)
 

@@ -37,6 +37,8 @@ export interface WorkerState {
   readonly ends: JobEnds;
   readonly aliveMs: number;
   readonly timeLimitMs: number;
+  /** Whether it has asked for one message at a time. A job does not say that of its consumer. */
+  readonly isInOrder: boolean;
   /** Aborts when the worker is to take no more jobs. */
   readonly draining: AbortSignal;
 }
@@ -177,8 +179,8 @@ export class Attempt {
   readonly #link: Link;
   readonly #number: number;
   readonly #since: Instant;
-  /** For how long a heartbeat keeps the job. */
-  readonly #aliveMs: number;
+  /** The time within which the node, or the keepers after a failover, expect a heartbeat. */
+  readonly #periodMs: number;
   #heartbeats: AbortController | undefined;
   /** Whether the handler has read `lost` as true, and whether it has the signal. */
   hasShownLoss = false;
@@ -195,7 +197,7 @@ export class Attempt {
     this.#link = link;
     this.#number = wire.job;
     this.#since = since;
-    this.#aliveMs = Math.min(worker.aliveMs, wire.lease_ms ?? Infinity);
+    this.#periodMs = Math.min(worker.aliveMs, wire.lease_ms ?? Infinity);
     this.job = new Job(wire, worker.queue, this);
     this.lease = new Lease(what, since, this.#validMs(since, 0), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
@@ -206,7 +208,7 @@ export class Attempt {
   watch(): boolean {
     if (this.#heartbeats || this.#isStopped) return true;
     // An end that is on its way needs heartbeats only if it is held up.
-    if (this.hasEnded && elapsedMs(this.#since) < this.#aliveMs / HEARTBEATS) return false;
+    if (this.hasEnded && elapsedMs(this.#since) < this.#periodMs / HEARTBEATS) return false;
     this.#heartbeats = new AbortController();
     this.lease.watch();
     void this.#keepAlive(this.#heartbeats.signal);
@@ -328,7 +330,7 @@ export class Attempt {
 
   /** Sends heartbeats until the node has the job's end, which may be held up, or the job is lost. */
   async #keepAlive(signal: AbortSignal): Promise<void> {
-    const everyMs = Math.min(this.#aliveMs, this.#worker.timeLimitMs) / HEARTBEATS;
+    const everyMs = Math.min(this.#periodMs, this.#worker.timeLimitMs) / HEARTBEATS;
     while (!signal.aborted && !this.lease.checkLost()) {
       try {
         // The first extends the lease at once, and the second waits for a cancellation.
@@ -351,7 +353,7 @@ export class Attempt {
       method: "POST",
       path: `/v1/jobs/${this.#number}/alive`,
       limits: wait === undefined ? {} : { wait },
-      timeoutMs: wait ?? this.#aliveMs / HEARTBEATS,
+      timeoutMs: wait ?? this.#periodMs / HEARTBEATS,
       patienceMs: 0,
       kind: "urgent",
       via: this.#link,
@@ -363,13 +365,17 @@ export class Attempt {
 
   /**
    * Returns for how long the job stays with this worker without another heartbeat.
-   * The lease at the keepers counts from the node's last sign of life, `waitedMs` later.
+   *
+   * The node renews the lease of a kept job for as long as `alive`. But a node that has lost the
+   * keepers stops an ordered job, and waits only one lease before it lets another worker have it.
+   * That lease counts from the node's last sign of life, `waitedMs` later.
    */
   #validMs(since: Instant, waitedMs: number): number {
-    const { aliveMs, timeLimitMs } = this.#worker;
+    const { aliveMs, timeLimitMs, isInOrder } = this.#worker;
+    const isOrdered = isInOrder || this.job.group !== undefined;
     return Math.min(
       aliveMs,
-      waitedMs + this.#aliveMs,
+      isOrdered ? waitedMs + this.#periodMs : Infinity,
       this.takenAt + timeLimitMs - since.monotonicMs,
     );
   }

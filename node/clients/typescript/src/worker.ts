@@ -26,6 +26,7 @@ export interface WorkOptions extends ConsumerSettings {
   /**
    * After how long without a heartbeat a job goes to another worker; 30 s by default.
    * Choose half as much again as the event loop is ever blocked.
+   * An ordered job also needs a `lease` of that length.
    */
   alive?: Duration | undefined;
   /** Limits each attempt. Then `job.signal` aborts, and the job's slot is free for the next one. */
@@ -128,6 +129,7 @@ export class Worker implements Drainable {
       ends: new JobEnds(caller),
       aliveMs: toMs(options.alive ?? "30s"),
       timeLimitMs: toMs(options.timeLimit) ?? Infinity,
+      isInOrder: options.inOrder === true,
       draining: this.#draining.signal,
     };
     this.#call = workCall(this.#state, options);

@@ -83,17 +83,29 @@ test("own warns if its function has outlasted the lease", async (t) => {
   assert.match(warnings.join(), /^role slow was lost/);
 });
 
-test("a kept job is lost after the lease of its consumer, if that is shorter than alive", async (t) => {
-  const skip = skippingClock(t);
-  const url = await mockNode(t, simpleNode({ job: { lease_ms: 300_000 } }));
-  const mesh = new Mesh({ url, onWarning() {} });
-  const seen = [];
-  const handler = (job) => {
-    mesh.drain();
-    seen.push(job.lost);
-    skip(300_000);
-    seen.push(job.lost);
-  };
-  await mesh.work("jobs", handler, { alive: "10m" });
-  assert.deepEqual(seen, [false, true]);
-});
+const KEPT_JOBS = {
+  "of a group is lost after its lease": { group: "a", isOrdered: true },
+  "of an in-order worker is lost after its lease": {
+    options: { keptAs: "billing", inOrder: true },
+    isOrdered: true,
+  },
+  "without an order outlasts its lease, and is lost after alive": { isOrdered: false },
+};
+
+for (const [name, { group, options, isOrdered }] of Object.entries(KEPT_JOBS)) {
+  test(`a kept job ${name}`, async (t) => {
+    const skip = skippingClock(t);
+    const url = await mockNode(t, simpleNode({ job: { position: 1, group, lease_ms: 300_000 } }));
+    const mesh = new Mesh({ url, onWarning() {} });
+    const seen = [];
+    const handler = (job) => {
+      mesh.drain();
+      for (const ms of [0, 300_000, 300_000]) {
+        skip(ms);
+        seen.push(job.lost);
+      }
+    };
+    await mesh.work("jobs", handler, { alive: "10m", ...options });
+    assert.deepEqual(seen, [false, isOrdered, true]);
+  });
+}
