@@ -46,7 +46,10 @@ export interface Call {
   queuedMsMax?: number;
   /** The link to use while that is open, because the call concerns something at its node. */
   via?: Link | undefined;
-  /** Whether every node but that of `via` would answer that the call's subject is gone. */
+  /**
+   * With true, every node but that of `via` would answer that the call's subject is gone, so the
+   * client looks for that node. With false, any node can serve the call, so it follows a failover.
+   */
   needsNode?: boolean;
   /** Asked when the call is written: whether the node may delay a success, which nobody awaits. */
   isUnhurried?: (() => boolean) | undefined;
@@ -106,6 +109,11 @@ export function isTimedByNode({ hasDefaultTimeout, body, query }: Call, link: Li
   return (body.length ?? Infinity) >= TRANSFER_BYTES_MIN && query?.keep === undefined;
 }
 
+/** Says whether a call goes to the next node once the client has left a node that is cut off. */
+export function followsFailover({ via, needsNode }: Call): boolean {
+  return via === undefined || needsNode === false;
+}
+
 /** Writes a call that the program made `waitedMs` ago. */
 export function requestOf(call: Call, link: Link, waitedMs: number): Request {
   // A visitor holds nothing, so the node refuses its program's name.
@@ -127,7 +135,7 @@ export function requestOf(call: Call, link: Link, waitedMs: number): Request {
     body,
     isUrgent: call.kind === "urgent",
     isUnhurried: call.isUnhurried,
-    isMovable: call.isRepeatable === true && call.via === undefined && canResend(call),
+    isMovable: call.isRepeatable === true && followsFailover(call) && canResend(call),
     credit: call.stream?.credit,
   };
 }

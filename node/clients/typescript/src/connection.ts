@@ -111,6 +111,7 @@ export class Connection implements Link {
   node: string | undefined;
   moves = false;
   isLeft = false;
+  isReplaced = false;
   doubtedSince: Instant | undefined;
   /** Whether the node would take the next token on this connection, or is being offered one. */
   renewal: "possible" | "pending" | "impossible" = "impossible";

@@ -1,6 +1,6 @@
 /** Which node a client uses: it connects on demand, tries each address, and leaves a failing node. */
 
-import type { Call } from "./call.js";
+import { type Call, followsFailover } from "./call.js";
 import { Connection } from "./connection.js";
 import { Departures } from "./departures.js";
 import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./errors.js";
@@ -80,10 +80,11 @@ export class Dialer {
   /** Returns the link for a call, if there is one. A mock of `fetch` gets all calls but streams. */
   linkFor(call: Call): Link | undefined {
     const { via } = call;
-    if (via?.isOpen) return via;
+    const isUsable = (link: Link) => link.isOpen && !(link.isReplaced && followsFailover(call));
+    if (via && isUsable(via)) return via;
     if (this.#departures.holdsBack(call)) return undefined;
     if (via?.node && via.node !== this.current?.node) {
-      const same = [...this.#connections].find(({ node, isOpen }) => isOpen && node === via.node);
+      const same = [...this.#connections].find((link) => isUsable(link) && link.node === via.node);
       if (same || this.#homeOf(call)) return same;
     }
     if (call.stream || fetchKind() !== "mock") return this.current;
@@ -337,6 +338,7 @@ export class Dialer {
     if (former.isSilent) {
       former.end("it was silent");
     } else if (isDouble || isCutOff) {
+      former.isReplaced ||= isCutOff;
       former.cutStreams();
       if (isCutOff) former.cutMovableCalls();
       former.retire();

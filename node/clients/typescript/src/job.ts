@@ -303,7 +303,8 @@ export class Attempt {
 
   async #sendEnd(end: JobEnd, body: Body): Promise<boolean> {
     const { caller, queue, ends, aliveMs, draining } = this.#worker;
-    const batched = end === "done" && ends.sendInBatch(this.#number, body, this.#link);
+    const route = { via: this.#link, needsNode: this.#needsNode };
+    const batched = end === "done" && ends.sendInBatch(this.#number, body, route);
     this.hasShortResult = batched !== false;
     if (await batched) return true;
     const isBack = end.startsWith("back");
@@ -316,8 +317,7 @@ export class Attempt {
       path: `/v1/jobs/${this.#number}/${end}`,
       body,
       headers: this.#traceback,
-      via: this.#link,
-      needsNode: this.#needsNode,
+      ...route,
       timeoutMs: isBack ? BACK_WITHIN_MS : caller.timeoutMs,
     };
     return caller.answer(call, `"${end}" for a job of ${queue}`, persists);
@@ -355,6 +355,7 @@ export class Attempt {
       limits: wait === undefined ? {} : { wait },
       timeoutMs: wait ?? this.#periodMs / HEARTBEATS,
       patienceMs: 0,
+      isRepeatable: true,
       kind: "urgent",
       via: this.#link,
       needsNode: this.#needsNode,

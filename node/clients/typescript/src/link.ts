@@ -68,6 +68,8 @@ export interface Link {
   readonly moves?: boolean;
   /** Whether its node stops, and waits for its streams to move to the current link. */
   readonly isLeft?: boolean;
+  /** Whether the client has failed over from it, because its node was cut off. That is final. */
+  readonly isReplaced?: boolean;
   /** Unless its node is known to respond: when it was last heard before its silence. */
   readonly doubtedSince?: Instant | undefined;
   /** Whether a ping has not ended that doubt in time. */

@@ -420,3 +420,58 @@ test("clients use the first address, unless they shuffle", async (t) => {
   };
   assert.deepEqual([await used(false), await used(true)], [["a"], ["a", "b"]]);
 });
+
+/** Returns two nodes and their calls. The first hands out two jobs, and answers no call about them. */
+async function nodesWithJobs(t, job) {
+  const calls = { old: [], next: [] };
+  let feed;
+  const onHandedOver = (response) => {
+    feed = response;
+  };
+  const serve = simpleNode({ jobs: 2, job, onHandedOver });
+  const old = (request, response) => {
+    calls.old.push(request.url);
+    if (!request.url.startsWith("/v1/jobs/")) serve(request, response);
+  };
+  const serveNext = simpleNode({ jobs: 0, calls: calls.next });
+  const next = (request, response) => {
+    if (request.url === "/v1/jobs/batch") sendJson(response, { results: [null, null] });
+    else serveNext(request, response);
+  };
+  const url = [await mockNode(t, old), await mockNode(t, next, { hello: { node: "b" } })];
+  return { url, calls, cutOff: () => feed.sendHello({ ready: false }) };
+}
+
+const count = (calls, part) => calls.filter((call) => call.includes(part)).length;
+
+test("the heartbeats and results of kept jobs leave a node that is cut off", async (t) => {
+  const { url, calls, cutOff } = await nodesWithJobs(t, { position: 1 });
+  const mesh = new Mesh({ url, onWarning() {} });
+  const accepted = [];
+  const handler = async (job) => {
+    await until(() => count(calls.next, "/alive") === 2);
+    accepted.push(await job.done());
+    mesh.drain();
+  };
+  const working = mesh.work("jobs", handler, { atOnce: 2, alive: "10m" });
+  await until(() => count(calls.old, "/alive") === 2);
+  cutOff();
+  await until(() => accepted.length === 2);
+  await working;
+  assert.deepEqual(accepted, [true, true]);
+  assert.equal(count(calls.old, "/v1/jobs/"), 2);
+});
+
+test("a batch of kept jobs' results does not wait for a node that is cut off", async (t) => {
+  const { url, calls, cutOff } = await nodesWithJobs(t, { position: 1 });
+  const mesh = new Mesh({ url, timeout: "10m", onWarning() {} });
+  const accepted = [];
+  const handler = async (job) => accepted.push(await job.done());
+  const working = mesh.work("jobs", handler, { atOnce: 2, alive: "10m" });
+  await until(() => calls.old.includes("/v1/jobs/batch"));
+  cutOff();
+  await until(() => accepted.length === 2);
+  assert.deepEqual(accepted, [true, true]);
+  mesh.drain();
+  await working;
+});
