@@ -251,7 +251,7 @@ class Feed(Watched, Generic[JobT]):
         for item in items:
             if item["event"] == "job":
                 job = self._make(self._config.queue, item)
-                job._attach(self, self._config, via, sent)
+                job._attach(self, self._config.alive, via, sent)
                 self._received += 1
                 self._slots -= 1
                 self._held[job], self._unbegun[job] = None, True

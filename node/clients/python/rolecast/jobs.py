@@ -175,6 +175,8 @@ class BaseJob(Readable):
         self.group = get("group") or None
         self._number: int = item["job"]
         self._lease_s: float = (get("lease_ms") or inf) / 1000
+        # A node of release 0.1.4 does not say.
+        self._is_ordered: bool = get("ordered") is not False
 
     @property
     def scheduled_for(self) -> datetime | None:
@@ -214,13 +216,10 @@ class BaseJob(Readable):
         timeout = int(timeout_ms) / 1_000
         return min(time_limit or inf, timeout + min(timeout, _HANGS_AFTER_S))
 
-    def _attach(
-        self, worker: Drainable, config: WorkerConfig, via: Connection | None, sent: float
-    ) -> None:
+    def _attach(self, worker: Drainable, alive: float, via: Connection | None, sent: float) -> None:
         """Record that it has just arrived. Its lease counts from when the node has `sent` it."""
         self._worker = worker
-        self._alive = config.alive
-        self._is_ordered = self.group is not None or bool(config.consumer.get("in_order"))
+        self._alive = alive
         self._via = via
         self._taken_at = time.monotonic()
         self._extend(sent, sent, via)

@@ -112,10 +112,10 @@ class Jobs(NodeCase):
         with self.assertLogs("rolecast"), closing(self.mesh.work("resize", alive=12)) as jobs:
             self.assertEqual(next(jobs).text, "fresh")
 
-    def check_kept_job_is_lost_after(self, seconds, group=None, **options):
-        self.node.on(WORK, Feed(job(1, position=1, group=group, lease_ms=60_000)))
+    def check_kept_job_is_lost_after(self, seconds, **fields):
+        self.node.on(WORK, Feed(job(1, position=1, lease_ms=60_000, **fields)))
         self.accept(1)
-        with closing(self.mesh.work("resize", alive=600, **options)) as jobs:
+        with closing(self.mesh.work("resize", alive=600)) as jobs:
             kept = next(jobs)
             self.assertLessEqual(
                 float(self.node.wait_for("POST /v1/jobs/1/alive").query["wait"]), 10
@@ -127,14 +127,14 @@ class Jobs(NodeCase):
                 self.assertTrue(kept.is_lost)
             kept.done()
 
-    def test_a_kept_job_of_a_group_is_lost_after_its_lease(self):
-        self.check_kept_job_is_lost_after(60, group="a")
+    def test_an_ordered_job_is_lost_after_its_lease(self):
+        self.check_kept_job_is_lost_after(60, ordered=True)
 
-    def test_a_kept_job_of_an_in_order_worker_is_lost_after_its_lease(self):
-        self.check_kept_job_is_lost_after(60, kept_as="billing", in_order=True)
+    def test_a_kept_job_from_a_node_that_does_not_say_counts_as_ordered(self):
+        self.check_kept_job_is_lost_after(60)
 
     def test_a_kept_job_without_an_order_is_lost_only_after_alive(self):
-        self.check_kept_job_is_lost_after(600)
+        self.check_kept_job_is_lost_after(600, ordered=False)
 
     def test_a_function_that_returns_because_its_job_is_lost_has_not_done_it(self):
         self.node.on(WORK, Feed(job(1)))

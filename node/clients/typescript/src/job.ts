@@ -28,6 +28,7 @@ export interface WireJob extends WirePayload {
   key?: string | null;
   group?: string | null;
   lease_ms?: number | null;
+  ordered?: boolean;
 }
 
 /** What the jobs of one worker share. */
@@ -37,8 +38,6 @@ export interface WorkerState {
   readonly ends: JobEnds;
   readonly aliveMs: number;
   readonly timeLimitMs: number;
-  /** Whether it has asked for one message at a time. A job does not say that of its consumer. */
-  readonly isInOrder: boolean;
   /** Aborts when the worker is to take no more jobs. */
   readonly draining: AbortSignal;
 }
@@ -181,6 +180,7 @@ export class Attempt {
   readonly #since: Instant;
   /** The time within which the node, or the keepers after a failover, expect a heartbeat. */
   readonly #periodMs: number;
+  readonly #isOrdered: boolean;
   #heartbeats: AbortController | undefined;
   /** Whether the handler has read `lost` as true, and whether it has the signal. */
   hasShownLoss = false;
@@ -198,6 +198,8 @@ export class Attempt {
     this.#number = wire.job;
     this.#since = since;
     this.#periodMs = Math.min(worker.aliveMs, wire.lease_ms ?? Infinity);
+    // A node of release 0.1.4 does not say.
+    this.#isOrdered = wire.ordered ?? true;
     this.job = new Job(wire, worker.queue, this);
     this.lease = new Lease(what, since, this.#validMs(since, 0), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);
@@ -372,11 +374,10 @@ export class Attempt {
    * That lease counts from the node's last sign of life, `waitedMs` later.
    */
   #validMs(since: Instant, waitedMs: number): number {
-    const { aliveMs, timeLimitMs, isInOrder } = this.#worker;
-    const isOrdered = isInOrder || this.job.group !== undefined;
+    const { aliveMs, timeLimitMs } = this.#worker;
     return Math.min(
       aliveMs,
-      isOrdered ? waitedMs + this.#periodMs : Infinity,
+      this.#isOrdered ? waitedMs + this.#periodMs : Infinity,
       this.takenAt + timeLimitMs - since.monotonicMs,
     );
   }

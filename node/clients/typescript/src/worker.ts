@@ -129,7 +129,6 @@ export class Worker implements Drainable {
       ends: new JobEnds(caller),
       aliveMs: toMs(options.alive ?? "30s"),
       timeLimitMs: toMs(options.timeLimit) ?? Infinity,
-      isInOrder: options.inOrder === true,
       draining: this.#draining.signal,
     };
     this.#call = workCall(this.#state, options);

@@ -84,18 +84,18 @@ test("own warns if its function has outlasted the lease", async (t) => {
 });
 
 const KEPT_JOBS = {
-  "of a group is lost after its lease": { group: "a", isOrdered: true },
-  "of an in-order worker is lost after its lease": {
-    options: { keptAs: "billing", inOrder: true },
-    isOrdered: true,
+  "with an order is lost after its lease": { ordered: true, isOrdered: true },
+  "from a node that does not say counts as ordered": { isOrdered: true },
+  "without an order outlasts its lease, and is lost after alive": {
+    ordered: false,
+    isOrdered: false,
   },
-  "without an order outlasts its lease, and is lost after alive": { isOrdered: false },
 };
 
-for (const [name, { group, options, isOrdered }] of Object.entries(KEPT_JOBS)) {
+for (const [name, { ordered, isOrdered }] of Object.entries(KEPT_JOBS)) {
   test(`a kept job ${name}`, async (t) => {
     const skip = skippingClock(t);
-    const url = await mockNode(t, simpleNode({ job: { position: 1, group, lease_ms: 300_000 } }));
+    const url = await mockNode(t, simpleNode({ job: { position: 1, ordered, lease_ms: 300_000 } }));
     const mesh = new Mesh({ url, onWarning() {} });
     const seen = [];
     const handler = (job) => {
@@ -105,7 +105,7 @@ for (const [name, { group, options, isOrdered }] of Object.entries(KEPT_JOBS)) {
         seen.push(job.lost);
       }
     };
-    await mesh.work("jobs", handler, { alive: "10m", ...options });
+    await mesh.work("jobs", handler, { alive: "10m" });
     assert.deepEqual(seen, [false, isOrdered, true]);
   });
 }

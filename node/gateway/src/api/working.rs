@@ -44,6 +44,9 @@ struct JobEvent {
     /// Of a kept job: how long it stays with its worker at least if this node fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease_ms: Option<u64>,
+    /// Of a kept job: whether later jobs wait for it, so that its worker has to stop within the lease.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ordered: Option<bool>,
     /// Its length.
     payload: usize,
 }
@@ -124,6 +127,7 @@ impl Api {
                 let event = JobEvent {
                     job: TakenJob::without_payload(number, job),
                     lease_ms: job.lease_valid_for().map(ms),
+                    ordered: job.lease_valid_for().map(|_| job.last_lease().is_some()),
                     payload: job.payload().len(),
                 };
                 (event, job.payload().clone())
