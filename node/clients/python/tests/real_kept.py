@@ -1,7 +1,6 @@
 """Kept messages and jobs, with a real node that is the only keeper."""
 
 import unittest
-from contextlib import closing
 from datetime import date, datetime, timedelta, timezone
 
 from rolecast import Mesh, NotSent, RolecastError
@@ -26,12 +25,16 @@ class KeptMessages(RealCase):
         eventually(lambda: "no-worker" in [finding["kind"] for finding in self.mesh.findings()])
 
     def test_a_job_is_ordered_by_its_group_or_by_a_setting_that_its_worker_has_not_passed(self):
+        mesh = Mesh(self.node.url)
+        self.addCleanup(mesh.close)
+
         def is_ordered(**options):
-            self.mesh.submit(self.name, b"x", keep="1m", wait=False, **options)
-            with closing(self.mesh.work(self.name)) as jobs:
-                job = next(jobs)
-                job.done()
-                return job._is_ordered
+            mesh.submit(self.name, b"x", keep="1m", wait=False, **options)
+            jobs = mesh.work(self.name)
+            job = next(jobs)
+            job.done()
+            jobs.close()
+            return job._is_ordered
 
         self.assertEqual([is_ordered(), is_ordered(group="a")], [False, True])
         self.mesh.kept(self.name).consumer("default", in_order=True)
