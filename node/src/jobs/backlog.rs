@@ -279,8 +279,14 @@ impl Backlog {
     /// Takes a job out, unless it has got a slot.
     pub(crate) fn remove(&self, restriction: &Restriction, key: BacklogKey) {
         // Dropping a waiter may wake a task, so the lock is released first.
-        let waiter = self.state().remove(restriction, key);
+        let mut state = self.state();
+        let waiter = state.remove(restriction, key);
+        let was_last = waiter.is_some() && state.waiting == 0;
+        drop(state);
         drop(waiter);
+        if was_last {
+            self.changed.notify_one();
+        }
     }
 
     fn insert(
@@ -367,7 +373,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
             ));
             queries_in_flight += 1;
         }
-        // The next query is due after a reply, or when a more urgent job arrives.
+        // The next query is due after a reply, when a more urgent job arrives, or when the last job is withdrawn.
         loop {
             tokio::select! {
                 biased;
@@ -403,7 +409,9 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                     }
                 }
                 () = backlog.changed.notified() => {
-                    if backlog.has_more_urgent() || queries_in_flight == 0 {
+                    // A node that stops could not return a slot that is granted for a withdrawn job.
+                    let is_withdrawn = reported_jobs > 0 && backlog.state().is_empty();
+                    if is_withdrawn || backlog.has_more_urgent() || queries_in_flight == 0 {
                         break;
                     }
                 }
@@ -647,7 +655,7 @@ impl Backlog {
     /// Ends the task if no job waits.
     fn end_if_idle(&self) -> bool {
         let mut state = self.state();
-        state.has_task = state.waiting > 0 || state.retrying > 0;
+        state.has_task = !state.is_empty();
         state.reported = None;
         !state.has_task
     }
@@ -669,6 +677,10 @@ impl Backlog {
 }
 
 impl BacklogState {
+    fn is_empty(&self) -> bool {
+        self.waiting == 0 && self.retrying == 0
+    }
+
     /// When the oldest job was submitted, whatever its priority.
     fn oldest(&self) -> Option<Instant> {
         // Keys sort by priority and then by age, so this jumps from one priority to the next.

@@ -407,6 +407,11 @@ impl Dispatcher {
             client.listed_at = now;
         }
         client.oldest = EnqueuedAt::of_age(now, demand.oldest_ms);
+        // No grant can answer a client without jobs, and its node may be waiting to stop.
+        if demand.waiting == 0 && demand.retrying == 0 && client.heads.is_empty() {
+            client.pending_query = None;
+            self.replies.push_back((id, no_grants(client.number)));
+        }
         self.mark_waiting(from);
     }
 

@@ -50,6 +50,13 @@ fn grants(dispatcher: &mut Dispatcher) -> Vec<(u64, Vec<NodeId>)> {
 }
 
 #[test]
+fn a_client_without_jobs_is_answered_at_once() {
+    let mut dispatcher = Dispatcher::new();
+    let none = DispatchQuery::Demand(Demand::default());
+    assert_eq!(ask(&mut dispatcher, 1, none), [(1, vec![])]);
+}
+
+#[test]
 fn the_most_urgent_job_is_next_and_then_the_oldest() {
     let mut dispatcher = Dispatcher::new();
     assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 50)])), []);

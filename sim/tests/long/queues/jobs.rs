@@ -287,3 +287,36 @@ fn a_worker_that_drains_loses_no_job() {
         }
     });
 }
+
+#[test]
+fn a_client_that_withdraws_its_job_and_stops_delays_no_other() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut jobs = nodes[0].worker("resize").await.unwrap();
+        let submit = |client: usize| {
+            let job = nodes[client].queue("resize").submit("a photo");
+            tokio::spawn(job.into_future())
+        };
+        let _first = submit(2);
+        let running = jobs.next().await.unwrap();
+
+        // An unanswered request keeps the node in the mesh, when it can no longer return a slot.
+        let mut inbox = nodes[0].register("slow").await.unwrap();
+        nodes[1].wait_for("slow", 1).await.unwrap();
+        let _request = tokio::spawn(nodes[1].channel("slow").request("?").into_future());
+        let _unanswered = inbox.next().await;
+        let withdrawn = submit(1);
+        sim.sleep(Duration::from_millis(100)).await;
+        let _second = submit(2);
+        withdrawn.abort();
+        sim.sleep(Duration::from_millis(10)).await;
+        let stopping = nodes[1].clone();
+        tokio::spawn(async move { stopping.shutdown().await });
+        sim.sleep(Duration::from_millis(200)).await;
+
+        running.done("small").await.unwrap();
+        let next = tokio::time::timeout(Duration::from_millis(200), jobs.next()).await;
+        assert!(next.is_ok(), "the slot has gone to the withdrawn job");
+    });
+}
