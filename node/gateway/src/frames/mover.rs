@@ -44,6 +44,8 @@ pub(crate) enum Stake {
     Stream,
     /// A request in either direction, an awaited job, or a fetch. It cannot move, and may take any time.
     Work,
+    /// The end of a job. If its response were cut off, another node would tell the worker that the job is gone.
+    Outcome,
 }
 
 /// Counts a [`Stake`] until it is dropped.
@@ -61,6 +63,7 @@ struct State {
     sends: BTreeMap<Arc<str>, usize>,
     streams: usize,
     work: usize,
+    outcomes: usize,
     /// Whether its time to move is over, so that further work and sends do not count.
     is_overdue: bool,
 }
@@ -132,7 +135,7 @@ impl Mover {
             let goes_on = name
                 .as_ref()
                 .is_some_and(|name| state.sends.contains_key(name));
-            counts = !state.is_overdue || goes_on;
+            counts = !state.is_overdue || goes_on || stake == Stake::Outcome;
             if counts {
                 *state.count_of(stake, name.as_ref()) += 1;
             }
@@ -169,7 +172,8 @@ impl Mover {
 
     /// Resolves when its connection has to end. Cancel safe.
     pub(crate) async fn dismissed(&self) {
-        self.until(|state| state.phase == Phase::Dismissed).await;
+        self.until(|state| state.phase == Phase::Dismissed && state.outcomes == 0)
+            .await;
     }
 
     /// After a switch, resolves when the sends have ended. Cancel safe.
@@ -209,7 +213,7 @@ impl Drop for Hold {
                 state.sends.remove(name);
             }
             // No task waits for the counts before the switch.
-            state.phase == Phase::Switched
+            matches!(state.phase, Phase::Switched | Phase::Dismissed)
         });
     }
 }
@@ -219,6 +223,7 @@ impl State {
         match (name, stake) {
             (Some(name), _) => self.sends.entry(Arc::clone(name)).or_default(),
             (None, Stake::Stream) => &mut self.streams,
+            (None, Stake::Outcome) => &mut self.outcomes,
             (None, _) => &mut self.work,
         }
     }

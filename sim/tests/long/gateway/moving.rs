@@ -1,9 +1,10 @@
 //! Moves from a node that stops, in situations that the model `moves` does not reach.
 
 use futures_util::future::join_all;
+use rolecast::simulation::Disk;
 use rolecast_sim::models::gateway::client::serve;
 use rolecast_sim::models::gateway::connection::{Connection, Transport};
-use rolecast_sim::models::keepers::start;
+use rolecast_sim::models::keepers::{await_leader, keeper, start};
 use rolecast_sim::{Check, millis, secs};
 use rolecast_test_support::effort;
 use serde_json::json;
@@ -40,6 +41,40 @@ fn a_switch_names_a_role_until_its_slow_holder_can_have_all_earlier_sends() {
         let reading = async { while slow.next().await.is_some() {} };
         drop(timeout(secs(5), reading).await);
         assert_eq!(pending().await, json!({ "pending": [] }));
+    });
+}
+
+#[test]
+fn a_worker_that_has_moved_gets_the_response_to_its_last_result() {
+    check().run(async |sim| {
+        let disk = Disk::default();
+        let store = disk.store("store".as_ref(), 1);
+        let mut nodes = vec![keeper(sim.builder().disk(disk), 0, 1).await];
+        nodes.extend(sim.start(1).await);
+        sim.meet(&nodes).await;
+        await_leader(&sim, &nodes[..1]).await;
+        let client = serve(&sim, &nodes, 1);
+        let hello = json!({ "moves": true });
+        let connection = Connection::open(client.clone(), Transport::WebSocket, hello);
+        let mut feed = connection.call("POST /v1/queues/q/work", "");
+        feed.grant(1 << 20, 1);
+        assert_eq!(feed.next().await.unwrap()["event"], "working");
+        let job = nodes[0].queue("q").submit("x").keep(secs(60));
+        let _ticket = job.later().await.unwrap();
+        let number = feed.next().await.unwrap()["job"].clone();
+
+        client.begin_drain();
+        connection.call("POST /v1/move", "").response().await;
+        // The result is still on its way to the disk when the node dismisses its clients.
+        store.lock().is_stalled = true;
+        let done = connection.call(&format!("POST /v1/jobs/{number}/done"), "");
+        sim.sleep(millis(10)).await;
+        let drained = tokio::spawn(client.drained());
+        sim.sleep(secs(4)).await;
+        store.lock().is_stalled = false;
+        assert_eq!(done.response().await.status, 204);
+        drained.await.unwrap();
+        connection.ended().await;
     });
 }
 

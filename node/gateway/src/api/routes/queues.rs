@@ -195,6 +195,7 @@ fn done() -> Route {
     })
     .named("done", "Complete a job with its result")
     .access(Need::Nothing, Scope::Instance)
+    .at_stake(Stake::Outcome)
     .takes([JOB])
     .bytes("The result")
     .answers(Success::new(204, "The job has ended"))
@@ -207,6 +208,7 @@ fn failed() -> Route {
     })
     .named("failed", "Report that an attempt at a job has failed")
     .access(Need::Nothing, Scope::Instance)
+    .at_stake(Stake::Outcome)
     .takes([JOB, TRACEBACK])
     .bytes("The reason")
     .answers(Success::new(
@@ -222,6 +224,7 @@ fn reject() -> Route {
     })
     .named("reject", "Fail a job without a retry")
     .access(Need::Nothing, Scope::Instance)
+    .at_stake(Stake::Outcome)
     .takes([JOB, TRACEBACK])
     .bytes("The reason")
     .answers(Success::new(
@@ -240,6 +243,7 @@ fn give_job_back() -> Route {
         "Requeue a job without using up an attempt",
     )
     .access(Need::Nothing, Scope::Instance)
+.at_stake(Stake::Outcome)
     .takes([
         JOB,
         query("begun", Kind::Flag, "Set this if the worker has already started the job. A kept job that may run only once then becomes a dead letter instead of being requeued. An earlier heartbeat for the job has the same effect"),
@@ -300,6 +304,7 @@ fn end_many() -> Route {
     Route::post("/v1/jobs/batch", |api, call| Box::pin(api.end_many(call)))
         .named("endMany", "Report the outcomes of several jobs")
         .access(Need::Nothing, Scope::Instance)
+        .at_stake(Stake::Outcome)
         .json::<JobEnds>("At most 10,000 jobs, and 16 MiB")
         .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
 }
