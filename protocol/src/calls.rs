@@ -510,6 +510,8 @@ pub(crate) struct PendingRequests {
 struct Watch {
     inbox: InboxId,
     since: Time,
+    /// Whether the caller has been told that the request need not hold later ones back.
+    is_released: bool,
 }
 
 /// Where a delivered request is.
@@ -629,6 +631,9 @@ impl PendingRequests {
         };
         let open = calls.remove(to.call).is_some();
         self.shared.remove(to);
+        if self.watched.get(to).is_some_and(|watch| watch.is_released) {
+            self.watched.remove(to);
+        }
         if calls.len() == 0 {
             self.spare = self.open.remove(&to.origin).unwrap_or_default();
         }

@@ -17,6 +17,7 @@ pub(crate) mod relay;
 pub(crate) mod strategies;
 pub(crate) mod terms;
 mod varint;
+pub(crate) mod watch;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -305,7 +306,7 @@ pub(crate) enum DataHead {
     Calls { role: RoleName, wants_reply: bool },
     /// Several answers of one kind; the body is a [bundle].
     Answers(WireAnswer),
-    /// The sender wants to know when one of its requests has left the inbox. The answer is [`WireAnswer::Taken`] with a body: the microseconds until then.
+    /// The sender wants to know when one of its requests has left the inbox. The answer is [`WireAnswer::Taken`] with a [body](watch).
     Watch { call: u64 },
     /// A [`DataHead::Relay`] in its short form, on a link other than the last of the route. It belongs to no session either.
     Packed(PackedHead),

@@ -24,6 +24,7 @@ use crate::context::Context;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::terms::{CallTerms, FOR_THIS_NODE, TimeLeft, sticky_key};
+use crate::wire::watch::WatchAnswer;
 use crate::wire::{DataHead, WireAnswer};
 
 impl Calls {
@@ -568,18 +569,21 @@ impl Calls {
         answer: WireAnswer,
         payload: Payload,
     ) {
-        let in_inbox_us = match answer {
-            WireAnswer::Taken => postcard::from_bytes::<u32>(&payload.bytes).ok(),
+        let watch = match answer {
+            WireAnswer::Taken => WatchAnswer::decode(&payload.bytes),
             _ => None,
         };
-        let in_inbox = Duration::from_micros(in_inbox_us.unwrap_or(0).into());
+        let in_inbox = watch.map_or(Duration::ZERO, |watch| watch.in_inbox);
         self.windows.on_answer(cx.links.now, call, from, in_inbox);
         if !self.unread.is_empty() {
             self.unread.on_answer(cx.links.now, call, from);
         }
-        if in_inbox_us.is_some() {
+        if let Some(watch) = watch {
             // This answers a watch, and not the call.
-            self.sticky_keys.on_left_inbox(call);
+            if watch.has_left {
+                let unknown = self.sticky_keys.on_left_inbox(call);
+                self.watch_last_request(cx, &unknown);
+            }
             return;
         }
         if !self.awaits(call, from.node, from.epoch)

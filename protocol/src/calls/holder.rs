@@ -3,7 +3,6 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use bytes::Bytes;
 use rolecast_membership::{Epoch, INTERNAL_PREFIX, NodeId, RoleName, Time};
 
 use crate::api::error::ReplyError;
@@ -20,6 +19,7 @@ use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::terms::{CallTerms, FOR_THIS_NODE};
+use crate::wire::watch::WatchAnswer;
 use crate::wire::{DataHead, WireAnswer};
 
 /// A call that has come to this node.
@@ -118,13 +118,17 @@ impl Calls {
 
     /// A caller wants to know when a request has left its inbox.
     pub(crate) fn on_watch(&mut self, cx: &mut Context, to: ReplyTo) {
-        let since = cx.links.now;
-        match self.pending.location_mut(&to) {
-            Some(&mut RequestLocation::Inbox(inbox)) if cx.group.inboxes.contains_key(&inbox) => {
-                let watch = Watch { inbox, since };
-                self.pending.watched.entry(to).or_insert(watch);
-            }
-            _ => self.answer_watch(cx, to, Duration::ZERO),
+        let Some(&mut RequestLocation::Inbox(inbox)) = self.pending.location_mut(&to) else {
+            return self.answer_watch(cx, to, WatchAnswer::left_after(Duration::ZERO));
+        };
+        let watch = self.pending.watched.entry(to).or_insert(Watch {
+            inbox,
+            since: cx.links.now,
+            is_released: false,
+        });
+        if !cx.group.inboxes.contains_key(&inbox) {
+            watch.is_released = true;
+            self.answer_watch(cx, to, WatchAnswer::RELEASED);
         }
     }
 
@@ -138,24 +142,26 @@ impl Calls {
         if !self.pending.watched.is_empty()
             && let Some(watch) = self.pending.watched.remove(&to)
         {
-            self.answer_watch(cx, to, cx.links.now.since(watch.since));
+            let in_inbox = cx.links.now.since(watch.since);
+            self.answer_watch(cx, to, WatchAnswer::left_after(in_inbox));
         }
     }
 
-    /// Answers the watches of an inbox whose requests should not hold later ones back.
-    pub(crate) fn end_watches(&mut self, cx: &mut Context, inbox: InboxId) {
-        let watched = self.pending.watched.iter();
-        let ended = watched.filter(|(_, watch)| watch.inbox == inbox);
-        for to in Vec::from_iter(ended.map(|(to, _)| *to)) {
-            self.pending.watched.remove(&to);
-            self.answer_watch(cx, to, Duration::ZERO);
+    /// Opens the callers' windows for an inbox whose requests should not hold later ones back.
+    pub(crate) fn release_watches(&mut self, cx: &mut Context, inbox: InboxId) {
+        let mut released = Vec::new();
+        for (to, watch) in &mut self.pending.watched {
+            if watch.inbox == inbox && !std::mem::replace(&mut watch.is_released, true) {
+                released.push(*to);
+            }
+        }
+        for to in released {
+            self.answer_watch(cx, to, WatchAnswer::RELEASED);
         }
     }
 
-    fn answer_watch(&mut self, cx: &mut Context, to: ReplyTo, in_inbox: Duration) {
-        let in_inbox_us = u32::try_from(in_inbox.as_micros()).unwrap_or(u32::MAX);
-        let body = postcard::to_stdvec(&in_inbox_us).expect("writing to a Vec cannot fail");
-        let body = Bytes::from(body).into();
+    fn answer_watch(&mut self, cx: &mut Context, to: ReplyTo, answer: WatchAnswer) {
+        let body = answer.encode().into();
         self.send_answer(cx, to.origin, to.call, WireAnswer::Taken, body);
     }
 

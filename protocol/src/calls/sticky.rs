@@ -29,7 +29,7 @@ struct Line {
     /// The calls that this holder may still hand back.
     placed: BTreeSet<CallId>,
     waiting: BTreeSet<CallId>,
-    /// The last request at a former holder, which reports when that has left its inbox, also if it has handed it back.
+    /// The last request at a former holder, which reports when that has left its inbox.
     watched: Option<CallId>,
 }
 
@@ -97,13 +97,21 @@ impl StickyKeys {
     }
 
     /// A request has left its holder's inbox, and so have the earlier calls with its key.
-    pub(super) fn on_left_inbox(&mut self, call: CallId) {
-        if let Some(key) = self.watched.remove(&call)
-            && let Some(line) = self.lines.get_mut(&key)
-        {
-            line.placed.retain(|placed| *placed > call);
-            self.review(key);
+    ///
+    /// A refused request may never have been in that inbox, and says nothing about the others. Those are returned, to be watched instead.
+    pub(super) fn on_left_inbox(&mut self, call: CallId) -> Vec<CallId> {
+        let Some(key) = self.watched.remove(&call) else {
+            return Vec::new();
+        };
+        let Some(line) = self.lines.get_mut(&key) else {
+            return Vec::new();
+        };
+        if !line.placed.contains(&call) {
+            return line.placed.iter().copied().collect();
         }
+        line.placed.retain(|placed| *placed > call);
+        self.review(key);
+        Vec::new()
     }
 
     #[inline]

@@ -130,7 +130,7 @@ impl Engine {
     /// Lets senders send further requests to the subscriptions behind this inbox, because one of them is idle while calls wait for another.
     pub fn invite_calls(&mut self, now: Time, calls: InboxId) {
         self.cx.links.now = now;
-        self.calls.end_watches(&mut self.cx, calls);
+        self.calls.release_watches(&mut self.cx, calls);
         self.finish_step(now);
     }
 
@@ -233,7 +233,7 @@ impl Engine {
         };
         self.cx.links.now = now;
         if let Some(calls) = ended_calls {
-            self.calls.end_watches(&mut self.cx, calls);
+            self.calls.release_watches(&mut self.cx, calls);
             self.cx.group.membership.drop_role(now, &role);
             self.receiver.close_flows_of(&mut self.cx, now, &role);
             self.remove_holder(self.cx.me.id, &role);
