@@ -27,11 +27,21 @@ pub(crate) struct Newcomers {
     pruned_at: Time,
     /// Until when the last answer of a member that is not new counts.
     vouched_until: Time,
+    /// Until when each one that was just refused gets no further refusal.
+    refused_until: BTreeMap<NodeId, Time>,
 }
 
 impl Newcomers {
     fn has(&self, now: Time, id: NodeId) -> bool {
         self.until.get(&id).is_some_and(|until| now < *until)
+    }
+
+    /// A newcomer that has lost nothing yields without rejoining, and would take a second refusal for a verdict.
+    fn may_refuse(&mut self, now: Time, id: NodeId, pause: Duration) -> bool {
+        self.refused_until.retain(|_, until| now < *until);
+        let may = !self.refused_until.contains_key(&id);
+        self.refused_until.entry(id).or_insert(now + pause);
+        may
     }
 
     fn prune(&mut self, now: Time, period: Duration) {
@@ -77,7 +87,8 @@ impl Membership {
         let knows_more =
             weight.is_some() && self.weight() == weight && self.registry.side().live > side.live;
         let prevails = is_heavier || knows_more;
-        if prevails {
+        let pause = self.tempo.probe_rtt;
+        if prevails && self.newcomers.may_refuse(self.now, src.id(), pause) {
             let swim = packet(self.swim.identity(), src, Message::TurnUndead, &[]);
             self.send_swim(src, &swim);
         }
