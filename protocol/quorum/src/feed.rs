@@ -36,6 +36,8 @@ pub(crate) struct Feed {
     /// The number of the generation to which the history belongs.
     generation: u64,
     history: History,
+    /// Whether the history has started over with a batch that followed a snapshot at once, and no catch-up has begun for that.
+    has_jumped: bool,
     /// Set while this elector lacks messages that others may have.
     catching_up: Option<CatchUpProgress>,
     /// The listeners that lag far behind.
@@ -67,6 +69,7 @@ impl Feed {
 
     /// Adds a committed batch to the history.
     pub(crate) fn push(&mut self, now: Time, ordered: Ordered) {
+        self.has_jumped |= ordered.number != self.history.next();
         self.history.push(Moment::of(now), ordered);
     }
 
@@ -80,9 +83,12 @@ impl Feed {
         ordered: u64,
         others: impl Iterator<Item = u8>,
     ) {
-        if self.history.next() != ordered || self.generation != generation {
+        let is_outdated = self.history.next() != ordered || self.generation != generation;
+        if is_outdated {
             self.generation = generation;
             self.history.begin(Moment::of(now), ordered);
+        }
+        if std::mem::take(&mut self.has_jumped) || is_outdated {
             let catching_up = CatchUpProgress::new(others.collect());
             self.catching_up = (ordered > 0).then_some(catching_up);
         }
