@@ -216,6 +216,8 @@ impl Batcher {
                 self.waiting.push_back(first);
             }
             let batch = self.next_batch();
+            // A worker may publish to a role to which the job's submitter has just subscribed.
+            self.core.flush_subscriptions();
             self.send(batch).await;
         }
     }

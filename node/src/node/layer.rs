@@ -287,6 +287,12 @@ impl Core {
         let _ = self.0.submit(Command::Probe(peer));
     }
 
+    /// Tells the linked peers of this node's subscriptions, before anything that is sent later leaves.
+    pub(crate) fn flush_subscriptions(&self) {
+        // A closed node has no subscriptions.
+        let _ = self.0.submit(Command::FlushSubscriptions);
+    }
+
     /// Spawns a task, which has to end when the node closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn(task);

@@ -19,6 +19,8 @@ pub(super) struct Announcing {
     reported: u64,
     /// The latest one with a subscription that gossip has delayed.
     hurried: u64,
+    /// The latest one with a subscription, until it is flushed.
+    unflushed: Option<u64>,
 }
 
 impl Engine {
@@ -60,19 +62,36 @@ impl Engine {
 
     /// Sends a new subscription over the open links, if gossip delays it. It opens no link, so its cost does not grow with an idle mesh.
     pub(super) fn hurry_subscription(&mut self) {
+        let version = self.record().version;
+        self.announcing.unflushed = Some(version);
         if !self.cx.group.membership.is_own_gossip_delayed() {
             return;
         }
-        self.announcing.hurried = self.record().version;
-        let open = self
-            .cx
-            .links
-            .awake()
-            .filter(|(_, peer)| peer.is_linked() && !peer.is_idle_closed());
-        let members = open.filter_map(|(node, _)| self.other(node));
-        for to in Vec::from_iter(members.map(recipient)) {
+        self.announcing.hurried = version;
+        for to in self.linked_members() {
             self.hurry_to(to);
         }
+    }
+
+    /// Sends the latest subscription over the open links at once, ahead of something that reaches their peers through a third node.
+    pub fn flush_subscriptions(&mut self, now: Time) {
+        let Some(version) = self.announcing.unflushed.take() else {
+            return;
+        };
+        self.cx.links.now = now;
+        for to in self.linked_members() {
+            if self.cx.version_sent(to) < version {
+                self.cx.send_changes(to);
+            }
+        }
+        self.finish_step(now);
+    }
+
+    fn linked_members(&self) -> Vec<Recipient> {
+        let awake = self.cx.links.awake();
+        let open = awake.filter(|(_, peer)| peer.is_linked() && !peer.is_idle_closed());
+        let members = open.filter_map(|(node, _)| self.other(node));
+        members.map(recipient).collect()
     }
 
     /// One batch of changes is in flight to a peer at a time, and its acknowledgement brings the next.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rolecast::simulation::Disk;
 use rolecast::{JobPhase, KeptError, KeptSubmit, Node, ReplyError};
 use rolecast_sim::models::keepers::{await_leader, keeper, start};
 use rolecast_sim::{Check, secs};
@@ -20,6 +21,42 @@ pub(crate) fn job(client: &Node, payload: impl ToString) -> KeptSubmit {
         .submit(payload.to_string())
         .attempts(1)
         .keep(secs(3_600))
+}
+
+#[test]
+fn a_job_does_not_overtake_the_subscription_of_its_submitter() {
+    // On the first seed's network, an acknowledgement of changes takes longer than a job.
+    Check::new().seeds(11..effort(12, 32)).run(async |sim| {
+        let disk = Disk::default();
+        disk.store("store".as_ref(), 1).lock().sync_time = Duration::ZERO;
+        let mut nodes = vec![keeper(sim.builder().disk(disk), 0, 1).await];
+        nodes.extend(sim.start(2).await);
+        sim.meet(&nodes).await;
+        let worker = nodes[1].clone();
+        let mut jobs = worker.worker("jobs").at_once(100).await.unwrap();
+        tokio::spawn(async move {
+            while let Some(job) = jobs.next().await {
+                let progress = worker.channel(std::str::from_utf8(job.payload()).unwrap());
+                progress.publish("begun").await.unwrap();
+                job.done("").await.unwrap();
+            }
+        });
+        sleep(secs(10)).await;
+        // At this pace the leader reuses its slots, so that a job takes only two hops.
+        let mut submitters = JoinSet::new();
+        for number in 0..300 {
+            let client = nodes[2].clone();
+            submitters.spawn(async move {
+                let role = format!("progress:{number}");
+                let mut progress = client.subscribe(&role).await.unwrap();
+                job(&client, &role).await.unwrap();
+                let heard = timeout(secs(2), progress.next()).await;
+                assert!(matches!(heard, Ok(Some(Ok(_)))), "{role}: {heard:?}");
+            });
+            sleep(MS).await;
+        }
+        submitters.join_all().await;
+    });
 }
 
 /// How a leader goes.

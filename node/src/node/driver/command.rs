@@ -49,6 +49,8 @@ pub(crate) enum Command {
     },
     /// Find out whether a peer has fallen silent.
     Probe(NodeId),
+    /// Tell the linked peers of this node's subscriptions at once.
+    FlushSubscriptions,
     /// Report when the members know the roles that this node holds.
     Announce { done: oneshot::Sender<()> },
     /// Report when this node and the members have each other's earlier multicasts, and whether that is certain.
@@ -272,6 +274,7 @@ impl Driver {
                 last_taken,
                 done,
             } => self.unregister(inbox, last_taken, done),
+            Command::FlushSubscriptions => self.engine.flush_subscriptions(self.now),
             Command::Announce { done } => self.announce(done),
             Command::Barrier { done } => self.await_barrier(done),
             Command::Lacking { capability, done } => {
