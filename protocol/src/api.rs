@@ -688,6 +688,13 @@ pub enum Event {
     ///
     /// A request to all is reported once for each inbox that has yet to answer it.
     Cancelled(ReplyTo),
+    /// A call of this node has a later deadline, because its transfer advances.
+    Prolonged {
+        /// The call.
+        call: CallId,
+        /// Its deadline from here on.
+        deadline: Time,
+    },
     /// There may be room again for replies to the given node, after one failed with `ReplyError::Full`.
     Answerable(NodeId),
     /// Everything sent so far has been acknowledged or given up.

@@ -297,7 +297,7 @@ impl Engine {
         self.cx.link_layer().trim_packing();
         self.route_notices(now);
         self.release_known(now);
-        self.calls.renew_deadlines(&self.cx, now);
+        self.calls.renew_deadlines(&mut self.cx, now);
         self.calls.expire_unawaited(&mut self.cx, now);
         self.calls.review_unread(&mut self.cx, now);
         self.calls.leave_stalled_holders(&mut self.cx);

@@ -494,6 +494,14 @@ impl ReferenceModel {
                 self.flows.may_run_ahead.insert(process);
                 Ok(())
             }
+            Event::Stalled(_) => {
+                (self.flows.with_stalled_inbox).insert(incarnations.node_of(process));
+                Ok(())
+            }
+            Event::Prolonged { call, deadline } => {
+                self.calls.prolong(process, call, deadline);
+                Ok(())
+            }
             Event::LargeOver { flow } => self.flows.large_over(process, flow),
             Event::Cancelled(to) => self.calls.told_cancelled(incarnations, process, to),
             Event::Violation { peer, what } => Err(Broken::Accusation {

@@ -549,7 +549,7 @@ impl Driver {
             Event::Stalled(inbox) => self.on_stalled(inbox),
             Event::Answerable(node) => self.on_answerable(node),
             // Every turn checks whether the node can stop.
-            Event::Drained => {}
+            Event::Prolonged { .. } | Event::Drained => {}
             Event::SmallPayloads { peer, bytes_max } => warn_of_small_payloads(peer, bytes_max),
             Event::Forbidden { peer, right, role } => {
                 self.shared

@@ -15,7 +15,7 @@ use std::time::Duration;
 use rolecast_membership::{Capability, NodeId, Time};
 
 use crate::api::transfer::{Renewal, TRANSFER_BYTES_MIN};
-use crate::api::{CallId, CallKind, Origin, ReplyTo};
+use crate::api::{CallId, CallKind, Event, Origin, ReplyTo};
 use crate::calls::window::WindowKey;
 use crate::calls::{Call, Calls, Kind};
 use crate::context::Context;
@@ -82,18 +82,24 @@ impl Calls {
     }
 
     /// Handles a holder's notice that its long reply is on its way.
-    pub(crate) fn on_reply_notice(&mut self, now: Time, id: CallId, holder: Recipient) {
+    pub(crate) fn on_reply_notice(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        id: CallId,
+        holder: Recipient,
+    ) {
         let key = (id, holder.node);
         if self.awaits(id, holder.node, holder.epoch) && !self.transfers.notices.contains_key(&key)
         {
             self.transfers.notices.insert(key, now);
             self.transfers.needs_review = true;
-            self.renew(now, id);
+            self.renew(cx, now, id);
         }
     }
 
     /// Renews the deadlines of the calls that advance.
-    pub(crate) fn renew_deadlines(&mut self, cx: &Context, now: Time) {
+    pub(crate) fn renew_deadlines(&mut self, cx: &mut Context, now: Time) {
         if !self.transfers.needs_review {
             return;
         }
@@ -113,7 +119,7 @@ impl Calls {
         let reading = self.review_one_way_messages();
         for id in renewable {
             if self.advances(cx, now, id, &reading) {
-                self.renew(now, id);
+                self.renew(cx, now, id);
             }
         }
     }
@@ -156,7 +162,7 @@ impl Calls {
         })
     }
 
-    fn renew(&mut self, now: Time, id: CallId) {
+    fn renew(&mut self, cx: &mut Context, now: Time, id: CallId) {
         let Some(call) = self.by_id.get_mut(id) else {
             return;
         };
@@ -165,6 +171,7 @@ impl Calls {
             call.deadline = deadline;
             self.by_deadline.push(Reverse((deadline, id)));
             self.prune_deadlines();
+            cx.event(Event::Prolonged { call: id, deadline });
         }
     }
 }

@@ -164,7 +164,8 @@ impl Engine {
             }
             Control::Replying { from, call } => {
                 let holder = Recipient { node, epoch: from };
-                self.calls.on_reply_notice(now, CallId(call), holder);
+                self.calls
+                    .on_reply_notice(&mut self.cx, now, CallId(call), holder);
             }
             Control::Window { from, bytes } => {
                 self.on_window(Recipient { node, epoch: from }, bytes)?;

@@ -141,6 +141,7 @@ impl Net {
             Event::Stalled(_) => format!("{node} goes on without an inbox"),
             Event::PassedOver { .. } => format!("{node} was passed over"),
             Event::Answerable(to) => format!("{node} may answer {} again", name(*to)),
+            Event::Prolonged { call, .. } => format!("{node} prolongs call {}", call.0),
             Event::Drained => format!("{node} has drained"),
             Event::SmallPayloads { peer, bytes_max } => {
                 format!("{node} hears that {} takes {bytes_max} bytes", name(*peer))

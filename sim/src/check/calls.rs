@@ -142,6 +142,13 @@ impl Calls {
         }
     }
 
+    /// A default timeout has started over, because the call's transfer advances.
+    pub(crate) fn prolong(&mut self, process: ProcessId, call: CallId, deadline: Time) {
+        if let Some(entry) = self.calls.get_mut(&(process, call)) {
+            entry.deadline = deadline;
+        }
+    }
+
     /// A process ended, so its calls have no caller that waits.
     pub(crate) fn end_process(&mut self, process: ProcessId) {
         let own = (process, CallId(0))..=(process, CallId(u64::MAX));

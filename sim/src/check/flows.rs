@@ -182,6 +182,8 @@ pub(crate) struct Flows {
     pub(crate) replay_bytes: Option<usize>,
     /// The flows from which a member was just evicted.
     opening: BTreeSet<(ProcessId, FlowId)>,
+    /// The nodes at which an inbox has stalled. The model is not told what such an inbox has yet to take.
+    pub(crate) with_stalled_inbox: BTreeSet<NodeId>,
     /// Whether nothing breaks.
     pub(crate) calm: bool,
     /// Which messages of k-safe flows arrived at which incarnation, if the simulation reports arrivals.

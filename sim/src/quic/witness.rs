@@ -515,7 +515,11 @@ impl ProcessWitness {
             self.journal.pass_over(role);
         }
         self.drained |= matches!(event, Event::Drained);
-        self.report(Observation::Told(event.clone()));
+        let mut event = event.clone();
+        if let Event::Prolonged { deadline, .. } = &mut event {
+            *deadline = self.started + deadline.since(Time::ZERO);
+        }
+        self.report(Observation::Told(event));
     }
 
     fn report_call(&mut self, calling: Calling) {

@@ -109,7 +109,7 @@ impl Flows {
             upto,
         } = member;
         let patience = self.patience.get(&(process, id)).copied();
-        let calm = self.calm;
+        let sees_all_taken = self.calm && !self.with_stalled_inbox.contains(&node);
         let name = (incarnations.incarnation_of(process), id);
         let wrong = |what| Broken::EvictedWrongly {
             node: node.to_string(),
@@ -144,7 +144,7 @@ impl Flows {
         if !holds_large && sent_at.is_some_and(|sent_at| own.resumed < sent_at && early(sent_at)) {
             return Err(wrong("it had more time"));
         }
-        if calm && !full && flow.had_all_long_before(seat, now) {
+        if sees_all_taken && !full && flow.had_all_long_before(seat, now) {
             return Err(wrong("it has taken everything"));
         }
         if after < upto {
