@@ -126,8 +126,9 @@ impl Calls {
             since: cx.links.now,
             is_released: false,
         });
-        if !cx.group.inboxes.contains_key(&inbox) {
-            watch.is_released = true;
+        // A repeated watch needs an answer of its own.
+        watch.is_released = !cx.group.inboxes.contains_key(&inbox);
+        if watch.is_released {
             self.answer_watch(cx, to, WatchAnswer::RELEASED);
         }
     }
@@ -156,6 +157,10 @@ impl Calls {
             }
         }
         for to in released {
+            // A closed inbox may never report that a cancelled request has left.
+            if !self.pending.contains(&to) {
+                self.pending.watched.remove(&to);
+            }
             self.answer_watch(cx, to, WatchAnswer::RELEASED);
         }
     }
