@@ -46,13 +46,14 @@ fn handlers_stop_with_their_caller(lan: &Lan, call: &Call) {
 /// Invariant 3: a call runs once, its result comes at once, and an error has a cause.
 fn the_result_is_true(lan: &Lan, call: &Call) {
     let Options { kind, target, .. } = call.options;
-    let mut repeated = call.runs.iter().rev().skip(1);
+    // The request to a silent holder may arrive there after its copy has run elsewhere.
+    let mut in_touch = call.runs.iter().filter(|run| !run.is_lost(lan));
+    let last = in_touch.next().or(call.runs.last());
     lan.require(
-        repeated.all(|run| kind == Kind::Idempotent && run.is_lost(lan)),
+        call.runs.len() <= 1 || kind == Kind::Idempotent && in_touch.next().is_none(),
         "a call runs twice",
         call,
     );
-    let last = call.runs.last();
     if let Some(run) = last {
         lan.require(
             !matches!(target, Target::Place(place) if place != run.place),
