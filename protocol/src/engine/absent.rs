@@ -197,9 +197,27 @@ impl Engine {
         node: NodeId,
         names: impl Iterator<Item = &'a RoleName>,
     ) {
-        if now < self.absent.catches_up_until {
-            self.add_missed(now, node, self.absent.sent_before(names));
+        if now >= self.absent.catches_up_until {
+            return;
         }
+        let names = BTreeSet::from_iter(names);
+        let (observers, receivers): (Vec<_>, Vec<_>) =
+            (names.iter().copied()).partition(|name| name.observed().is_some());
+        let mut missed = self.absent.sent_before(receivers.into_iter());
+        // What has reached the member for an earlier registration has reached all its inboxes.
+        if let Some(record) = self.cx.group.record_of(node) {
+            let was_received = |role: &RoleName| {
+                let exact = record.roles.get_key_value(role).map(|(name, _)| name);
+                let patterns = role.patterns_in(&record.roles).map(|(name, _)| name);
+                exact
+                    .into_iter()
+                    .chain(patterns)
+                    .any(|name| !names.contains(name))
+            };
+            missed.retain(|(role, _)| !role.as_ref().is_some_and(was_received));
+        }
+        missed.extend(self.absent.sent_before(observers.into_iter()));
+        self.add_missed(now, node, missed);
     }
 
     /// Call it before the member's registrations are removed.

@@ -5,7 +5,9 @@ use rolecast_protocol::{Dissemination, Gap, Limits, Mode};
 use rolecast_sim::check::{Observation, ProcessId};
 use rolecast_sim::plan::{Breakage, CutShape, Fault, Manner, Span};
 use rolecast_sim::workload::{Ask, Operation};
-use rolecast_sim::{Family, Outcome, Scenario, replay, run_recorded};
+use rolecast_sim::{Family, Outcome, Scenario, replay, run_recorded, secs};
+
+use crate::check;
 
 const CUT_AT_US: u64 = 10_000_000;
 
@@ -127,4 +129,24 @@ fn what_was_once_lost_in_silence_is_not() {
     for line in ONCE_SILENT {
         run_and_hold(&replay::decode(line).expect("it was printed by a run"));
     }
+}
+
+#[test]
+fn a_new_pattern_costs_its_node_no_false_report_while_a_member_is_suspect() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut news = nodes[1].subscribe("news").await.unwrap();
+        sim.sleep(secs(10)).await;
+        sim.crash(2);
+        let mut patterns = Vec::new();
+        // The crashed node is suspected at some time during this loop.
+        for number in 0..4 {
+            nodes[0].channel("news").publish("today").await.unwrap();
+            let pattern = format!("{}*", &"news"[..=number]);
+            patterns.push(nodes[1].subscribe(pattern).await.unwrap());
+            sim.sleep(secs(1)).await;
+            assert_eq!(news.next().await.unwrap().unwrap().payload(), "today");
+        }
+    });
 }
