@@ -51,6 +51,15 @@ struct Member<'a> {
     state: Option<&'a ReceivedFlow>,
     /// The first batch that is addressed to it and that it does not have.
     lacks: Option<&'a Batch>,
+    /// It has every message up to this one.
+    held: u64,
+}
+
+impl Member<'_> {
+    /// The first message of a batch that it lacks. A sender splits a batch for a member that catches up.
+    fn first_lacked(&self, batch: &Batch) -> u64 {
+        batch.first.max(self.held + 1)
+    }
 }
 
 impl Flows {
@@ -214,6 +223,7 @@ impl Flow {
             holder,
             state: state.filter(is_current),
             lacks,
+            held,
         })
     }
 
@@ -265,7 +275,7 @@ impl Flow {
                 self.describe(mesh, member, batch),
             );
         };
-        if believed.acked.max(believed.held) >= batch.first {
+        if believed.acked.max(believed.held) >= member.first_lacked(batch) {
             findings.fail(
                 sender,
                 "a member has what its origin believes it to have",
@@ -315,7 +325,7 @@ impl Flow {
         if state
             .reports
             .iter()
-            .any(|&(of, held)| of == origin && held >= batch.first)
+            .any(|&(of, held)| of == origin && held >= member.first_lacked(batch))
         {
             findings.fail(
                 other.process,
@@ -336,7 +346,7 @@ impl Flow {
         let may_be_full =
             self.has_evicted && self.bytes > 2 * mesh.scenario.limits.batch_bytes_max();
         let is_retained = covers(&state.retained, batch);
-        if state.stability >= batch.first || !is_retained && !may_be_full {
+        if state.stability >= member.first_lacked(batch) || !is_retained && !may_be_full {
             findings.fail(
                 other.process,
                 "a member retains what it has delivered and another member lacks",
@@ -368,16 +378,18 @@ impl Flow {
         };
         let sender = mesh.process(self.sender);
         for member in members {
-            let Some(batch) = member.lacks.filter(|batch| batch.first <= sent.stable) else {
+            let Some(batch) = member
+                .lacks
+                .filter(|batch| member.first_lacked(batch) <= sent.stable)
+            else {
                 continue;
             };
             let lacks_it = |holder: &Holder| {
                 let other = members.iter().find(|other| other.holder == *holder);
                 other.is_some_and(|other| {
-                    other
-                        .lacks
-                        .is_some_and(|lacked| lacked.first <= batch.first)
-                        && !mesh.has_given_up(sender, other.process)
+                    other.lacks.is_some_and(|lacked| {
+                        other.first_lacked(lacked) <= member.first_lacked(batch)
+                    }) && !mesh.has_given_up(sender, other.process)
                 })
             };
             if batch
@@ -429,7 +441,9 @@ impl Flow {
         let sender = mesh.process(self.sender).name;
         format!(
             "{} waits for message {} of {sender}'s flow {}",
-            member.process.name, batch.first, self.id.0
+            member.process.name,
+            member.first_lacked(batch),
+            self.id.0
         )
     }
 }
