@@ -126,7 +126,7 @@ fn kept_jobs_are_found_by_id_and_listed_while_they_wait() {
         assert_eq!(found(&served, query), jobs, "{query}");
     }
     assert_eq!(found(&served, "id=good")[0][1], "done");
-    for query in ["from=1", "waiting=true&id=first"] {
+    for query in ["from=1", "waiting=true&id=first", "id="] {
         let refused = served.get(&format!("v1/queues/mail/jobs?{query}"), &[]);
         refused.is_problem(400, "malformed", false);
     }

@@ -54,6 +54,9 @@ fn selection_of(query: &Query) -> Result<Option<JobSelection>, Problem> {
         (true, None) => Ok(Some(JobSelection::Waiting {
             from: from.unwrap_or_default(),
         })),
+        (false, Some("")) => Err(Problem::malformed(
+            "id is empty: give a job's id or ticket, or leave it out",
+        )),
         (false, id) => Ok(id.map(|id| JobSelection::Named(id.to_owned()))),
     }
 }
