@@ -77,21 +77,26 @@ pub(crate) struct Linked {
 }
 
 impl Linked {
-    /// Node 2 has said hello, and begins a session in each stream.
     fn new(limits: Limits) -> Self {
         let mut linked = Linked {
             engine: engine(limits),
             link: LinkId(1),
             now: Time::ZERO,
         };
-        let link = linked.link;
+        linked.open_link(LinkId(1));
+        linked
+    }
+
+    /// Node 2 says hello over a new link, and sends each stream of its session from the start.
+    fn open_link(&mut self, link: LinkId) {
+        self.link = link;
         let peer = id(2);
         let up = Input::LinkUp {
             link,
             peer,
             addr: addr(),
         };
-        linked.engine.handle(Time::ZERO, up);
+        self.engine.handle(self.now, up);
         let hello = Hello {
             epoch: Epoch(1),
             addr: addr(),
@@ -100,11 +105,10 @@ impl Linked {
             known: None,
             routes_over: 0,
         };
-        linked.hear(StreamKind::Control, encode_control(&Control::Hello(hello)));
+        self.hear(StreamKind::Control, encode_control(&Control::Hello(hello)));
         for stream_kind in [StreamKind::Data, StreamKind::Bulk] {
-            linked.hear(stream_kind, resume(1));
+            self.hear(stream_kind, resume(1));
         }
-        linked
     }
 
     /// Node 2 sends a frame; returns the engine's outputs.

@@ -18,6 +18,7 @@ use crate::link::route::Carrier;
 use crate::link::routing::Routed;
 use crate::link::session::{Recipient, StreamSource};
 use crate::link::stream::{Cargo, StreamName};
+use crate::receiver::quarantine::QUARANTINE_FULL;
 use crate::receiver::receive::{Acceptance, BatchNumbers, CheckedNumbers, WINDOW_EXCEEDED};
 use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
@@ -316,11 +317,19 @@ impl Engine {
         } else {
             self.on_head(now, admitted.from, stream, head, body, frame)
         };
-        if handled == Err(WINDOW_EXCEEDED)
+        if matches!(handled, Err(WINDOW_EXCEEDED | QUARANTINE_FULL))
             && let Some(session) = self.cx.links.session(node, admitted.from.epoch)
         {
             // The sender retransmits the frame over the next link, when there may be room.
             session.stream_mut(stream).on_refused(admitted.count);
+        }
+        if handled == Err(QUARANTINE_FULL) {
+            // Closing the link now would lose the answer that the quarantine waits for.
+            let peer = self.cx.links.get_mut(node);
+            let peer = peer.expect("only known peers send frames");
+            peer.resume(stream, source.carrier, None);
+            self.receiver.admission.quarantined.on_refused(node);
+            return Ok(());
         }
         handled?;
         self.route_notices(now);
@@ -362,20 +371,10 @@ impl Engine {
                 self.receiver
                     .on_dest_set(&mut self.cx, now, from, set, frame, &given_up)?;
             }
-            DataHead::Batch {
-                key, first, count, ..
-            } if self.receiver.quarantines(
-                &self.cx,
-                from,
-                stream,
-                key,
-                last_of(first, count),
-                frame,
-            ) => {}
-            DataHead::GivenUp { key, upto, .. }
+            DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. }
                 if self
                     .receiver
-                    .quarantines(&self.cx, from, stream, key, upto, frame) => {}
+                    .quarantines(&self.cx, from, stream, key, frame)? => {}
             DataHead::Batch {
                 key,
                 version,
@@ -810,14 +809,12 @@ impl Engine {
                 }
             }
             self.receiver.on_skipped(&mut self.cx, now, &missed);
+            if self.receiver.admission.quarantined.take_refusal(from.node) {
+                self.cx.link_layer().force_resume(now, from.node);
+            }
         }
         self.route_notices(now);
     }
-}
-
-/// The number of a batch's last message. It saturates, because the batch is not validated yet.
-fn last_of(first: u64, count: u32) -> u64 {
-    first.saturating_add(count.into()).saturating_sub(1)
 }
 
 /// The stream on which a frame belongs; `None` if it is valid on both.

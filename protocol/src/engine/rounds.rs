@@ -7,6 +7,7 @@ use crate::api::{LinkId, Origin};
 use crate::engine::Engine;
 use crate::engine::may::role_of_flow;
 use crate::link::stream::StreamName;
+use crate::receiver::quarantine::QUARANTINE_FULL;
 use crate::wire::{ROUND_BYTES_MAX, Round, decode_with_headers};
 
 impl Engine {
@@ -45,7 +46,10 @@ impl Engine {
             // A slice would keep the whole round in memory for as long as the program keeps one payload.
             let frame = Bytes::copy_from_slice(copy.frame);
             let (head, body) = decode_with_headers(&frame).ok_or("a malformed data frame")?;
-            self.on_head(now, from, StreamName::Data, head, body, &frame)?;
+            match self.on_head(now, from, StreamName::Data, head, body, &frame) {
+                Err(QUARANTINE_FULL) => return Ok(()),
+                handled => handled?,
+            }
             // A batch that was refused for lack of room does not get here, so its original still counts.
             if let Some(session) = self.cx.links.session(node, epoch) {
                 session.on_copy_handled(copy.number);

@@ -10,7 +10,7 @@ use rolecast_membership::{
 
 use crate::api::config::Limits;
 use crate::api::mode::Dissemination;
-use crate::api::{Delivery, FlowId, Input, LinkId, Output, StreamKind};
+use crate::api::{FlowId, Input, LinkId, Output, StreamKind};
 use crate::engine::Engine;
 use crate::hostile::{Linked, batch_frame, deliveries, key, reason, violations};
 use crate::wire::batch::Batch;
@@ -263,7 +263,7 @@ fn the_query_for_an_unconfirmed_origin_is_repeated() {
 }
 
 #[test]
-fn messages_that_overflow_the_quarantine_are_reported_as_a_gap() {
+fn messages_that_overflow_the_quarantine_are_sent_again() {
     let limits = Limits {
         session_bytes_max: 8_000,
         ..Limits::default()
@@ -272,19 +272,16 @@ fn messages_that_overflow_the_quarantine_are_reported_as_a_gap() {
     let asked = peer.pass_on(of(9, 1), 100);
     let quarantined = peer.engine.usage().quarantined_bytes_max;
     assert!((1..=2_000).contains(&quarantined), "{quarantined} bytes");
-    let mut outputs = peer.vouch(&asked, &[identity(9, 1)]);
-    outputs.extend(peer.wait(Duration::from_secs(60)));
-    let gap = |output: &Output| {
-        matches!(
-            output,
-            Output::Deliver {
-                delivery: Delivery::Gap(_),
-                ..
-            }
-        )
-    };
+    let outputs = peer.vouch(&asked, &[identity(9, 1)]);
     assert!((1..100).contains(&deliveries(&outputs)));
-    assert_eq!(count(&outputs, gap), 1, "{outputs:?}");
+    assert_eq!(violations(&outputs, id(2)), [""; 0]);
+    let close = |output: &Output| matches!(output, Output::Close { .. });
+    assert_eq!(count(&outputs, close), 1, "{outputs:?}");
+
+    // Over its next link, the peer repeats the session, of which the engine ignores what it has counted as received.
+    peer.open_link(LinkId(2));
+    let repeated = peer.pass_on(of(9, 1), 100);
+    assert_eq!(deliveries(&outputs) + deliveries(&repeated), 100);
 }
 
 #[test]

@@ -9,12 +9,12 @@
 //! A peer that forwards frames of an incarnation which no member confirms is disconnected.
 //!
 //! The quarantine has a size limit for each peer.
-//! Messages beyond the limit are dropped, and count as missing once the incarnation is known.
+//! A frame beyond the limit is refused with the rest of its stream, and the peer repeats them once the incarnation is known.
 //!
 //! No node keeps a list of another node's earlier incarnations.
 //! Their messages circulate for a while after they end and are then forgotten, so an announcement that arrives much later is ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +36,8 @@ pub(crate) struct Quarantine {
     /// The quarantined bytes of each peer that has any.
     bytes: BTreeMap<NodeId, usize>,
     total_bytes: usize,
+    /// The peers that have to repeat a stream for which there was no room.
+    refused: BTreeSet<NodeId>,
 }
 
 /// A frame as received, and the stream on which it arrived.
@@ -45,7 +47,7 @@ type Frame = (StreamName, Bytes);
 #[derive(Debug)]
 pub(crate) struct QuarantinedFrames {
     since: Time,
-    /// The flows that the peer announced, each with the last message that was dropped, or 0.
+    /// The flows that the peer announced, each with the last message that the peer skipped, or 0.
     flows: BTreeMap<FlowKey, u64>,
     /// In order of arrival.
     frames: Vec<Frame>,
@@ -61,7 +63,7 @@ pub(crate) enum QuarantineOutcome {
     First,
     /// The frame is kept behind earlier ones.
     Kept,
-    /// The frame is dropped for lack of room.
+    /// There is no room for the frame.
     NoRoom,
 }
 
@@ -133,28 +135,44 @@ impl Quarantine {
         }
     }
 
-    /// Quarantines a further frame, with messages up to `upto`, of a flow that this peer announced.
-    /// If `frame` is `None` or does not fit, records those messages as dropped.
+    /// Quarantines a further frame of a flow that this peer announced.
     pub(crate) fn follow(
         &mut self,
         from: Origin,
         key: FlowKey,
-        upto: u64,
-        frame: Option<Frame>,
+        frame: Frame,
         bytes_max: usize,
-    ) {
-        let cost = frame.as_ref().map_or(0, |(_, frame)| cost_bytes(frame));
+    ) -> QuarantineOutcome {
+        let cost = cost_bytes(&frame.1);
         let fits = self.has_room(from.node, cost, bytes_max);
-        let held = self.incarnations.get_mut(&key.origin());
-        let Some(held) = held.and_then(|held| held.get_mut(&from)) else {
-            return;
+        let Some(held) = self.frames_of(from, key).filter(|_| fits) else {
+            return QuarantineOutcome::NoRoom;
         };
-        if let Some(frame) = frame.filter(|_| fits) {
-            held.frames.push(frame);
-            self.count_in(from, cost);
-        } else if let Some(missed) = held.flows.get_mut(&key) {
+        held.frames.push(frame);
+        self.count_in(from, cost);
+        QuarantineOutcome::Kept
+    }
+
+    /// Records that a peer has skipped the messages up to `upto` of a flow that it announced.
+    fn skip(&mut self, from: Origin, key: FlowKey, upto: u64) {
+        let held = self.frames_of(from, key);
+        if let Some(missed) = held.and_then(|held| held.flows.get_mut(&key)) {
             *missed = upto.max(*missed);
         }
+    }
+
+    fn frames_of(&mut self, from: Origin, key: FlowKey) -> Option<&mut QuarantinedFrames> {
+        self.incarnations.get_mut(&key.origin())?.get_mut(&from)
+    }
+
+    /// Records that a stream of this peer is ignored until some of the peer's frames leave the quarantine.
+    pub(crate) fn on_refused(&mut self, node: NodeId) {
+        self.refused.insert(node);
+    }
+
+    /// Whether this peer has to repeat a stream; returns `true` only once for each refusal.
+    pub(crate) fn take_refusal(&mut self, node: NodeId) -> bool {
+        self.refused.remove(&node)
     }
 
     fn has_room(&self, node: NodeId, cost: usize, bytes_max: usize) -> bool {
@@ -242,7 +260,7 @@ impl Quarantine {
 }
 
 impl QuarantinedFrames {
-    /// The frames in order of arrival, and the flows with dropped messages, each with the last message dropped.
+    /// The frames in order of arrival, and the flows with skipped messages, each with the last message skipped.
     pub(crate) fn into_parts(self) -> (Vec<Frame>, Vec<(FlowKey, u64)>) {
         let missed = self.flows.into_iter().filter(|&(_, upto)| upto > 0);
         (self.frames, missed.collect())
@@ -277,7 +295,7 @@ impl Receiver {
     pub(crate) fn quarantines_skipped(&mut self, from: Origin, flows: &[(FlowKey, u64)]) {
         for &(key, upto) in flows {
             let upto = upto.min(SEQ_MAX);
-            self.admission.quarantined.follow(from, key, upto, None, 0);
+            self.admission.quarantined.skip(from, key, upto);
         }
     }
 
@@ -322,6 +340,9 @@ impl Receiver {
 
     /// Quarantines a flow's announcement if its incarnation is unknown, and drops it if the incarnation ended long ago.
     /// Returns `true` in both cases.
+    ///
+    /// # Errors
+    /// The peer's earlier frames fill the quarantine.
     pub(super) fn quarantines_set(
         &mut self,
         cx: &mut Context,
@@ -329,7 +350,7 @@ impl Receiver {
         from: Origin,
         key: FlowKey,
         frame: &Bytes,
-    ) -> bool {
+    ) -> Result<bool, &'static str> {
         if cx.group.is_origin_known(from.node, key) {
             let time = OUTLIVED_TIMES * cx.limits.forget_after;
             let late =
@@ -337,41 +358,49 @@ impl Receiver {
             if late {
                 self.forgotten.insert_incarnation(key.origin, key.epoch);
             }
-            return late;
+            return Ok(late);
         }
         let stream = StreamName::of_flow(key.flow);
         let frame = (stream, frame.clone());
         let bytes_max = quarantined_bytes_max(cx);
         let quarantined = &mut self.admission.quarantined;
-        if quarantined.announce(now, from, key, frame, bytes_max) == QuarantineOutcome::First {
-            let incarnation = (key.origin, key.epoch);
-            cx.group
-                .membership
-                .ask_about(now, from.node, &[incarnation]);
+        match quarantined.announce(now, from, key, frame, bytes_max) {
+            QuarantineOutcome::First => {
+                let incarnation = (key.origin, key.epoch);
+                cx.group
+                    .membership
+                    .ask_about(now, from.node, &[incarnation]);
+            }
+            QuarantineOutcome::NoRoom if quarantined.bytes.contains_key(&from.node) => {
+                return Err(QUARANTINE_FULL);
+            }
+            // An announcement that does not fit by itself is dropped, because waiting would make no room for it.
+            QuarantineOutcome::NoRoom | QuarantineOutcome::Kept => {}
         }
-        true
+        Ok(true)
     }
 
-    /// Quarantines a frame with messages up to `upto` if it follows a quarantined announcement; returns whether it does.
+    /// Quarantines a frame if it follows a quarantined announcement; returns whether it does.
+    ///
+    /// # Errors
+    /// The frame does not fit.
     pub(crate) fn quarantines(
         &mut self,
         cx: &Context,
         from: Origin,
         stream: StreamName,
         key: FlowKey,
-        upto: u64,
         frame: &Bytes,
-    ) -> bool {
-        let quarantines = self.admission.quarantined.holds(from, key);
-        if quarantines {
-            let frame = (stream, frame.clone());
-            let bytes_max = quarantined_bytes_max(cx);
-            let upto = upto.min(SEQ_MAX);
-            self.admission
-                .quarantined
-                .follow(from, key, upto, Some(frame), bytes_max);
+    ) -> Result<bool, &'static str> {
+        let quarantined = &mut self.admission.quarantined;
+        if !quarantined.holds(from, key) {
+            return Ok(false);
         }
-        quarantines
+        let frame = (stream, frame.clone());
+        match quarantined.follow(from, key, frame, quarantined_bytes_max(cx)) {
+            QuarantineOutcome::NoRoom => Err(QUARANTINE_FULL),
+            QuarantineOutcome::First | QuarantineOutcome::Kept => Ok(true),
+        }
     }
 
     /// Whether the membership has learned of another incarnation since the last call, while frames are quarantined.
@@ -399,6 +428,9 @@ impl Receiver {
                     from.node,
                     "frames of an incarnation that no member knows",
                 );
+            }
+            if self.admission.quarantined.take_refusal(from.node) {
+                cx.link_layer().force_resume(now, from.node);
             }
         }
         for (from, incarnations) in self.admission.quarantined.due_queries(now) {
@@ -429,6 +461,8 @@ pub(crate) fn quarantined_bytes_max(cx: &Context) -> usize {
     cx.limits.session_bytes_max / QUARANTINE_DIVISOR
 }
 
+/// The error for a frame that does not fit into the quarantine. The peer is not at fault.
+pub(crate) const QUARANTINE_FULL: &str = "more than the quarantine holds";
 /// How long an incarnation may stay unknown before the peer that forwarded its frames is disconnected.
 ///
 /// A peer that forwards a frame knows the origin's incarnation, and answers at once when asked.
@@ -535,16 +569,18 @@ mod tests {
     }
 
     #[test]
-    fn dropped_frames_count_as_missing() {
+    fn only_skipped_messages_count_as_missing() {
         let mut quarantined = Quarantine::default();
         let from = incarnation(2, 1);
         quarantined.announce(Time::ZERO, from, key(9, 1), frame(), ROOM);
-        for upto in 1..=20 {
-            quarantined.follow(from, key(9, 1), upto, Some(frame()), ROOM);
+        for number in 1..=20 {
+            let outcome = quarantined.follow(from, key(9, 1), frame(), ROOM);
+            assert_eq!(outcome == QuarantineOutcome::Kept, number < 10);
         }
-        quarantined.follow(from, key(9, 1), 12, None, ROOM);
+        quarantined.skip(from, key(9, 1), 12);
+        quarantined.skip(from, key(9, 1), 11);
         // This flow was never announced.
-        quarantined.follow(from, key(9, 2), 5, Some(frame()), ROOM);
+        quarantined.skip(from, key(9, 2), 5);
         assert!(quarantined.holds(from, key(9, 1)) && !quarantined.holds(from, key(9, 2)));
         assert!(
             !quarantined.holds(incarnation(2, 2), key(9, 1)),
@@ -552,7 +588,7 @@ mod tests {
         );
         let known = quarantined.take_known(|_| true).pop();
         let (frames, missed) = known.expect("it was quarantined").1.into_parts();
-        assert_eq!((frames.len(), missed), (10, vec![(key(9, 1), 20)]));
+        assert_eq!((frames.len(), missed), (10, vec![(key(9, 1), 12)]));
     }
 
     #[test]

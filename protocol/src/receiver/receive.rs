@@ -206,7 +206,7 @@ impl Receiver {
         let outlet = inbox_for(cx, &set);
         let inbox = outlet.as_ref();
         let known = self.flows.contains_key(&key);
-        if !known && own.is_some() && self.quarantines_set(cx, now, from, key, frame) {
+        if !known && own.is_some() && self.quarantines_set(cx, now, from, key, frame)? {
             // It may only now have turned out that its origin's incarnation is long over.
             if self.is_forgotten(key) {
                 self.note_forgotten(cx, from.node, &set);
