@@ -95,7 +95,7 @@ impl FlowIn {
 
     /// Handles the origin readmitting this node from message `start` on.
     /// Returns the first and the last message that this node will not get, if it was evicted and does not merely lag.
-    pub(super) fn on_readmitted(&mut self, start: u64) -> Option<(u64, u64)> {
+    pub(super) fn on_readmitted(&mut self, now: Time, start: u64) -> Option<(u64, u64)> {
         let evicted = self.evicted.as_ref()?;
         if start <= evicted.upto {
             return None;
@@ -119,8 +119,8 @@ impl FlowIn {
         self.early.clear();
         self.just_arrived = None;
         self.marks.deps_satisfied_upto = self.marks.deps_satisfied_upto.max(start - 1);
-        self.marks.known_upto = self.marks.known_upto.max(start - 1);
         self.missing_since = None;
+        self.note_upto(now, start - 1);
         self.marks.acked = self.marks.acked.max(start - 1);
         Some((first, start - 1))
     }
@@ -174,11 +174,11 @@ impl Receiver {
     }
 
     /// Handles this node's readmission from message `start` on; does nothing if it was not evicted.
-    pub(super) fn on_readmitted(&mut self, cx: &mut Context, key: FlowKey, start: u64) {
+    pub(super) fn on_readmitted(&mut self, cx: &mut Context, now: Time, key: FlowKey, start: u64) {
         let Some(flow) = self.flows.get_mut(&key) else {
             return;
         };
-        let Some((first, last)) = flow.on_readmitted(start) else {
+        let Some((first, last)) = flow.on_readmitted(now, start) else {
             return;
         };
         if let Some(inbox) = flow.inbox() {

@@ -267,7 +267,7 @@ impl Receiver {
             Some(DestEvicted { upto, lags, .. }) if news && mine => {
                 self.on_evicted(cx, now, key, upto, lags);
             }
-            None if news && mine => self.on_readmitted(cx, key, member.start),
+            None if news && mine => self.on_readmitted(cx, now, key, member.start),
             _ => {}
         }
         let flow = AnnouncedFlow {
@@ -450,7 +450,7 @@ impl Receiver {
         }
         self.ensure_flow(announcer, earlier, mode, member, first.max(given_up + 1))?;
         // Messages before the range are not undelivered: if this node had been evicted, it was readmitted at the start of the range.
-        self.on_readmitted(cx, earlier, undelivered.first);
+        self.on_readmitted(cx, now, earlier, undelivered.first);
         if let Some(flow) = self.flows.get_mut(&earlier) {
             flow.born = born;
             flow.restart_for(member, first);
