@@ -204,19 +204,23 @@ impl Engine {
         let (observers, receivers): (Vec<_>, Vec<_>) =
             (names.iter().copied()).partition(|name| name.observed().is_some());
         let mut missed = self.absent.sent_before(receivers.into_iter());
-        // What has reached the member for an earlier registration has reached all its inboxes.
-        if let Some(record) = self.cx.group.record_of(node) {
-            let was_received = |role: &RoleName| {
+        // What has reached the member for an earlier registration has reached all its inboxes but the observers.
+        let was_received = |role: &RoleName| {
+            self.cx.group.record_of(node).is_some_and(|record| {
                 let exact = record.roles.get_key_value(role).map(|(name, _)| name);
                 let patterns = role.patterns_in(&record.roles).map(|(name, _)| name);
                 exact
                     .into_iter()
                     .chain(patterns)
                     .any(|name| !names.contains(name))
-            };
-            missed.retain(|(role, _)| !role.as_ref().is_some_and(was_received));
+            })
+        };
+        missed.retain(|(role, _)| !role.as_ref().is_some_and(was_received));
+        for (role, at) in self.absent.sent_before(observers.into_iter()) {
+            let received = role.as_ref().filter(|role| was_received(role));
+            let only_observers = received.and_then(|role| role.observers().ok());
+            missed.push((only_observers.or(role), at));
         }
-        missed.extend(self.absent.sent_before(observers.into_iter()));
         self.add_missed(now, node, missed);
     }
 
@@ -374,6 +378,7 @@ impl Engine {
     }
 
     /// A peer last sent to a role, or to any role, so long ago without knowing of this node.
+    /// If `role` is the name of a role's observers, the report concerns only them.
     pub(super) fn on_passed_over(&mut self, from: NodeId, role: Option<&RoleName>, ago: Duration) {
         let now = self.cx.links.now;
         // A node that has just started is not expected to be known.
@@ -386,7 +391,10 @@ impl Engine {
                 && now.since(before_announcement(announced)) >= ago
         };
         let group = &self.cx.group;
+        let observed = role.and_then(RoleName::observed);
+        let role = observed.as_ref().or(role);
         let inboxes = match role {
+            Some(role) if observed.is_some() => group.own_observers(role),
             Some(role) => [group.inboxes_for(role), group.own_observers(role)].concat(),
             None => group.inboxes.keys().copied().collect(),
         };

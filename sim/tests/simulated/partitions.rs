@@ -150,3 +150,22 @@ fn a_new_pattern_costs_its_node_no_false_report_while_a_member_is_suspect() {
         }
     });
 }
+
+#[test]
+fn a_new_observer_costs_its_node_no_false_report_while_a_member_is_suspect() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut news = nodes[1].subscribe("news").await.unwrap();
+        sim.sleep(secs(10)).await;
+        sim.crash(2);
+        let mut observers = Vec::new();
+        // The crashed node is suspected at some time during this loop.
+        for name in ["n*", "ne*", "new*", "news"] {
+            nodes[0].channel("news").publish("today").await.unwrap();
+            observers.push(nodes[1].subscribe(name).observe().await.unwrap());
+            sim.sleep(secs(1)).await;
+            assert_eq!(news.next().await.unwrap().unwrap().payload(), "today");
+        }
+    });
+}

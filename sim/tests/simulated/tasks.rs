@@ -126,6 +126,33 @@ fn a_subscriber_hears_of_a_publish_to_a_pattern_although_one_to_its_role_was_too
 }
 
 #[test]
+fn an_observer_that_was_passed_over_is_told_and_the_subscriber_beside_it_is_not() {
+    check(|sim| async move {
+        let nodes = sim.start(2).await;
+        let mut subscription = nodes[1].subscribe("news").await.unwrap();
+        sim.sleep(secs(5)).await;
+        let mut events = nodes[0].watch();
+        sim.isolate(0);
+        let exact = nodes[1].subscribe("news").observe().await.unwrap();
+        let pattern = nodes[1].subscribe("n*").observe().await.unwrap();
+        sim.sleep(millis(1_500)).await;
+        while !matches!(events.next().await.unwrap(), MeshEvent::Suspected(_)) {}
+        nodes[0].channel("news").publish("today").await.unwrap();
+        sim.heal();
+        for mut observer in [exact, pattern] {
+            let told = timeout(secs(60), observer.next()).await;
+            assert!(
+                matches!(told, Ok(Some(Err(Loss::PassedOver { .. })))),
+                "{told:?}"
+            );
+        }
+        let message = subscription.next().await.unwrap().unwrap();
+        assert_eq!(message.payload(), "today");
+        assert!(timeout(secs(5), subscription.next()).await.is_err());
+    });
+}
+
+#[test]
 fn a_subscriber_hears_of_a_publish_although_its_sender_has_used_thousands_of_names_since() {
     check(|sim| async move {
         let nodes = sim.start(2).await;
