@@ -54,7 +54,7 @@ async def kept_groups(mesh: Mesh) -> str:
     batches = (range(first, first + BATCH) for first in range(0, 1 << 30, BATCH))
     has_refused = False
 
-    async def send() -> None:
+    async def send(overload: int) -> None:
         nonlocal has_refused
         http = Http(node)
         for numbers in batches:
@@ -68,10 +68,13 @@ async def kept_groups(mesh: Mesh) -> str:
             if len(stored) < BATCH:
                 check_refusal(answer if was_full and not stored else replace(answer, seconds=0))
                 has_refused |= answer.status == 200
-            if has_refused and numbers.stop > 10 * len(accepted):
+            if has_refused and numbers.stop > overload * len(accepted):
                 return
 
-    await asyncio.gather(*(send() for _ in range(16)))
+    await asyncio.gather(*(send(10) for _ in range(16)))
+    # The batches that waited took memory too, so one sender fills the room that they have left.
+    has_refused = False
+    await send(1)
     await check_finding(node, "store")
     full, count = shares(node), len(accepted)
     await _drain(node, "orders/take/batch?as=billing&", accepted)
