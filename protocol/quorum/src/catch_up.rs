@@ -2,6 +2,7 @@
 //!
 //! The snapshot gives it the position of each channel, but not the earlier messages.
 //! The elector asks one member after the other for earlier batches, a piece at a time, until no member has more.
+//! It does not wait for a member that it cannot reach, but asks that member when it returns.
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,8 @@ pub struct CatchUp {
 pub(crate) struct CatchUpProgress {
     /// The seats that remain to be asked; the last one is the current source.
     sources: Vec<u8>,
+    /// The seats that were unreachable when it was their turn.
+    postponed: Vec<u8>,
     silent_ticks: u8,
     timeout_ticks: u8,
 }
@@ -40,6 +43,7 @@ impl CatchUpProgress {
     pub(crate) fn new(sources: Vec<u8>) -> Self {
         CatchUpProgress {
             sources,
+            postponed: Vec::new(),
             silent_ticks: 0,
             timeout_ticks: TIMEOUT_TICKS,
         }
@@ -47,7 +51,12 @@ impl CatchUpProgress {
 
     /// Whether no member is left to ask.
     pub(crate) fn is_over(&self) -> bool {
-        self.sources.is_empty()
+        self.sources.is_empty() && self.postponed.is_empty()
+    }
+
+    /// Whether an answer is awaited.
+    pub(crate) fn is_asking(&self) -> bool {
+        !self.sources.is_empty()
     }
 
     /// Handles a tick; returns the next query and its destination, if one is due.
@@ -59,10 +68,20 @@ impl CatchUpProgress {
         history: &History,
         reachable: Seats,
     ) -> Option<(u8, CatchUp)> {
+        if !self.is_asking() {
+            let returned = self
+                .postponed
+                .extract_if(.., |seat| reachable.contains(*seat));
+            self.sources.extend(returned);
+            self.silent_ticks = 0;
+        }
         let is_late = self.silent_ticks >= self.timeout_ticks;
         if is_late {
             match self.sources.pop_if(|seat| !reachable.contains(*seat)) {
-                Some(_) => self.timeout_ticks = TIMEOUT_TICKS,
+                Some(seat) => {
+                    self.postponed.push(seat);
+                    self.timeout_ticks = TIMEOUT_TICKS;
+                }
                 None => {
                     self.timeout_ticks =
                         self.timeout_ticks.saturating_mul(2).min(TIMEOUT_TICKS_MAX);
@@ -103,6 +122,7 @@ impl CatchUpProgress {
             self.sources.pop();
         } else if !history.prepend(batches, moments) || history.first() == 0 {
             self.sources.clear();
+            self.postponed.clear();
         }
         self.silent_ticks = 1;
         self.query(generation, history)

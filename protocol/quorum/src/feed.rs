@@ -96,7 +96,8 @@ impl Feed {
 
     /// Whether this elector is fetching messages from the others.
     pub(crate) fn is_catching_up(&self) -> bool {
-        self.catching_up.is_some()
+        let progress = self.catching_up.as_ref();
+        progress.is_some_and(CatchUpProgress::is_asking)
     }
 
     /// Handles a tick; returns the next catch-up query and its destination, if one is due.
@@ -238,7 +239,7 @@ impl Feed {
             };
             let lacks_held = held_since.is_some_and(|at| self.history.lacks_any_since(at));
             let has_all = self.history.has_all_since(channel, wanted, next) && !lacks_held;
-            if !has_all && self.catching_up.is_some() {
+            if !has_all && self.is_catching_up() {
                 return None;
             }
             let oldest = self.history.since(channel, wanted).next();
@@ -321,7 +322,7 @@ impl Feed {
                     ..matches
                 });
             }
-            _ if self.catching_up.is_some() => return None,
+            _ if self.is_catching_up() => return None,
             // The cursor is too old, so the subscriber gets the whole history.
             Cursor::At { .. } => (u64::MAX, None),
             Cursor::Start { back, overdue_ms } => (
