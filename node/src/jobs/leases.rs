@@ -305,7 +305,9 @@ impl Lease {
     }
 
     /// Ends the attempt, and resolves when the leader that has sent it is likely to have the outcome.
+    ///
     /// If that leader has gone, or the worker drains, it resolves when the outcome is stored.
+    /// So it does for a program that outlives this node, because only that program could report the outcome again after a crash.
     pub(super) async fn deliver(self: &Arc<Self>, outcome: Outcome) -> Result<(), ReplyError> {
         let is_stopped = self.is_stopped();
         // After the program was told to stop, only a result is worth waiting for.
@@ -316,7 +318,7 @@ impl Lease {
         if let Some((responder, reply)) = self.end(outcome) {
             if responder.reply(reply).await.is_err() {
                 self.note_unreplied();
-            } else if !is_stopped && !*self.worker.is_stopped.borrow() {
+            } else if !is_stopped && self.margin.is_none() && !*self.worker.is_stopped.borrow() {
                 return Ok(());
             }
         }

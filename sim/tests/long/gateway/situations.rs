@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use rolecast::{Credential, JobError, MeshSecret, Node, Rights};
 use rolecast_sim::models::gateway::client::{Client, Events, serve};
+use rolecast_sim::models::keepers::start;
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 use serde_json::Value;
@@ -299,4 +300,31 @@ fn a_keyed_job_that_waits_for_a_worker_which_does_not_return_costs_no_attempt() 
         let error = submitted.await.unwrap().unwrap_err();
         assert!(matches!(error, JobError::SendAgain { .. }), "{error}");
     });
+}
+
+#[test]
+fn a_confirmed_outcome_survives_the_crash_of_the_node_that_took_it() {
+    for end in ["done", "reject"] {
+        check().run(|sim| async move {
+            let nodes = start(&sim, 1).await;
+            let (first, second) = (serve(&sim, &nodes, 1), serve(&sim, &nodes, 2));
+            let job = nodes[0].queue("q").submit("x").keep(secs(600));
+            let _ticket = job.later().await.unwrap();
+            let taken = first.call("POST /v1/queues/q/take?wait=20").await;
+            let mut fields = taken.head.lines();
+            let number = fields.find_map(|line| line.strip_prefix("rolecast-job: "));
+            let request = format!("POST /v1/jobs/{}/{end}", number.unwrap());
+
+            sim.isolate(1);
+            let answer = tokio::time::timeout(secs(1), first.call(&request)).await;
+            sim.crash(1);
+            sim.heal();
+            // A worker repeats only a call that has had no answer.
+            if answer.is_err() {
+                assert_eq!(second.call(&request).await.status, 204);
+            }
+            let again = second.call("POST /v1/queues/q/take?wait=60").await;
+            assert_eq!(again.status, 204, "the job runs again");
+        });
+    }
 }
