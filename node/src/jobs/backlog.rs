@@ -49,7 +49,8 @@ pub(crate) struct BacklogKey {
     submitted: Instant,
     /// Orders the jobs of one age: kept jobs by their positions, and a plain job that has come back before new ones.
     rank: u64,
-    number: u64,
+    /// Tells the remaining ties apart. It may wrap around, and is short because a million keys may wait.
+    number: u32,
 }
 
 /// The backlogs of all queues to which this node submits, and its workers.
@@ -302,7 +303,7 @@ impl Backlog {
             priority: Reverse(priority),
             submitted,
             rank,
-            number: state.jobs,
+            number: state.jobs as u32,
         };
         if state.waiting == 0
             && restriction.is_none()
@@ -690,7 +691,7 @@ impl BacklogState {
                     rank: 0,
                     priority: key.priority,
                     submitted: Instant::now(),
-                    number: u64::MAX,
+                    number: u32::MAX,
                 };
                 let mut rest = subqueue.range(after..).map(|(key, _)| *key);
                 rest.find(|next| next.priority != key.priority)

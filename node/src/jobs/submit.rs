@@ -262,24 +262,29 @@ impl Submit {
     }
 
     /// Sends the job to workers until it has ended. `report` gets each change of its lifecycle, and when a back-off is over.
-    pub(super) async fn run_attempts(
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an `async fn` would keep its arguments twice for each waiting job"
+    )]
+    pub(super) fn run_attempts(
         &self,
         backlog: &Arc<Backlog>,
         submitted: Instant,
         report: impl Fn(&Lifecycle, Option<Instant>),
-    ) -> Result<JobResult, JobError> {
-        let core = &self.queue.core;
-        // A million jobs may wait at a time, so all that only a job with an attempt needs is boxed.
-        let live = |slot| Box::pin(self.live(backlog, submitted, slot, &report));
-        let living = match backlog.take_free().map(live) {
-            Some(living) => living,
-            None => match self.wait_for_slot(backlog, submitted, None).await {
-                Some(Some(slot)) => Box::pin(self.live(backlog, submitted, *slot, &report)),
-                Some(None) => return Err(closed(core)),
-                None => return Err(Box::pin(self.too_late()).await),
-            },
-        };
-        living.await
+    ) -> impl Future<Output = Result<JobResult, JobError>> {
+        async move {
+            // A million jobs may wait at a time, so all that only a job with an attempt needs is boxed.
+            let live = |slot| Box::pin(self.live(backlog, submitted, slot, &report));
+            let living = match backlog.take_free().map(live) {
+                Some(living) => living,
+                None => match self.wait_for_slot(backlog, submitted, None).await {
+                    Some(Some(slot)) => Box::pin(self.live(backlog, submitted, *slot, &report)),
+                    Some(None) => return Err(closed(&self.queue.core)),
+                    None => return Err(Box::pin(self.too_late()).await),
+                },
+            };
+            living.await
+        }
     }
 
     /// `None` if the job's time is over first, and `Some(None)` if the node is closed.
