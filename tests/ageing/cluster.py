@@ -115,6 +115,8 @@ class Daemon:
         ]
         if self in self._cluster.keepers:
             lines += [f'elector = "{self._number}/3"', f'store = "{self.disk}/store"']
+            # A larger store would remember all ids of the run, and never reach its limit for them.
+            lines += ['store-max = "96M"']
         for language in self.programs:
             script = self.write_version(language, "first")
             lines += [f"[program.{language}]", f'command = ["{script}"]']

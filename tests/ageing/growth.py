@@ -75,6 +75,10 @@ RETAINED = [
     Retention(("ids.*",), ("keeper-1",), {MEMORY: 300e-6, DISK: 150e-6}, seconds=60),
     # A node remains a queue's worker for a minute after the last poll (docs/reference/http.md).
     Retention(_HTTP_WORKERS, _DAEMONS, {SERIES: 8}, seconds=60),
+    # A histogram has 19 series for each of at most 200 queues, until five minutes after their use
+    # (docs/operating/monitoring.md). Each daemon runs half of the HTTP workers' jobs.
+    Retention(("consumers.*",), ("keeper-1",), {SERIES: 19}, seconds=300, count_max=200),
+    Retention(_HTTP_WORKERS, _DAEMONS, {SERIES: 19 / 2}, seconds=300, count_max=400),
     # Each of the two Rust senders keeps its last 1,536 flows open (docs/reference/guarantees.md).
     Retention(("names.*", "subscriptions.*"), RUST, {MEMORY: 4500e-6}, count_max=2 * 1536),
     # A member leaves a tombstone for a day, and its last epoch in tables of limited size.
