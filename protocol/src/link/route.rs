@@ -217,7 +217,7 @@ pub(crate) struct InboundRoute {
     pub(crate) number: u64,
     /// The route's nodes in reverse, from this node to the peer.
     pub(crate) back: Vec<NodeId>,
-    /// When the last frame arrived over the route.
+    /// When the last frame arrived over the route or, once it is closed, when that was last reported.
     at: Time,
     /// The stream and deadline of a long frame that was announced.
     awaited: Option<(RouteStream, Time)>,
@@ -232,7 +232,7 @@ pub(crate) enum RouteOrder {
     Next,
     /// The first frame of a route.
     First,
-    /// Earlier frames were lost. This is returned once for each route.
+    /// Earlier frames were lost. This is returned again now and then, for as long as the route is in use.
     Missing,
     /// The frame belongs to a replaced or closed route, and is ignored.
     Stale,
@@ -300,7 +300,12 @@ impl InboundRoute {
 
     fn count(&mut self, now: Time, frame: &RouteFrame) -> RouteOrder {
         let Some(next) = &mut self.next else {
-            return RouteOrder::Stale;
+            // The report can be lost like any relayed frame, and the source then goes on using the route.
+            if now.since(self.at) < REPORTED_AGAIN_AFTER {
+                return RouteOrder::Stale;
+            }
+            self.at = now;
+            return RouteOrder::Missing;
         };
         let next = &mut next[frame.stream_kind as usize];
         if *next != frame.number {
@@ -845,6 +850,8 @@ pub(crate) const ROUTE_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// Nodes relay whole frames, so keep-alives wait behind a long frame for as long as it takes.
 const LONG_BYTES: usize = 64 << 10;
+/// How often the source is told that its route is closed. Its keep-alives are the occasions.
+const REPORTED_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// A route has to carry at least this many bytes of a long frame per second, or it counts as dead.
 const BYTES_PER_SECOND_MIN: u32 = 64 << 10;
 /// How long a link on trial has to stay up before it replaces the route to its peer.
