@@ -307,7 +307,8 @@ fn a_confirmed_outcome_survives_the_crash_of_the_node_that_took_it() {
     for end in ["done", "reject"] {
         check().run(|sim| async move {
             let nodes = start(&sim, 1).await;
-            let (first, second) = (serve(&sim, &nodes, 1), serve(&sim, &nodes, 2));
+            let first = serve(&sim, &nodes, 1);
+            let second = serve(&sim, &nodes, 2);
             let job = nodes[0].queue("q").submit("x").keep(secs(600));
             let _ticket = job.later().await.unwrap();
             let taken = first.call("POST /v1/queues/q/take?wait=20").await;
