@@ -1,6 +1,7 @@
 //! What the driver puts into an inbox, and what becomes of it if the program never reads it.
 
 use std::ops::Range;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -42,6 +43,10 @@ pub(crate) enum Arrival {
     /// Nothing more will come, for this reason.
     Closed(ClosedReason),
 }
+
+// Inboxes were released as unwind safe, and a panic cannot leave a marker's channel in an invalid state.
+impl UnwindSafe for Arrival {}
+impl RefUnwindSafe for Arrival {}
 
 impl Arrival {
     /// The node that sent it, if it has messages.
