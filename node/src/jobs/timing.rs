@@ -2,6 +2,7 @@
 //!
 //! A wait is measured at the node that holds the waiting job, and a run at the worker, so neither depends on two clocks.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,6 +29,10 @@ pub(super) struct Timing {
     in_memory: OnceLock<Histogram>,
     kept: OnceLock<Histogram>,
 }
+
+// Workers were released as unwind safe, and a panic can cost a histogram no more than one sample.
+impl UnwindSafe for Timing {}
+impl RefUnwindSafe for Timing {}
 
 /// The wait of a job that is being sent to a worker. It is recorded when this is dropped, unless the worker has returned the job.
 pub(super) struct Wait<'a> {
