@@ -50,7 +50,7 @@ class Message(Event, Readable):
     _reply: Callable[[Body], Any] | None = field(default=None, repr=False, compare=False)
     headers: Headers = NO_HEADERS
     is_redelivered: bool = False
-    """Whether another listener of this program may have begun to handle it."""
+    """Whether this listener, or another one of this program, may have begun to handle it."""
 
     if not TYPE_CHECKING:
 
@@ -245,6 +245,8 @@ class RoleParser:
         self._class = message
         self._reply = reply
         self._fence = fence
+        self._positions: dict[str, int] = {}
+        """The highest position in each role's total order, with the role used last at the end."""
 
     def __call__(self, data: Item) -> Event:
         """Make an object of an event, which takes over `data`.
@@ -263,9 +265,21 @@ class RoleParser:
             data["kind"] = "multicast"
         if (request := data.get("request")) is not None:
             data["_reply"] = partial(self._reply, data["via"], request)
+        if (position := data.get("position")) is not None:
+            self._mark_repeat(data, position)
         if "redelivered" in data:
             data["is_redelivered"] = data["redelivered"]
         return with_fields(self._class, data)
+
+    def _mark_repeat(self, data: Item, position: int) -> None:
+        """Mark an ordered message that has come before, as when a crashed node was further ahead."""
+        role = data.get("role", "")
+        highest = self._positions.pop(role, -1)
+        self._positions[role] = max(highest, position)
+        if position <= highest:
+            data["redelivered"] = True
+        if len(self._positions) > _ORDERED_ROLES_MAX:
+            del self._positions[next(iter(self._positions))]
 
     def _notice(self, name: str, data: Item) -> Event:
         if name in MESSAGE_EVENTS:
@@ -317,6 +331,7 @@ def _data_of(item: Item) -> dict[str, Any]:
     return data
 
 
+_ORDERED_ROLES_MAX = 1024
 _ADDED = ("name", "fence", "_reply", "is_redelivered")
 _MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)
 _KNOWN_ANYWAY = {"event", "role", "unix_ms", "headers"}

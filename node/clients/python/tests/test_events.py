@@ -120,6 +120,26 @@ class Listening(NodeCase):
         ids = [request.headers.get("last-event-id") for request in self.node.of(READ)]
         self.assertEqual(ids, [None] + ["1-1-2"] * 4)
 
+    def test_ordered_messages_that_a_lagging_node_delivers_again_are_marked(self):
+        def stream(*places, **how):
+            events = [event("message", 1, role=r, position=p, payload="x") for r, p in places]
+            return Stream(events, **how)
+
+        first = stream(("a", 7), ("a", 8), ("b", 20), stays=False)
+        self.node.on(READ, first, stream(("a", 7), ("a", 8), ("a", 9), ("c", 1), ("b", None)))
+        with self.assertLogs("rolecast", "WARNING"), self.mesh.listen("chat") as messages:
+            marks = [message.is_redelivered for message in itertools.islice(messages, 8)]
+        self.assertEqual(marks, [False] * 3 + [True, True] + [False] * 3)
+
+    def test_a_listener_remembers_the_positions_of_the_roles_that_were_used_last(self):
+        roles = ["busy", *map(str, range(1023)), "busy", "new", "busy", "1", "0"]
+        self.node.on(
+            READ, Stream([event("message", 1, role=r, position=1, payload="") for r in roles])
+        )
+        with self.mesh.listen("chat") as messages:
+            marks = [message.is_redelivered for message in itertools.islice(messages, len(roles))]
+        self.assertEqual(marks[-3:], [True, True, False])
+
     def test_unread_events_count_against_the_credit_of_the_next_stream(self):
         unread = event("message", "1", payload=bytes(3 << 20))
         self.node.on(READ, Stream([unread], stays=False), Stream([]))

@@ -53,6 +53,7 @@ const GRANT_BYTES_MIN = 128 << 10;
 const RELEASE_AFTER_MS = 750;
 /** The sender of a streamed payload may pause for 30 s. */
 const PAYLOAD_SILENCE_MS_MAX = 35_000;
+const ORDERED_ROLES_MAX = 1024;
 
 /** The events of one resource. It grants credit only as fast as the program takes them. */
 export class EventReader implements Source {
@@ -88,6 +89,8 @@ export class EventReader implements Source {
   /** The last event that the program has taken, until it is confirmed there. */
   #unreleased: { id: string; link: Link } | undefined;
   #cancelRelease: (() => void) | undefined;
+  /** The highest position in each role's total order, with the role used last at the end. */
+  #positions: Map<unknown, number> | undefined;
 
   constructor(
     caller: Caller,
@@ -138,7 +141,8 @@ export class EventReader implements Source {
   take(): Arrival | undefined {
     const arrival = this.peek();
     if (arrival === undefined) return undefined;
-    const { kind } = arrival.data;
+    const { kind, position } = arrival.data;
+    if (typeof position === "number") this.#markRepeat(arrival.data, position);
     if (kind === "request" || kind === "single") this.#owed.slots++;
     const batch = this.#batches.peek() as Batch;
     if (this.#releasePath !== undefined) this.#releaseSoon(arrival, batch.link);
@@ -231,6 +235,17 @@ export class EventReader implements Source {
     this.#unreadBytes += batch.bytes;
     this.#batches.push(batch);
     this.#changed.notify();
+  }
+
+  /** Marks an ordered message that has come before, as when a crashed node was further ahead. */
+  #markRepeat(data: Arrival["data"], position: number): void {
+    this.#positions ??= new Map();
+    const positions = this.#positions;
+    const highest = positions.get(data.role) ?? -1;
+    positions.delete(data.role);
+    positions.set(data.role, Math.max(highest, position));
+    if (position <= highest) data.redelivered = true;
+    if (positions.size > ORDERED_ROLES_MAX) positions.delete(positions.keys().next().value);
   }
 
   #finishBatch(): void {

@@ -43,7 +43,7 @@ export class Message extends Received {
   readonly unixMs: number;
   /** For a unique role: the fencing token under which it arrived. */
   readonly fence: number | undefined;
-  /** Whether another listener of this program may have begun to handle it. */
+  /** Whether this listener, or another one of this program, may have begun to handle it. */
   readonly isRedelivered: boolean;
   readonly #caller: Caller;
   readonly #link: Link | undefined;

@@ -1,6 +1,6 @@
 //! What the programs do, and record. A payload begins with the index of its operation.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -111,12 +111,21 @@ async fn read(process: Rc<Process>, role: &str, query: &str) {
         Traffic::is_news
     };
     let reader = world.add_reader(format!("{role}?{query}"), gets);
+    // A client marks every position that it has passed. The model allows that only for those before a reported break.
+    let highest = Cell::new(None);
+    let before_break = Cell::new(None);
     let on_news = |link: &Rc<Link>, news: News<'_>| {
         let News::Event(event) = news else { return };
+        if event["event"] == "skipped" {
+            before_break.set(highest.get());
+        }
         match event["event"].as_str().unwrap() {
             "message" | "large" if event["payload"].is_string() => {
                 let payload = event["payload"].as_str().unwrap();
-                world.record_arrival(reader, payload, event["redelivered"] == true);
+                let position = event["position"].as_u64();
+                let has_had = position.is_some() && position <= before_break.get();
+                highest.set(highest.get().max(position));
+                world.record_arrival(reader, payload, has_had || event["redelivered"] == true);
             }
             "holding" | "started" => {}
             "lagged" if event["superseded"] == true => {}
