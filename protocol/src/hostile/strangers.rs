@@ -285,6 +285,46 @@ fn messages_that_overflow_the_quarantine_are_sent_again() {
 }
 
 #[test]
+fn an_announcement_that_overflows_the_quarantine_is_sent_again() {
+    let limits = Limits {
+        session_bytes_max: 8_000,
+        ..Limits::default()
+    };
+    let mut peer = Linked::new(limits);
+    let flow = |number| FlowKey {
+        flow: FlowId(number),
+        ..of(9, 1)
+    };
+    let send = |peer: &mut Linked| {
+        let mut outputs = Vec::from_iter((1..=50).flat_map(|number| peer.pass_on(flow(number), 0)));
+        let batch = Batch::single(Bytes::from_static(b"last"), None);
+        outputs.extend(peer.hear(StreamKind::Data, batch_frame(flow(50), 1, &batch)));
+        outputs
+    };
+    let asked = send(&mut peer);
+    let outputs = peer.vouch(&asked, &[identity(9, 1)]);
+    assert_eq!(deliveries(&outputs), 0);
+    let close = |output: &Output| matches!(output, Output::Close { .. });
+    assert_eq!(count(&outputs, close), 1, "{outputs:?}");
+    peer.open_link(LinkId(2));
+    assert_eq!(deliveries(&send(&mut peer)), 1);
+}
+
+#[test]
+fn a_full_quarantine_is_emptied_if_no_member_confirms_the_origin() {
+    let limits = Limits {
+        session_bytes_max: 8_000,
+        ..Limits::default()
+    };
+    let mut peer = Linked::new(limits);
+    peer.pass_on(of(9, 1), 100);
+    let outputs = peer.wait(Duration::from_secs(31));
+    assert_eq!(violations(&outputs, id(2)), [LATE]);
+    assert_eq!(deliveries(&outputs), 0);
+    assert_eq!(peer.engine.usage().quarantined_bytes_max, 0);
+}
+
+#[test]
 fn one_peer_cannot_use_up_the_room_for_flows() {
     let mut peer = Linked::new(Limits::default());
     peer.introduce(3, 1);
