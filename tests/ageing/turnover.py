@@ -37,7 +37,8 @@ PER_HOUR = {
 }
 """Each of `ids` has an id and a key, and each of `subscriptions` a filter."""
 
-FREQUENT = {kind for kind, count in PER_HOUR.items() if count >= 10_000}
+FREQUENT = {kind for kind, count in PER_HOUR.items() if count >= 10_000} - {"consumers"}
+"""What `--traffic` multiplies. With fewer consumers, the store would not reach its limit for roles."""
 
 HANG_AFTER_S = 150
 TICK_S = 0.05
