@@ -6,7 +6,7 @@ from pathlib import Path
 from options import Options
 from report import Figure, Systems
 from systems import BENCH_TIMEOUT_S, Mesh
-from trial import Trial, find_program
+from trial import Trial, cpu_us, find_program
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -41,6 +41,8 @@ def measure_redis(lab: Trial, *settings: str) -> Iterator[Figure]:
 
 
 def measure(lab: Trial, url: str) -> Iterator[Figure]:
+    (broker,) = (process for process in lab.processes if process.code is None)
+    cpu_before_us = cpu_us(broker)
     lab.env["CELERY_URL"] = url
     lab.env["PYTHONPATH"] = f"{ROOT / 'node/clients/python'}:{ROOT / 'tests/peers'}"
     python = find_program("python3")
@@ -50,3 +52,4 @@ def measure(lab: Trial, url: str) -> Iterator[Figure]:
     client = lab.start(python, "-m", "tasks", lab.options.scaled(480))
     for case, rate in client.event(within=BENCH_TIMEOUT_S).items():
         yield Figure(case, "per_s", rate)
+    yield Figure("all tasks", "broker_cpu_ms", (cpu_us(broker) - cpu_before_us) / 1e3)
