@@ -113,7 +113,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: rolecast
-          image: rolecast:0.1.5
+          image: rolecast:0.2.0
           args:
             - node
             - --config=/etc/rolecast/config/node.toml

@@ -28,7 +28,7 @@ use rustls::{
 use crate::trust::{Trust, TrustError};
 
 /// The protocol and its major version, as TLS negotiates it (RFC 7301); tests in `protocol` and `membership` fail when it has to rise.
-pub(crate) const ALPN: &[u8] = b"rolecast/4";
+pub(crate) const ALPN: &[u8] = b"rolecast/5";
 /// What every node is called in TLS; a node is known by its key, so the name says nothing.
 pub(crate) const SERVER_NAME: &str = "rolecast";
 
