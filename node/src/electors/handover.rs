@@ -3,10 +3,9 @@
 //! The old node signs a *ticket*, which names its ownership. The client brings it to the new node, which has the electors commit the adoption.
 //! A ticket cannot be guessed, and is void once that ownership has ended or moved.
 
-use rolecast_membership::{Capability, RoleName};
+use rolecast_membership::RoleName;
 use rolecast_quorum::{Client, FormerOwner};
 
-use super::elector_role;
 use super::lock::LockGuard;
 use crate::Node;
 
@@ -15,21 +14,9 @@ use crate::Node;
 pub struct Handover(pub(super) FormerOwner);
 
 impl Node {
-    /// Whether this node may adopt locks, and all electors understand that. Cancel safe.
+    /// Whether this node has the right to adopt locks. Cancel safe.
     pub(crate) async fn can_adopt_locks(&self) -> bool {
-        let core = self.core();
-        let Some(earlier) = core.members_without(Capability::Adoptions).await else {
-            return false;
-        };
-        if !earlier.is_empty() {
-            for seat in core.electors().seats() {
-                let holders = core.channel(Ok(elector_role(seat))).holders().await;
-                if holders.iter().flatten().any(|node| earlier.contains(node)) {
-                    return false;
-                }
-            }
-        }
-        core.is_unrestricted()
+        self.core().is_unrestricted()
     }
 
     /// The ticket with which another node adopts a lock of this node; `None` if this node cannot sign.
