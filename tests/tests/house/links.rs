@@ -4,15 +4,6 @@ use std::path::{Path, PathBuf};
 
 use crate::workspace::root;
 
-/// The pages that released alerts, messages and packages name. Each points to its topic's place in the manual.
-const RELEASED_PATHS: [&str; 5] = [
-    "client-behaviour.md",
-    "operations.md",
-    "production.md",
-    "recipes.md",
-    "testing-your-app.md",
-];
-
 #[test]
 fn every_link_in_the_documents_resolves() {
     let documents = documents();
@@ -33,7 +24,7 @@ fn every_link_in_the_documents_resolves() {
 }
 
 #[test]
-fn the_index_lists_every_page_and_released_paths_remain() {
+fn the_index_lists_every_page() {
     let docs = root().join("docs");
     let mut listed = vec![docs.join("README.md")];
     for dir in [docs.clone(), docs.join("internals/decisions")] {
@@ -42,7 +33,7 @@ fn the_index_lists_every_page_and_released_paths_remain() {
     }
     let mut unlisted = documents();
     unlisted.retain(|page| page.starts_with(&docs) && !listed.contains(page));
-    assert_eq!(unlisted, RELEASED_PATHS.map(|page| docs.join(page)));
+    assert!(unlisted.is_empty(), "no index lists {unlisted:#?}");
 }
 
 #[test]
