@@ -4,6 +4,7 @@ mod cancel_safety;
 mod compat;
 mod layers;
 mod links;
+mod releases;
 mod style;
 mod workspace;
 
