@@ -439,7 +439,6 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         members::expired,
         members::rotation,
         members::versions,
-        members::old_programs,
         members::profiles,
         work::paused,
         work::without_worker,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
-use hyper::{HeaderMap, StatusCode};
+use hyper::StatusCode;
 use rolecast::internal::{
     AnycastExt as _, MulticastExt as _, MulticastStreamExt as _, NodeExt as _,
     OrderedMulticastExt as _, ReceiptExt as _, RequestAllExt as _, RequestExt as _, Timeout,
@@ -23,7 +23,7 @@ use crate::describe::values::{HeaderObject, Hex, Payload};
 use crate::frames::exchange::Exchange;
 use crate::http::body::{self, BODY_BYTES_MAX, Incoming};
 use crate::http::budget::MemoryBudget;
-use crate::http::headers::{add_sticky_key, from_fields};
+use crate::http::headers::from_fields;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 
@@ -85,7 +85,7 @@ impl Deadlines {
 impl Api {
     pub(super) async fn post_message(&self, call: Call<'_>) -> ApiResult {
         let role = call.destination()?;
-        let headers = message_headers(&call.parts.headers, &call.query)?;
+        let headers = from_fields(&call.parts.headers)?;
         let Call {
             query,
             body,
@@ -220,7 +220,7 @@ impl Api {
         check_choice(&query, to.is_none())?;
         let is_to_all = to == Some("all");
         let to = to.filter(|_| !is_to_all).map(node_id).transpose()?;
-        let headers = message_headers(&parts.headers, &query)?;
+        let headers = from_fields(&parts.headers)?;
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         if is_to_all {
@@ -335,14 +335,6 @@ impl Multicasting {
             acks,
         })
     }
-}
-
-fn message_headers(fields: &HeaderMap, query: &Query) -> Result<Headers, Problem> {
-    let mut headers = from_fields(fields)?;
-    if let Some(key) = query.text("sticky") {
-        add_sticky_key(&mut headers, key);
-    }
-    Ok(headers)
 }
 
 /// Refuses a preference among the holders, unless the node chooses one of them.

@@ -58,7 +58,7 @@ pub(crate) struct Member {
     /// Its credential, if it has one: `id`, `name`, `expires_unix_ms`, and the lists `send` and `hold`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) credential: Option<Credential>,
-    /// Its version of Rolecast; null for releases before 0.1.3.
+    /// Its version of Rolecast.
     pub(crate) version: Option<String>,
     /// When its certificate or its CA expires, if it has certificate files.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,7 +78,7 @@ pub(crate) struct Member {
     /// The members to which it has no direct link.
     #[serde(skip)]
     pub(crate) unreachable: Vec<NodeId>,
-    /// Its profile of failure detection; absent for releases up to 0.1.3.
+    /// Its profile of failure detection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) profile: Option<&'static str>,
     /// Another member, if more than a tenth of this member's packets to it are lost.

@@ -213,10 +213,9 @@ pub(super) fn rotation(survey: &Survey) -> Vec<Finding> {
 
 pub(super) fn versions(survey: &Survey) -> Vec<Finding> {
     // Programs are built and deployed on their own schedule.
-    let groups = groups(
-        survey.members.iter().filter(|member| is_node(member)),
-        version_of,
-    );
+    let nodes = survey.members.iter();
+    let nodes = nodes.filter(|member| is_node(member) && member.version.is_some());
+    let groups = groups(nodes, |member| member.version.clone().unwrap_or_default());
     if groups.len() <= 1 {
         return Vec::new();
     }
@@ -226,26 +225,6 @@ pub(super) fn versions(survey: &Survey) -> Vec<Finding> {
     );
     let remedy = "Finish the upgrade one node at a time, or roll it back. Once all keepers have run a later release together, each keeper needs that release.";
     vec![Finding::warning("versions", problem, remedy)]
-}
-
-/// Programs may lag behind the nodes, but those up to release 0.1.4 hold back features of the whole mesh.
-pub(super) fn old_programs(survey: &Survey) -> Vec<Finding> {
-    let is_old =
-        |member: &&Member| matches!(member.version.as_deref(), None | Some("0.1.3" | "0.1.4"));
-    let old = Vec::from_iter(survey.members.iter().filter(is_old));
-    if old.is_empty() || old.iter().any(|member| is_node(member)) {
-        return Vec::new();
-    }
-    let problem = format!(
-        "The nodes are upgraded, but some programs are not, so tickets have no suffix, failed jobs have no traceback, and moving listeners report possible losses: {}.",
-        list(survey, &groups(old.into_iter(), version_of))
-    );
-    let remedy = "Restart the commands among them, and rebuild the Rust programs. `rolecast members` shows the release of each.";
-    vec![Finding::warning("old-programs", problem, remedy)]
-}
-
-fn version_of(member: &Member) -> String {
-    (member.version.clone()).unwrap_or_else(|| "0.1.2 or earlier".to_owned())
 }
 
 pub(super) fn profiles(survey: &Survey) -> Vec<Finding> {

@@ -34,7 +34,7 @@ fn member(seat: u8) -> Member {
         },
         secrets: vec!["aa".to_owned()],
         credential: None,
-        version: Some("0.1.3".to_owned()),
+        version: Some("0.2.0".to_owned()),
         certificate_expires_unix_ms: Some(NOW_MS + 200 * HOUR_MS),
         https_expires_unix_ms: None,
         certificate_overdue_unix_ms: None,
@@ -296,25 +296,21 @@ fn members() {
         |mesh| {
             mesh.members.truncate(2);
             mesh.members[1].secrets.push("bb".to_owned());
-            mesh.members[1].version = None;
+            mesh.members[1].version = Some("0.2.1".to_owned());
         },
         &[
             "Warning: A rotation of the secret is unfinished: aa on 0101010101 at 10.0.0.1:7400; aa,bb on 0202020202 at 10.0.0.2:7400.",
-            "Warning: The nodes run different versions: 0.1.2 or earlier on 0202020202 at 10.0.0.2:7400; 0.1.3 on 0101010101 at 10.0.0.1:7400.",
+            "Warning: The nodes run different versions: 0.2.0 on 0101010101 at 10.0.0.1:7400; 0.2.1 on 0202020202 at 10.0.0.2:7400.",
         ],
     );
     check(
         |mesh| {
-            for member in &mut mesh.members {
-                member.version = Some("0.1.5".to_owned());
-            }
             let mut command = member(4);
             command.identity.service = "rolecast-work".to_owned();
+            command.version = Some("0.2.1".to_owned());
             mesh.members.push(command);
         },
-        &[
-            "Warning: The nodes are upgraded, but some programs are not, so tickets have no suffix, failed jobs have no traceback, and moving listeners report possible losses: 0.1.3 on 0404040404 at 10.0.0.4:7400.",
-        ],
+        &[],
     );
 }
 

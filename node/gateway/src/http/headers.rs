@@ -8,16 +8,13 @@ use std::fmt::Display;
 
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use ring::digest::{SHA256, digest};
 use rolecast::{Filter, HeaderError, Headers};
 
-use crate::describe::hex;
 use crate::http::problem::Problem;
 use crate::http::query::{Query, WHERE, decode_form};
 
 const PREFIX: &str = "rolecast-header-";
 const ENCODED: &str = "rolecast-headers";
-const STICKY: &str = "rolecast-sticky";
 const TRACE_PARENT: &str = "traceparent";
 const TRACE_STATE: &str = "tracestate";
 /// Fields of this node's responses, which a client may pass on with the payload.
@@ -90,15 +87,6 @@ pub(crate) fn to_fields(headers: &Headers, fields: &mut HeaderMap) {
     }
     if !padded.is_empty() {
         set(ENCODED, &padded.join("&"));
-    }
-}
-
-/// Adds the hash of a sticky key, by which a node of release 0.1.3 chooses among its readers, if the headers have room for it.
-pub(crate) fn add_sticky_key(headers: &mut Headers, key: &str) {
-    if headers.get(STICKY).is_none() {
-        let hash = digest(&SHA256, key.as_bytes());
-        // Without it, the message still goes to the same node.
-        let _ = headers.insert(STICKY, &hex(&hash.as_ref()[..8]));
     }
 }
 

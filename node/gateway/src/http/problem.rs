@@ -261,9 +261,6 @@ impl From<NotSent> for Problem {
             NotSent::NoHolder { .. } | NotSent::NotJoined(_) | NotSent::TooFewHolders { .. } => {
                 (StatusCode::SERVICE_UNAVAILABLE, "no-holder")
             }
-            NotSent::OldHolder { .. } | NotSent::TooManyOrderedRoles => {
-                (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles")
-            }
             NotSent::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             NotSent::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             NotSent::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
@@ -407,7 +404,6 @@ impl From<RegisterError> for Problem {
             }
             RegisterError::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             RegisterError::Record(_)
-            | RegisterError::OldMember { .. }
             | RegisterError::TooManyClaims
             | RegisterError::TooManyClaimants
             | RegisterError::TooManyInMesh => (StatusCode::SERVICE_UNAVAILABLE, "too-many-roles"),
@@ -485,21 +481,5 @@ impl From<ReplyError> for Problem {
             _ => (StatusCode::NOT_FOUND, "gone"),
         };
         Problem::new(status, name, error.to_string())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_limit_on_roles_is_not_the_fault_of_the_request_and_names_the_old_node() {
-        let node = rolecast::NodeId::from_bytes([1; 32]);
-        let problem = Problem::from(NotSent::OldHolder { node, max: 4_096 });
-        assert_eq!(
-            (problem.status.as_u16(), problem.name),
-            (503, "too-many-roles")
-        );
-        assert!(problem.detail.contains(&node.to_string()));
     }
 }

@@ -269,7 +269,7 @@ fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) -
 }
 
 fn fail_unread(job: Job) {
-    let reason = "its worker reads no parts: over HTTP, take jobs with parts=true; in Python, upgrade the client";
+    let reason = "its worker reads no parts: take jobs with parts=true";
     // Its clients may have gone.
     tokio::spawn(async move { drop(job.failed(reason).await) });
 }
@@ -318,7 +318,7 @@ mod tests {
         let mut first = poll(true);
         let _plain = node.queue("merge").submit("plain").later().await.unwrap();
         let _busy = first.recv().await.unwrap().accept();
-        let _older_worker = poll(false);
+        let _plain_worker = poll(false);
         let queue = node.queue("merge");
         let keyed = tokio::spawn(async move {
             let job = queue.job("day").parts(1).attempts(1);

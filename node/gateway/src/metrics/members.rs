@@ -19,10 +19,11 @@ pub(super) fn add(
     writer.add("rolecast_build_info", Kind::Gauge, [(own, 1.0)]);
 
     let mut versions = BTreeMap::<_, f64>::new();
-    for member in members {
-        *versions
-            .entry(member.version.as_deref().unwrap_or("earlier"))
-            .or_default() += 1.0;
+    for version in members
+        .iter()
+        .filter_map(|member| member.version.as_deref())
+    {
+        *versions.entry(version).or_default() += 1.0;
     }
     let row = |(version, count): (&str, f64)| (vec![("version", version.to_owned())], count);
     writer.add(

@@ -2,7 +2,7 @@
 //!
 //! The library decides which calls a subscription may take, and where those go that are put back.
 //! A message to one holder counts as delivered when it is written to the reader or, with `slow=wait`, confirmed.
-//! Programs that have not chosen a name may be older, and expect a send to return before they read. Theirs are delivered when they are written, or stored for the next reader.
+//! A program that has not chosen a name may send to itself before it reads, so its messages are delivered when they are written, or stored for the next reader.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

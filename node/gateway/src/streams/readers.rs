@@ -75,10 +75,7 @@ impl Readers {
                 Ok(subscriptions) => break subscriptions,
                 Err(error) => error,
             };
-            let is_full = matches!(
-                error,
-                RegisterError::Record(_) | RegisterError::OldMember { .. }
-            );
+            let is_full = matches!(error, RegisterError::Record(_));
             if !is_full || !self.evict_oldest(&mut self.roles()) {
                 return Err(error.into());
             }

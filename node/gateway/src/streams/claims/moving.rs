@@ -48,7 +48,7 @@ impl Claims {
         }
         if !self.node.can_adopt_locks().await {
             return Err(Problem::busy(
-                "a lock cannot move here until all electors are upgraded",
+                "a lock cannot move to a node whose credential restricts it",
             ));
         }
         let (multicasts, calls) = self.subscribe(&hub.role).await?;
