@@ -1,24 +1,22 @@
 //! The resources with which a client submits a job, or a part of a keyed one, and follows its ticket.
 
-use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{future, io};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
-use futures_util::stream::{BoxStream, StreamExt as _};
+use futures_util::stream::StreamExt as _;
 use hyper::Response;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
 use rolecast::internal::{JobOptions, NodeExt as _, Share, Spelling, SubmitExt as _};
 use rolecast::{Headers, JobPhase, JobStatus, KeyedJob, Queue, RoleName, Submit};
 use rolecast_usage::units::parse_back_off;
-use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::SemaphorePermit;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use tokio_util::io::StreamReader;
 
 use crate::api::kept::keep_options;
 use crate::api::{
@@ -196,12 +194,12 @@ impl Api {
             };
             outcome.boxed()
         } else {
-            let (in_use, released) = oneshot::channel();
-            let reader = Mutex::new(Some(BodyReader {
-                pieces: body::stream_after(Bytes::new(), body).fuse().boxed(),
-                piece: Bytes::new(),
-                _in_use: in_use,
-            }));
+            let (in_use, released) = oneshot::channel::<()>();
+            // The stream owns the sender, which therefore closes when the reader is dropped.
+            let pieces = body::stream_after(Bytes::new(), body).inspect(move |_| {
+                let _owned = &in_use;
+            });
+            let reader = Mutex::new(Some(StreamReader::new(pieces.fuse().boxed())));
             let open = move || {
                 let reader = reader.lock().unwrap_or_else(PoisonError::into_inner).take();
                 let detail =
@@ -347,33 +345,6 @@ fn kept_ticket<'a>(call: &'a Call<'_>) -> Option<&'a str> {
 
 fn unfinished(number: u64, status: &JobStatus) -> Response<Body> {
     accepted(&Ticket::new(TicketId::Local(number), Some(status)))
-}
-
-/// A request's body as a reader.
-struct BodyReader {
-    pieces: BoxStream<'static, io::Result<Bytes>>,
-    /// What is left of the last piece.
-    piece: Bytes,
-    /// Closes when the reader is dropped.
-    _in_use: oneshot::Sender<()>,
-}
-
-impl AsyncRead for BodyReader {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        while self.piece.is_empty() {
-            match ready!(self.pieces.poll_next_unpin(cx)) {
-                Some(piece) => self.piece = piece?,
-                None => return Poll::Ready(Ok(())),
-            }
-        }
-        let bytes = self.piece.len().min(buffer.remaining());
-        buffer.put_slice(&self.piece.split_to(bytes));
-        Poll::Ready(Ok(()))
-    }
 }
 
 /// The response to a cancellation, which says whether that has come in time.
