@@ -131,9 +131,7 @@ class Call:
 
     def for_body(self, body: Body) -> Call:
         """Leave the default timeout of a long body to the node, which sees whether it advances."""
-        is_short = body.length is not None and body.length < _TRANSFER_BYTES_MIN
-        # Nodes up to 0.1.4 have a shorter default for kept messages.
-        if is_short or self.query.get("keep") is not None:
+        if body.length is not None and body.length < _TRANSFER_BYTES_MIN:
             return self
         query = self.query | {"timeout": None}
         return replace(self, query=query, timeout=None, queue_within=self.queued_max)

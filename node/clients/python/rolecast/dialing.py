@@ -25,6 +25,7 @@ from .calls import Endpoint
 from .connection import Connection, Exchange, Outcome
 from .errors import NotSent, RolecastError, Unreachable, error_of, reason_of
 from .greenlets import Flag, start_thread
+from .releases import check_node_release
 from .transports import Buffered, NoAffinity, NoUpgrade, PlainHttp, Transport, WebSocket
 
 CONNECT_WITHIN_S = 10.0
@@ -92,8 +93,8 @@ class Dial:
         within_max = _OTHER_ROUTE_WITHIN_S if former else inf
         if greeted := self._try_each(routes.other(addresses, had_proxy), within_max):
             return greeted
-        # The choice decides whether calls are repeated. Another node would refuse a wrong token too.
-        chosen = max(self._errors, key=lambda error: (error.status == 401, error.is_temporary))
+        # The choice decides whether calls are repeated.
+        chosen = max(self._errors, key=lambda error: (_holds_for_mesh(error), error.is_temporary))
         details = [error.detail for error in self._errors] + routes.problems(addresses)
         detail = "; ".join(dict.fromkeys(details))
         return type(chosen)(detail, type=chosen.type, status=chosen.status)
@@ -199,7 +200,9 @@ class Dial:
                 if kind == frames.CLOSE:
                     raise error_of(json.loads(content)["status"], "json", content)
                 if kind == frames.HELLO:
-                    connection = Connection(transport.channel.address, self._on_outcome)
+                    address = transport.channel.address
+                    check_node_release(address, json.loads(content)["version"])
+                    connection = Connection(address, self._on_outcome)
                     connection.handle_bytes(received)
                     return Greeted(connection, transport)
 
@@ -255,6 +258,11 @@ class _Attempts:
         return [greeted for greeted in outcomes if greeted]
 
 
+def _holds_for_mesh(error: RolecastError) -> bool:
+    """Whether the other nodes would fail alike, because they have the same token and protocol."""
+    return error.status == 401 or error.type == "needs-upgrade"
+
+
 def _rules_out_others(reached: list[object]) -> bool:
     """Whether a balancer that picks at random would have led to one more node in 99 % of all cases."""
     count = len(set(reached))
@@ -271,7 +279,7 @@ def _not_sent(address: Address, error: Exception, has_reached: bool) -> Rolecast
     # A forward proxy answers by itself while the node is away.
     if address.proxy is not None and error.type == "foreign":
         return address.unreachable(error)
-    if has_reached and error.type in ("foreign", "certificate", "needs-upgrade"):
+    if has_reached and error.type in ("foreign", "certificate"):
         return Unreachable(f"no node answers at {address}: {reason_of(error)}", type="unreachable")
     kind = Unreachable if isinstance(error, Unreachable) else NotSent
     return kind(error.detail, type=error.type, status=error.status)

@@ -175,8 +175,7 @@ class BaseJob(Readable):
         self.group = get("group") or None
         self._number: int = item["job"]
         self._lease_s: float = (get("lease_ms") or inf) / 1000
-        # A node of release 0.1.4 does not say.
-        self._is_ordered: bool = get("ordered") is not False
+        self._is_ordered = bool(get("ordered"))
 
     @property
     def scheduled_for(self) -> datetime | None:

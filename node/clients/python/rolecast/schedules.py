@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from .caller import Caller
 from .calls import Answer, Call, Endpoint, Query, Steps, segment
-from .errors import NotSent, RolecastError
+from .errors import RolecastError
 from .headers import Headers
 from .operations import JobStatus, TicketT, check_keywords, status_of
 from .payload import NO_JSON, Payload, Readable, body_of, payload_of, with_headers
@@ -245,13 +245,7 @@ def list_schedules(endpoint: Endpoint) -> Steps[list[ScheduleInfo]]:
 
 def _ask(endpoint: Endpoint, call: Call) -> Steps[Answer]:
     call.timeout = endpoint.timeout
-    try:
-        return (yield call)
-    except RolecastError as error:
-        if error.type != "not-found":
-            raise
-        detail = f"the node at {endpoint.url} is too old for schedules: upgrade it and the keepers"
-        raise NotSent(detail, type="needs-upgrade", status=error.status) from None
+    return (yield call)
 
 
 def _info_of(said: dict[str, Any]) -> ScheduleInfo:

@@ -149,7 +149,7 @@ class PlainHttp:
         receive = partial(_receive_unbuffered, self.channel, endpoint, within)
         self._response = self.channel.response(receive)
         if (key := self._response.getheader(_KEY)) is None:
-            raise _refusal(address, self._response)
+            raise answer_of(self._response).error()
         self._posts = _Poster(endpoint, address, key, within)
         self._urgent_posts = _Poster(endpoint, address, key, within)
         self._posts.post(endpoint.hello())
@@ -289,14 +289,3 @@ def _short_header(length: int, mark: int) -> bytes:
     if length < _LENGTH_FOLLOWS:
         return bytes([_WHOLE_BINARY, mark | length])
     return bytes([_WHOLE_BINARY, mark | _LENGTH_FOLLOWS]) + length.to_bytes(2, "big")
-
-
-def _refusal(address: Address, response: HTTPResponse) -> RolecastError:
-    error = answer_of(response).error()
-    if error.type not in ("not-found", "unauthorized"):
-        return error
-    detail = (
-        f"the node at {address} is too old for this client, which needs release 0.1.4: "
-        f"upgrade the nodes before their clients, or check the address ({error.detail})"
-    )
-    return NotSent(detail, type="needs-upgrade")

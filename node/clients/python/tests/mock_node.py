@@ -300,9 +300,8 @@ class _Peer:
             if kind == HELLO:
                 self.node.hellos.append(json.loads(content))
                 planned = self.node.hellos_to_send
-                self.send(
-                    HELLO, 0, json.dumps(planned.pop(0) if planned else self.node.hello).encode()
-                )
+                hello = {"version": "0.2.0"} | (planned.pop(0) if planned else self.node.hello)
+                self.send(HELLO, 0, json.dumps(hello).encode())
             elif kind == PING:
                 self.send(PONG, number)
             elif kind & ~MORE == CALL:

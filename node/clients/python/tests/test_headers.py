@@ -1,23 +1,12 @@
-"""Headers and filters that are refused: by the client, or by a node that knows none."""
+"""Headers and filters that the client refuses."""
 
 from rolecast import NotSent
 
 from .clients import ClientCase
-from .mock_node import (
-    CONNECT,
-    MockNode,
-    problem_page,
-)
+from .mock_node import MockNode
 
 
-class OlderNode(ClientCase):
-    def test_a_filter_is_not_ignored(self):
-        node = MockNode()
-        self.addCleanup(node.close)
-        node.on(CONNECT, problem_page(404, "not-found"))
-        with self.assertRaisesRegex(NotSent, "too old.*upgrade the nodes"):
-            self.connect(node.url).listen("chat", where={"region": "eu"})
-
+class Arguments(ClientCase):
     def test_arguments_of_the_wrong_type_are_named(self):
         node = MockNode()
         self.addCleanup(node.close)
@@ -30,5 +19,5 @@ class OlderNode(ClientCase):
             mesh.listen("chat", where="region=eu")
 
 
-class AioOlderNode(OlderNode):
+class AioArguments(Arguments):
     is_aio = True

@@ -21,7 +21,6 @@ from .mock_node import (
     job,
     page,
     problem,
-    problem_page,
 )
 
 SUBMIT = "POST /v1/queues/resize/jobs"
@@ -130,9 +129,6 @@ class Jobs(NodeCase):
     def test_an_ordered_job_is_lost_after_its_lease(self):
         self.check_kept_job_is_lost_after(60, ordered=True)
 
-    def test_a_kept_job_from_a_node_that_does_not_say_counts_as_ordered(self):
-        self.check_kept_job_is_lost_after(60)
-
     def test_a_kept_job_without_an_order_is_lost_only_after_alive(self):
         self.check_kept_job_is_lost_after(600, ordered=False)
 
@@ -159,11 +155,6 @@ class Jobs(NodeCase):
             self.accept(number)
             mesh.work(str(number), lambda job, m=mesh, end=end: m.drain() or end(job), alive=600)
             self.assertEqual(self.ended(number, "done"), [b"x"] * 2)
-
-    def test_an_older_node_is_an_error(self):
-        self.node.on(CONNECT, problem_page(401, "unauthorized"))
-        with self.assertRaisesRegex(NotSent, "too old"):
-            next(Mesh(self.node.url, program="shop").work("resize"))
 
     def test_a_function_does_them_and_its_exceptions_are_failures(self):
         self.node.on(WORK, Feed(job(1), job(2), job(3), job(4), problem(401, "unauthorized")))

@@ -18,6 +18,7 @@ from .mock_node import (
     Respond,
     Stream,
     Unfinished,
+    document,
     event,
     job,
     page,
@@ -61,6 +62,12 @@ class Transfers(ClientCase):
         self.mesh.request("db", long)
         has_timeout = ["timeout" in request.query for request in self.node.of(ASK)]
         self.assertEqual(has_timeout, [False, True, True, True])
+
+    def test_the_default_timeout_of_a_long_kept_payload_is_left_to_the_node(self):
+        send = "POST /v1/roles/db/messages"
+        self.node.on(send, document({"position": 1}))
+        self.connect(self.node.url).send("db", bytes(40_000), keep="1h")
+        self.assertNotIn("timeout", self.node.wait_for(send).query)
 
     def test_every_framing_of_an_answer_is_read(self):
         self.node.upgrades = False

@@ -103,10 +103,9 @@ const NEGLIGIBLE_WAIT = 1 / 100;
 const TRANSFER_BYTES_MIN = 32 * 1024;
 
 /** Says whether the timeout is left to the node, which sees whether a long body advances. */
-export function isTimedByNode({ hasDefaultTimeout, body, query }: Call, link: Link): boolean {
+export function isTimedByNode({ hasDefaultTimeout, body }: Call, link: Link): boolean {
   if (!hasDefaultTimeout || body === undefined || !link.hasHeartbeats) return false;
-  // Nodes up to 0.1.4 have a shorter default for kept messages.
-  return (body.length ?? Infinity) >= TRANSFER_BYTES_MIN && query?.keep === undefined;
+  return (body.length ?? Infinity) >= TRANSFER_BYTES_MIN;
 }
 
 /** Says whether a call goes to the next node once the client has left a node that is cut off. */

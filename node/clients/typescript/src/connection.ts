@@ -34,6 +34,7 @@ import {
 import { isConnectFailure } from "./http.js";
 import type { Exchange, Link, NodeState, Receiver, Request } from "./link.js";
 import { chunksOf } from "./payload.js";
+import { checkNodeRelease } from "./releases.js";
 import { endOfTurn, isPage, pollSockets } from "./runtime.js";
 import { afterIfAlive, afterSilence, elapsedMs, type Instant, instant, now } from "./time.js";
 import type { Transport } from "./transports.js";
@@ -51,6 +52,7 @@ interface OpenCall extends Exchange {
 /** What a node says first, and again when its state changes. */
 interface Hello {
   node: string;
+  version: string;
   stopping?: boolean;
   ready?: boolean;
   moves?: boolean;
@@ -322,8 +324,11 @@ export class Connection implements Link {
 
   #onHello(hello: Hello): void {
     const { node, stopping, ready = true, expires_in_ms: validMs, token_renewed } = hello;
-    if (this.node === undefined) this.moves = hello.moves ?? false;
-    if (this.node === undefined && hello.renews_token) this.renewal = "possible";
+    if (this.node === undefined) {
+      checkNodeRelease(this.url, hello.version);
+      this.moves = hello.moves ?? false;
+      if (hello.renews_token) this.renewal = "possible";
+    }
     if (token_renewed !== undefined) this.renewal = token_renewed ? "possible" : "impossible";
     if (token_renewed) this.#fresh = undefined;
     this.node = node;

@@ -245,7 +245,10 @@ export class Dialer {
     }
     if (lastResort) return this.#use(lastResort);
     if (errors.length === 0) return;
-    const refusal = errors.find((error) => hasType(error, "unauthorized"));
+    // The other nodes would fail alike, because they have the same token and protocol.
+    const refusal = errors.find(
+      (error) => hasType(error, "unauthorized") || hasType(error, "needs-upgrade"),
+    );
     if (errors.length > 1 && errors.every((error) => hasType(error, "unreachable"))) {
       throw unreachable(this.#urls.join(", "), errors[0]?.cause);
     }

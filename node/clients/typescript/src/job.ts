@@ -198,8 +198,7 @@ export class Attempt {
     this.#number = wire.job;
     this.#since = since;
     this.#periodMs = Math.min(worker.aliveMs, wire.lease_ms ?? Infinity);
-    // A node of release 0.1.4 does not say.
-    this.#isOrdered = wire.ordered ?? true;
+    this.#isOrdered = wire.ordered ?? false;
     this.job = new Job(wire, worker.queue, this);
     this.lease = new Lease(what, since, this.#validMs(since, 0), (reason) => {
       if (!this.hasEnded) worker.caller.warn(`${what} is lost: ${reason}`);

@@ -3,9 +3,8 @@
 import { type Call, parse, segment } from "./call.js";
 import type { Caller } from "./caller.js";
 import { type BackOff, type Duration, toRange, toSeconds } from "./durations.js";
-import { hasType, malformed, NotSent } from "./errors.js";
+import { hasType, malformed } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
-import type { Answer } from "./link.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import { bodyOf, contentOf, type Payload, Received, type WirePayload } from "./payload.js";
 import { type JobStatus, statusOf, Ticket, type WireTicket } from "./ticket.js";
@@ -256,7 +255,7 @@ export class Schedule {
    * After `MayHaveArrived`, the job may exist: see `last` of `info`.
    */
   async runNow({ signal }: Abortable = {}): Promise<Ticket> {
-    const answer = await ask(this.#caller, { method: "POST", path: `${this.#path}/run`, signal });
+    const answer = await this.#caller.call({ method: "POST", path: `${this.#path}/run`, signal });
     const issued = parse<WireTicket>(answer);
     return new Ticket(this.#caller, issued.ticket, issued);
   }
@@ -264,7 +263,7 @@ export class Schedule {
   /** Removes it, and leaves the jobs that it has submitted. It returns whether it existed. */
   async remove({ signal }: Abortable = {}): Promise<boolean> {
     try {
-      await ask(this.#caller, { method: "DELETE", path: this.#path, signal });
+      await this.#caller.call({ method: "DELETE", path: this.#path, signal });
       return true;
     } catch (error) {
       if (hasType(error, "no-schedule")) return false;
@@ -274,7 +273,7 @@ export class Schedule {
 
   /** Makes a call that may be repeated, and whose response is the schedule. */
   async #describe(call: Call): Promise<ScheduleInfo> {
-    const wire = parse<WireSchedule>(await ask(this.#caller, { ...call, isRepeatable: true }));
+    const wire = parse<WireSchedule>(await this.#caller.call({ ...call, isRepeatable: true }));
     if (wire.warning && call.method === "POST") {
       this.#caller.warn(`the schedule ${wire.name}: ${wire.warning}`);
     }
@@ -291,20 +290,10 @@ export async function listSchedules(
   let after: string | undefined;
   do {
     const call: Call = { method: "GET", path: "/v1/schedules", query: { after }, signal };
-    const answer = await ask(caller, { ...call, isRepeatable: true });
+    const answer = await caller.call({ ...call, isRepeatable: true });
     const page = parse<{ schedules: WireSchedule[]; next?: string }>(answer);
     found.push(...page.schedules.map((wire) => new ScheduleInfo(wire)));
     after = page.next;
   } while (after);
   return found;
-}
-
-async function ask(caller: Caller, call: Call): Promise<Answer> {
-  try {
-    return await caller.call(call);
-  } catch (error) {
-    if (!hasType(error, "not-found")) throw error;
-    const message = "the node is too old for schedules: upgrade it and the keepers";
-    throw new NotSent(message, { type: "needs-upgrade", status: error.status });
-  }
 }

@@ -225,7 +225,8 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
     });
   const key = response.headers.get(KEY);
   if (key === undefined) {
-    throw refusalOf(endpoint.url, response.status, textOf(await readAll(response.body)));
+    const error = errorOfResponse(response.status, textOf(await readAll(response.body)));
+    throw new NotSent(error.message, error);
   }
   const headers = { ...endpoint.headers, [KEY]: key };
   let bodyBytesMax = Infinity;
@@ -288,13 +289,4 @@ function watchForBuffering(
   return () => {
     isFlowing = true;
   };
-}
-
-function refusalOf(url: string, status: number, body: string): NotSent {
-  const error = errorOfResponse(status, body);
-  if (error.type !== "not-found" && error.type !== "unauthorized") {
-    return new NotSent(error.message, error);
-  }
-  const message = `the node at ${url} is too old for this client, which needs release 0.1.4`;
-  return new NotSent(`${message}: upgrade the nodes first`, { type: "needs-upgrade", status });
 }

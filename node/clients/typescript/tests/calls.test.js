@@ -40,8 +40,9 @@ test("the default timeout of a long payload is left to the node", async (t) => {
   await mesh.send("films", "short");
   await mesh.send("films", long, { timeout: "30s" });
   await new Mesh({ url, timeout: "30s" }).send("films", long);
+  await mesh.send("films", long, { keep: "1h" });
   const hasTimeout = calls.map((call) => call.includes("timeout="));
-  assert.deepEqual(hasTimeout, [false, true, true, true]);
+  assert.deepEqual(hasTimeout, [false, true, true, true, false]);
 });
 
 test("a name that a URL would resolve is refused instead of reaching another resource", async (t) => {

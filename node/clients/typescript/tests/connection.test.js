@@ -5,7 +5,6 @@ import { FrameWriter, frameReader } from "../dist/frames.js";
 import { Mesh } from "../dist/index.js";
 import {
   mockNode,
-  problem,
   sendEvent,
   sendJson,
   sendProblem,
@@ -29,19 +28,6 @@ test("frames are read however their bytes are split", () => {
     assert.deepEqual(frames, ["3 70000 grün", "9 0 "]);
   }
 });
-
-for (const refusal of [
-  [404, "not-found"],
-  [401, "unauthorized"],
-]) {
-  test(`a node that answers with ${refusal[1]} is too old`, async (t) => {
-    const node = { refusal: [refusal[0], problem(...refusal)] };
-    const mesh = new Mesh(await mockNode(t, assert.fail, node));
-    const error = { name: "NotSent", type: "needs-upgrade", message: /too old/ };
-    await assert.rejects(mesh.publish("chat"), error);
-    await assert.rejects(mesh.work("jobs", assert.fail), error);
-  });
-}
 
 const TRANSPORTS = {
   WebSocket: {},

@@ -84,18 +84,15 @@ test("own warns if its function has outlasted the lease", async (t) => {
 });
 
 const KEPT_JOBS = {
-  "with an order is lost after its lease": { ordered: true, isOrdered: true },
-  "from a node that does not say counts as ordered": { isOrdered: true },
-  "without an order outlasts its lease, and is lost after alive": {
-    ordered: false,
-    isOrdered: false,
-  },
+  "with an order is lost after its lease": true,
+  "without an order outlasts its lease, and is lost after alive": false,
 };
 
-for (const [name, { ordered, isOrdered }] of Object.entries(KEPT_JOBS)) {
+for (const [name, isOrdered] of Object.entries(KEPT_JOBS)) {
   test(`a kept job ${name}`, async (t) => {
     const skip = skippingClock(t);
-    const url = await mockNode(t, simpleNode({ job: { position: 1, ordered, lease_ms: 300_000 } }));
+    const job = { position: 1, ordered: isOrdered, lease_ms: 300_000 };
+    const url = await mockNode(t, simpleNode({ job }));
     const mesh = new Mesh({ url, onWarning() {} });
     const seen = [];
     const handler = (job) => {

@@ -9,6 +9,7 @@ const [HELLO, CALL, RESPONSE, BATCH, CONTINUATION, CANCEL, CREDIT, PING, PONG, C
   1, 2, 3, 4, 5, 6, 7, 8, 9, 10,
 ];
 const MORE = 128;
+const GREETING = { protocol: 1, node: "a", version: "0.2.0" };
 
 /**
  * Serves `respond(request, response)` for each complete call until the test ends, and returns the URL.
@@ -71,7 +72,7 @@ function session(socket, write, respond, node) {
       const renewal = hello && node.renews(JSON.parse(content));
       hello = JSON.parse(content);
       if (node.accepts?.(hello) === false) send(CLOSE, 0, problem(401, "unauthorized"));
-      else send(HELLO, 0, JSON.stringify({ protocol: 1, node: "a", ...node.hello, ...renewal }));
+      else send(HELLO, 0, JSON.stringify({ ...GREETING, ...node.hello, ...renewal }));
     },
     [CALL](id, content, hasMore) {
       const end = content.indexOf("\n\n");
@@ -81,7 +82,8 @@ function session(socket, write, respond, node) {
       const response = {
         socket,
         send: (status, body = "") => send(RESPONSE, id, `${status}\n\n${body}`),
-        sendHello: (members) => send(HELLO, 0, JSON.stringify(members)),
+        sendHello: (members) =>
+          send(HELLO, 0, JSON.stringify({ ...GREETING, ...node.hello, ...members })),
         sendBatch: (items) => send(BATCH, id, batch(items)),
       };
       calls.set(id, { request: { method, url, headers, hello, body: Buffer.of() }, response });
