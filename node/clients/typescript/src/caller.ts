@@ -22,6 +22,11 @@ export interface MeshOptions {
   url?: Addresses | undefined;
   /** Tries the URLs in a random order, so that clients with the same list spread over the nodes. */
   shuffle?: boolean | undefined;
+  /**
+   * In Node.js, whether to connect through undici's global dispatcher, such as a `ProxyAgent`:
+   * always, never, or by default when the node cannot be reached directly.
+   */
+  proxy?: boolean | undefined;
   /** The node's token, or a function that gets one. For the default URL, it is `ROLECAST_TOKEN`. */
   token?: Token | undefined;
   /**
@@ -50,6 +55,7 @@ export interface MeshOptions {
 const OPTIONS: OptionNames<MeshOptions> = {
   url: true,
   shuffle: true,
+  proxy: true,
   token: true,
   program: true,
   timeout: true,
@@ -103,7 +109,12 @@ export class Caller {
     this.drainsOnSigterm = options.drainOnSigterm ?? true;
     const tokens = new TokenCache(options.token ?? (ownEnv.ROLECAST_TOKEN || undefined));
     const program = options.program ?? (env.ROLECAST_PROGRAM || scriptName());
-    this.dialer = new Dialer(options.shuffle ? shuffled(urls) : urls, tokens, program);
+    this.dialer = new Dialer(
+      options.shuffle ? shuffled(urls) : urls,
+      tokens,
+      program,
+      options.proxy,
+    );
     this.#scheduler = new Scheduler(this, this.dialer);
   }
 

@@ -4,7 +4,7 @@ import { type Call, followsFailover } from "./call.js";
 import { Connection } from "./connection.js";
 import { Departures } from "./departures.js";
 import { hasType, isTemporary, NotSent, RolecastError, unreachable } from "./errors.js";
-import { fetchKind, type Http, lookupFrom, withFetch } from "./http.js";
+import { type Http, isFetchMocked, lookupFrom, withFetch } from "./http.js";
 import { type Link, SingleRequests } from "./link.js";
 import { nodeProcess } from "./runtime.js";
 import { afterSilence, Condition, now, onAbort, unlessAborted } from "./time.js";
@@ -41,6 +41,7 @@ export class Dialer {
   readonly #urls: string[];
   readonly #tokens: TokenCache;
   readonly #program: string | undefined;
+  readonly #proxy: boolean | undefined;
   readonly #connections = new Set<Connection>();
   /** For each URL, how often it was silent. Its name may stand for several nodes. */
   readonly #silences = new Map<string, number>();
@@ -56,10 +57,11 @@ export class Dialer {
   /** Resolves when the visitor is on this page. */
   #shown: Promise<unknown> | undefined;
 
-  constructor(urls: string[], tokens: TokenCache, program: string | undefined) {
+  constructor(urls: string[], tokens: TokenCache, program: string | undefined, proxy?: boolean) {
     this.#urls = urls;
     this.#tokens = tokens;
     this.#program = program;
+    this.#proxy = proxy;
   }
 
   /** The link for new calls, if there is one. */
@@ -87,7 +89,7 @@ export class Dialer {
       const same = [...this.#connections].find((link) => isUsable(link) && link.node === via.node);
       if (same || this.#homeOf(call)) return same;
     }
-    if (call.stream || fetchKind() !== "mock") return this.current;
+    if (call.stream || !isFetchMocked()) return this.current;
     if (!this.#mocked?.isOpen) {
       this.#mocked = this.#singleRequests(this.#urls[0] as string, withFetch);
     }
@@ -371,6 +373,7 @@ export class Dialer {
         url,
         headers,
         lookup,
+        proxy: this.#proxy,
         isHttpOnly,
         upgradeWithinMs,
         signal,
@@ -385,7 +388,7 @@ export class Dialer {
       if (signal.aborted) this.#countSilence(url);
       giveUp();
       if (transport?.http && hasType(why, "gone")) {
-        why = new NoConnection(transport.http, url, SPREADS);
+        why = new NoConnection(transport.http, { url, proxy: this.#proxy }, SPREADS);
       }
       if (why instanceof NoConnection) return this.#singleRequests(url, why.http, why);
       // Where a node has been, a proxy's own response says only that the node is away.

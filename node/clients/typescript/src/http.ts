@@ -70,25 +70,12 @@ const KEEP_ALIVE_MS = 4000;
 const HEAD_BYTES_MAX = 64 << 10;
 const CONNECT_CODES = /CONNECT_TIMEOUT|CERT|UNABLE_TO_|ERR_SSL_WRONG_VERSION_NUMBER/;
 
-/** Where undici, which implements `fetch` in Node.js, has its global dispatcher. */
-const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
-const DISPATCHER_SINCE_8 = Symbol.for("undici.globalDispatcher.2");
-
 const agents: { http?: object; https?: object } = {};
-let inspected: { fetch: unknown; dispatcher: unknown; kind: FetchKind } | undefined;
 
-/** Where the program has `fetch` send its requests. */
-type FetchKind = "direct" | "proxy" | "mock";
-
-/** Says whether the program has given `fetch` a proxy, or a test has replaced it. */
-export function fetchKind(): FetchKind {
-  const globals = globalThis as { fetch?: object; [key: symbol]: object | undefined };
-  const { fetch } = globals;
-  const dispatcher = globals[DISPATCHER_SINCE_8] ?? globals[DISPATCHER];
-  if (inspected === undefined || inspected.fetch !== fetch || inspected.dispatcher !== dispatcher) {
-    inspected = { fetch, dispatcher, kind: kindOf(Object(fetch), dispatcher?.constructor?.name) };
-  }
-  return inspected.kind;
+/** Says whether a test has replaced `fetch`. The mocks of Jest, Vitest and `node:test` have a `mock`. */
+export function isFetchMocked(): boolean {
+  const { mock, isSinonProxy } = Object(globalThis.fetch);
+  return Boolean(mock || isSinonProxy);
 }
 
 /** Is an {@link Http} with sockets of its own, from Node.js 20.16 on. */
@@ -136,10 +123,4 @@ export async function withFetch(url: string, request: HttpRequest): Promise<Http
   const init = { ...request, cache: "no-store", redirect: "manual" } as RequestInit;
   const { status, headers, body } = await fetch(url, init);
   return { status, headers: new Map(headers), body: piecesOf(body) };
-}
-
-/** The mocks of Jest, Vitest and `node:test` have a `mock`. */
-function kindOf(fetch: { mock?: unknown; isSinonProxy?: boolean }, dispatcher = ""): FetchKind {
-  if (fetch.mock || fetch.isSinonProxy || dispatcher.includes("Mock")) return "mock";
-  return dispatcher.includes("Proxy") ? "proxy" : "direct";
 }

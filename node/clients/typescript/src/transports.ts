@@ -4,7 +4,6 @@ import { readAll, textOf } from "./bytes.js";
 import { describe, errorOfResponse, NotSent, RolecastError } from "./errors.js";
 import { wholeFramesIn } from "./frames.js";
 import {
-  fetchKind,
   type Http,
   type HttpRequest,
   isConnectFailure,
@@ -34,6 +33,8 @@ export interface Endpoint {
   url: string;
   headers: Record<string, string>;
   lookup: Lookup | undefined;
+  /** Whether the program's dispatcher is used: always, never, or else as a last resort. */
+  proxy: boolean | undefined;
   /** Whether WebSocket is known not to pass. */
   isHttpOnly: boolean;
   /** After this time, a proxy is taken to ignore the handshake of WebSocket. */
@@ -50,8 +51,8 @@ export interface Endpoint {
 export class NoConnection extends NotSent {
   readonly http: Http;
 
-  constructor(http: Http, url: string, why: string) {
-    const lack = whyNoWebSocket();
+  constructor(http: Http, { url, proxy }: Pick<Endpoint, "url" | "proxy">, why: string) {
+    const lack = whyNoWebSocket(proxy);
     const needs = lack
       ? `WebSocket, but ${lack}; plain HTTP cannot replace it, because the proxy`
       : "a proxy that passes WebSocket on: the one";
@@ -82,16 +83,17 @@ let libraryProblem: string | undefined;
 /**
  * Opens the best transport that works.
  *
- * In Node.js, the platform's WebSocket and `fetch` obey the program's dispatcher. They come first if
- * that is a proxy, and otherwise last, since it may have a certificate that the node requires.
+ * In Node.js, the platform's WebSocket and `fetch` obey the program's dispatcher. By default they
+ * come last, since it may be a proxy, or have a certificate that the node requires.
  */
 export async function openTransport(endpoint: Endpoint): Promise<Transport> {
   const platform = hasPlatformWebSocket() ? (url: string) => new WebSocket(url) : undefined;
   const openPlatform = (at: Endpoint) => openWith(platform, withFetch, at);
-  if (!nodeProcess || fetchKind() === "proxy") return openPlatform(endpoint);
+  if (!nodeProcess || endpoint.proxy) return openPlatform(endpoint);
   library ??= loadLibrary();
   const connect = (await library) ?? platform;
   const openOwn = () => openWith(connect, withOwnSockets, endpoint);
+  if (endpoint.proxy === false) return openOwn();
   return openEither(
     openOwn,
     () => openBriefly(openPlatform, endpoint),
@@ -105,10 +107,10 @@ function hasPlatformWebSocket(): boolean {
 }
 
 /** Says why `openTransport` cannot try WebSocket, and what to do about it. */
-function whyNoWebSocket(): string | undefined {
+function whyNoWebSocket(proxy: boolean | undefined): string | undefined {
   if (hasPlatformWebSocket()) return undefined;
   if (!nodeProcess) return "this runtime has none";
-  if (fetchKind() === "proxy") return "only that of Node.js 22 or later obeys a proxy dispatcher";
+  if (proxy) return "only that of Node.js 22 or later obeys a proxy dispatcher";
   if (libraryProblem === undefined) return undefined;
   const remedy = "install it, and keep it out of a bundle, as with esbuild's --external:ws";
   return `the package ws has not loaded (${libraryProblem}): ${remedy}`;
@@ -216,7 +218,7 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
   const get: HttpRequest = { method: "GET", headers: endpoint.headers, lookup, signal };
   const causeOf = (error: unknown) =>
     signal.reason instanceof NoConnection ? signal.reason : error;
-  const watch = () => watchForBuffering(http, endpoint.url, get, closing);
+  const watch = () => watchForBuffering(http, endpoint, get, closing);
   const noteHead = watch();
   const response = await http(url, get)
     .finally(noteHead)
@@ -270,18 +272,18 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
 /** Ends a GET that stays silent although a later request gets its response. The result ends the watch. */
 function watchForBuffering(
   http: Http,
-  url: string,
+  endpoint: Endpoint,
   get: HttpRequest,
   closing: AbortController,
 ): () => void {
   let isFlowing = false;
   const probe = async () => {
     if (isFlowing) return;
-    const { status, body } = await http(`${url}/v1/node`, get);
+    const { status, body } = await http(`${endpoint.url}/v1/node`, get);
     await readAll(body);
     const giveUp = () => {
       const why = "buffers responses: in nginx, set proxy_buffering off";
-      if (!isFlowing && status < 500) closing.abort(new NoConnection(http, url, why));
+      if (!isFlowing && status < 500) closing.abort(new NoConnection(http, endpoint, why));
     };
     afterSilence(FLOWS_WITHIN_MS, giveUp, afterIfAlive);
   };

@@ -17,19 +17,10 @@ const CASES = {
       /the package ws has not loaded \(Error: Dynamic require is not supported\).*--external:ws/,
   },
   "a stub in place of ws": { ws: "", expected: /the package ws has not loaded/ },
-  "a proxy dispatcher": {
-    ws: "",
-    // A dispatcher is recognised by the name of its class, and reading `Headers` creates the usual one.
-    setup: `
-      Headers;
-      const of = (version) => globalThis[Symbol.for("undici.globalDispatcher." + version)];
-      const dispatcher = of(2) ?? of(1);
-      Object.defineProperty(dispatcher.constructor, "name", { value: "ProxyAgent" });`,
-    expected: /Node.js 22/,
-  },
+  "the option proxy": { ws: "", options: { proxy: true }, expected: /Node.js 22/ },
 };
 
-for (const [name, { ws, setup = "", expected }] of Object.entries(CASES)) {
+for (const [name, { ws, options = {}, expected }] of Object.entries(CASES)) {
   test(`with ${name}, a listener hears why the program has no WebSocket`, async (t) => {
     const cwd = await mkdtemp(join(tmpdir(), "rolecast-"));
     t.after(() => rm(cwd, { recursive: true }));
@@ -41,8 +32,8 @@ for (const [name, { ws, setup = "", expected }] of Object.entries(CASES)) {
     const program = `
       import { Mesh } from "./index.js";
       delete globalThis.WebSocket;
-      ${setup}
-      console.log(await new Mesh().listen("chat").catch((error) => error.type + error.message));
+      const mesh = new Mesh(${JSON.stringify(options)});
+      console.log(await mesh.listen("chat").catch((error) => error.type + error.message));
       process.exit();`;
     const env = { ROLECAST_URL: await mockNode(t, () => {}, { lacksAffinity: true }) };
     const flags = ["--input-type=module", "--eval", program];

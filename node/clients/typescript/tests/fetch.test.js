@@ -8,14 +8,13 @@ import { mockNode, simpleNode } from "./mock-node.js";
 const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
 const REFUSAL = { refusal: [403, "this way is closed"] };
 
-/** Gives `fetch` a dispatcher of a class with this name, which sends everything to `origin`. */
-async function redirectFetch(t, name, origin) {
+/** Gives `fetch` a dispatcher that sends everything to `origin`. */
+async function redirectFetch(t, origin) {
   await fetch("data:,");
   const keys = [Symbol.for("undici.globalDispatcher.2"), DISPATCHER];
   const key = keys.find((key) => globalThis[key]);
   const original = globalThis[key];
   globalThis[key] = {
-    constructor: { name },
     dispatch: (options, handler) => original.dispatch({ ...options, origin }, handler),
   };
   t.after(() => {
@@ -23,30 +22,37 @@ async function redirectFetch(t, name, origin) {
   });
 }
 
-async function checkDelivery(url, calls) {
-  const mesh = new Mesh(url);
+async function checkDelivery(url, calls, options = {}) {
+  const mesh = new Mesh({ url, ...options });
   await mesh.publish("chat");
   await mesh.work("jobs", () => mesh.drain());
   await mesh.close();
   assert.ok(calls.includes("POST /v1/jobs/1/done"));
 }
 
-test("a proxy of fetch is used even if the node can be reached without it", async (t) => {
+test("with proxy, the dispatcher is used even if the node can be reached without it", async (t) => {
   const calls = [];
-  await redirectFetch(t, "ProxyAgent", await mockNode(t, simpleNode({ calls })));
-  await checkDelivery(await mockNode(t, simpleNode()), calls);
+  await redirectFetch(t, await mockNode(t, simpleNode({ calls })));
+  await checkDelivery(await mockNode(t, simpleNode()), calls, { proxy: true });
 });
 
-test("any other dispatcher is used if the node cannot be reached without it", async (t) => {
+test("by default, the dispatcher is used if the node cannot be reached without it", async (t) => {
   const calls = [];
-  await redirectFetch(t, "Agent", await mockNode(t, simpleNode({ calls })));
+  await redirectFetch(t, await mockNode(t, simpleNode({ calls })));
   await checkDelivery(await mockNode(t, assert.fail, REFUSAL), calls);
 });
 
-test("a dispatcher that is no proxy is not used while the node can be reached", async (t) => {
+test("by default, the dispatcher is not used while the node can be reached", async (t) => {
   const calls = [];
-  await redirectFetch(t, "Agent", await mockNode(t, simpleNode()));
+  await redirectFetch(t, await mockNode(t, simpleNode()));
   await checkDelivery(await mockNode(t, simpleNode({ calls })), calls);
+});
+
+test("with proxy set to false, the dispatcher is never used", async (t) => {
+  if (!process.getBuiltinModule) return t.skip("plain HTTP uses fetch before Node.js 20.16");
+  await redirectFetch(t, await mockNode(t, simpleNode()));
+  const mesh = new Mesh({ url: await mockNode(t, assert.fail, REFUSAL), proxy: false });
+  await assert.rejects(mesh.publish("chat"), /this way is closed/);
 });
 
 test("a fetch that hangs does not hide why the node cannot be reached", async (t) => {
