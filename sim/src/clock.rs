@@ -41,7 +41,7 @@ impl Clock {
     }
 
     /// From `now` on, the clock runs faster by `ppm` microseconds a second.
-    pub(crate) fn hasten(&mut self, now: Time, ppm: i32) {
+    pub fn hasten(&mut self, now: Time, ppm: i32) {
         *self = Clock {
             since: now,
             shown: self.at(now),
@@ -50,7 +50,7 @@ impl Clock {
     }
 
     /// It jumps ahead.
-    pub(crate) fn jump(&mut self, now: Time, by: Duration) {
+    pub fn jump(&mut self, now: Time, by: Duration) {
         *self = Clock {
             since: now,
             shown: self.at(now) + by,

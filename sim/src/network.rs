@@ -6,11 +6,14 @@
 //!
 //! No byte of a datagram decides what becomes of it: TLS draws its secrets from the operating system, so that the bytes differ from run to run, while lengths and times do not.
 
+pub(crate) mod rule;
+mod strays;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future as _;
 use std::hash::Hasher as _;
 use std::io::{self, IoSliceMut};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -23,23 +26,27 @@ use rolecast_membership::Time;
 use siphasher::sip::SipHasher13;
 use tokio::time::{Instant, sleep_until};
 
-use super::rule::{Fate, Rule, RuleId, Ruling};
-use super::strays::Names;
+use self::rule::{Fate, Rule, RuleId, Ruling};
+use self::strays::Names;
 use crate::random::{Purpose, Stream};
-use crate::report::trace::TraceHash;
-use crate::scenario::plan::{Edge, Slot};
+
+/// The place of a node in the mesh, from 0; whatever process runs there has this number.
+pub type Slot = u16;
+
+/// A directed path: from the first place to the second.
+pub type Edge = (Slot, Slot);
 
 /// A network in memory; cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Network(Arc<Mutex<State>>);
+pub struct Network(Arc<Mutex<State>>);
 
 /// How long datagrams take when nothing is broken.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub struct Shape {
     /// The shortest and the longest latency; each directed path has its own.
-    pub(crate) latency_us: (u64, u64),
+    pub latency_us: (u64, u64),
     /// By how much a datagram may be later than that.
-    pub(crate) jitter_us: u64,
+    pub jitter_us: u64,
 }
 
 #[derive(Debug)]
@@ -63,9 +70,11 @@ struct State {
 
 /// Counts of lost and duplicated datagrams.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Luck {
-    pub(crate) lost: u64,
-    pub(crate) doubled: u64,
+pub struct Luck {
+    /// How many were lost.
+    pub lost: u64,
+    /// How many arrived twice.
+    pub doubled: u64,
 }
 
 /// A socket's end of the network.
@@ -107,7 +116,7 @@ pub(crate) struct Datagram {
 
 impl Network {
     /// A network on which everything works, and the task that carries its datagrams.
-    pub(crate) fn start(seed: u64, shape: Shape) -> Self {
+    pub fn start(seed: u64, shape: Shape) -> Self {
         let state = State {
             seed,
             shape,
@@ -128,12 +137,12 @@ impl Network {
     }
 
     /// The time since the network started.
-    pub(crate) fn now(&self) -> Time {
+    pub fn now(&self) -> Time {
         self.state().now()
     }
 
     /// When the network started, on the runtime's clock.
-    pub(crate) fn started(&self) -> Instant {
+    pub fn started(&self) -> Instant {
         self.state().start
     }
 
@@ -143,7 +152,7 @@ impl Network {
     }
 
     /// Closes a port, with everything that has arrived there.
-    pub(crate) fn close(&self, addr: SocketAddr) {
+    pub fn close(&self, addr: SocketAddr) {
         self.state().ports.remove(&addr);
     }
 
@@ -153,12 +162,12 @@ impl Network {
     }
 
     /// Puts a rule in force.
-    pub(crate) fn impose(&self, id: RuleId, rule: Rule) {
+    pub fn impose(&self, id: RuleId, rule: Rule) {
         self.state().rules.insert(id, rule);
     }
 
     /// Lifts a rule and releases the datagrams that it held. Returns whether it ever had an effect.
-    pub(crate) fn lift(&self, id: RuleId) -> bool {
+    pub fn lift(&self, id: RuleId) -> bool {
         let mut state = self.state();
         let Some(rule) = state.rules.remove(&id) else {
             return false;
@@ -177,17 +186,17 @@ impl Network {
     }
 
     /// Whether a rule that is in force ever had an effect.
-    pub(crate) fn had_effect(&self, id: RuleId) -> bool {
+    pub fn had_effect(&self, id: RuleId) -> bool {
         self.state().rules.get(&id).is_some_and(Rule::had_effect)
     }
 
     /// How many datagrams were lost, and how many arrived twice.
-    pub(crate) fn luck(&self) -> Luck {
+    pub fn luck(&self) -> Luck {
         self.state().luck
     }
 
     /// What was sent so far.
-    pub(crate) fn trace(&self) -> PacketTrace {
+    pub fn trace(&self) -> PacketTrace {
         self.state().trace
     }
 
@@ -404,6 +413,13 @@ fn wake(courier: Option<Waker>) {
     }
 }
 
+/// The address of a process at this place; each generation has a port of its own.
+pub fn address(slot: Slot, generation: u16) -> SocketAddr {
+    let [high, low] = slot.to_be_bytes();
+    let ip = IpAddr::V4(Ipv4Addr::new(10, 0, high, low));
+    SocketAddr::new(ip, 7_400 + generation)
+}
+
 /// The place that has this address, which is in its last two bytes.
 pub(crate) fn slot_of(addr: SocketAddr) -> Slot {
     match addr.ip() {
@@ -422,12 +438,12 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// Every datagram that was sent, as a hash, and how many there were.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PacketTrace {
+pub struct PacketTrace {
     hasher: SipHasher13,
     /// How many datagrams were sent.
-    pub(crate) datagrams: u64,
+    pub datagrams: u64,
     /// Their bytes together.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 impl Default for PacketTrace {
@@ -453,8 +469,8 @@ impl PacketTrace {
     }
 
     /// The hash over all of them.
-    pub(crate) fn hash(&self) -> TraceHash {
-        TraceHash(self.hasher.finish())
+    pub fn hash(&self) -> u64 {
+        self.hasher.finish()
     }
 }
 

@@ -1,11 +1,10 @@
 //! Catches panics in the tasks of a simulation, which tokio would swallow.
 
+use std::any::Any;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::cell::{Cell, RefCell};
 use std::panic;
 use std::sync::{Mutex, PoisonError};
-
-use crate::run::said;
 
 thread_local! {
     /// The panics on this thread since a listener started.
@@ -19,11 +18,11 @@ struct Call;
 
 /// Hears every panic of the present thread until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Listening(());
+pub struct Listening(());
 
 impl Listening {
     /// Starts to listen; only one at a time on each thread.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         // The program may have set a hook of its own since.
         static INSTALLED: Mutex<bool> = Mutex::new(false);
         let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -55,7 +54,7 @@ impl Listening {
     }
 
     /// The first panic since it listens, if there was one.
-    pub(crate) fn first(&self) -> Option<String> {
+    pub fn first(&self) -> Option<String> {
         HEARD.with_borrow(|list| list.as_ref()?.first().cloned())
     }
 
@@ -65,6 +64,15 @@ impl Listening {
         self.first()
             .or_else(|| (!are_heard()).then(|| deaf().to_owned()))
     }
+}
+
+/// Extracts the message from a panic's payload.
+pub fn said(panic: &(dyn Any + Send)) -> String {
+    let said = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied());
+    said.unwrap_or("without a word").to_string()
 }
 
 /// Whether panics of this thread come to the hook.

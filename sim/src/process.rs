@@ -18,7 +18,7 @@ use crate::clock::Clock;
 
 /// The tasks of one process; cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Process(Arc<Inner>);
+pub struct Process(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -57,7 +57,7 @@ impl Process {
     }
 
     /// Its wall clock shows these milliseconds since 1970 at this moment.
-    pub(crate) fn set_wall_clock(&self, wall_ms: u64) {
+    pub fn set_wall_clock(&self, wall_ms: u64) {
         *self.wall() = Some((tokio::time::Instant::now(), wall_ms));
     }
 
@@ -66,7 +66,7 @@ impl Process {
     }
 
     /// Starts a task of this process.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let number = {
             let mut tasks = self.tasks();
             tasks.last += 1;
@@ -83,7 +83,7 @@ impl Process {
     }
 
     /// No task runs from here on, until [`Process::resume`].
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         let _ =
             self.0
                 .state
@@ -91,7 +91,7 @@ impl Process {
     }
 
     /// Tasks run again.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         let paused =
             self.0
                 .state
@@ -102,13 +102,13 @@ impl Process {
     }
 
     /// No task runs ever again; all are dropped.
-    pub(crate) fn kill(&self) {
+    pub fn kill(&self) {
         self.0.state.store(DEAD, Ordering::Relaxed);
         self.wake_all();
     }
 
     /// Its clock runs like this from here on.
-    pub(crate) fn set_clock(&self, clock: Clock, run_started: Instant) {
+    pub fn set_clock(&self, clock: Clock, run_started: Instant) {
         *self.clock() = Some(SetClock { clock, run_started });
         self.0.set.fetch_add(1, Ordering::Relaxed);
         self.0.news.store(true, Ordering::Relaxed);
@@ -141,7 +141,7 @@ impl Process {
     }
 
     /// Whether it was killed.
-    pub(crate) fn is_dead(&self) -> bool {
+    pub fn is_dead(&self) -> bool {
         self.state() == DEAD
     }
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::harness::Sim;
-use crate::quic::{Listening, seeded_runtime};
-use crate::run::said;
+use crate::Sim;
+use crate::panics::{Listening, said};
+use crate::runtime::seeded_runtime;
 
 /// Runs a test of a program on a mesh of real nodes in virtual time, once for each of 32 seeds.
 ///
@@ -497,7 +497,7 @@ mod tests {
             Check::new().seeds(5..6).run(|_| async { panic!("to do") });
         }
         let mut test = Command::new(std::env::current_exe().expect("it runs"));
-        let name = "harness::runner::tests::the_line_of_a_test_that_is_usually_ignored_runs_it";
+        let name = "runner::tests::the_line_of_a_test_that_is_usually_ignored_runs_it";
         test.args([name, "--exact", "--nocapture", "--include-ignored"]);
         let ended = test.env(FAILS, "1").output().expect("it starts");
         let said = String::from_utf8_lossy(&ended.stderr);
@@ -514,7 +514,7 @@ mod tests {
             return check(|_| async {});
         }
         let mut test = Command::new(std::env::current_exe().expect("it runs"));
-        let name = "harness::runner::tests::a_replay_that_passes_names_the_likely_causes";
+        let name = "runner::tests::a_replay_that_passes_names_the_likely_causes";
         test.args([name, "--exact"]).env("ROLECAST_SIM_SEED", "5");
         let ended = test.output().expect("it starts");
         let said = String::from_utf8_lossy(&ended.stderr);
@@ -545,7 +545,7 @@ mod tests {
             });
         }
         let mut test = Command::new(std::env::current_exe().expect("it runs"));
-        let name = "harness::runner::tests::a_program_that_spins_is_ended_with_its_line";
+        let name = "runner::tests::a_program_that_spins_is_ended_with_its_line";
         test.args([name, "--exact", "--nocapture"]).env(SPINS, "1");
         let ended = test.output().expect("it starts");
         let said = String::from_utf8_lossy(&ended.stderr);

@@ -1,6 +1,8 @@
 //! A mesh of real nodes in virtual time, for tests of programs.
 
-use std::collections::BTreeMap;
+#[cfg(feature = "internal")]
+mod internal;
+
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -12,9 +14,11 @@ use rolecast::simulation::{Sight, Witness};
 use rolecast::{MeshSecret, Node, NodeBuilder};
 use rolecast_protocol::Engine;
 
-use crate::quic::{Dice, Effect, Network, NodePlace, Process, Rule, RuleId, Shape, seeded_bytes};
+use crate::network::rule::{Dice, Effect, Harm, Rule, RuleId};
+use crate::network::{Edge, Network, Shape, Slot};
+use crate::place::{NodePlace, seeded_bytes};
+use crate::process::Process;
 use crate::random::{Purpose, Stream};
-use crate::scenario::plan::{Edge, Harm, Slot};
 
 /// A mesh of real nodes in virtual time, as [`check()`](crate::check()) hands it to a test; cheap to clone.
 ///
@@ -101,14 +105,6 @@ impl Sim {
         sim
     }
 
-    /// Runs `measure` once on a mesh without nodes, without the time limit and the watchdog of a check.
-    ///
-    /// For the reports of the `rolecast-sim` command; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn run_unchecked<T>(seed: u64, measure: impl AsyncFnOnce(Sim) -> T) -> T {
-        crate::quic::runtime().block_on(async { measure(Sim::new(seed)).await })
-    }
-
     /// The seed from which everything in this run follows.
     #[must_use]
     pub fn seed(&self) -> u64 {
@@ -154,69 +150,6 @@ impl Sim {
     pub fn sent(&self) -> (u64, u64) {
         let trace = self.0.network.trace();
         (trace.datagrams, trace.bytes)
-    }
-
-    /// The hash over the times, addresses and lengths of all datagrams so far.
-    #[cfg(feature = "models")]
-    pub(crate) fn trace_hash(&self) -> crate::TraceHash {
-        self.0.network.trace().hash()
-    }
-
-    #[cfg(feature = "models")]
-    pub(crate) fn place_count(&self) -> Slot {
-        slot(self.state().places.len())
-    }
-
-    /// Adds empty places, for [`Sim::builder_at`].
-    #[cfg(feature = "models")]
-    pub(crate) fn add_places(&self, count: usize) {
-        self.state()
-            .places
-            .extend((0..count).map(|_| Spot::default()));
-    }
-
-    #[cfg(feature = "models")]
-    pub(crate) fn one_in(&self, count: usize) -> bool {
-        self.below(count) == 0
-    }
-
-    #[cfg(feature = "models")]
-    pub(crate) fn choose<T: Copy>(&self, choices: &[T]) -> T {
-        choices[self.below(choices.len())]
-    }
-
-    /// The bytes that a place has sent so far, by the place to which they went.
-    ///
-    /// For this crate's reports and tests; not part of the interface for programs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn sent_by(&self, place: usize) -> BTreeMap<usize, u64> {
-        self.0.network.sent_by(slot(place))
-    }
-
-    /// How many inboxes, buffers, untaken deliveries and calls the engine at a place has.
-    ///
-    /// For this crate's tests; not part of the interface for programs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn entries_for_programs(&self, place: usize) -> usize {
-        self.state().spot(place).entries.load(Ordering::Relaxed)
-    }
-
-    /// From here on, a node has only the seeds that the caller gives it.
-    ///
-    /// For this crate's reports and tests; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn omit_seeds(&self) {
-        self.state().omits_seeds = true;
-    }
-
-    /// The next process at this place has another key, as a node without a state directory has.
-    ///
-    /// For this crate's tests; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn change_key(&self, place: usize) {
-        self.state().places[place].place.change_key();
     }
 
     /// A number below `bound` that follows from the seed, for the test's own choices.
@@ -345,34 +278,6 @@ impl Sim {
         self.process(place).resume();
     }
 
-    /// Lets all clocks leap ahead while datagrams are in flight, as when the host of all machines is paused.
-    ///
-    /// For this crate's tests; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn leap(&self, by: Duration) {
-        let network = &self.0.network;
-        let by_us = i64::try_from(by.as_micros()).unwrap_or(i64::MAX);
-        let mut state = self.state();
-        for Spot { place, process, .. } in &mut state.places {
-            place.jump(network.now(), by_us);
-            process.set_clock(place.clock(), network.started().into_std());
-            process.set_wall_clock(place.wall_ms(network.now()));
-        }
-    }
-
-    /// Sets the wall clock at this place wrong by so many milliseconds, or with 0 right again. Returns what it shows, in milliseconds since 1970.
-    ///
-    /// For this crate's tests; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn set_date_error(&self, place: usize, error_ms: i64) -> u64 {
-        let mut state = self.state();
-        let Spot { place, process, .. } = &mut state.places[place];
-        place.set_date_error(error_ms);
-        let wall_ms = place.wall_ms(self.0.network.now());
-        process.set_wall_clock(wall_ms);
-        wall_ms
-    }
-
     /// Runs a task of the process at this place: it dies with a crash and is held up by a pause.
     ///
     /// # Panics
@@ -441,43 +346,6 @@ impl Sim {
             jitter_us: extra_us,
         };
         self.break_edges(None, effect)
-    }
-
-    /// Delays every datagram by `by`, and limits each path to `bytes_per_s`, behind a queue of `queue_bytes`.
-    ///
-    /// For the reports of the `rolecast-sim` command; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn lengthen(&self, by: Duration, bytes_per_s: u64, queue_bytes: u64) {
-        let extra_us = u64::try_from(by.as_micros()).unwrap_or(u64::MAX / 4);
-        let jitter_us = 0;
-        let longer = Effect::Slow {
-            extra_us,
-            jitter_us,
-        };
-        let narrow = Effect::Narrow {
-            bytes_per_s,
-            queue_bytes,
-        };
-        self.break_edges(None, longer);
-        self.break_edges(None, narrow);
-    }
-
-    /// Gives every path this latency instead of one that follows from the seed. Call it before any node starts.
-    ///
-    /// For tests that assert a delay; not part of the interface for programs.
-    #[doc(hidden)]
-    pub fn fix_latency(&self, latency: Duration) {
-        let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX / 4);
-        self.0.network.reshape(Shape {
-            latency_us: (us, us),
-            jitter_us: us,
-        });
-    }
-
-    /// Lifts the loss that the seed may have drawn. Call it before anything is broken.
-    #[doc(hidden)]
-    pub fn lose_nothing(&self) {
-        self.0.network.lift(RuleId(1));
     }
 
     /// Mends this and nothing else.

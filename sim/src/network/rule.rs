@@ -1,22 +1,22 @@
-//! Rules: what the network does to datagrams during a fault, and which rules each fault of a plan imposes for how long.
+//! Rules: what the network does to datagrams during a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 use rolecast_membership::Time;
+use serde::{Deserialize, Serialize};
 
-use super::network::Datagram;
+use super::{Datagram, Edge};
 use crate::random::{Purpose, Stream};
-use crate::scenario::plan::{Breakage, Edge, FOREVER_US, Fault, Harm, Manner, Paths, Span};
 
 /// The name of a rule that is in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RuleId(pub(crate) u64);
+pub struct RuleId(pub u64);
 
 /// What happens to datagrams on some paths.
 #[derive(Debug)]
-pub(crate) struct Rule {
+pub struct Rule {
     /// On which directed paths; on all if not said.
     edges: Option<BTreeSet<Edge>>,
     effect: Effect,
@@ -31,27 +31,85 @@ pub(crate) struct Rule {
 
 /// What can happen to a datagram.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Effect {
+pub enum Effect {
     /// It is lost.
     Cut,
     /// It is held until the rule is lifted.
     Jam,
     /// It comes later by so much, and by up to so much more.
-    Slow { extra_us: u64, jitter_us: u64 },
+    Slow {
+        /// The delay of every datagram.
+        extra_us: u64,
+        /// The longest further delay.
+        jitter_us: u64,
+    },
     /// It is lost, duplicated, reordered or damaged.
     Harm(Harm),
     /// A path has limited bandwidth; excess datagrams are queued, and lost when the queue is full.
-    Narrow { bytes_per_s: u64, queue_bytes: u64 },
+    Narrow {
+        /// The bandwidth of each path.
+        bytes_per_s: u64,
+        /// The size of its queue.
+        queue_bytes: u64,
+    },
+}
+
+/// How packets come to harm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Harm {
+    /// A percentage of the packets are lost, each for itself.
+    Loss {
+        /// The percentage.
+        percent: u8,
+    },
+    /// They are lost in bursts, as Gilbert (1960) and Elliott (1963) describe it: a path is good or bad, and moves between the two with each packet.
+    Burst {
+        /// The chance for each packet, in thousandths, that a good path turns bad.
+        enter_permille: u16,
+        /// The chance for each packet, in thousandths, that a bad path turns good.
+        leave_permille: u16,
+        /// A percentage of the packets are lost while the path is bad.
+        percent: u8,
+    },
+    /// A percentage of the packets arrive twice.
+    Duplicate {
+        /// The percentage.
+        percent: u8,
+    },
+    /// A percentage of the packets arrive later than others that were sent after them.
+    Reorder {
+        /// The percentage.
+        percent: u8,
+        /// By how much at most.
+        by_us: u64,
+    },
+    /// A percentage of the packets arrive with other bytes than were sent.
+    Corrupt {
+        /// The percentage.
+        percent: u8,
+    },
+    /// A percentage of the packets arrive shorter than they were sent.
+    Truncate {
+        /// The percentage.
+        percent: u8,
+    },
+    /// None that is longer arrives.
+    Mtu {
+        /// The length of the longest packet that arrives, in bytes.
+        bytes: u16,
+    },
 }
 
 /// The seed of a rule's random streams; each path has its own stream.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Dice {
-    pub(crate) seed: u64,
+pub struct Dice {
+    /// The run's seed.
+    pub seed: u64,
     /// The number of the fault.
-    pub(crate) fault: u32,
+    pub fault: u32,
     /// Which part of it.
-    pub(crate) part: u32,
+    pub part: u32,
 }
 
 impl Dice {
@@ -95,7 +153,7 @@ pub(crate) struct Fate {
 
 impl Rule {
     /// A rule for these paths, or for all.
-    pub(crate) fn new(edges: Option<BTreeSet<Edge>>, effect: Effect, dice: Dice) -> Self {
+    pub fn new(edges: Option<BTreeSet<Edge>>, effect: Effect, dice: Dice) -> Self {
         Rule {
             edges,
             effect,
@@ -250,106 +308,6 @@ impl Condition {
 
 /// What a jam holds before it loses what comes on top.
 const HELD_BYTES_MAX: usize = 4 << 20;
-
-/// A rule that a fault puts in force for a while.
-#[derive(Clone, Debug)]
-pub(crate) struct Imposed {
-    pub(crate) id: RuleId,
-    /// How long after the fault's beginning.
-    pub(crate) after_us: u64,
-    /// For how long; for good if not given.
-    pub(crate) for_us: Option<u64>,
-    edges: Option<Vec<Edge>>,
-    effect: Effect,
-    dice: Dice,
-}
-
-impl Imposed {
-    /// The rule, with its own random streams.
-    pub(crate) fn rule(&self) -> Rule {
-        let edges = self.edges.as_ref();
-        let edges = edges.map(|edges| edges.iter().copied().collect());
-        Rule::new(edges, self.effect, self.dice)
-    }
-}
-
-/// The rules that follow from a fault of the plan.
-pub(crate) fn rules_of(seed: u64, fault: &Fault) -> Vec<Imposed> {
-    let rule = |part: u32, (after_us, for_us): (u64, u64), edges, effect| Imposed {
-        id: RuleId(u64::from(fault.id) << 32 | u64::from(part)),
-        after_us,
-        for_us: (for_us != FOREVER_US).then_some(for_us),
-        edges,
-        effect,
-        dice: Dice {
-            seed,
-            fault: fault.id,
-            part,
-        },
-    };
-    match &fault.what {
-        Breakage::Cut { manner, spans, .. } => {
-            let effect = match *manner {
-                Manner::Drop => Effect::Cut,
-                Manner::Jam => Effect::Jam,
-                Manner::Slow(extra_us) => Effect::Slow {
-                    extra_us,
-                    jitter_us: 0,
-                },
-            };
-            let parts = (0..).zip(spans);
-            let of_span = |(part, span): (u32, &Span)| {
-                let time = (span.after_us, span.for_us);
-                rule(part, time, Some(span.edges.clone()), effect)
-            };
-            parts.map(of_span).collect()
-        }
-        Breakage::Packets {
-            paths,
-            harm,
-            for_us,
-        } => vec![rule(0, (0, *for_us), on(paths), Effect::Harm(*harm))],
-        &Breakage::Slow {
-            ref paths,
-            extra_us,
-            jitter_us,
-            for_us,
-        } => {
-            let effect = Effect::Slow {
-                extra_us,
-                jitter_us,
-            };
-            vec![rule(0, (0, for_us), on(paths), effect)]
-        }
-        &Breakage::Narrow {
-            ref paths,
-            bytes_per_s,
-            queue_bytes,
-            for_us,
-        } => {
-            let effect = Effect::Narrow {
-                bytes_per_s,
-                queue_bytes,
-            };
-            vec![rule(0, (0, for_us), on(paths), effect)]
-        }
-        Breakage::Reset { .. }
-        | Breakage::Crash { .. }
-        | Breakage::Leave { .. }
-        | Breakage::Join { .. }
-        | Breakage::Pause { .. }
-        | Breakage::Drift { .. }
-        | Breakage::Jump { .. } => Vec::new(),
-    }
-}
-
-/// The directed paths that a rule applies to; `None` means all.
-fn on(paths: &Paths) -> Option<Vec<Edge>> {
-    match paths {
-        Paths::All => None,
-        Paths::Of(edges) => Some(edges.clone()),
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -29,6 +29,7 @@ use rolecast_membership::{Event as MembershipEvent, NodeId, RoleName, Time};
 use rolecast_protocol::{
     Answer, CallId, Event, FlowId, Gap, InboxId, Limits, Origin, Refusal, ReplyTo, Seq,
 };
+use rolecast_sim::internal::Clock;
 
 pub use bounds::{Bounds, check_link, check_usage, left_over};
 pub use calls::{Called, Callee, Calling};
@@ -38,7 +39,6 @@ pub use observation::{Observation, Recorded};
 pub use views::{Truth, View};
 pub use violation::{Broken, CallName, Instead, MessageName, Name, Violation};
 
-use crate::clock::Clock;
 use crate::scenario::Scenario;
 use calls::{Answered, Calls};
 use flows::{Arrivals, Consumed, Flows, OwnTime, SlowMember};

@@ -1,10 +1,10 @@
-//! The deterministic simulator of Rolecast.
+//! The deterministic simulator with which Rolecast tests itself. It builds on [`rolecast_sim`], the harness for users' tests.
 //!
 //! It runs the production [`Engine`](rolecast_protocol::Engine) of many nodes in virtual time, breaks the network and the nodes between them, and checks every promise from what the protocol cannot see.
 //! A run follows from its seed alone: the same seed gives the same events, and the same [`TraceHash`], on every machine.
 //!
 //! ```
-//! use rolecast_sim::{Scenario, run};
+//! use rolecast_simulator::{Scenario, run};
 //!
 //! let outcome = run(&Scenario::draw(42, Some(3)));
 //! assert!(outcome.violation.is_none());
@@ -24,23 +24,16 @@
 //! | `models` | programs that use the public APIs, and the models that check what they observe |
 //! | `search` | many runs: exhaustive searches, planted bugs |
 //! | `report` | what a run records: trace, statistics, reach probes, frames |
-//! | `harness` | [`check()`] and [`Sim`], with which users test their own programs |
-//! | `clock`, `random` | the clocks of nodes and the seeded random streams, which all of these share |
 
 pub mod check;
-mod clock;
-mod harness;
 pub mod models;
 mod quic;
-pub mod random;
 mod report;
 mod run;
 mod scenario;
 mod search;
 mod world;
 
-pub use clock::Clock;
-pub use harness::{Check, Outage, Sim, Verdict, check, millis, secs};
 pub use report::film::Passage;
 pub use report::probe;
 pub use report::statistics::{Quantiles, Statistics};
@@ -53,11 +46,6 @@ pub use scenario::{aim, plan, replay, words, workload};
 #[cfg(feature = "canaries")]
 pub use search::canary;
 pub use search::{exhaust, pool};
-
-/// The examples of the guide are run as they stand there.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/guides/testing.md")]
-mod testing_your_app {}
 
 /// Seeds, each with its family or model if it needs one, and replay lines at which a promise was once broken, one on a line; what follows a `#` says which.
 pub const REGRESSIONS: &str = include_str!("../regressions.txt");

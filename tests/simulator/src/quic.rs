@@ -5,21 +5,17 @@
 //! So the trace of a run, which chains when, from where, to where and how much was sent, is the same for each repeat of a seed.
 //!
 //! Begin with `run`, which plays a scenario.
-//! `network`, `rule` and `strays` are the UDP network and its faults; `place`, `process` and `panics` start, pause and kill nodes and notice their panics.
+//! The network and the machines come from [`rolecast_sim::internal`]; `rule` turns faults into the network's rules, and `mesh` knows what runs at each place.
 //! `program`, `electorate`, `workforce` and `store` are the programs on the nodes.
 //! `witness`, `watch`, `journal` and `traffic` observe them for the checker.
 
 mod electorate;
 mod journal;
-mod network;
-mod panics;
-mod place;
-mod process;
+mod mesh;
 mod program;
 mod rule;
 mod run;
 mod store;
-mod strays;
 mod traffic;
 mod watch;
 mod witness;
@@ -28,18 +24,12 @@ mod workforce;
 use std::borrow::Cow;
 use std::io::Write;
 
-use tokio::runtime::{Builder, Runtime};
+use rolecast_sim::internal::{Listening, runtime};
 
 use crate::check::{Broken, Violation};
 use crate::run::Outcome;
 use crate::scenario::{Level, Scenario};
 use run::World;
-
-pub(crate) use network::{Network, Shape};
-pub(crate) use panics::Listening;
-pub(crate) use place::{NodePlace, bytes as seeded_bytes};
-pub(crate) use process::Process;
-pub(crate) use rule::{Dice, Effect, Rule, RuleId};
 
 /// Runs a scenario with whole nodes, to its end or to the first broken promise.
 pub(crate) fn run(
@@ -83,26 +73,4 @@ fn run_world<'a>(world: impl FnOnce() -> World<'a>) -> Outcome {
         });
     }
     outcome
-}
-
-/// A runtime whose clock jumps ahead whenever all tasks wait.
-pub(crate) fn runtime() -> Runtime {
-    seeded_runtime(0, || ())
-}
-
-/// Like [`runtime`], but calls `on_idle` whenever all tasks wait.
-///
-/// With `--cfg tokio_unstable`, the seed decides tokio's random choices, such as the branch of a `select!`. Rolecast itself leaves none to tokio.
-pub(crate) fn seeded_runtime(seed: u64, on_idle: impl Fn() + Send + Sync + 'static) -> Runtime {
-    let mut builder = Builder::new_current_thread();
-    #[cfg(tokio_unstable)]
-    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-    #[cfg(not(tokio_unstable))]
-    let _ = seed;
-    builder
-        .on_thread_park(on_idle)
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .expect("a runtime of one thread needs nothing of the system")
 }

@@ -1,9 +1,10 @@
 //! Runs a scenario or a model once, and describes the outcome.
 
-use std::any::Any;
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
+
+use rolecast_sim::internal::said;
 
 use crate::check::{Broken, Recorded, Violation};
 use crate::models::ModelRun;
@@ -177,15 +178,6 @@ fn timed(scenario: &Scenario, world: impl FnOnce() -> Outcome) -> Outcome {
         .unwrap_or_else(|panic| panicked(scenario, said(panic.as_ref())));
     outcome.statistics.wall_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
     outcome
-}
-
-/// Extracts the message from a panic's payload.
-pub(crate) fn said(panic: &(dyn Any + Send)) -> String {
-    let said = panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or_else(|| panic.downcast_ref::<&str>().copied());
-    said.unwrap_or("without a word").to_string()
 }
 
 /// The outcome of a run that ended in a panic.

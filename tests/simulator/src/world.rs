@@ -34,12 +34,12 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Schedule, Time};
 use rolecast_protocol::{Engine, FlowId, InboxId, Input, StreamKind};
+use rolecast_sim::internal::Clock;
 
 use crate::check::inboxes::SentSoFar;
 use crate::check::{
     Bounds, Broken, Name, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,
 };
-use crate::clock::Clock;
 use crate::report::film::{Film, Stamp};
 use crate::report::probe::{Reached, sometimes};
 use crate::report::statistics::{Histogram, Statistics};

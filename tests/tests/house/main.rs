@@ -178,6 +178,10 @@ fn crates_depend_on_each_other_one_way() {
         ),
         (
             "rolecast-sim",
+            &["rolecast", "rolecast-membership", "rolecast-protocol"],
+        ),
+        (
+            "rolecast-simulator",
             &[
                 "rolecast",
                 "rolecast-gateway",
@@ -186,6 +190,7 @@ fn crates_depend_on_each_other_one_way() {
                 "rolecast-protocol",
                 "rolecast-queue",
                 "rolecast-quorum",
+                "rolecast-sim",
                 "rolecast-usage",
             ],
         ),
@@ -219,7 +224,7 @@ fn users_of_the_library_get_nothing_of_the_command_line() {
         .iter()
         .flat_map(|name| used(&packages[*name]))
         .collect();
-    let of_tools: BTreeSet<&str> = ["rolecast-cli", "rolecast-gateway", "rolecast-sim"]
+    let of_tools: BTreeSet<&str> = ["rolecast-cli", "rolecast-gateway", "rolecast-simulator"]
         .iter()
         .flat_map(|name| used(&packages[*name]))
         .collect();
@@ -238,6 +243,18 @@ fn users_of_the_library_get_nothing_of_the_command_line() {
     assert!(
         strangers.is_empty(),
         "the library links {strangers:?}, which only the command line needs"
+    );
+}
+
+#[test]
+fn the_test_harness_links_nothing_that_the_library_does_not() {
+    let library = linked_into("rolecast");
+    let harness = linked_into("rolecast-sim");
+    let further: Vec<_> = harness.difference(&library).collect();
+    assert_eq!(
+        further,
+        ["rolecast-sim"],
+        "users' tests would compile these; Rolecast's own simulator is in tests/simulator"
     );
 }
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Answer, CallId, CallKind, InboxId, Refusal, ReplyTo, Target};
+use rolecast_sim::internal::Clock;
 
 use super::incarnations::{Incarnations, ProcessId};
 use super::violation::{Broken, CallName, Violation};
-use crate::clock::Clock;
 
 /// A call that an engine accepted.
 #[derive(Clone, Debug)]

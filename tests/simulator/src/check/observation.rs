@@ -8,9 +8,9 @@ use rolecast_protocol::{
     CallId, Event, FlowId, Gap, InboxId, Lagged, LargeEnd, Origin, Refusal, ReplyTo,
     Started as FlowStart,
 };
+use rolecast_sim::internal::Clock;
 
 use super::{Called, Calling, Name, ProcessId, Receiving, Sending};
-use crate::clock::Clock;
 
 /// Something that happened at the edge of one engine.
 #[derive(Clone, Debug)]

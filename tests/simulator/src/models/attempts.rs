@@ -18,11 +18,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rolecast::Node;
+use rolecast_sim::{Sim, millis, secs};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::models::keepers::{await_leader, keeper, start};
-use crate::{Sim, millis, secs};
 use history::{Fault, History, Span, Victim};
 
 /// How long jobs are submitted, and faults begin.

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rolecast::{Answer, Message, Pick, SendError};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::time::{sleep, timeout};
 
 use super::aim::Moment;
 use super::lan::{Lan, NEVER, VICTIM, number_in};
-use crate::{Sim, millis, secs};
 
 const ROLE: &str = "api";
 /// A timeout that outlasts the detection of a crash.

@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rolecast::{Dissemination, ElectorState, Node, SlowReceivers};
 use rolecast_membership::DISPATCHER_PREFIX;
+use rolecast_sim::{Sim, millis, secs};
 use tokio::time::sleep;
 
 use super::lan::NEVER;
-use crate::{Sim, millis, secs};
 use history::{Failure, Feature, History, Process};
 
 /// The place of the node that has no seeds, and is the seed of all others.

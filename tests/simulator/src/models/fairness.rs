@@ -5,10 +5,10 @@
 use std::sync::{Arc, Mutex};
 
 use rolecast::{Job, Node};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::time::sleep;
 
 use super::keepers;
-use crate::{Sim, millis, secs};
 
 const QUEUE: &str = "jobs";
 const JOBS: usize = 60;

@@ -22,11 +22,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::{Limits, Node};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::task::JoinSet;
 
 use super::aim::{Aim, Moment};
 use super::keepers::keeper;
-use crate::{Sim, millis, secs};
 use client::Client;
 use connection::Transport;
 use history::History;

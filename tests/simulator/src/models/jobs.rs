@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rolecast::{JobError, JobResult};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::time::{sleep, timeout};
 
 use super::aim::Moment;
 use super::lan::{Lan, NEVER, VICTIM, number_in};
-use crate::{Sim, millis, secs};
 
 const QUEUE: &str = "jobs";
 const TIME_LIMIT: Duration = millis(400);

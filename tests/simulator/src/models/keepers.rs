@@ -1,8 +1,7 @@
 //! Starts a mesh with keepers, for the models and the tests of kept jobs.
 
 use rolecast::{Node, NodeBuilder};
-
-use crate::{Sim, secs};
+use rolecast_sim::{Sim, secs};
 
 /// Starts one of `seats` keepers. The keeper at place 0 has seat 1, and so on.
 pub async fn keeper(builder: NodeBuilder, place: usize, seats: usize) -> Node {

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use rolecast::{Limits, Node};
+use rolecast_sim::{Sim, millis, secs};
 
 use super::aim::{Aim, Moment};
-use crate::{Sim, millis, secs};
 
 /// The place of the node that may fail.
 pub(super) const VICTIM: usize = 2;

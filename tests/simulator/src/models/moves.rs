@@ -15,12 +15,12 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rolecast::{Limits, Node};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::gateway::client::{self, Client};
 use super::keepers::keeper;
-use crate::{Sim, millis, secs};
 use model::History;
 
 const GATEWAYS: [usize; 3] = [0, 1, 2];

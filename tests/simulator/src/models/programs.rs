@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::{Limits, Node, NodeBuilder};
+use rolecast_sim::{Sim, millis, secs};
 
 use super::aim::{Aim, Moment};
-use crate::{Sim, millis, secs};
 use history::History;
 use tasks::{Phase, Program, Progress};
 

@@ -4,10 +4,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use rolecast_membership::Time;
+use rolecast_sim::internal::Listening;
 
 use super::{Model, ModelRun, owners, store, voters};
 use crate::check::{Broken, Violation};
-use crate::quic::Listening;
 use crate::{Outcome, TraceHash};
 
 pub(super) trait PureWorld {

@@ -1,15 +1,17 @@
-//! Runs a model in the harness of [`check()`](crate::check()), and turns the result into an [`Outcome`].
+//! Runs a model in the harness of [`rolecast_sim::check`], and turns the result into an [`Outcome`].
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
+use rolecast_sim::internal::run_seed;
+use rolecast_sim::{Check, Sim, secs};
 
 use super::{
     Model, ModelRun, attempts, calls, disruption, fairness, gateway, jobs, moves, programs,
 };
 use crate::check::{Broken, Violation};
-use crate::{Check, Outcome, Sim, replay, secs};
+use crate::{Outcome, TraceHash, replay};
 
 pub(super) fn run(run: ModelRun) -> Outcome {
     let started = Instant::now();
@@ -22,7 +24,7 @@ pub(super) fn run(run: ModelRun) -> Outcome {
         simulate(run.model, sim.clone()).await;
     };
     let check = Check::new().within(time_limit(run.model));
-    let (_, failure) = check.run_seed(run.seed, &test, replay::model_command(run));
+    let failure = run_seed(&check, run.seed, &test, replay::model_command(run));
     let mut outcome = outcome.into_inner();
     outcome.violation = failure.map(|what| Violation {
         at: rolecast_membership::Time::from_micros(outcome.statistics.virtual_us),
@@ -72,7 +74,7 @@ impl Drop for RecordOnDrop<'_> {
     fn drop(&mut self) {
         let mut outcome = self.outcome.borrow_mut();
         outcome.nodes = self.sim.place_count();
-        outcome.hash = self.sim.trace_hash();
+        outcome.hash = TraceHash(self.sim.trace_hash());
         outcome.statistics.virtual_us = self.sim.now().as_micros() as u64;
     }
 }

@@ -12,12 +12,11 @@ use std::time::Duration;
 use rolecast::simulation::Disk;
 use rolecast::{InboxItem, Node, NodeBuilder, Owner, Ownership};
 use rolecast_membership::{Profile, Time};
+use rolecast_sim::internal::{Process, Purpose, Stream};
 
-use super::process::Process;
 use super::run::operator::directory;
 use super::watch::Watch;
 use crate::check::{Broken, ProcessId};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{Breakage, Slot};
 use crate::scenario::{Level, Scenario};
 

@@ -9,15 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rolecast::{Inbox, InboxItem, LargeMessage, Message, Node, RegisterError};
 use rolecast_membership::RoleName;
 use rolecast_protocol::Origin;
+use rolecast_sim::internal::{Process, Stream};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use asking::World;
 
 use super::journal::{Entry, Journal};
-use super::process::Process;
 use super::watch::Watch;
 use crate::check::{Broken, ProcessId};
-use crate::random::Stream;
 use crate::scenario::plan::Slot;
 use crate::scenario::workload::Workload;
 use crate::world::application::payload;

@@ -15,27 +15,27 @@ use std::time::Duration;
 use rolecast::simulation::Witness;
 use rolecast::{Limits, MeshSecret, Node};
 use rolecast_membership::{RoleName, Schedule, Time};
+use rolecast_sim::internal::{
+    Luck, Network, Process, Purpose, RuleId, Shape, Start, Stream, address, seeded_bytes,
+};
 
 use super::electorate::Electorate;
 use super::journal::Journal;
-use super::network::{Luck, Network, Shape};
-use super::place::{Mesh, Running, Seat, Start, bytes};
-use super::process::Process;
+use super::mesh::{Mesh, Running, Seat};
 use super::program::{Host, Program};
-use super::rule::{Imposed, RuleId, rules_of};
+use super::rule::{Imposed, rules_of};
 use super::store::Store;
 use super::watch::Watch;
 use super::witness::ProcessWitness;
 use super::workforce::Workforce;
 use crate::check::{Broken, Name, ProcessId, Violation};
-use crate::random::{Purpose, Stream};
 use crate::report::probe::{Probe, Reached, sometimes};
 use crate::report::statistics::Statistics;
+use crate::report::trace::TraceHash;
 use crate::run::Outcome;
 use crate::scenario::plan::{Restart, Slot};
 use crate::scenario::workload::Workload;
 use crate::scenario::{Level, Scenario};
-use crate::world::process::address;
 
 /// Something that is to happen.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ impl<'a> World<'a> {
             store: (scenario.level == Level::Kept).then(|| Store::new(&watch, scenario)),
             watch,
             network,
-            secret: MeshSecret::from_bytes(bytes(scenario.seed, Purpose::Key, u64::MAX)),
+            secret: MeshSecret::from_bytes(seeded_bytes(scenario.seed, Purpose::Key, u64::MAX)),
             mesh: Mesh {
                 roles,
                 seats: Arc::new(Mutex::new(seats)),
@@ -248,7 +248,7 @@ impl<'a> World<'a> {
             seed: self.scenario.seed,
             nodes: self.scenario.nodes,
             violation,
-            hash: trace.hash(),
+            hash: TraceHash(trace.hash()),
             effects: kinds.zip(self.effects).collect(),
             statistics,
             reached,
@@ -296,8 +296,12 @@ impl<'a> World<'a> {
         let start = self.mesh.seats()[usize::from(slot)]
             .place
             .next(seed, slot, &self.network);
+        let name = Name {
+            slot,
+            incarnation: start.incarnation,
+        };
         let journal = Journal::default();
-        let witness = ProcessWitness::new(&self.watch, start.name, start.clock, &journal);
+        let witness = ProcessWitness::new(&self.watch, name, start.clock, &journal);
         if start.past_clock {
             self.watch.reach(Probe::EpochPastClock);
             let now = self.network.now();
@@ -345,9 +349,9 @@ impl<'a> World<'a> {
         let started = builder.start().await;
         let node = started.map_err(|why| {
             let what = format!("a node did not start: {why}");
-            self.violation(start.name, Broken::Command { what })
+            self.violation(name, Broken::Command { what })
         })?;
-        let stream_place = u64::from(slot) << 16 | u64::from(start.name.incarnation);
+        let stream_place = u64::from(slot) << 16 | u64::from(start.incarnation);
         let stream = Stream::new(seed, Purpose::Application, stream_place);
         if let Some(electorate) = &self.electorate {
             electorate.start(id, slot, &node, &start.process);
@@ -356,7 +360,7 @@ impl<'a> World<'a> {
             workforce.start(id, slot, &node, &start.process);
         }
         if let Some(store) = &self.store {
-            store.start(start.name, &node, &start.process);
+            store.start(name, &node, &start.process);
         }
         let host = Host {
             id,

@@ -16,15 +16,14 @@ use rolecast::{DEFAULT_CONSUMER, KeptError, Node, NodeBuilder};
 use rolecast_kept::BYTES_MIN;
 use rolecast_kept::simulated::{Scarcity, SimDisk};
 use rolecast_membership::Time;
+use rolecast_sim::internal::{Process, Purpose, Stream};
 use tokio::time::sleep;
 
 use self::ledger::{Ledger, Order};
 use super::electorate::ELECTORS;
-use super::process::Process;
 use super::watch::Watch;
 use super::workforce::OnEnd;
 use crate::check::{Broken, Name};
-use crate::random::{Purpose, Stream};
 use crate::scenario::Scenario;
 use crate::scenario::plan::{Breakage, Slot};
 

@@ -10,9 +10,9 @@ use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName, Tim
 use rolecast_protocol::{
     Answer, CallId, Engine, Event, FlowId, Limits, Origin, StreamKind, messages_for,
 };
+use rolecast_sim::internal::Network;
 use tokio::sync::Notify;
 
-use super::network::Network;
 use super::traffic::Traffic;
 use crate::check::{
     Bounds, Broken, Name, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,

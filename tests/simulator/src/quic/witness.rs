@@ -15,13 +15,13 @@ use rolecast_protocol::{
     Accepted, Batch, CloseReason, Delivery, Engine, Event, FlowId, InboxId, Input, LinkId, Mode,
     Origin, Output, Reach, Seq, SlowMembers, StreamKind, Ticket,
 };
+use rolecast_sim::internal::Clock;
 
 use super::journal::Journal;
 use super::watch::Watch;
 use crate::check::{
     Broken, Called, Callee, Calling, Holder, Name, Observation, ProcessId, Receiving, Sending,
 };
-use crate::clock::Clock;
 use crate::report::probe::Probe;
 use crate::world::application::{announcement, end};
 

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use rolecast::{Job, JobError, JobResult, Node, NodeBuilder};
 use rolecast_membership::Time;
+use rolecast_sim::internal::{Process, Purpose, Stream};
 use tokio::time::{sleep, timeout};
 
 use super::electorate::ELECTORS;
-use super::process::Process;
 use super::watch::Watch;
 use crate::check::{Broken, ProcessId};
-use crate::random::{Purpose, Stream};
 use crate::scenario::Scenario;
 use crate::scenario::plan::Slot;
 

@@ -1,9 +1,9 @@
 //! Faults that wait for a rare moment, and then hit a node that is involved in it.
 
+use rolecast_sim::internal::Stream;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Breakage, CutShape, Restart, Slot};
-use crate::random::Stream;
 
 /// A fault whose time and place the run decides. It fires at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

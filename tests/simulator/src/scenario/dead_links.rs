@@ -2,9 +2,9 @@
 
 use rolecast_membership::Profile;
 use rolecast_protocol::Limits;
+use rolecast_sim::internal::{Purpose, Stream};
 
 use super::Scenario;
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{
     Breakage, CutShape, Edge, FOREVER_US, Fault, FaultPlan, Manner, Restart, Slot, Span,
 };

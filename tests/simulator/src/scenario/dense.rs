@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use rolecast_membership::{Profile, Time};
 use rolecast_protocol::{Dissemination, Limits, Mode, Order};
+use rolecast_sim::internal::{Purpose, Stream};
 
 use super::Scenario;
 use super::aim::{Aim, Moment};
 use super::draw::draw_attached;
 use super::plan::{Breakage, CutShape, Fault, FaultPlan, Recipe, Slot};
 use super::workload::{Ask, Choice, Operation, Turnover};
-use crate::random::{Purpose, Stream};
 
 /// What most operations of a run are about.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use rolecast_membership::{Profile, Time};
 use rolecast_protocol::Limits;
+use rolecast_sim::internal::{Purpose, Stream};
 
 use super::{Family, Level, NetworkShape, Scenario};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{FaultPlan, Slot};
 use crate::scenario::workload::{Draft, Turnover, Workload};
 

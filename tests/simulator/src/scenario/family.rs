@@ -1,8 +1,8 @@
 //! Named families of scenarios.
 
 use rolecast_protocol::Dissemination;
+use rolecast_sim::internal::{Purpose, Stream};
 
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{FaultKind, Recipe, Slot};
 use crate::scenario::workload::Style;
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use draw::{Busy, Recipe};
 pub use kind::FaultKind;
+pub use rolecast_sim::internal::{Edge, Harm, Slot};
 
 /// All faults of a run, in the order of their beginnings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,12 +32,6 @@ pub struct Fault {
     #[serde(flatten)]
     pub what: Breakage,
 }
-
-/// The place of a node in the mesh, from 0; whatever process runs there has this number.
-pub type Slot = u16;
-
-/// A directed path: from the first place to the second.
-pub type Edge = (Slot, Slot);
 
 /// A duration that does not end: what it breaks stays broken for good.
 pub const FOREVER_US: u64 = u64::MAX;
@@ -106,6 +101,9 @@ pub enum Breakage {
         b: Slot,
     },
     /// Packets come to harm.
+    ///
+    /// The transport retransmits a stream's packets, so at the level of engines harm to them only delays the stream.
+    /// `Corrupt`, `Truncate` and `Mtu` affect only whole nodes.
     Packets {
         /// The paths that the fault affects.
         paths: Paths,
@@ -201,55 +199,6 @@ pub enum Paths {
     All,
     /// Only the listed paths.
     Of(Vec<Edge>),
-}
-
-/// How packets come to harm.
-///
-/// The transport retransmits a stream's packets, so at the level of engines harm to them only delays the stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Harm {
-    /// A percentage of the packets are lost, each for itself.
-    Loss {
-        /// The percentage.
-        percent: u8,
-    },
-    /// They are lost in bursts, as Gilbert (1960) and Elliott (1963) describe it: a path is good or bad, and moves between the two with each packet.
-    Burst {
-        /// The chance for each packet, in thousandths, that a good path turns bad.
-        enter_permille: u16,
-        /// The chance for each packet, in thousandths, that a bad path turns good.
-        leave_permille: u16,
-        /// A percentage of the packets are lost while the path is bad.
-        percent: u8,
-    },
-    /// A percentage of the packets arrive twice.
-    Duplicate {
-        /// The percentage.
-        percent: u8,
-    },
-    /// A percentage of the packets arrive later than others that were sent after them.
-    Reorder {
-        /// The percentage.
-        percent: u8,
-        /// By how much at most.
-        by_us: u64,
-    },
-    /// A percentage of the packets arrive with other bytes than were sent (level `quic` only).
-    Corrupt {
-        /// The percentage.
-        percent: u8,
-    },
-    /// A percentage of the packets arrive shorter than they were sent (level `quic` only).
-    Truncate {
-        /// The percentage.
-        percent: u8,
-    },
-    /// None that is longer arrives (level `quic` only).
-    Mtu {
-        /// The length of the longest packet that arrives, in bytes.
-        bytes: u16,
-    },
 }
 
 impl Fault {

@@ -320,7 +320,13 @@ impl Display for Fault {
                 paths,
                 harm,
                 for_us,
-            } => write!(f, "{harm} {} for {}", On(paths), Lasting(*for_us)),
+            } => write!(
+                f,
+                "{} {} for {}",
+                Harmed(*harm),
+                On(paths),
+                Lasting(*for_us)
+            ),
             Breakage::Slow {
                 paths,
                 extra_us,
@@ -350,9 +356,12 @@ impl Display for Fault {
     }
 }
 
-impl Display for Harm {
+/// What happens to packets.
+struct Harmed(Harm);
+
+impl Display for Harmed {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
+        match &self.0 {
             Harm::Loss { percent } => write!(f, "{percent} % of the packets are lost"),
             Harm::Burst { percent, .. } => {
                 write!(f, "in bursts {percent} % of the packets are lost")

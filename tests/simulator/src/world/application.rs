@@ -10,9 +10,9 @@ use rolecast_protocol::{
     Batch, BatchBuilder, CallId, FlowId, Headers, InboxId, Mode, Origin, Refusal, ReplyTo,
     SlowMembers, Ticket,
 };
+use rolecast_sim::internal::{Purpose, Stream};
 
 use crate::check::Holder;
-use crate::random::{Purpose, Stream};
 
 /// One application.
 #[derive(Debug)]

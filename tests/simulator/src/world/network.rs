@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{LinkId, StreamKind};
+use rolecast_sim::internal::Stream;
 
 use crate::check::ProcessId;
-use crate::random::Stream;
 use crate::scenario::NetworkShape;
 use crate::scenario::plan::Slot;
 

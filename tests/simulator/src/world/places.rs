@@ -4,15 +4,14 @@ use std::net::SocketAddr;
 
 use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record, Time};
 use rolecast_protocol::{Config, Engine};
+use rolecast_sim::internal::{Clock, Purpose, Stream, address, derive};
 
 use super::{Happening, World};
 use crate::check::{Name, Observation, ProcessId, Violation};
-use crate::clock::Clock;
-use crate::random::{Purpose, Stream, derive};
 use crate::report::probe::sometimes;
 use crate::scenario::plan::{Restart, Slot};
 use crate::world::application::Application;
-use crate::world::process::{Process, address};
+use crate::world::process::Process;
 
 /// A place where processes follow each other.
 #[derive(Debug, Default)]

@@ -1,15 +1,14 @@
 //! One process: an engine, its application, and what a driver keeps for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 use rolecast_protocol::{Engine, FlowId, InboxId, LinkId};
+use rolecast_sim::internal::Clock;
 
 use crate::check::{Holder, Name, ProcessId, Truth, View};
-use crate::clock::Clock;
-use crate::scenario::plan::Slot;
 use crate::world::Happening;
 use crate::world::application::Application;
 use crate::world::network::{EndId, Party};
@@ -271,11 +270,4 @@ impl Process {
                 .collect(),
         }
     }
-}
-
-/// The address of a process at this place; each generation has a port of its own.
-pub(crate) fn address(slot: Slot, generation: u16) -> SocketAddr {
-    let [high, low] = slot.to_be_bytes();
-    let ip = IpAddr::V4(Ipv4Addr::new(10, 0, high, low));
-    SocketAddr::new(ip, 7_400 + generation)
 }

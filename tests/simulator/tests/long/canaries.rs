@@ -1,12 +1,12 @@
 //! Each checker can fail: it finds the bug that is planted for it in docs/internals/canaries.md.
 
-use rolecast_sim::canary::{self, SOON};
-use rolecast_sim::check::Broken;
-use rolecast_sim::{Level, Scenario, regressions, run};
+use rolecast_simulator::canary::{self, SOON};
+use rolecast_simulator::check::Broken;
+use rolecast_simulator::{Level, Scenario, regressions, run};
 
 use crate::planted::assert_found;
 
-const LIST: &str = include_str!("../../../docs/internals/canaries.md");
+const LIST: &str = include_str!("../../../../docs/internals/canaries.md");
 
 /// The promise that the list names for a bug of the engine.
 fn promise_of(bug: rolecast_protocol::Canary) -> &'static str {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rolecast::simulation::Disk;
 use rolecast::{JobPhase, KeptError, KeptSubmit, Node, ReplyError};
-use rolecast_sim::models::keepers::{await_leader, keeper, start};
 use rolecast_sim::{Check, secs};
+use rolecast_simulator::models::keepers::{await_leader, keeper, start};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 

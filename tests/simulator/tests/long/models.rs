@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use rolecast_kept::canary::{Canary, plant};
-use rolecast_sim::models::{Model, ModelRun};
-use rolecast_sim::replay;
+use rolecast_simulator::models::{Model, ModelRun};
+use rolecast_simulator::replay;
 use rolecast_test_support::effort;
 use serde_json::Value;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use rolecast_quorum::canary::{Canary, plant};
-use rolecast_sim::models::owners::{MS, ROLES, SECOND, SECONDS, Shape, World, name};
+use rolecast_simulator::models::owners::{MS, ROLES, SECOND, SECONDS, Shape, World, name};
 use rolecast_test_support::effort;
 
 /// Returns the mistakes that were made.

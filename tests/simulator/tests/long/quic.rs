@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::process::Command;
 
-use rolecast_sim::{Level, Outcome, Scenario, run};
+use rolecast_simulator::{Level, Outcome, Scenario, run};
 use rolecast_test_support::effort;
 
 use crate::planted::assert_found;

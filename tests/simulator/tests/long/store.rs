@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 
 use rolecast_kept::canary::{Canary, plant};
-use rolecast_sim::models::store::World;
+use rolecast_simulator::models::store::World;
 use rolecast_test_support::effort;
 
 /// Asserts that the runs together have met each of these at least once in so many seeds.

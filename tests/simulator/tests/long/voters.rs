@@ -1,7 +1,7 @@
 //! Voters on a network where everything goes wrong that may: they never disagree, and go on once it heals.
 
 use rolecast_quorum::canary::{Canary, plant};
-use rolecast_sim::models::voters::{Crashes, Faults, STEPS, World};
+use rolecast_simulator::models::voters::{Crashes, Faults, STEPS, World};
 use rolecast_test_support::effort;
 
 fn sweep(seats: usize, crashes: Crashes) {

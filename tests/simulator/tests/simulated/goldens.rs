@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use rolecast_sim::{Scenario, run};
+use rolecast_simulator::{Scenario, run};
 
 const SEEDS: u64 = 50;
 

@@ -2,10 +2,11 @@
 
 use rolecast_membership::Profile;
 use rolecast_protocol::{Dissemination, Gap, Limits, Mode};
-use rolecast_sim::check::{Observation, ProcessId};
-use rolecast_sim::plan::{Breakage, CutShape, Fault, Manner, Span};
-use rolecast_sim::workload::{Ask, Operation};
-use rolecast_sim::{Family, Outcome, Scenario, replay, run_recorded, secs};
+use rolecast_sim::secs;
+use rolecast_simulator::check::{Observation, ProcessId};
+use rolecast_simulator::plan::{Breakage, CutShape, Fault, Manner, Span};
+use rolecast_simulator::workload::{Ask, Operation};
+use rolecast_simulator::{Family, Outcome, Scenario, replay, run_recorded};
 
 use crate::check;
 

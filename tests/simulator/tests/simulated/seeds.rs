@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use rolecast_membership::Profile;
 use rolecast_protocol::{Answer, Dissemination, Event, Limits, Mode};
-use rolecast_sim::check::{Broken, Observation};
-use rolecast_sim::exhaust::LinkCuts;
-use rolecast_sim::plan::{
+use rolecast_simulator::check::{Broken, Observation};
+use rolecast_simulator::exhaust::LinkCuts;
+use rolecast_simulator::plan::{
     Breakage, CutShape, FOREVER_US, Fault, Manner, Paths, Restart, Slot, Span,
 };
-use rolecast_sim::probe::Probe;
-use rolecast_sim::workload::{Ask, Choice, Operation};
-use rolecast_sim::{Family, Outcome, Scenario, regressions, replay, run, run_recorded};
+use rolecast_simulator::probe::Probe;
+use rolecast_simulator::workload::{Ask, Choice, Operation};
+use rolecast_simulator::{Family, Outcome, Scenario, regressions, replay, run, run_recorded};
 use rolecast_test_support::effort;
 
 fn hold(seeds: impl Iterator<Item = u64>) {
@@ -385,7 +385,7 @@ fn what_was_recorded_passes_when_it_is_checked_again() {
         let outcome = run_recorded(&scenario);
         assert_holds(&scenario, &outcome);
         assert_eq!(
-            rolecast_sim::check::check(outcome.observations),
+            rolecast_simulator::check::check(outcome.observations),
             Ok(()),
             "seed {seed}"
         );

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Output};
 
-use rolecast_sim::exhaust::Exhaust;
-use rolecast_sim::{Scenario, replay};
+use rolecast_simulator::exhaust::Exhaust;
+use rolecast_simulator::{Scenario, replay};
 use rolecast_test_support::effort;
 
 fn run(words: &[&str]) -> Output {
@@ -126,7 +126,7 @@ fn whole_nodes_are_swept_too() {
     // Unless a family is named, the scenarios that once failed run before the seeds.
     let (family, before) = effort(
         (&["--scenario", "churn"][..], 0),
-        (&[], rolecast_sim::regressions().len()),
+        (&[], rolecast_simulator::regressions().len()),
     );
     let sweep = [
         "sweep", "--level", "quic", "--seeds", "70..72", "--jobs", "1", "--json",

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rolecast_sim::Level;
+use rolecast_simulator::Level;
 
 pub(crate) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     let whole = || "seeds are given as FIRST..END, such as 0..5000".to_string();
@@ -38,7 +38,7 @@ pub(crate) fn parse_level(text: &str) -> Result<Level, String> {
 /// A bug by its name.
 #[cfg(feature = "canaries")]
 pub(crate) fn parse_canary(text: &str) -> Result<rolecast_protocol::Canary, String> {
-    use rolecast_sim::canary;
+    use rolecast_simulator::canary;
     let names = || {
         rolecast_protocol::Canary::ALL
             .iter()

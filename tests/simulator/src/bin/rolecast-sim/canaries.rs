@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use rolecast_protocol::Canary;
-use rolecast_sim::canary::{self, Search};
+use rolecast_simulator::canary::{self, Search};
 
 use crate::output::{self, Progress};
 use crate::{args, code};

@@ -11,14 +11,14 @@ use rolecast_membership::Event as MembershipEvent;
 use rolecast_protocol::{Answer, Event, Gap, StreamKind};
 use serde::Serialize;
 
-use rolecast_sim::Outcome;
-use rolecast_sim::Scenario;
-use rolecast_sim::check::{Name, Observation, ProcessId, Recorded};
-use rolecast_sim::plan::{Breakage, Fault, Slot};
-use rolecast_sim::replay;
-use rolecast_sim::words;
+use rolecast_simulator::Outcome;
+use rolecast_simulator::Scenario;
+use rolecast_simulator::check::{Name, Observation, ProcessId, Recorded};
+use rolecast_simulator::plan::{Breakage, Fault, Slot};
+use rolecast_simulator::replay;
+use rolecast_simulator::words;
 
-/// The diagram of a run that was filmed ([`rolecast_sim::run_filmed`]).
+/// The diagram of a run that was filmed ([`rolecast_simulator::run_filmed`]).
 #[must_use]
 pub(crate) fn html(scenario: &Scenario, outcome: &Outcome) -> String {
     let diagram = Diagram::of(scenario, outcome);

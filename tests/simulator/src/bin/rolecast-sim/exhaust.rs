@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
-use rolecast_sim::exhaust::{Exhaust, LinkCuts};
+use rolecast_simulator::exhaust::{Exhaust, LinkCuts};
 
-use rolecast_sim::{Scenario, pool, replay, run};
+use rolecast_simulator::{Scenario, pool, replay, run};
 
 use crate::output::{self, Progress};
 use crate::{code, refuse};

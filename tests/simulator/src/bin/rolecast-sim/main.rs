@@ -19,8 +19,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use rolecast_sim::models::{self, Model};
-use rolecast_sim::{FAMILIES, Level};
+use rolecast_simulator::models::{self, Model};
+use rolecast_simulator::{FAMILIES, Level};
 
 /// Runs the production engine of many nodes in virtual time, breaks the network and the nodes, and checks every promise.
 ///
@@ -120,7 +120,7 @@ fn carry_out(command: Command) -> io::Result<ExitCode> {
         Command::Canaries(args) => canaries::canaries(&args),
         #[cfg(not(feature = "canaries"))]
         Command::Canaries(NoCanaries { .. }) => Ok(refuse(
-            "this build has no planted bugs: cargo run --release -p rolecast-sim --features canaries -- canaries",
+            "this build has no planted bugs: build it with --features canaries, as `cargo sim` does",
         )),
         Command::Bench(args) => reports::bench(&args),
         Command::Report(args) => reports::report(&args),

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use rolecast_sim::Level;
+use rolecast_simulator::Level;
 
 use crate::refuse;
 use crate::subject::Subject;

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use anstyle::{AnsiColor, Style};
-use rolecast_sim::models::ModelRun;
-use rolecast_sim::{Outcome, Scenario, replay, words};
+use rolecast_simulator::models::ModelRun;
+use rolecast_simulator::{Outcome, Scenario, replay, words};
 
 use crate::subject::Subject;
 use crate::sweep::runner::Summary;

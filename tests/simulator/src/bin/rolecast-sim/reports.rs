@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use rolecast_membership::Profile;
-use rolecast_sim::{Family, Level, Scenario, Statistics, run};
+use rolecast_simulator::{Family, Level, Scenario, Statistics, run};
 use serde::Serialize;
 
 use crate::subject::Subject;

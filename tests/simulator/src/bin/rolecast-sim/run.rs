@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use rolecast_sim::models::{self, ModelRun};
-use rolecast_sim::{Case, Outcome, Scenario, replay as line, run, run_filmed, run_traced};
+use rolecast_simulator::models::{self, ModelRun};
+use rolecast_simulator::{Case, Outcome, Scenario, replay as line, run, run_filmed, run_traced};
 
 use crate::subject::SubjectArgs;
 use crate::{code, diagram, memory, output, refuse};
@@ -62,7 +62,7 @@ pub(crate) fn run_seed(args: &RunArgs) -> io::Result<ExitCode> {
         return Ok(code);
     }
     #[cfg(feature = "canaries")]
-    let canary = args.canary.map(rolecast_sim::canary::name);
+    let canary = args.canary.map(rolecast_simulator::canary::name);
     #[cfg(not(feature = "canaries"))]
     let canary = None;
     match subject.case(args.seed) {
@@ -110,7 +110,7 @@ fn check_canary(scenario: &Scenario) -> Result<(), ExitCode> {
 
 #[cfg(feature = "canaries")]
 fn is_known(canary: &str) -> bool {
-    rolecast_sim::canary::named(canary).is_some()
+    rolecast_simulator::canary::named(canary).is_some()
 }
 
 #[cfg(not(feature = "canaries"))]
@@ -174,7 +174,7 @@ fn run_scenario(scenario: &Scenario, how: &Show) -> io::Result<ExitCode> {
 
 #[cfg(feature = "qlog")]
 fn with_qlog(scenario: &Scenario, sink: Option<Sink>, dir: &Path) -> Result<Outcome, ExitCode> {
-    let outcome = rolecast_sim::run_qlog(scenario, sink, dir);
+    let outcome = rolecast_simulator::run_qlog(scenario, sink, dir);
     outcome.map_err(|why| refuse(format_args!("no qlog files in {}: {why}", dir.display())))
 }
 

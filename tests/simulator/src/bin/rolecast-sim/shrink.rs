@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::{replay, run, words};
+use rolecast_simulator::{replay, run, words};
 
 use crate::args;
 use crate::run::read;

@@ -1,9 +1,9 @@
 //! What `run` and `sweep` simulate: the options that select it, and the case that each seed stands for.
 
 use clap::Args;
-use rolecast_sim::models::{self, Model, ModelRun};
-use rolecast_sim::plan::Slot;
-use rolecast_sim::{Case, FAMILIES, Family, Level, NODES_MAX, Scenario, regressions};
+use rolecast_simulator::models::{self, Model, ModelRun};
+use rolecast_simulator::plan::Slot;
+use rolecast_simulator::{Case, FAMILIES, Family, Level, NODES_MAX, Scenario, regressions};
 
 use crate::args;
 

@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::{Outcome, TraceHash, models, pool};
+use rolecast_simulator::{Outcome, TraceHash, models, pool};
 
 use crate::output::Progress;
 use crate::subject::{Subject, SubjectArgs};

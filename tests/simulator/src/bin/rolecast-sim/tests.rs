@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use rolecast_protocol::Canary;
-use rolecast_sim::check::Broken;
-use rolecast_sim::exhaust::Exhaust;
-use rolecast_sim::plan::{Breakage, Fault};
-use rolecast_sim::{Level, Scenario, canary, replay, run, run_filmed};
+use rolecast_simulator::check::Broken;
+use rolecast_simulator::exhaust::Exhaust;
+use rolecast_simulator::plan::{Breakage, Fault};
+use rolecast_simulator::{Level, Scenario, canary, replay, run, run_filmed};
 
 use crate::shrink::shrinker::{Size, shrink};
 use crate::subject::Subject;

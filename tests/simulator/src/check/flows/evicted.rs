@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{FlowId, InboxId, Lagged, Seq};
+use rolecast_sim::internal::Clock;
 
 use super::super::incarnations::{Incarnations, ProcessId, SeatId};
 use super::super::violation::{Broken, Violation};
 use super::keep_last::is_superseded;
 use super::{Flow, Flows, SlowMember};
-use crate::clock::Clock;
 
 /// A member that was evicted.
 #[derive(Clone, Copy, Debug)]

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use rolecast::{Job, KeptStart, Node, Worker};
+use rolecast_sim::{millis, secs};
 use tokio::time::{sleep, timeout};
 
 use super::World;
 use super::history::{Action, ActionKind, Consumer, End, Options, Run, Send};
-use crate::{millis, secs};
 
 pub(super) const QUEUE: &str = "jobs";
 const TAGS: [&str; 3] = ["a1", "a2", "b"];

@@ -9,11 +9,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::LocalBoxFuture;
 use rolecast::{Node, ScheduleInfo, SetSchedule};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::time::sleep;
 
 use super::World;
 use crate::models::keepers::{await_leader, start};
-use crate::{Sim, millis, secs};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;

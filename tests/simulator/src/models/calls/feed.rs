@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use rolecast::InboxItem;
+use rolecast_sim::millis;
 use tokio::time::sleep;
 
 use super::World;
-use crate::millis;
 use crate::models::lan::{NEVER, VICTIM, number_in};
 
 const NAMES: [&str; 3] = ["feed:a", "feed:b", "feed:*"];

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rolecast_sim::millis;
 use tokio::time::{sleep, timeout};
 
 use super::World;
-use crate::millis;
 use crate::models::aim::Moment;
 use crate::models::lan::{NEVER, SLACK, VICTIM};
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use rolecast::{Answer, Refusal, SendError};
+use rolecast_sim::millis;
 
 use super::{Call, End, Kind, Options, PATIENT, Run, Target};
-use crate::millis;
 use crate::models::lan::{Lan, NEVER, SLACK, VICTIM};
 
 pub(super) fn check(lan: &Lan, calls: &[Call], begun: &[usize]) {

@@ -9,11 +9,11 @@ use std::fmt::{Debug, Write as _};
 use std::time::Duration;
 
 use rolecast::{Loss, SlowReceivers};
+use rolecast_sim::{millis, secs};
 
 use super::history::{Failure, Feature, History, Operation, Process, ReportedLoss};
 use super::{Event, FIRST, Plan};
 use crate::models::lan::{NEVER, SLACK};
-use crate::{millis, secs};
 
 /// How long a resumed node, or a restarted one without seeds, may take to be a full member again.
 pub(super) const BACK_WITHIN: Duration = secs(2);

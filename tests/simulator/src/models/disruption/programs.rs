@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast::{Node, Subscription, Worker};
+use rolecast_sim::{millis, secs};
 use tokio::time::{interval, sleep};
 
 use super::history::{Arrival, Feature, Operation, ReportedLoss};
 use super::{CLIENT, FIRST, SERVERS, World};
 use crate::models::lan::NEVER;
-use crate::{millis, secs};
 
 /// More than the flows in which one holder may have unread messages.
 const USERS: usize = 5_000;

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use rolecast::{Node, NodeId};
 use rolecast_gateway::InMemory;
+use rolecast_sim::Sim;
 use serde_json::{Value, json};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines,
@@ -11,7 +12,6 @@ use tokio::io::{
 };
 
 use super::connection::{Call, Connection, Transport};
-use crate::Sim;
 
 /// The size of a typical socket buffer.
 const BUFFER_BYTES: usize = 64 << 10;

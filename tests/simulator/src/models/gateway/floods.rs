@@ -5,11 +5,11 @@
 use std::cell::Cell;
 
 use rolecast::Node;
+use rolecast_sim::{millis, secs};
 use tokio::time::timeout;
 
 use super::World;
 use super::client::{Client, Events};
-use crate::{millis, secs};
 
 const ROLE: &str = "flood";
 

@@ -2,12 +2,12 @@
 //!
 //! A claim ends by its gateway's clock alone, so a process knows whether its claim must still exist.
 
+use rolecast_sim::millis;
 use serde_json::Value;
 
 use super::World;
 use super::client::{Client, Events};
 use super::history::Ownership;
-use crate::millis;
 use crate::models::aim::Moment;
 
 /// Makes one claim after another, until the period of faults is over.

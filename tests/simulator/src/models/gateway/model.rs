@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast::{NodeId, Refusal, SendError};
+use rolecast_sim::{millis, secs};
 
 use super::history::{Call, CallKind, Log, Ownership, Process};
 use super::readers::{NEWS, Service};
 use super::workers::ONCE;
-use crate::{millis, secs};
 
 /// The first example of each kind of violation.
 #[derive(Default)]

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::{join, join_all};
+use rolecast_sim::{millis, secs};
 use tokio::time::timeout;
 
 use super::World;
 use super::client::Client;
 use super::senders::region_of;
-use crate::{millis, secs};
 
 const MESSAGES: usize = 12;
 

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use rolecast::Node;
+use rolecast_sim::secs;
 use tokio::time::{sleep, timeout};
 
 use super::World;
 use super::client::{Client, Events};
-use crate::secs;
 
 const ROLE: &str = "films";
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::future::pending;
 use std::time::Duration;
 
+use rolecast_sim::{millis, secs};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -12,7 +13,6 @@ use super::client::{Client, Events};
 use super::history::{Ownership, Process, Run, append};
 use super::senders::region_of;
 use crate::models::aim::Moment;
-use crate::{millis, secs};
 
 pub(crate) const NEWS: &str = "news";
 pub(crate) const MAIL: &str = "mail";

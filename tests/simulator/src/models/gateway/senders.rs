@@ -6,11 +6,11 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use rolecast::{Node, SendError};
+use rolecast_sim::{millis, secs};
 
 use super::history::{Call, CallKind, Job, Multicast, append};
 use super::readers::{LEDGER, MAIL, NEWS, PRICES};
 use super::{WHOLE_BYTES_MAX, World, workers};
-use crate::{millis, secs};
 
 /// Longer than a node waits for a reader that has gone.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);

@@ -6,10 +6,10 @@ use std::cell::Cell;
 
 use futures_util::future::join_all;
 use rolecast::Node;
+use rolecast_sim::{millis, secs};
 
 use super::World;
 use super::client::Client;
-use crate::{millis, secs};
 
 const QUEUE: &str = "imports";
 const GUILTY: &str = "guilty";

@@ -2,9 +2,10 @@
 //!
 //! One task plays both the client and the worker, so it knows what each of them must see next.
 
+use rolecast_sim::millis;
+
 use super::World;
 use super::client::Client;
-use crate::millis;
 
 /// How an attempt ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

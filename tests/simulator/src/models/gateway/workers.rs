@@ -1,10 +1,10 @@
 //! The processes that take jobs.
 
+use rolecast_sim::millis;
 use serde_json::Value;
 
 use super::World;
 use super::client::Client;
-use crate::millis;
 use crate::models::aim::Moment;
 
 /// A queue with a healthy worker and a broken one.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use rolecast::JobError;
+use rolecast_sim::millis;
 
 use super::World;
-use crate::millis;
 use crate::models::lan::{Lan, NEVER, VICTIM};
 
 const QUEUE: &str = "merge";

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rolecast::JobError;
+use rolecast_sim::{millis, secs};
 
 use super::{End, FIRST_PAUSE, History, Job, Limit, Options, Run, TIME_LIMIT, World};
 use crate::models::lan::{Lan, NEVER, SLACK, VICTIM, number_in};
-use crate::{millis, secs};
 
 type Span = Range<Duration>;
 

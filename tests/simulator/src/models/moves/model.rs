@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::{millis, secs};
+use rolecast_sim::{millis, secs};
 
 /// In a planned run: how long a message may take, and how long a node may take to stop.
 const DELAY_MAX: Duration = secs(1);

@@ -5,11 +5,11 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use rolecast::internal::watch;
+use rolecast_sim::millis;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{GATEWAYS, Step, World};
-use crate::millis;
 use crate::models::gateway::client::Response;
 use crate::models::gateway::connection::{Call, Connection, Transport};
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use rolecast::{InboxItem, Node, SlowReceivers};
+use rolecast_sim::{millis, secs};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -13,7 +14,6 @@ use tokio::time::{sleep, timeout};
 use super::model::{Arrival, Operation, Ownership, Reader, Traffic};
 use super::process::{Link, News, Process};
 use super::{WHOLE_BYTES_MAX, World};
-use crate::{millis, secs};
 
 /// A claim as its program knows it.
 #[derive(Default)]

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast::{Loss, NotSent, Outcome, Refusal, SendError};
+use rolecast_sim::{millis, secs};
 
 use super::history::{Execution, Kind, Log, Multicast, ReportedLoss, Room, Step, Subscription};
-use crate::{millis, secs};
 
 pub(crate) fn check(log: &Log) {
     for subscription in &log.subscriptions {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use rolecast::{Bytes, Channel, Node, SlowReceivers};
+use rolecast_sim::{Sim, millis, secs};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -17,7 +18,6 @@ use super::history::{
 };
 use super::{ELECTOR, OBSERVER, WHOLE_BYTES_MAX, WINDOW_BYTES};
 use crate::models::aim::{Aim, Moment};
-use crate::{Sim, millis, secs};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {

@@ -1,7 +1,8 @@
 //! Faults that are aimed at rare moments, and end soon.
 
+use rolecast_sim::internal::{Purpose, Stream};
+
 use super::{Timer, World};
-use crate::random::{Purpose, Stream};
 
 /// The most aimed faults in a run, so that the store still gets work done.
 const AIMED_MAX: u32 = 8;

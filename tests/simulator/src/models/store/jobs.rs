@@ -24,6 +24,7 @@ use rolecast_kept::{
 };
 use rolecast_protocol::Headers;
 use rolecast_queue::BackOff;
+use rolecast_sim::internal::{Purpose, Stream};
 
 use self::entries::Entries;
 use self::leases::Workers;
@@ -31,7 +32,6 @@ pub(super) use self::leases::{RunId, SentReport};
 use self::progress::Duty;
 use super::replicas::Proposal;
 use super::{Asked, Timer, World};
-use crate::random::{Purpose, Stream};
 
 pub(super) const QUEUE: &str = "tasks";
 /// The consumers, which the checks know by their index. The second one wants only the jobs with the header `audit`.

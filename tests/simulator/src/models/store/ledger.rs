@@ -17,9 +17,9 @@ use rolecast_kept::{
 use rolecast_queue::BackOff;
 
 use rolecast_queue::Outcome as Ended;
+use rolecast_sim::millis;
 
 use crate::check::kept::{Attempt, Checked, Excuses, Finish, Records, Reported, Submission};
-use crate::millis;
 
 pub(super) const JOBS: &str = "jobs";
 /// The last one has no consumer.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use rolecast::simulation::sever;
 use rolecast_membership::Time;
+use rolecast_sim::internal::Process;
 
 use super::{Happening, Running, World};
 use crate::check::{Observation, ProcessId};
-use crate::quic::process::Process;
 use crate::report::probe::Probe;
 use crate::scenario::plan::{Breakage, FOREVER_US, Restart, Slot};
 

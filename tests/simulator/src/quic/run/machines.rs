@@ -6,13 +6,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rolecast::{ElectorState, KeeperStanding, Owner, Ownership, UniqueRole};
+use rolecast_sim::internal::{Dice, Effect, Rule, RuleId, Stream};
 use tokio::time::{sleep, timeout};
 
 use super::World;
 use crate::check::Violation;
-use crate::quic::rule::{Dice, Effect, Rule, RuleId};
 use crate::quic::store::{Machine, Store, VAULT};
-use crate::random::Stream;
 use crate::scenario::plan::{Breakage, Slot};
 
 /// How many machines can run beside the keepers in use.

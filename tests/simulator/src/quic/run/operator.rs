@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use rolecast::ElectorState;
 use rolecast_membership::Time;
+use rolecast_sim::internal::{Dice, Effect, Purpose, Rule, RuleId, Stream};
 
 use super::World;
 use crate::check::{Broken, Name, Violation};
 use crate::quic::electorate::{ELECTORS, Electorate};
-use crate::quic::rule::{Dice, Effect, Rule, RuleId};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::Slot;
 
 /// How many mistakes a run has.

@@ -10,13 +10,13 @@ use rolecast::{Credential, KeeperInfo, KeptError, Node, Rights};
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{Config, Format, Keeper, Now};
 use rolecast_membership::Time;
+use rolecast_sim::internal::{NodePlace, Purpose, Stream};
 use tokio::time::{sleep, timeout};
 
 use super::World;
 use crate::check::{Broken, Name, Violation};
-use crate::quic::place::{NodePlace, Seat};
+use crate::quic::mesh::Seat;
 use crate::quic::store::{JOBS, ORDERS, Store, VAULT, scarcity};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::Slot;
 
 /// How many incidents a run has.
@@ -51,8 +51,12 @@ impl World<'_> {
         let Some(store) = self.store.clone() else {
             return;
         };
-        let start =
-            NodePlace::default().next(self.scenario.seed, self.guest_place(), &self.network);
+        let slot = self.guest_place();
+        let start = NodePlace::default().next(self.scenario.seed, slot, &self.network);
+        let name = Name {
+            slot,
+            incarnation: start.incarnation,
+        };
         let rights = Rights::new([Store::GUEST_ROLE], [Store::GUEST_ROLE]).expect("it is a role");
         let credential = Credential::issue(&self.secret, "guest", rights, 24 * HOUR);
         let builder = Node::builder()
@@ -61,7 +65,7 @@ impl World<'_> {
             .seeds(self.seeds())
             .profile(self.scenario.profile)
             .environment(start.environment(&self.network, None));
-        start.process.spawn(store.intrude(start.name, builder));
+        start.process.spawn(store.intrude(name, builder));
     }
 
     /// Lets some incidents happen to a store whose mesh has healed.

@@ -8,11 +8,11 @@ use rolecast_kept::{
     Start, sender_id,
 };
 use rolecast_membership::{KEEPER_PREFIX, RoleName};
+use rolecast_sim::internal::{Purpose, Stream};
 use tokio::time::sleep;
 
 use super::{BILLING, JOBS, ORDERS, Store, VAULT};
 use crate::check::Name;
-use crate::random::{Purpose, Stream};
 
 impl Store {
     /// The role for which the guest has both rights.

@@ -5,12 +5,12 @@ mod sequel;
 use std::time::Duration;
 
 use rolecast_membership::Time;
+use rolecast_sim::internal::{Purpose, Stream};
 
 use super::{
     Breakage, CutShape, Edge, FOREVER_US, Fault, FaultKind, FaultPlan, Harm, Manner, Paths,
     Restart, Slot, Span,
 };
-use crate::random::{Purpose, Stream};
 
 /// When and where an operation happens: a fault in the middle of one finds more bugs than a fault in an idle mesh.
 pub type Busy = (u64, Slot);

@@ -161,7 +161,7 @@ impl Fault {
             Breakage::Jump { .. } => FaultKind::Jump,
             Breakage::Cut { shape, manner, .. } => return (shape.kind(), manner.kind()),
             Breakage::Reset { .. } => FaultKind::Reset,
-            Breakage::Packets { harm, .. } => harm.kind(),
+            Breakage::Packets { harm, .. } => FaultKind::of_harm(*harm),
             Breakage::Slow { .. } => FaultKind::Slow,
             Breakage::Narrow { .. } => FaultKind::Narrow,
         };
@@ -193,9 +193,9 @@ impl Manner {
     }
 }
 
-impl Harm {
-    fn kind(self) -> FaultKind {
-        match self {
+impl FaultKind {
+    fn of_harm(harm: Harm) -> FaultKind {
+        match harm {
             Harm::Loss { .. } => FaultKind::Loss,
             Harm::Burst { .. } => FaultKind::Burst,
             Harm::Duplicate { .. } => FaultKind::Duplicate,

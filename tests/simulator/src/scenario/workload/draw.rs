@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 use rolecast_protocol::{Dissemination, Mode, Order};
+use rolecast_sim::internal::{Purpose, Stream};
 
 use super::{Ask, Choice, Operation, RoleIndex, SITES, Workload};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::Slot;
 
 /// What kind of things is asked for.

@@ -2,10 +2,10 @@
 
 use rolecast_membership::RoleName;
 use rolecast_protocol::Filter;
+use rolecast_sim::internal::{Purpose, Stream};
 use serde::{Deserialize, Serialize};
 
 use super::{Ask, Operation, Workload};
-use crate::random::{Purpose, Stream};
 
 /// An inbox that a node registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

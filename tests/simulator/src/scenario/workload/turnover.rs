@@ -1,8 +1,7 @@
 //! Names and flows that last only briefly.
 
+use rolecast_sim::internal::{Purpose, Stream};
 use serde::{Deserialize, Serialize};
-
-use crate::random::{Purpose, Stream};
 
 /// How quickly the flows and the names of every node come and go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use rolecast_membership::Time;
+use rolecast_sim::internal::{Purpose, Stream};
 
 use super::{Network, edge_number};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{Edge, Harm, Slot};
 
 /// One directed path between two places.

@@ -1,9 +1,9 @@
 //! Kept jobs at workers that speak HTTP, and so can outlive their node.
 
 use rolecast::JobPhase;
-use rolecast_sim::models::gateway::client::{Client, serve};
-use rolecast_sim::models::keepers::keeper;
 use rolecast_sim::{millis, secs};
+use rolecast_simulator::models::gateway::client::{Client, serve};
+use rolecast_simulator::models::keepers::keeper;
 use serde_json::{Value, json};
 
 use super::situations::{check, consumer};

@@ -1,9 +1,9 @@
 //! Schedules on whole nodes.
 
 use rolecast::{JobPhase, KeptError, ScheduleTrouble};
-use rolecast_sim::models::attempts::schedules::run_year;
-use rolecast_sim::models::keepers::start;
 use rolecast_sim::{Check, secs};
+use rolecast_simulator::models::attempts::schedules::run_year;
+use rolecast_simulator::models::keepers::start;
 use rolecast_test_support::effort;
 
 /// The scenario `schedules`, with fewer nights in a quick run.

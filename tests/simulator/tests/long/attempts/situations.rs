@@ -2,8 +2,8 @@
 
 use futures_util::future::join_all;
 use rolecast::{ConsumerInfo, Filter, JobPhase, KeptError, Node, ReplyError, Worker};
-use rolecast_sim::models::keepers::{keeper, start};
 use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_simulator::models::keepers::{keeper, start};
 use rolecast_test_support::effort;
 use tokio::time::timeout;
 

@@ -7,7 +7,8 @@ use rolecast::{
     UniqueRole,
 };
 
-use rolecast_sim::{Level, Scenario, Sim, secs};
+use rolecast_sim::{Sim, secs};
+use rolecast_simulator::{Level, Scenario};
 
 use crate::check;
 
@@ -52,7 +53,7 @@ fn runs_with_mistakes_of_an_operator_keep_every_promise() {
             level: Level::Electors,
             ..Scenario::draw(seed, Some(5))
         };
-        let violation = rolecast_sim::run(&scenario).violation;
+        let violation = rolecast_simulator::run(&scenario).violation;
         assert!(violation.is_none(), "seed {seed}: {violation:?}");
     }
 }

@@ -2,12 +2,12 @@
 
 use futures_util::future::join_all;
 use rolecast::Node;
-use rolecast_sim::models::gateway::client::serve;
-use rolecast_sim::models::gateway::connection::{
+use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_simulator::models::gateway::client::serve;
+use rolecast_simulator::models::gateway::connection::{
     CALL, CANCEL, CONTINUATION, CREDIT, Call, Connection, HELLO, MORE, Transport, frame,
 };
-use rolecast_sim::models::keepers::start;
-use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_simulator::models::keepers::start;
 use rolecast_test_support::effort;
 use serde_json::{Value, json};
 use tokio::time::timeout;

@@ -2,10 +2,10 @@
 
 use futures_util::future::join_all;
 use rolecast::simulation::Disk;
-use rolecast_sim::models::gateway::client::serve;
-use rolecast_sim::models::gateway::connection::{Connection, Transport};
-use rolecast_sim::models::keepers::{await_leader, keeper, start};
 use rolecast_sim::{Check, millis, secs};
+use rolecast_simulator::models::gateway::client::serve;
+use rolecast_simulator::models::gateway::connection::{Connection, Transport};
+use rolecast_simulator::models::keepers::{await_leader, keeper, start};
 use rolecast_test_support::effort;
 use serde_json::json;
 use tokio::time::timeout;

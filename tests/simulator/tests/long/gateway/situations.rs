@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rolecast::{Credential, JobError, MeshSecret, Node, Rights};
-use rolecast_sim::models::gateway::client::{Client, Events, serve};
-use rolecast_sim::models::keepers::start;
 use rolecast_sim::{Check, Sim, millis, secs};
+use rolecast_simulator::models::gateway::client::{Client, Events, serve};
+use rolecast_simulator::models::keepers::start;
 use rolecast_test_support::effort;
 use serde_json::Value;
 

@@ -3,7 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rolecast_queue::canary::{Canary, plant};
-use rolecast_sim::{Check, Level, Scenario, Sim};
+use rolecast_sim::{Check, Sim};
+use rolecast_simulator::{Level, Scenario};
 
 use super::keyed;
 use crate::planted::assert_found;
@@ -32,7 +33,7 @@ fn shows_in_sweep(bug: Canary, seed: u64) -> bool {
         ..Scenario::draw(seed, Some(3))
     };
     let complaint = || {
-        rolecast_sim::run(&scenario)
+        rolecast_simulator::run(&scenario)
             .violation
             .map(|violation| violation.to_string())
     };

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use rolecast_membership::{Registration, Time};
 use rolecast_protocol::{Answer, CallId, CallKind, Event, InboxId, Refusal};
-use rolecast_sim::check::{Broken, Called, Observation, ProcessId, Recorded, Violation, check};
+use rolecast_simulator::check::{
+    Broken, Called, Observation, ProcessId, Recorded, Violation, check,
+};
 
 use crate::checker::history::{
     CALL, ONE_WAY, accepted, answered, asks, called, history, position, refused, replies, reply_to,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rolecast_membership::{Epoch, Registration};
 use rolecast_protocol::{Dissemination, Mode, Order};
-use rolecast_sim::check::{Broken, Holder, Observation, Recorded, ReferenceModel, Sending};
+use rolecast_simulator::check::{Broken, Holder, Observation, Recorded, ReferenceModel, Sending};
 
 use crate::checker::history::{
     INBOX, delivered, history, origin, position, range_gap, receiving, role, sent, timed,

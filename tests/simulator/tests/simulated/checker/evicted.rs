@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_protocol::{Event, LagReason, Lagged, Seq};
-use rolecast_sim::check::{Broken, Observation, check};
+use rolecast_simulator::check::{Broken, Observation, check};
 
 use crate::checker::history::{
     FLOW, INBOX, consumed, delivered, history, node, origin, position, sent, settled, timed,

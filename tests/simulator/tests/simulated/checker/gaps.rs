@@ -2,7 +2,7 @@
 
 use rolecast_membership::{Epoch, Event as MembershipEvent, Registration};
 use rolecast_protocol::{Event, Gap, InboxId, Seq};
-use rolecast_sim::check::{Broken, Observation};
+use rolecast_simulator::check::{Broken, Observation};
 
 use crate::checker::history::{
     FLOW, INBOX, accepted, consumed, delivered, down, identity, lose_last_of_n2, node,

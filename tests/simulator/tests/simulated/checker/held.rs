@@ -1,7 +1,9 @@
 //! k-safety: k members hold a message before any member delivers it, and before its sender is told so.
 
 use rolecast_protocol::{Event, Seq};
-use rolecast_sim::check::{Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation};
+use rolecast_simulator::check::{
+    Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation,
+};
 
 use crate::checker::history::{FLOW, delivered, history, origin, position, timed};
 

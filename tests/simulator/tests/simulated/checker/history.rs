@@ -10,7 +10,7 @@ use rolecast_protocol::{
     Answer, Batch, BatchBuilder, CallId, CallKind, Dissemination, Event, FlowId, Gap, InboxId,
     Origin, Pick, Refusal, ReplyTo, Seq, Target,
 };
-use rolecast_sim::check::{
+use rolecast_simulator::check::{
     Broken, Called, Callee, Calling, Holder, Name, Observation, ProcessId, Receiving, Recorded,
     Sending, Violation, check,
 };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rolecast_protocol::{BatchBuilder, Event, LagReason, Lagged, Seq};
-use rolecast_sim::check::{Broken, Observation, Recorded, check};
+use rolecast_simulator::check::{Broken, Observation, Recorded, check};
 
 use crate::checker::history::{
     FLOW, INBOX, consumed, delivered, history, node, origin, position, range_gap, sent, settled,

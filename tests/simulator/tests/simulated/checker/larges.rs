@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rolecast_protocol::{Batch, FlowId, LargeEnd};
-use rolecast_sim::check::{Broken, Observation, Violation, check};
+use rolecast_simulator::check::{Broken, Observation, Violation, check};
 
 use crate::checker::history::{
     INBOX, delivered, history, origin, position, range_gap, sent, timed,

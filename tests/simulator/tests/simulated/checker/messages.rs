@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use rolecast_membership::Epoch;
 use rolecast_protocol::{Batch, Event, FlowId, InboxId, Seq};
-use rolecast_sim::check::{Broken, Observation, Receiving};
+use rolecast_simulator::check::{Broken, Observation, Receiving};
 
 use crate::checker::history::{
     CALL, FLOW, INBOX, accepted, batch, down, lose_last_of_n2, node, nth_delivery, origin,

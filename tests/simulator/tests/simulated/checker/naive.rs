@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use rolecast_membership::Time;
 use rolecast_protocol::{Event, Gap};
-use rolecast_sim::check::{Observation, ProcessId, Recorded};
+use rolecast_simulator::check::{Observation, ProcessId, Recorded};
 
 use calls::Answering;
 

@@ -6,11 +6,11 @@ mod alter;
 
 use std::collections::BTreeMap;
 
-use rolecast_sim::check::{Recorded, ReferenceModel};
-use rolecast_sim::exhaust::Exhaust;
-use rolecast_sim::random::{Purpose, Stream};
-use rolecast_sim::workload::Ask;
-use rolecast_sim::{Family, Scenario, run_recorded};
+use rolecast_sim::internal::{Purpose, Stream};
+use rolecast_simulator::check::{Recorded, ReferenceModel};
+use rolecast_simulator::exhaust::Exhaust;
+use rolecast_simulator::workload::Ask;
+use rolecast_simulator::{Family, Scenario, run_recorded};
 
 use crate::checker::evicted::evicting;
 use crate::checker::history::{history, timed};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rolecast_protocol::{Event, Limits, Seq};
-use rolecast_sim::check::{Broken, Observation, Recorded, ReferenceModel, Sending};
+use rolecast_simulator::check::{Broken, Observation, Recorded, ReferenceModel, Sending};
 
 use crate::checker::history::{FLOW, history, node, position, refused, sent, settled, timed};
 

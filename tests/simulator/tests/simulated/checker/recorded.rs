@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use rolecast_protocol::{Batch, InboxId, Order};
-use rolecast_sim::check::{Observation, Recorded, ReferenceModel};
-use rolecast_sim::random::{Purpose, Stream};
-use rolecast_sim::{Scenario, run_recorded};
+use rolecast_sim::internal::{Purpose, Stream};
+use rolecast_simulator::check::{Observation, Recorded, ReferenceModel};
+use rolecast_simulator::{Scenario, run_recorded};
 
 use crate::checker::history::{node, receiving};
 

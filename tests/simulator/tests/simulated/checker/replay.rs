@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rolecast_protocol::{Seq, Started};
-use rolecast_sim::check::{Broken, Observation, check};
+use rolecast_simulator::check::{Broken, Observation, check};
 
 use crate::checker::history::{
     FLOW, INBOX, consumed, delivered, history, origin, position, sent, settled, timed,

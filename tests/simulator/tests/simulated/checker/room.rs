@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rolecast_protocol::{CallKind, Event, FlowId, Limits, Seq};
-use rolecast_sim::check::{Broken, Observation, ReferenceModel, Sending};
+use rolecast_simulator::check::{Broken, Observation, ReferenceModel, Sending};
 
 use crate::checker::history::{
     CALL, FLOW, INBOX, asks, batch, history, node, position, replies, sent, timed,

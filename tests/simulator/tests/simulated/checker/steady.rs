@@ -2,9 +2,11 @@
 
 use rolecast_membership::{Registration, Time};
 use rolecast_protocol::{Answer, CallId, CallKind, Event, Refusal};
-use rolecast_sim::Scenario;
-use rolecast_sim::check::{Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation};
-use rolecast_sim::plan::FaultPlan;
+use rolecast_simulator::Scenario;
+use rolecast_simulator::check::{
+    Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation,
+};
+use rolecast_simulator::plan::FaultPlan;
 
 use crate::checker::history::{INBOX, answered, asks, called, history, role};
 

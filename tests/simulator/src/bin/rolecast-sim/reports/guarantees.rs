@@ -10,9 +10,9 @@ use std::io;
 
 use rolecast_membership::{Profile, Time};
 use rolecast_protocol::{Dissemination, Limits, Mode, Order};
-use rolecast_sim::plan::{Breakage, CutShape, Fault, FaultPlan, Manner, Slot, Span};
-use rolecast_sim::workload::{Ask, Operation, Workload};
-use rolecast_sim::{Family, NetworkShape, Scenario, Statistics, run};
+use rolecast_simulator::plan::{Breakage, CutShape, Fault, FaultPlan, Manner, Slot, Span};
+use rolecast_simulator::workload::{Ask, Operation, Workload};
+use rolecast_simulator::{Family, NetworkShape, Scenario, Statistics, run};
 
 use crate::reports::{Figure, Goal, Printer};
 

@@ -9,10 +9,10 @@ mod plainer;
 use std::mem::discriminant;
 use std::time::{Duration, Instant};
 
-use rolecast_sim::Scenario;
-use rolecast_sim::check::{Broken, Violation};
-use rolecast_sim::plan::{Breakage, FaultPlan, Slot};
-use rolecast_sim::workload::{Ask, Workload};
+use rolecast_simulator::Scenario;
+use rolecast_simulator::check::{Broken, Violation};
+use rolecast_simulator::plan::{Breakage, FaultPlan, Slot};
+use rolecast_simulator::workload::{Ask, Workload};
 
 /// What came of shrinking.
 #[derive(Clone, Debug)]
@@ -140,7 +140,7 @@ where
 
     fn go_around(&mut self, best: &mut Best) {
         if !best.scenario.aims.is_empty() {
-            let pinned = rolecast_sim::pin_aims(&best.scenario);
+            let pinned = rolecast_simulator::pin_aims(&best.scenario);
             self.try_out(best, pinned);
         }
         self.fewer_faults(best);

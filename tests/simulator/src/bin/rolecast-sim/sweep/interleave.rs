@@ -6,7 +6,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use rolecast_sim::{Outcome, pool};
+use rolecast_simulator::{Outcome, pool};
 
 use super::runner::{STORED_SHARE, Source, Summary, Sweep};
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use rolecast_sim::plan::{FaultKind, Slot};
-use rolecast_sim::pool;
-use rolecast_sim::probe::Probe;
-use rolecast_sim::{Case, Outcome};
+use rolecast_simulator::plan::{FaultKind, Slot};
+use rolecast_simulator::pool;
+use rolecast_simulator::probe::Probe;
+use rolecast_simulator::{Case, Outcome};
 
 use crate::subject::Subject;
 

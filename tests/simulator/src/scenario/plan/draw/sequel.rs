@@ -5,8 +5,9 @@
 //! - a sender crashes inside a partition, after it has given up the members that it cannot reach;
 //! - a member is cut off just when a sender is back in a later incarnation and has undelivered ranges to report.
 
+use rolecast_sim::internal::{Purpose, Stream};
+
 use super::{Busy, Draw, both_directions};
-use crate::random::{Purpose, Stream};
 use crate::scenario::plan::{Breakage, CutShape, Edge, FaultPlan, Manner, Restart, Slot, Span};
 
 /// A shorter cut gets no node declared down, and the longest one usually does.

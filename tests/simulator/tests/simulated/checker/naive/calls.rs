@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Answer, CallId, CallKind, Event, Refusal, ReplyTo, Target};
-use rolecast_sim::Clock;
-use rolecast_sim::check::{Called, Callee, Calling, Observation, ProcessId, Receiving, Recorded};
+use rolecast_sim::internal::Clock;
+use rolecast_simulator::check::{
+    Called, Callee, Calling, Observation, ProcessId, Receiving, Recorded,
+};
 
 use super::{History, Promise, if_broken};
 

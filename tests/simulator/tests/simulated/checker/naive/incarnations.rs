@@ -6,7 +6,7 @@ use rolecast_membership::{
     Epoch, Event as MembershipEvent, Identity, NodeId, Registration, RoleName, Time,
 };
 use rolecast_protocol::{Event, Gap, InboxId, Origin};
-use rolecast_sim::check::{Holder, Observation, ProcessId};
+use rolecast_simulator::check::{Holder, Observation, ProcessId};
 
 use super::{History, Promise, if_broken};
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Event, FlowId, Gap, InboxId, LagReason, Order, Origin, Started};
-use rolecast_sim::check::{Observation, ProcessId, Receiving, Recorded, Sending};
+use rolecast_simulator::check::{Observation, ProcessId, Receiving, Recorded, Sending};
 
 use super::incarnations::{Goes, Seat};
 use super::{History, Promise, if_broken};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{Event, FlowId, InboxId, LagReason, Lagged, Origin};
-use rolecast_sim::check::{Observation, ProcessId};
+use rolecast_simulator::check::{Observation, ProcessId};
 
 use super::incarnations::{Goes, Seat};
 use super::multicasts::Why;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rolecast_membership::{Epoch, NodeId};
 use rolecast_protocol::{Dissemination, Event, Origin};
-use rolecast_sim::check::{Holder, Observation, ProcessId};
+use rolecast_simulator::check::{Holder, Observation, ProcessId};
 
 use super::incarnations::{Goes, Seat};
 use super::multicasts::{Put, Sent, Why};

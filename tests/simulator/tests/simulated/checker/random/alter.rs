@@ -8,8 +8,8 @@ use rolecast_membership::{Epoch, Event as MembershipEvent, Identity};
 use rolecast_protocol::{
     Answer, Batch, Dissemination, Event, Gap, InboxId, LagReason, Mode, Order, Refusal,
 };
-use rolecast_sim::check::{Callee, Observation, ProcessId, Recorded};
-use rolecast_sim::random::Stream;
+use rolecast_sim::internal::Stream;
+use rolecast_simulator::check::{Callee, Observation, ProcessId, Recorded};
 
 /// Alters a history in one way, and says in which.
 ///
@@ -476,7 +476,7 @@ fn any_answer(stream: &mut Stream) -> Answer {
 
 /// One holder is left out, or held the role at another time.
 fn alter_holders(
-    holders: &mut Arc<[rolecast_sim::check::Holder]>,
+    holders: &mut Arc<[rolecast_simulator::check::Holder]>,
     members: &mut usize,
     stream: &mut Stream,
 ) {

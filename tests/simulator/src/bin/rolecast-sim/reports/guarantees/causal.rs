@@ -6,9 +6,9 @@
 use std::io;
 
 use rolecast_protocol::{Dissemination, Mode, Order};
-use rolecast_sim::Statistics;
-use rolecast_sim::plan::{FaultPlan, Slot};
-use rolecast_sim::workload::{Ask, Operation};
+use rolecast_simulator::Statistics;
+use rolecast_simulator::plan::{FaultPlan, Slot};
+use rolecast_simulator::workload::{Ask, Operation};
 
 use super::{FROM_US, HOP_US, PAYLOAD_BYTES, measure, scenario};
 use crate::reports::{Figure, Goal, Printer};

@@ -7,9 +7,9 @@
 use std::io;
 
 use rolecast_protocol::{Dissemination, Mode, Order};
-use rolecast_sim::Scenario;
-use rolecast_sim::plan::{Breakage, CutShape, Edge, Fault, FaultPlan, Manner, Slot, Span};
-use rolecast_sim::random::{Purpose, Stream};
+use rolecast_sim::internal::{Purpose, Stream};
+use rolecast_simulator::Scenario;
+use rolecast_simulator::plan::{Breakage, CutShape, Edge, Fault, FaultPlan, Manner, Slot, Span};
 
 use super::{FROM_US, PAYLOAD_BYTES, Traffic, measure, scenario};
 use crate::reports::{Figure, Goal, Printer};

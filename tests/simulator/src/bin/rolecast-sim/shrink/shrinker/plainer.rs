@@ -3,9 +3,9 @@
 use rolecast_membership::Profile;
 use rolecast_protocol::{Dissemination, Limits};
 
-use rolecast_sim::plan::{Breakage, Edge, FOREVER_US, Fault, Paths, Slot, Span};
-use rolecast_sim::workload::Ask;
-use rolecast_sim::{NetworkShape, Scenario};
+use rolecast_simulator::plan::{Breakage, Edge, FOREVER_US, Fault, Paths, Slot, Span};
+use rolecast_simulator::workload::Ask;
+use rolecast_simulator::{NetworkShape, Scenario};
 
 /// One way to make a scenario plainer; says whether it changed anything.
 pub(super) type Step = Box<dyn Fn(&mut Scenario) -> bool>;
