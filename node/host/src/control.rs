@@ -1,9 +1,12 @@
 //! The control protocol between commands such as `rolecast programs` and the daemon of their machine.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rolecast::{CredentialId, NodeId};
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,22 +30,39 @@ pub enum Request {
     StopAll,
 }
 
-/// A question to the daemon, which changes nothing. The answer is a list of texts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Question {
-    /// The keys of the configuration that differed at the last reload from those with which the daemon runs.
-    RestartKeys,
-    /// What the last reload has applied besides the configuration: `tokens`, `certificate`.
-    Applied,
-    /// The nodes that have not confirmed the revocation of the credential with this id.
-    Unconfirmed(String),
-    /// The nodes that were declared failed and are not back, each as `ID@ADDRESS`.
+/// What a command sends to its daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Request(Request),
+    Question(Question),
+}
+
+/// A question to the daemon, which changes nothing. The function of the same name asks it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Question {
+    LastReload,
+    Unconfirmed(CredentialId),
     FailedNodes,
-    /// What is wrong in the mesh and on this machine, as one JSON object.
     Findings,
-    /// The URLs at which the daemon serves HTTP, and then the IP addresses and host names of the mesh's other machines.
     HttpPlaces,
+}
+
+/// What the last reload has done besides changing programs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LastReload {
+    /// What it has applied besides the configuration: `tokens`, `certificate`.
+    pub applied: Vec<String>,
+    /// The keys of the configuration that differed from those with which the daemon runs.
+    pub restart_keys: Vec<String>,
+}
+
+/// Where a client can reach the daemon's mesh over HTTP.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HttpPlaces {
+    /// The URLs at which the daemon serves HTTP.
+    pub urls: Vec<String>,
+    /// The IP addresses and host names of the mesh's other machines.
+    pub machines: BTreeSet<String>,
 }
 
 /// What is done to one program.
@@ -102,10 +122,10 @@ pub struct Status {
     /// The file with the output of each instance.
     pub logs: Vec<PathBuf>,
     /// Why `memory-max` or `cpu-max` does not apply.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub limit_problem: Option<String>,
     /// Why its state is not on disk, while writes fail or one hangs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_problem: Option<String>,
 }
 
@@ -145,7 +165,7 @@ pub struct ProcessStatus {
     /// When it was started, in milliseconds since 1970.
     pub since_ms: u64,
     /// What it uses with its descendants; only in the answer to [`Request::Programs`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
 }
 
@@ -204,7 +224,8 @@ impl std::fmt::Display for Exit {
 /// The daemon cannot be reached, or the request failed.
 pub async fn ask(socket: &Path, request: &Request) -> Response {
     // A change has no time limit, so it is sent only to a daemon that has just answered.
-    let programs = timeout(RESPONSE_TIMEOUT, exchange(socket, &Request::Programs)).await;
+    let listing = exchange(socket, Message::Request(Request::Programs));
+    let programs = timeout(RESPONSE_TIMEOUT, listing).await;
     let programs = programs.map_err(|_| {
         format!(
             "the daemon at {} has not answered for {} s, and nothing was changed: check whether its process is suspended or its machine is overloaded",
@@ -214,23 +235,60 @@ pub async fn ask(socket: &Path, request: &Request) -> Response {
     })?;
     match request {
         Request::Programs => programs,
-        change => exchange(socket, change).await,
+        change => exchange(socket, Message::Request(change.clone())).await,
     }
 }
 
-/// Asks the daemon at this socket a question.
+/// Asks the daemon at this socket what its last reload has done.
 ///
 /// # Errors
-/// The daemon cannot be reached, or is of a release that does not know the question.
-pub async fn inquire(socket: &Path, question: &Question) -> Result<Vec<String>, String> {
-    let answer = timeout(RESPONSE_TIMEOUT, exchange(socket, question)).await;
-    answer.map_err(|_| "the daemon does not answer".to_owned())?
+/// The daemon cannot be reached.
+pub async fn last_reload(socket: &Path) -> Result<LastReload, String> {
+    inquire(socket, Question::LastReload).await
 }
 
-async fn exchange<T: DeserializeOwned>(
-    socket: &Path,
-    request: &impl Serialize,
-) -> Result<T, String> {
+/// Asks the daemon at this socket which nodes have not confirmed the revocation of a credential.
+///
+/// # Errors
+/// The daemon cannot be reached, or does not know the revocation.
+pub async fn unconfirmed(socket: &Path, credential: CredentialId) -> Result<Vec<NodeId>, String> {
+    inquire(socket, Question::Unconfirmed(credential)).await
+}
+
+/// Asks the daemon at this socket which nodes were declared failed and are not back.
+///
+/// # Errors
+/// The daemon cannot be reached.
+pub async fn failed_nodes(socket: &Path) -> Result<Vec<(NodeId, SocketAddr)>, String> {
+    inquire(socket, Question::FailedNodes).await
+}
+
+/// Asks the daemon at this socket for the gateway's report of what is wrong in the mesh and on this machine.
+///
+/// # Errors
+/// The daemon cannot be reached, or the report is not a `T`.
+pub async fn findings<T: DeserializeOwned>(socket: &Path) -> Result<T, String> {
+    inquire(socket, Question::Findings).await
+}
+
+/// Asks the daemon at this socket where its mesh serves HTTP.
+///
+/// # Errors
+/// The daemon cannot be reached.
+pub async fn http_places(socket: &Path) -> Result<HttpPlaces, String> {
+    inquire(socket, Question::HttpPlaces).await
+}
+
+async fn inquire<T: DeserializeOwned>(socket: &Path, question: Question) -> Result<T, String> {
+    let answer = timeout(
+        RESPONSE_TIMEOUT,
+        exchange(socket, Message::Question(question)),
+    )
+    .await;
+    answer.map_err(|_| format!("the daemon at {} does not answer", socket.display()))?
+}
+
+async fn exchange<T: DeserializeOwned>(socket: &Path, message: Message) -> Result<T, String> {
     let stream = UnixStream::connect(socket).await.map_err(|error| {
         let socket = socket.display();
         match error.kind() {
@@ -240,7 +298,7 @@ async fn exchange<T: DeserializeOwned>(
             _ => format!("the daemon at {socket} cannot be reached: {error}"),
         }
     })?;
-    let json = serde_json::to_string(request).map_err(|error| error.to_string())?;
+    let json = serde_json::to_string(&message).map_err(|error| error.to_string())?;
     let mut stream = BufReader::new(stream);
     // A daemon that refuses sends its reason and closes, so read the response even if the write fails.
     let _ = stream
@@ -249,11 +307,13 @@ async fn exchange<T: DeserializeOwned>(
     let line = read_line(&mut stream, &mut Vec::new(), RESPONSE_BYTES_MAX).await;
     match line.ok().flatten().as_deref().and_then(ToProcess::decode) {
         Some(ToProcess::Control(json)) => serde_json::from_str(&json)
-            .map_err(|_| "the daemon is of another version than this command".to_owned())?,
+            .map_err(|_| OTHER_VERSION.to_owned())?,
         Some(ToProcess::Refused(why)) => Err(why),
         _ => Err("the daemon ended before it answered; `rolecast programs` shows how far it came when it is back".to_owned()),
     }
 }
 
+/// The error for a message that cannot be decoded, at either end.
+pub(crate) const OTHER_VERSION: &str = "the daemon is of another version than this command: restart the daemon after an upgrade, or use the command of its release";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;

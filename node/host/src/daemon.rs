@@ -11,6 +11,7 @@ mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -21,8 +22,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use nix::fcntl::{Flock, FlockArg};
 use rolecast::internal::check_directory;
-use rolecast::{Node, RoleName};
+use rolecast::{Node, NodeId, RoleName};
 use rolecast_transport::attach::ToDaemon;
+use serde_json::Value;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -34,7 +36,9 @@ pub use self::reload::{Reloaded, ReloadedKeys};
 use crate::admission::{Admissions, Identity, Mesh, Uids, uids_of, users_of};
 use crate::background::Background;
 use crate::checks::Probe;
-use crate::control::{Action, Exit, ProcessStatus, Request, Response, State};
+use crate::control::{
+    Action, Exit, HttpPlaces, LastReload, ProcessStatus, Request, Response, State,
+};
 use crate::demand::Demand;
 use crate::guardian::service::find_user;
 use crate::guardian::tree::ProcessTable;
@@ -144,14 +148,14 @@ pub trait Hooks: Send + Sync {
     /// Reads the HTTP tokens and the HTTPS certificate again, and applies each that can be used. It may block.
     fn reload_keys(&self) -> ReloadedKeys;
 
-    /// The answer to [`Question::Findings`](crate::control::Question::Findings).
-    fn findings(&self) -> BoxFuture<'_, String>;
+    /// The answer to [`findings`](crate::control::findings).
+    fn findings(&self) -> BoxFuture<'_, Value>;
 
-    /// The answer to [`Question::FailedNodes`](crate::control::Question::FailedNodes).
-    fn failed_nodes(&self) -> Vec<String>;
+    /// The answer to [`failed_nodes`](crate::control::failed_nodes).
+    fn failed_nodes(&self) -> Vec<(NodeId, SocketAddr)>;
 
-    /// The answer to [`Question::HttpPlaces`](crate::control::Question::HttpPlaces), without the URL for the daemon's programs.
-    fn http_places(&self) -> BoxFuture<'_, Vec<String>>;
+    /// The answer to [`http_places`](crate::control::http_places), without the URL for the daemon's programs.
+    fn http_places(&self) -> BoxFuture<'_, HttpPlaces>;
 }
 
 /// The state of a running daemon.
@@ -161,9 +165,7 @@ struct Supervisor {
     hooks: Arc<dyn Hooks>,
     background: Background,
     reloads: Reloads,
-    restart_keys: Vec<String>,
-    /// What the last reload has applied outside the daemon.
-    applied: Vec<String>,
+    last_reload: LastReload,
     programs: BTreeMap<String, Supervised>,
     admissions: Admissions,
     /// The generation of the daemon's trust when certificates were last renewed.
@@ -325,8 +327,7 @@ impl Daemon {
             hooks,
             background: Background::default(),
             reloads: Reloads::default(),
-            applied: Vec::new(),
-            restart_keys: Vec::new(),
+            last_reload: LastReload::default(),
             programs: self.programs,
             attached: AttachedNodes::new(),
             are_roles_stale: false,

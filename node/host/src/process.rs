@@ -1,7 +1,7 @@
 //! What an instance runs as, and which processes belong to it.
 //!
 //! Its processes are the descendants of its [guardian](crate::guardian::service).
-//! If that has been killed, or the instance was started by release 0.1.1, they are found by their cgroup, their process group and the mark in their environment.
+//! If that has been killed, they are found by their cgroup, their process group and the mark in their environment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -15,7 +15,6 @@ mod starting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use rolecast::{NodeId, RoleName};
@@ -25,7 +24,7 @@ pub(crate) use self::files::ChangeFiles;
 use self::saving::Saver;
 use self::starting::{Preparation, Prepared};
 use crate::admission::Uids;
-use crate::background::{Background, detach};
+use crate::background::Background;
 use crate::checks::Probe;
 use crate::control::{Exit, State, Status};
 use crate::daemon::Event;
@@ -74,7 +73,6 @@ pub(crate) struct Supervised {
     preparation: Option<Preparation>,
     /// Has a clone for each command whose files are being read or copied.
     reservations: Arc<()>,
-    log_rotation: Option<JoinHandle<()>>,
     /// Why the limits of its latest instance do not apply.
     limit_problem: Option<String>,
 }
@@ -274,7 +272,6 @@ impl Supervised {
         self.poll_instances(cx);
         self.autoscale(cx);
         self.advance_instances(cx, is_needed);
-        self.rotate_unguarded_logs();
         // Without its stored state the right version is unknown, so instances may be stopped but none is started.
         if self.state_problem.is_some() {
             let is_done = self.runs().all(|run| run.instance <= self.count());
@@ -318,26 +315,6 @@ impl Supervised {
                 index += 1;
             }
         }
-    }
-
-    fn rotate_unguarded_logs(&mut self) {
-        let unguarded = self.runs().filter(|run| run.guardian.is_none());
-        let numbers = Vec::from_iter(unguarded.map(|run| run.instance));
-        if numbers.is_empty()
-            || !self
-                .log_rotation
-                .as_ref()
-                .is_none_or(JoinHandle::is_finished)
-        {
-            return;
-        }
-        let store = self.store.clone();
-        self.log_rotation = detach(move || {
-            for number in numbers {
-                // A log that has been deleted needs no rotation.
-                let _ = store.rotate_log(number);
-            }
-        });
     }
 
     fn autoscale(&mut self, cx: &ReconcileContext<'_>) {

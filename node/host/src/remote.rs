@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
-use crate::control::{Action, Request, Response, Status};
+use crate::control::{Action, OTHER_VERSION, Request, Response, Status};
 use crate::operator::OperatorKey;
 
 /// The role that every daemon holds.
@@ -49,7 +49,6 @@ struct Order {
     request: Request,
     file: Option<FileHeader>,
     /// The archive of the data, which follows the file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     archive: Option<FileHeader>,
 }
 
@@ -60,8 +59,7 @@ struct FileHeader {
     bytes: u64,
     sha256: String,
     /// Its permissions.
-    #[serde(default)]
-    mode: Option<u32>,
+    mode: u32,
 }
 
 /// What a daemon answers, unless it refuses.
@@ -270,7 +268,7 @@ async fn read_header(path: &Path, file: &mut File) -> io::Result<FileHeader> {
             .into_owned(),
         bytes,
         sha256: HEXLOWER.encode(digest.finish().as_ref()),
-        mode: Some(file.metadata().await?.mode() & 0o777),
+        mode: file.metadata().await?.mode() & 0o777,
     })
 }
 
@@ -278,7 +276,6 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
     format!("{} cannot be deployed: {error}", path.display())
 }
 
-const OTHER_VERSION: &str = "the daemon is of another version than this command";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A change takes as long as its program needs; if the daemon dies, the request fails sooner.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);

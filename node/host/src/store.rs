@@ -6,7 +6,7 @@
 //! | `versions/` | deployed files and data: see `versions.rs` |
 //! | `N.log`, `N.log.1` | the output of instance N, and the part before it |
 //!
-//! Fields that release 0.1.1 did not write have defaults, and that release skips them.
+//! A field that some stored files lack has a default.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::guardian::log::LOG_BYTES_MAX;
 use crate::guardian::tree::Process;
 use crate::process::Launch;
 use crate::settings::Program;
@@ -174,30 +173,6 @@ impl Store {
             Ok(bytes)
         };
         String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
-    }
-
-    /// Moves the end of a log that is too long to `N.log.1`, and empties the log.
-    ///
-    /// This is for a program that release 0.1.1 has started. It keeps the file open, so the file is copied and cut; what is written between the two is lost.
-    pub(crate) fn rotate_log(&self, instance: u32) -> io::Result<()> {
-        let path = self.log_path(instance);
-        let length = fs::metadata(&path)?.len();
-        if length <= LOG_BYTES_MAX {
-            return Ok(());
-        }
-        let mut log = OpenOptions::new().read(true).write(true).open(&path)?;
-        log.seek(SeekFrom::Start(length.saturating_sub(2 * LOG_BYTES_MAX)))?;
-        let mut options = OpenOptions::new();
-        let before = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o640)
-            .open(path.with_extension("log.1"));
-        // On a full disk the copy fails, but truncating still frees space.
-        let _ = before
-            .and_then(|mut before| io::copy(&mut (&log).take(3 * LOG_BYTES_MAX), &mut before));
-        log.set_len(0)
     }
 }
 

@@ -1,6 +1,5 @@
 //! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,14 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
 use rolecast::internal::NodeExt as _;
-use rolecast::{MemberInfo, Node, NodeBuilder};
+use rolecast::{MemberInfo, Node, NodeBuilder, NodeId};
 use rolecast_gateway::findings::Examiner;
 use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
-use rolecast_host::control::{self, Request};
+use rolecast_host::control::{self, HttpPlaces, Request};
 use rolecast_host::{
     Daemon, Event, Hooks, Mesh, Refusals, Reloaded, ReloadedKeys, Settings, Tenants,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -133,16 +132,15 @@ impl Hooks for NodeParts {
         self.key_files.reload()
     }
 
-    fn findings(&self) -> BoxFuture<'_, String> {
-        Box::pin(async { report_of(&self.examiner, &self.node).await.to_string() })
+    fn findings(&self) -> BoxFuture<'_, Value> {
+        Box::pin(report_of(&self.examiner, &self.node))
     }
 
-    fn failed_nodes(&self) -> Vec<String> {
-        let failed = self.examiner.failed_nodes().into_iter();
-        Vec::from_iter(failed.map(|(node, addr)| format!("{}@{addr}", node.to_hex())))
+    fn failed_nodes(&self) -> Vec<(NodeId, SocketAddr)> {
+        self.examiner.failed_nodes()
     }
 
-    fn http_places(&self) -> BoxFuture<'_, Vec<String>> {
+    fn http_places(&self) -> BoxFuture<'_, HttpPlaces> {
         Box::pin(async {
             let members = self.node.members_with(|_, _| false).await;
             let own_ip = self.node.addr().ip();
@@ -153,8 +151,10 @@ impl Hooks for NodeParts {
             };
             let others = members.into_iter().filter(is_elsewhere);
             let names = others.flat_map(|member| [member.addr.ip().to_string(), member.host]);
-            let names = BTreeSet::from_iter(names.filter(|name| !name.is_empty()));
-            self.urls.iter().cloned().chain(names).collect()
+            HttpPlaces {
+                urls: self.urls.clone(),
+                machines: names.filter(|name| !name.is_empty()).collect(),
+            }
         })
     }
 }

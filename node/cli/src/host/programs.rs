@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_host::control::{self, Action, Question, Request, State, Status};
+use rolecast_host::control::{self, Action, Request, State, Status};
 use rolecast_host::{default_socket, find_socket};
 use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::host::other_hosts::{Host, OtherHosts};
-use crate::host::reload::{RELOAD_LIMITS, show_applied, warn_of_restart_keys};
+use crate::host::reload::{show_applied, warn_of_restart_keys};
 use crate::mesh::session::{OnInterrupt, in_runtime};
 use crate::settings::client_url;
 use crate::settings::config_file::ConfigFile;
@@ -286,17 +286,17 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
         show_change(&(None, changed))?;
         if *request == Request::Reload {
             let socket = local.socket()?;
-            in_runtime(async {
-                warn_of_restart_keys(&socket, output).await;
-                // A daemon of an earlier release applies nothing else.
-                let applied = control::inquire(&socket, &Question::Applied).await;
-                show_applied(&applied.unwrap_or_default(), output)
-            })?;
+            let reloaded =
+                in_runtime(async { control::last_reload(&socket).await.map_err(Failure::failed) })?;
+            warn_of_restart_keys(&reloaded.restart_keys, output);
+            show_applied(&reloaded.applied, output)?;
         }
         return Ok(());
     }
     if *request == Request::Reload {
-        output.note(RELOAD_LIMITS);
+        output.note(
+            "to apply keys other than programs, `attach-users` and `operators`, restart the daemon",
+        );
     }
     let key = others.key()?;
     others.visit(

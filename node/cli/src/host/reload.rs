@@ -1,10 +1,10 @@
 //! What a reload does besides changing programs, and reloading on SIGHUP.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rolecast_gateway::Keys;
 use rolecast_host::ReloadedKeys;
-use rolecast_host::control::{self, Question, Request};
+use rolecast_host::control::{self, Request};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
@@ -13,10 +13,6 @@ use crate::settings::http::{HttpOptions, repeated_admin_token};
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::output::Output;
-
-/// What to say if the daemon cannot be asked which keys have changed.
-pub(crate) const RELOAD_LIMITS: &str =
-    "to apply keys other than programs, `attach-users` and `operators`, restart the daemon";
 
 /// The files of the tokens and the certificate with which a node has started, and the gateway that uses them.
 #[derive(Clone)]
@@ -76,8 +72,11 @@ pub(crate) fn spawn_on_hangup(
         while hangups.recv().await.is_some() {
             let failures = if let Some(socket) = &daemon {
                 let outcome = control::ask(socket, &Request::Reload).await;
-                warn_of_restart_keys(socket, &output).await;
-                Vec::from_iter(outcome.err())
+                let reloaded = control::last_reload(socket).await;
+                if let Ok(reloaded) = &reloaded {
+                    warn_of_restart_keys(&reloaded.restart_keys, &output);
+                }
+                Vec::from_iter(outcome.and(reloaded).err())
             } else {
                 let files = files.clone();
                 // A panic has been printed.
@@ -98,18 +97,13 @@ pub(crate) fn spawn_on_hangup(
     Ok(())
 }
 
-/// Names the changed keys that the last reload of the daemon at this socket could not apply.
-pub(crate) async fn warn_of_restart_keys(socket: &Path, output: &Output) {
-    match control::inquire(socket, &Question::RestartKeys)
-        .await
-        .as_deref()
-    {
-        Ok([]) => {}
-        Ok(keys) => output.warn(format_args!(
+/// Names the changed keys that a reload could not apply.
+pub(crate) fn warn_of_restart_keys(keys: &[String], output: &Output) {
+    if !keys.is_empty() {
+        output.warn(format_args!(
             "these keys have changed, and need a restart of the daemon: {}",
             keys.join(", ")
-        )),
-        Err(_) => output.note(RELOAD_LIMITS),
+        ));
     }
 }
 

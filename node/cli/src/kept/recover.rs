@@ -37,8 +37,7 @@ pub(super) async fn run(
         return show(&plan, true, output);
     }
     if !args.yes {
-        // Scripts for release 0.1.3 recover the store after a resize.
-        let is_needed = plan.was_stopped || plan.unreadable > 0 || plan.follows_resize;
+        let is_needed = plan.was_stopped || plan.unreadable > 0;
         if !is_needed && !can_ask(output) {
             return Err(Failure::failed(
                 "the store works and every message is intact, so nothing was changed; if it was restored from a copy of its files, add --yes, so that no position or ticket is used twice",

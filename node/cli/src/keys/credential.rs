@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use rolecast::{Credential, CredentialId, NodeId, Revocation, Right, Rights};
 use rolecast_gateway::describe;
-use rolecast_host::control::{self, Question};
+use rolecast_host::control;
 use rolecast_usage::units::parse_rate;
 use serde_json::json;
 
@@ -276,12 +276,17 @@ fn revoke(
             > 0;
         if !has_confirmed {
             return Err(Failure::failed(
-                "no node has confirmed the revocation: try again; nodes with certificates or of release 0.1.1 know no credentials",
+                "no node has confirmed the revocation: try again; nodes with certificates know no credentials",
             ));
         }
         let mut names = Vec::from_iter(unconfirmed.iter().map(ToString::to_string));
         if let Trust::Daemon(socket) = &trust {
-            for (node, addr) in failed_nodes(socket).await {
+            let failed = control::failed_nodes(socket).await.map_err(|why| {
+                Failure::failed(format!(
+                    "the credential is revoked, but failed nodes may not know that: {why}"
+                ))
+            })?;
+            for (node, addr) in failed {
                 if !unconfirmed.contains(&node) {
                     unconfirmed.push(node);
                     names.push(format!("{node} at {addr} (declared failed)"));
@@ -337,24 +342,8 @@ async fn unconfirmed_at_daemon(
     credential: CredentialId,
     others: impl Iterator<Item = NodeId>,
 ) -> Vec<NodeId> {
-    match control::inquire(socket, &Question::Unconfirmed(credential.to_string())).await {
-        Ok(nodes) => nodes.iter().filter_map(|node| node.parse().ok()).collect(),
-        Err(_) => others.collect(),
-    }
-}
-
-/// The nodes that the daemon has seen fail, with their addresses. That of an earlier release remembers none.
-async fn failed_nodes(socket: &Path) -> Vec<(NodeId, String)> {
-    let parse = |entry: &String| {
-        let (node, addr) = entry.split_once('@')?;
-        Some((node.parse().ok()?, addr.to_owned()))
-    };
-    let entries = control::inquire(socket, &Question::FailedNodes).await;
-    entries
-        .unwrap_or_default()
-        .iter()
-        .filter_map(parse)
-        .collect()
+    let unconfirmed = control::unconfirmed(socket, credential).await;
+    unconfirmed.unwrap_or_else(|_| others.collect())
 }
 
 fn list(mesh: &MeshOptions, output: &Output) -> Result<(), Failure> {

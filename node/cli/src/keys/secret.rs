@@ -153,7 +153,7 @@ struct Stepped {
     next: &'static str,
 }
 
-/// The file in which `add` notes the id of the new secret. The secret file cannot say that, because earlier releases read it.
+/// The file in which `add` notes the id of the new secret. The secret file says only which secret signs.
 fn note_of(path: &Path) -> PathBuf {
     let mut note = path.as_os_str().to_owned();
     note.push(".newer");

@@ -1,13 +1,12 @@
 //! `rolecast doctor`: what is wrong in the mesh, and what to do about it.
 
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
 use rolecast::{LinkState, MemberInfo, Node};
 use rolecast_gateway::findings::Examiner;
-use rolecast_host::control::{self, Question, Request};
+use rolecast_host::control::{self, Request};
 use rolecast_host::{HOST_ROLE, Remote};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -49,7 +48,7 @@ pub(crate) struct DoctorArgs {
     node: NodeOptions,
 }
 
-/// What was found. It is read from JSON, because a daemon of a later release may know more than this command.
+/// What this command reads of the gateway's report, which a daemon sends as JSON.
 #[derive(Deserialize)]
 struct Report {
     findings: Vec<Finding>,
@@ -72,9 +71,10 @@ struct Finding {
 /// Shows the findings, and fails if there is any.
 pub(crate) fn run(args: &DoctorArgs, output: &Output) -> Result<(), Failure> {
     let settings = args.node.settings(Part::Visitor("doctor"), output)?;
-    if let Trust::Daemon(socket) = &settings.trust
-        && let Some(report) = in_runtime(async { Ok(ask_daemon(socket).await) })?
-    {
+    // The daemon has its routes already, remembers who is gone, and knows its machine.
+    if let Trust::Daemon(socket) = &settings.trust {
+        let report =
+            in_runtime(async { control::findings(socket).await.map_err(Failure::failed) })?;
         return show(&report, &args.node, output);
     }
     visit(settings, output, async |node, seeds| {
@@ -85,12 +85,6 @@ pub(crate) fn run(args: &DoctorArgs, output: &Output) -> Result<(), Failure> {
         (view.settle(deadline, |members| members.iter().all(is_linked))).await;
         show(&examine(node).await, &args.node, output)
     })
-}
-
-/// The daemon has its routes already, remembers who is gone, and knows its machine. That of an earlier release does not answer.
-async fn ask_daemon(socket: &Path) -> Option<Report> {
-    let answer = control::inquire(socket, &Question::Findings).await.ok()?;
-    serde_json::from_str(answer.first()?).ok()
 }
 
 /// Examines the mesh, with the programs of all its daemons.

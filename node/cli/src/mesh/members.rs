@@ -170,7 +170,7 @@ fn row(member: &MemberInfo) -> Vec<Cell> {
         link,
         Cell::plain(rtt).right(),
         or_dash(&secrets(member)),
-        Cell::plain(member.version.as_deref().unwrap_or("<0.1.3")),
+        or_dash(member.version.as_deref().unwrap_or_default()),
     ]
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use rolecast_host::control::{self, Question};
+use rolecast_host::control::{self, HttpPlaces};
 use tokio::net::lookup_host;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
@@ -38,8 +38,8 @@ pub(crate) fn warn_if_elsewhere(socket: &Path, output: &Output) {
     };
     let mut is_elsewhere = false;
     let compare = async {
-        // A daemon of release 0.1.4 does not say, and one that is down is reported later.
-        if let Ok(places) = control::inquire(socket, &Question::HttpPlaces).await {
+        // A daemon that is down is reported later.
+        if let Ok(places) = control::http_places(socket).await {
             // It stays so if the name service does not answer in time.
             is_elsewhere = true;
             is_elsewhere = !is_any_among(&wanted, &places).await;
@@ -57,11 +57,10 @@ pub(crate) fn warn_if_elsewhere(socket: &Path, output: &Output) {
     }
 }
 
-/// `places` is the answer to [`Question::HttpPlaces`].
-async fn is_any_among(wanted: &[Authority], places: &[String]) -> bool {
-    let own = places.iter().filter(|place| place.contains("://"));
-    let own = Vec::from_iter(own.filter_map(|url| Authority::parse(url)));
-    let is_machine = |name: &str| places.iter().any(|place| place.eq_ignore_ascii_case(name));
+async fn is_any_among(wanted: &[Authority], places: &HttpPlaces) -> bool {
+    let own = Vec::from_iter(places.urls.iter().filter_map(|url| Authority::parse(url)));
+    let machines = &places.machines;
+    let is_machine = |name: &str| machines.iter().any(|own| own.eq_ignore_ascii_case(name));
     if wanted
         .iter()
         .any(|url| own.contains(url) || is_machine(&url.host))
@@ -110,14 +109,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_url_leads_into_the_mesh_if_it_names_the_daemon_or_another_of_its_machines() {
-        let places = [
+        let urls = [
             "http://0.0.0.0:7480/",
             "http://[::1]:7481/",
             "https://ops.example/mesh/",
-            "192.0.2.2",
-            "rack-7",
         ];
-        let places = places.map(str::to_owned);
+        let places = HttpPlaces {
+            urls: urls.map(str::to_owned).into(),
+            machines: ["192.0.2.2", "rack-7"].map(str::to_owned).into(),
+        };
         for (urls, is_among) in [
             ("127.0.0.1:7480", true),
             ("http://[::1]:7481", true),

@@ -1,6 +1,8 @@
 //! `rolecast node` as the daemon of a machine, with real programs: scripts around `rolecast listen` and `rolecast work`.
 
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -620,4 +622,30 @@ fn other_users_attach_only_if_they_are_named_and_change_nothing() {
     );
     run_as(4_711, &["members"]).assert_error(1, &["the user 4711 may not", "attach-users"]);
     assert_eq!(machine.status("answer")["state"], "ready");
+}
+
+#[test]
+fn a_command_and_a_daemon_of_different_releases_say_so() {
+    let mut machine = Machine::new();
+    machine.start("");
+    let socket = machine.place.path("host.sock");
+    let mut command = UnixStream::connect(&socket).unwrap();
+    writeln!(command, "control\tjson=\"programs\"").unwrap();
+    let refusal = std::io::read_to_string(command).unwrap();
+    assert!(refusal.contains("of another version"), "{refusal}");
+
+    let other = Machine::new();
+    other.configure("");
+    let daemon = UnixListener::bind(other.place.path("host.sock")).unwrap();
+    for name in ["programs", "doctor"] {
+        let ended = thread::scope(|scope| {
+            scope.spawn(|| {
+                let (mut stream, _) = daemon.accept().unwrap();
+                BufReader::new(&stream).lines().next();
+                writeln!(stream, "control\tjson={{\"Ok\":[\"unknown\"]}}").unwrap();
+            });
+            other.run(&[name])
+        });
+        ended.assert_error(1, &["of another version", "restart the daemon"]);
+    }
 }

@@ -140,7 +140,7 @@ impl Supervisor {
             note = format!("; applied all the same: the {}", applied.join(" and the "));
             self.events.push(Event::Applied(applied.clone()));
         }
-        self.applied = applied;
+        self.last_reload.applied = applied;
         self.tasks.spawn(async move {
             let outcome = outcome_of(changes, failures).await;
             drop(reply.send(outcome.map_err(|why| why + &note)));
@@ -175,7 +175,7 @@ impl Supervisor {
         self.admissions.users = configuration.users;
         self.admissions.uids.extend(configuration.uids);
         self.evict_unauthorized();
-        self.restart_keys = restart_keys;
+        self.last_reload.restart_keys = restart_keys;
         Ok(changes)
     }
 }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use nix::unistd::geteuid;
-use rolecast::Node;
+use rolecast::{CredentialId, Node, NodeId};
 use rolecast_transport::attach::ToProcess;
+use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use super::{Input, Supervisor};
-use crate::control::{Action, Question, Request, Response};
+use crate::control::{Action, Message, OTHER_VERSION, Question, Request, Response};
 use crate::guardian::tree::ProcessTable;
 use crate::instance::Processes;
 use crate::program::Supervised;
@@ -17,18 +18,17 @@ use crate::socket::Peer;
 
 impl Supervisor {
     pub(super) fn on_control_message(&mut self, peer: &Peer, json: &str) {
-        if let Ok(question) = serde_json::from_str(json) {
-            return self.answer(peer, question);
+        match serde_json::from_str(json) {
+            Ok(Message::Request(request)) => self.on_request(peer, request),
+            Ok(Message::Question(question)) => self.answer(peer, question),
+            Err(_) => self.refuse(peer, OTHER_VERSION.to_owned()),
         }
-        let Ok(request) = serde_json::from_str(json) else {
-            return self.refuse(
-                peer,
-                "the daemon is of another version than this command".to_owned(),
-            );
-        };
+    }
+
+    fn on_request(&mut self, peer: &Peer, request: Request) {
         if request != Request::Programs && peer.uid != 0 && peer.uid != geteuid().as_raw() {
             let why = format!(
-                "only root and the daemon's user may change programs, and the user {} asked for {json}",
+                "only root and the daemon's user may change programs, and the user {} asked to {request}",
                 peer.uid
             );
             return self.refuse(peer, why);
@@ -49,22 +49,22 @@ impl Supervisor {
     fn answer(&mut self, peer: &Peer, question: Question) {
         let node = self.node.clone();
         let hooks = Arc::clone(&self.hooks);
-        let restart_keys = self.restart_keys.clone();
-        let applied = self.applied.clone();
+        let last_reload = self.last_reload.clone();
         let programs_url = self.tenants.url().to_owned();
         let to_process = peer.to_process.clone();
         self.tasks.spawn(async move {
             let answer = match question {
-                Question::RestartKeys => Ok(restart_keys),
-                Question::Applied => Ok(applied),
-                Question::Unconfirmed(id) => unconfirmed(&node, &id).await,
-                Question::FailedNodes => Ok(hooks.failed_nodes()),
-                Question::Findings => Ok(vec![hooks.findings().await]),
+                Question::LastReload => Ok(json!(last_reload)),
+                Question::Unconfirmed(id) => unconfirmed(&node, id).await.map(|nodes| json!(nodes)),
+                Question::FailedNodes => Ok(json!(hooks.failed_nodes())),
+                Question::Findings => Ok(hooks.findings().await),
                 Question::HttpPlaces => {
-                    Ok([vec![programs_url], hooks.http_places().await].concat())
+                    let mut places = hooks.http_places().await;
+                    places.urls.push(programs_url);
+                    Ok(json!(places))
                 }
             };
-            let json = serde_json::to_string(&answer).expect("an answer's maps have string keys");
+            let json = json!(answer).to_string();
             // The command may have gone.
             let _ = to_process.send(ToProcess::Control(json)).await;
         });
@@ -164,14 +164,13 @@ pub(super) async fn outcome_of(
 }
 
 /// Has the other nodes confirm a revocation that this one knows already; returns those that do not.
-async fn unconfirmed(node: &Node, credential: &str) -> Result<Vec<String>, String> {
+async fn unconfirmed(node: &Node, credential: CredentialId) -> Result<Vec<NodeId>, String> {
     let known = node
         .revocations()
         .await
         .map_err(|error| error.to_string())?;
-    let revocation = (known.into_iter()).find(|known| known.id.to_string() == credential);
+    let revocation = (known.into_iter()).find(|known| known.id == credential);
     let revocation = revocation.ok_or("the daemon does not know that revocation")?;
     let revoked = node.revoke(revocation).await;
-    let nodes = revoked.map_err(|error| error.to_string())?.unconfirmed;
-    Ok(nodes.iter().map(rolecast::NodeId::to_hex).collect())
+    Ok(revoked.map_err(|error| error.to_string())?.unconfirmed)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::background::detach;
 
 /// A longer log is rotated.
-pub(crate) const LOG_BYTES_MAX: u64 = 8 << 20;
+const LOG_BYTES_MAX: u64 = 8 << 20;
 
 /// How much output may wait for the disk.
 const WAITING_BYTES_MAX: usize = 1 << 20;

@@ -73,7 +73,6 @@ impl Supervised {
             state_problem: None,
             preparation: None,
             reservations: Arc::default(),
-            log_rotation: None,
             limit_problem: None,
         }
     }

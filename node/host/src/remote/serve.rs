@@ -268,7 +268,7 @@ impl Server {
             .map_err(write_failed)?;
         let file = File::create(&path.0).await.map_err(write_failed)?;
         // The mask removes the set-user-id and set-group-id bits, and the daemon can always read the file.
-        let mode = header.mode.unwrap_or(0o755) & 0o777 | 0o600;
+        let mode = header.mode & 0o777 | 0o600;
         file.set_permissions(Permissions::from_mode(mode))
             .await
             .map_err(write_failed)?;
@@ -462,7 +462,7 @@ mod tests {
                 name: "../../db".to_owned(),
                 bytes: 4,
                 sha256,
-                mode: None,
+                mode: 0o755,
             };
             let order = signed(&mut server, &key, Some(file));
             assert!(server.handle(from, &order).await.is_ok());
