@@ -1,4 +1,4 @@
-"""The reference of the configuration file, from the match arms of its parser."""
+"""The reference of the configuration file, from the fields of the structs that serde reads."""
 
 import re
 
@@ -7,7 +7,7 @@ from harness import Failure, Lab
 from markup import from_help, sentence, table
 from sources import code
 
-ARM = re.compile(r'((?:^ +// .*\n)*)^( +)"([\w-]+)" (?:=>|\||if )', re.MULTILINE)
+FIELD = re.compile(r"((?:^ +(?:///|#\[).*\n)*)^ +(?:pub\(crate\) )?(\w+): ", re.MULTILINE)
 PLURALS = {"seeds": "seed", "roles": "role", "labels": "label"}
 
 
@@ -19,12 +19,12 @@ def render(lab: Lab) -> dict[str, str]:
             value = "N" if value == "<N>" else f'"{value.strip("<>")}"'
             flags[flag] = f"`{value}`: " + re.sub(r" \[env: .*?\]", "", meaning)
     node = []
-    for key, comment in _keys(lab, "", "config_file.rs", "set", "parse").items():
+    for key, comment in _keys(lab, "", "config_file.rs", "ConfigFile").items():
         flag = f"--{PLURALS.get(key, key)}"
         cells = _cells(key, comment or flags.get(flag, ""))
         node.append([*cells, f"`{flag}`" if flag in flags else "none"])
-    program = _keys(lab, "[program.a]", "config_programs.rs", "set", "programs")
-    check = _keys(lab, "[program.a.check]", "config_programs.rs", "test_of", "check")
+    program = _keys(lab, "[program.a]", "config_programs.rs", "ProgramKeys")
+    check = _keys(lab, "[program.a.check]", "config_programs.rs", "CheckKeys")
     heads = ("key", "example", "meaning", "default")
     return {
         "node": table(("key", "value", "meaning", "default", "flag"), node),
@@ -33,17 +33,14 @@ def render(lab: Lab) -> dict[str, str]:
     }
 
 
-def _keys(lab: Lab, header: str, file: str, *functions: str) -> dict[str, str]:
-    """Return the keys of one TOML table with their comments, from the functions that parse it."""
+def _keys(lab: Lab, header: str, file: str, struct: str) -> dict[str, str]:
+    """Return the keys of one TOML table with their comments, from the struct that describes it."""
     source = code(f"node/cli/src/settings/{file}")
     keys = {}
-    for function in functions:
-        body = source.split(f"fn {function}(")[1].split("fn ")[0]
-        arms = ARM.findall(body)
-        for comment, indent, key in arms:
-            # The arms that match a key's value are indented further.
-            if indent == arms[0][1]:
-                keys[key] = " ".join(re.findall(r"// (.*)", comment))
+    for above, field in FIELD.findall(source.split(f"struct {struct} {{")[1].split("\n}")[0]):
+        renamed = re.search(r'rename = "(.*?)"', above)
+        key = renamed[1] if renamed else field.replace("_", "-")
+        keys[key] = " ".join(re.findall(r"/// (.*)", above))
     # The command lists its keys when it meets an unknown one.
     config = lab.write("unknown.toml", f"{header}\nzzzzzzzzzzzz = 1\n")
     error = lab.run(lab.rolecast, "node", "--check", "--config", config, code=2).stderr
@@ -56,5 +53,5 @@ def _keys(lab: Lab, header: str, file: str, *functions: str) -> dict[str, str]:
 def _cells(key: str, description: str) -> list[str]:
     parts = re.fullmatch(r"(`.*?`): (.*?)(?: \[default: (.*)\])?", description)
     if not parts:
-        raise Failure(f"the match arm of the key {key} needs a comment: // `EXAMPLE`: Meaning.")
+        raise Failure(f"the field of the key {key} needs a comment: /// `EXAMPLE`: Meaning.")
     return [f"`{key}`", parts[1], sentence(from_help(parts[2])), parts[3] or ""]

@@ -538,8 +538,9 @@ A program in any language reaches the mesh over HTTP, with ROLECAST_URL and ROLE
 
 #[cfg(test)]
 mod tests {
-    use crate::settings::config_file::KEYS;
-    use crate::settings::config_programs::PROGRAM_KEYS;
+    use crate::settings::config_file::ConfigFile;
+    use crate::settings::config_programs::ProgramKeys;
+    use crate::settings::config_text::keys_of;
 
     use super::*;
 
@@ -547,8 +548,8 @@ mod tests {
     fn the_help_names_every_key_of_a_configuration() {
         let is_part = |c: char| c.is_ascii_alphabetic() || c == '-';
         let words: Vec<&str> = EXAMPLES.split(|c| !is_part(c)).collect();
-        for key in KEYS.into_iter().chain(PROGRAM_KEYS) {
-            assert!(words.contains(&key), "{key}");
+        for key in [keys_of::<ConfigFile>(), keys_of::<ProgramKeys>()].concat() {
+            assert!(words.contains(&key.as_str()), "{key}");
         }
     }
 }

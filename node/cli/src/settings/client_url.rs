@@ -11,6 +11,7 @@ use tokio::net::lookup_host;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
+use crate::settings::url::parse_url;
 use crate::terminal::human;
 use crate::terminal::output::Output;
 
@@ -81,17 +82,11 @@ async fn is_any_among(wanted: &[Authority], places: &HttpPlaces) -> bool {
 }
 
 impl Authority {
-    /// As in the clients, the scheme may be left out.
     fn parse(url: &str) -> Option<Self> {
-        let url = url.trim();
-        let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
-        let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
-        let (host, port) = match authority.rsplit_once(':') {
-            Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
-            _ if scheme.eq_ignore_ascii_case("https") => (authority, 443),
-            _ => (authority, 80),
-        };
-        let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
+        let url = parse_url(url)?;
+        let is_https = url.scheme_str() == Some("https");
+        let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        let host = url.host()?.trim_matches(['[', ']']).to_ascii_lowercase();
         (!host.is_empty()).then_some(Authority { host, port })
     }
 

@@ -7,70 +7,111 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
-use rolecast_host::{Program, check_order, default_socket, find_socket};
+use rolecast_host::{Operator, Program, check_order, default_socket, find_socket};
 use rolecast_usage::units::parse_bytes;
-use serde::de::{DeserializeOwned, IntoDeserializer as _};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 use toml::Spanned;
-use toml::de::{DeString, DeTable, DeValue};
+use toml::de::{DeTable, DeValue};
 
 use crate::settings::config_programs::programs;
-use crate::settings::config_text::{decode, line_at, syntax_problem};
+use crate::settings::config_text::{decode, keys_of, syntax_problem, value_problem};
+use crate::settings::config_values::{
+    expecting, number, parsed, should_be, text, texts, texts_by_key,
+};
 use crate::settings::elector_number::ElectorNumber;
 use crate::settings::http::HttpOptions;
 use crate::settings::memory_limit;
 use crate::settings::node_options::MeshProfile;
 use crate::settings::store_options::{StoreOptions, parse_format};
-use crate::settings::trust::TrustFiles;
+use crate::settings::trust::{CertificateFiles, TrustFiles};
 use crate::terminal::failure::Failure;
-use crate::terminal::nearest::nearest;
 
 /// What a configuration file says; everything may be left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ConfigFile {
-    /// Where the node listens.
-    pub(crate) listen: Option<String>,
-    /// Where others dial it.
+    #[serde(deserialize_with = "text")]
     pub(crate) advertise: Option<String>,
-    /// Where some other node may be found.
-    pub(crate) seeds: Vec<String>,
-    /// The file with the mesh secret, or the files of a certificate.
-    pub(crate) trust: TrustFiles,
-    /// The place the node is in.
-    pub(crate) site: Option<String>,
-    /// The machine it runs on.
-    pub(crate) host: Option<String>,
-    /// The node's own kind.
-    pub(crate) service: Option<String>,
-    /// Which of its kind it is.
-    pub(crate) instance: Option<u32>,
-    /// Free key-value pairs.
-    pub(crate) labels: BTreeMap<String, String>,
-    /// Where the node's key and epoch are kept.
-    pub(crate) state_dir: Option<PathBuf>,
-    /// How patient failure detection is.
-    pub(crate) profile: Option<MeshProfile>,
-    /// Of more idle links than this, the longest idle ones are closed.
-    pub(crate) links_max: Option<usize>,
-    /// The limit on the node's memory.
-    pub(crate) memory_max: Option<u64>,
-    /// Which elector `rolecast node` is.
-    pub(crate) elector: Option<ElectorNumber>,
-    /// Where that elector keeps messages, and how many.
-    pub(crate) store: StoreOptions,
-    /// The roles that `rolecast node` holds.
-    pub(crate) roles: Vec<String>,
-    /// How `rolecast node` serves HTTP.
-    pub(crate) http: HttpOptions,
-    /// The socket at which processes attach.
+    /// `"PATH"`: The Unix socket through which local processes join without a seed or a secret.
+    /// A node with programs has such a socket even without this key, at the default path.
+    #[serde(deserialize_with = "text")]
     pub(crate) attach: Option<PathBuf>,
-    /// Further users that may attach.
+    /// `["deploy"]`: The users who may attach, besides root, the node's user and the users of its programs.
+    #[serde(deserialize_with = "texts")]
     pub(crate) attach_users: Vec<String>,
-    /// Who may change programs from other machines.
-    pub(crate) operators: Vec<rolecast_host::Operator>,
-    /// The programs that `rolecast node` runs.
+    #[serde(deserialize_with = "text")]
+    pub(crate) ca: Option<PathBuf>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) cert: Option<PathBuf>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) credential: Option<PathBuf>,
+    #[serde(deserialize_with = "elector")]
+    pub(crate) elector: Option<ElectorNumber>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) host: Option<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) http: Option<String>,
+    /// `["https://shop.example.com"]`: The origins whose web pages may use the API. Needs a token.
+    #[serde(deserialize_with = "texts")]
+    pub(crate) http_allow_origin: Vec<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) http_cert: Option<PathBuf>,
+    /// `true`: Allow administration over HTTP, such as changing programs, when `http` is not a loopback address.
+    /// Clients still need the token from `http-token-file`. [default: false]
+    pub(crate) http_control: bool,
+    #[serde(deserialize_with = "text")]
+    pub(crate) http_key: Option<PathBuf>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) http_public_url: Option<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) http_token_file: Option<PathBuf>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) http_tokens: Option<PathBuf>,
+    #[serde(deserialize_with = "instance")]
+    pub(crate) instance: Option<u32>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) key: Option<PathBuf>,
+    /// `{ rack = "7" }`: Labels of this node, which all nodes can see.
+    #[serde(deserialize_with = "texts_by_key")]
+    pub(crate) labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "links_max")]
+    pub(crate) links_max: Option<usize>,
+    /// `"HOST:PORT"`: The UDP address on which the node listens; port 0 picks a free port.
+    /// [default: 0.0.0.0:7400, or [::]:7400 if a seed is IPv6 or does not resolve yet]
+    #[serde(deserialize_with = "text")]
+    pub(crate) listen: Option<String>,
+    #[serde(deserialize_with = "memory_max")]
+    pub(crate) memory_max: Option<u64>,
+    /// `["PUBLIC KEY"]`: The keys, from `rolecast operator new`, whose owners may change this node's programs from other machines.
+    #[serde(deserialize_with = "operators")]
+    pub(crate) operators: Vec<Operator>,
+    #[serde(deserialize_with = "profile")]
+    pub(crate) profile: Option<MeshProfile>,
+    /// `[program.NAME]`: One table for each program that the node supervises.
+    #[serde(rename = "program", deserialize_with = "programs")]
     pub(crate) programs: BTreeMap<String, Program>,
+    /// `["db:master"]`: Roles that the node holds itself. It prints the messages sent to them.
+    #[serde(deserialize_with = "texts")]
+    pub(crate) roles: Vec<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) secret_file: Option<PathBuf>,
+    /// `["HOST:PORT"]`: The addresses of nodes through which this node joins the mesh.
+    #[serde(deserialize_with = "texts")]
+    pub(crate) seeds: Vec<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) service: Option<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) site: Option<String>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) state_dir: Option<PathBuf>,
+    #[serde(deserialize_with = "text")]
+    pub(crate) store: Option<PathBuf>,
+    #[serde(deserialize_with = "store_format")]
+    pub(crate) store_format: Option<u8>,
+    #[serde(deserialize_with = "store_max")]
+    pub(crate) store_max: Option<u64>,
 }
 
 impl ConfigFile {
@@ -87,20 +128,19 @@ impl ConfigFile {
             Failure::usage(format!("in the configuration file {shown}, {problem}"))
         })?;
         let directory = path.parent().unwrap_or(Path::new(""));
-        let certificates = &mut file.trust.certificates;
         for relative in [
-            &mut file.trust.secret_file,
-            &mut file.trust.credential,
-            &mut file.http.tokens,
-            &mut certificates.ca,
-            &mut certificates.cert,
-            &mut certificates.key,
-            &mut file.state_dir,
-            &mut file.store.dir,
-            &mut file.http.token_file,
-            &mut file.http.cert,
-            &mut file.http.key,
             &mut file.attach,
+            &mut file.ca,
+            &mut file.cert,
+            &mut file.credential,
+            &mut file.http_cert,
+            &mut file.http_key,
+            &mut file.http_token_file,
+            &mut file.http_tokens,
+            &mut file.key,
+            &mut file.secret_file,
+            &mut file.state_dir,
+            &mut file.store,
         ] {
             *relative = relative.take().map(|path| directory.join(path));
         }
@@ -129,212 +169,113 @@ impl ConfigFile {
         Some(path.parent()?.join(attach.get_ref().as_str()?))
     }
 
+    /// The files with which the node proves that it belongs to the mesh.
+    pub(crate) fn trust_files(&self) -> TrustFiles {
+        TrustFiles {
+            secret_file: self.secret_file.clone(),
+            credential: self.credential.clone(),
+            certificates: CertificateFiles {
+                ca: self.ca.clone(),
+                cert: self.cert.clone(),
+                key: self.key.clone(),
+            },
+        }
+    }
+
+    pub(crate) fn http_options(&self) -> HttpOptions {
+        HttpOptions {
+            address: self.http.clone(),
+            token_file: self.http_token_file.clone(),
+            tokens: self.http_tokens.clone(),
+            cert: self.http_cert.clone(),
+            key: self.http_key.clone(),
+            public_url: self.http_public_url.clone(),
+            allowed_origins: self.http_allow_origin.clone(),
+            control: self.http_control,
+        }
+    }
+
+    pub(crate) fn store_options(&self) -> StoreOptions {
+        StoreOptions {
+            dir: self.store.clone(),
+            bytes_max: self.store_max,
+            format: self.store_format,
+        }
+    }
+
     /// Reads the text of a file; an error is the end of a sentence.
     fn parse(text: &str) -> Result<Self, String> {
-        let table = DeTable::parse(text).map_err(|error| syntax_problem(text, &error))?;
-        let mut entries: Vec<_> = table.into_inner().into_iter().collect();
-        entries.sort_by_key(|(key, _)| key.span().start);
-        let mut file = ConfigFile::default();
-        for (key, value) in entries {
-            let name: &str = key.get_ref();
-            let here = |problem| (key.span().start, problem);
-            let set = match name {
-                // `{ rack = "7" }`: Labels of this node, which all nodes can see.
-                "labels" => texts_by_key(text, value, LABELS_NO_TABLE, "label")
-                    .map(|labels| file.labels = labels)
-                    .map_err(here),
-                // `[program.NAME]`: One table for each program that the node supervises.
-                "program" => programs(text, value).map(|programs| file.programs = programs),
-                _ => file.set(name, value).map_err(here),
-            };
-            set.map_err(|(at, problem)| format!("line {}: {problem}", line_at(text, at)))?;
+        let mut table = DeTable::parse(text).map_err(|error| syntax_problem(text, &error))?;
+        quote_values(text, table.get_mut().get_mut("labels"));
+        for program in values_of(table.get_mut().get_mut("program")) {
+            if let DeValue::Table(keys) = program.get_mut() {
+                quote_values(text, keys.get_mut("env"));
+            }
         }
+        let file = ConfigFile::deserialize(toml::Deserializer::from(table))
+            .map_err(|error| value_problem(text, &error, &keys_of::<ConfigFile>()))?;
         check_order(&file.programs)?;
         Ok(file)
     }
+}
 
-    fn set(&mut self, key: &str, value: Value<'_>) -> Result<(), String> {
-        match key {
-            // `"HOST:PORT"`: The UDP address on which the node listens; port 0 picks a free port.
-            // [default: 0.0.0.0:7400, or [::]:7400 if a seed is IPv6 or does not resolve yet]
-            "listen" => self.listen = Some(typed(key, value, TEXT)?),
-            "advertise" => self.advertise = Some(typed(key, value, TEXT)?),
-            // `["HOST:PORT"]`: The addresses of nodes through which this node joins the mesh.
-            "seeds" => self.seeds = typed(key, value, TEXTS)?,
-            "ca" => self.trust.certificates.ca = Some(typed(key, value, TEXT)?),
-            "cert" => self.trust.certificates.cert = Some(typed(key, value, TEXT)?),
-            "key" => self.trust.certificates.key = Some(typed(key, value, TEXT)?),
-            "secret-file" => self.trust.secret_file = Some(typed(key, value, TEXT)?),
-            "credential" => self.trust.credential = Some(typed(key, value, TEXT)?),
-            "http-tokens" => self.http.tokens = Some(typed(key, value, TEXT)?),
-            "site" => self.site = Some(typed(key, value, TEXT)?),
-            "host" => self.host = Some(typed(key, value, TEXT)?),
-            "service" => self.service = Some(typed(key, value, TEXT)?),
-            "instance" => self.instance = Some(number(key, value, "a number, such as 1")?),
-            "state-dir" => self.state_dir = Some(typed(key, value, TEXT)?),
-            "profile" => self.profile = Some(typed(key, value, PROFILES)?),
-            "links-max" => match number(key, value, "a number, such as 64")? {
-                0 => return Err("`links-max` should be at least 1".to_owned()),
-                links_max => self.links_max = Some(links_max),
-            },
-            "elector" => {
-                let text: String = typed(key, value, ELECTOR)?;
-                let number = text.parse();
-                self.elector = Some(number.map_err(|problem| format!("`{key}`: {problem}"))?);
-            }
-            "store" => self.store.dir = Some(typed(key, value, TEXT)?),
-            "store-format" => {
-                let number: i64 = typed(key, value, "a number, such as 2")?;
-                let format = parse_format(&number.to_string());
-                self.store.format = Some(format.map_err(|problem| format!("`{key}`: {problem}"))?);
-            }
-            "store-max" => self.store.bytes_max = Some(size(key, value, parse_bytes)?),
-            "memory-max" => self.memory_max = Some(size(key, value, memory_limit::parse)?),
-            // `["db:master"]`: Roles that the node holds itself. It prints the messages sent to them.
-            "roles" => self.roles = typed(key, value, TEXTS)?,
-            "http" => self.http.address = Some(typed(key, value, TEXT)?),
-            "http-token-file" => self.http.token_file = Some(typed(key, value, TEXT)?),
-            // `["https://shop.example.com"]`: The origins whose web pages may use the API. Needs a token.
-            "http-allow-origin" => self.http.allowed_origins = typed(key, value, TEXTS)?,
-            "http-cert" => self.http.cert = Some(typed(key, value, TEXT)?),
-            "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
-            "http-public-url" => self.http.public_url = Some(typed(key, value, TEXT)?),
-            // `true`: Allow administration over HTTP, such as changing programs, when `http` is not a loopback address.
-            // Clients still need the token from `http-token-file`. [default: false]
-            "http-control" => self.http.control = typed(key, value, "true or false")?,
-            // `"PATH"`: The Unix socket through which local processes join without a seed or a secret.
-            // A node with programs has such a socket even without this key, at the default path.
-            "attach" => self.attach = Some(typed(key, value, TEXT)?),
-            // `["deploy"]`: The users who may attach, besides root, the node's user and the users of its programs.
-            "attach-users" => self.attach_users = typed(key, value, TEXTS)?,
-            // `["PUBLIC KEY"]`: The keys, from `rolecast operator new`, whose owners may change this node's programs from other machines.
-            "operators" => {
-                let keys = typed::<Vec<String>>(key, value, TEXTS)?;
-                let keys: Result<_, _> = keys.iter().map(|key| key.parse()).collect();
-                self.operators = keys.map_err(|problem| format!("`{key}`: {problem}"))?;
-            }
-            unknown => return Err(unknown_key(unknown, KEYS)),
+/// Turns the plain values of a table into texts as they are written, because the version 1.10 is not 1.1.
+fn quote_values<'a>(text: &'a str, table: Option<&mut Spanned<DeValue<'a>>>) {
+    for value in values_of(table) {
+        let kind = value.get_ref();
+        if !(kind.is_str() || kind.is_array() || kind.is_table()) {
+            *value.get_mut() = DeValue::String(text[value.span()].into());
         }
-        Ok(())
     }
 }
 
-/// A value, and where in the text it is.
-pub(crate) type Value<'a> = Spanned<DeValue<'a>>;
-
-pub(crate) fn typed<T: DeserializeOwned>(
-    key: &str,
-    value: Value<'_>,
-    wanted: &str,
-) -> Result<T, String> {
-    T::deserialize(value.into_deserializer()).map_err(|_| format!("`{key}` should be {wanted}"))
-}
-
-/// A number, which some write in quotation marks like everything else.
-pub(crate) fn number<T: DeserializeOwned + FromStr>(
-    key: &str,
-    value: Value<'_>,
-    wanted: &str,
-) -> Result<T, String> {
-    let quoted = value.get_ref().as_str();
-    match quoted.and_then(|text| text.trim().parse().ok()) {
-        Some(number) => Ok(number),
-        None => typed(key, value, wanted),
+/// The values of a table, if it is one.
+fn values_of<'a, 't>(
+    table: Option<&'t mut Spanned<DeValue<'a>>>,
+) -> Vec<&'t mut Spanned<DeValue<'a>>> {
+    match table.map(Spanned::get_mut) {
+        Some(DeValue::Table(table)) => table.iter_mut().map(|(_, value)| value).collect(),
+        _ => Vec::new(),
     }
 }
 
-/// A table of texts, so that a number is one as it is written: 1.10 is not 1.1.
-///
-/// `no_table` is the problem if the value is no table, and `entry` what an entry is called.
-pub(crate) fn texts_by_key(
-    text: &str,
-    table: Value<'_>,
-    no_table: &str,
-    entry: &str,
-) -> Result<BTreeMap<String, String>, String> {
-    let DeValue::Table(table) = table.into_inner() else {
-        return Err(no_table.to_owned());
-    };
-    let label = |(key, value): (Spanned<DeString<'_>>, Value<'_>)| {
-        let key = key.into_inner().into_owned();
-        let written = text.get(value.span()).unwrap_or_default().to_owned();
-        match value.into_inner() {
-            DeValue::String(text) => Ok((key, text.into_owned())),
-            DeValue::Array(_) | DeValue::Table(_) => Err(format!(
-                "the {entry} `{key}` should be a text, a number, true or false"
-            )),
-            _ => Ok((key, written)),
-        }
-    };
-    table.into_iter().map(label).collect()
+fn elector<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ElectorNumber>, D::Error> {
+    let wanted = "a text such as \"2/3\", which is the second of three";
+    let text: String = expecting(from, wanted)?;
+    text.parse().map(Some).map_err(D::Error::custom)
 }
 
-pub(crate) fn unknown_key<const N: usize>(key: &str, keys: [&'static str; N]) -> String {
-    let like_a_flag = key.replace('_', "-");
-    match nearest(&like_a_flag, keys) {
-        Some(intended) => format!("the key `{key}` is unknown; did you mean `{intended}`?"),
-        None => format!(
-            "the key `{key}` is unknown; the keys are {}",
-            keys.join(", ")
-        ),
+fn instance<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    number(from, "a number, such as 1")
+}
+
+fn links_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
+    match number(from, "a number, such as 64")? {
+        Some(0) => Err(should_be("at least 1")),
+        links_max => Ok(links_max),
     }
 }
 
-const LABELS_NO_TABLE: &str = "`labels` should be a table, such as { rack = \"7\" }";
-const ELECTOR: &str = "a text such as \"2/3\", which is the second of three";
-pub(crate) const TEXT: &str = "a text in quotation marks";
-const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
-pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
+fn memory_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    parsed(from, "a size, such as \"1G\"", memory_limit::parse)
+}
 
-/// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 34] = [
-    "advertise",
-    "attach",
-    "attach-users",
-    "ca",
-    "cert",
-    "credential",
-    "elector",
-    "host",
-    "http",
-    "http-allow-origin",
-    "http-cert",
-    "http-control",
-    "http-key",
-    "http-public-url",
-    "http-token-file",
-    "http-tokens",
-    "instance",
-    "key",
-    "labels",
-    "links-max",
-    "listen",
-    "memory-max",
-    "operators",
-    "profile",
-    "program",
-    "roles",
-    "secret-file",
-    "seeds",
-    "service",
-    "site",
-    "state-dir",
-    "store",
-    "store-format",
-    "store-max",
-];
+fn operators<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Operator>, D::Error> {
+    let keys = texts(from)?.into_iter();
+    keys.map(|key| key.parse().map_err(D::Error::custom))
+        .collect()
+}
 
-/// Reads a size, which is a text with a unit, or a number of bytes.
-fn size(
-    key: &str,
-    value: Value<'_>,
-    parse: fn(&str) -> Result<u64, String>,
-) -> Result<u64, String> {
-    let text = match value.get_ref().as_str() {
-        Some(text) => text.to_owned(),
-        None => typed::<u64>(key, value, "a size, such as \"10G\"")?.to_string(),
-    };
-    parse(&text).map_err(|problem| format!("`{key}`: {problem}"))
+fn profile<'de, D: Deserializer<'de>>(from: D) -> Result<Option<MeshProfile>, D::Error> {
+    expecting(from, "\"lan\", \"wan\", \"local\" or \"fast\"")
+}
+
+fn store_format<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
+    parsed(from, "a number, such as 2", parse_format)
+}
+
+fn store_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    parsed(from, "a size, such as \"10G\"", parse_bytes)
 }
 
 /// Reads a file that is not longer than a configuration can be.
@@ -401,7 +342,7 @@ mod tests {
         assert_eq!(file.memory_max, Some(1 << 30));
         assert_eq!(file.elector.map(|n| (n.seat, n.seats)), Some((2, 3)));
         let written: toml::Table = text.parse().unwrap();
-        assert!(KEYS.into_iter().eq(written.keys().map(String::as_str)));
+        assert!(keys_of::<ConfigFile>().iter().eq(written.keys()));
     }
 
     #[test]
@@ -435,6 +376,28 @@ mod tests {
         );
         let file = ConfigFile::parse("\u{feff}[labels]\r\nrack = 7\r\n").unwrap();
         assert_eq!(file.labels["rack"], "7");
+        let file = ConfigFile::parse("[program.a]\ncommand = 'a'\nenv.VERSION = 1.10").unwrap();
+        assert_eq!(file.programs["a"].env["VERSION"], "1.10");
+    }
+
+    #[test]
+    fn the_url_of_a_check_is_split_into_an_address_and_a_path() {
+        for (url, address, path) in [
+            ("http://127.0.0.1:8000/health", "127.0.0.1:8000", "/health"),
+            ("localhost", "localhost:80", "/"),
+            ("[::1]/a?b=c", "[::1]:80", "/a?b=c"),
+            ("http://a:1?b", "a:1", "/?b"),
+        ] {
+            let text = format!("[program.a]\ncommand = 'a'\ncheck.http = '{url}'");
+            let check = ConfigFile::parse(&text).unwrap().programs["a"]
+                .check
+                .clone();
+            let expected = rolecast_host::Test::Http {
+                address: address.to_owned(),
+                path: path.to_owned(),
+            };
+            assert_eq!(check.unwrap().test, expected);
+        }
     }
 
     #[test]
@@ -455,13 +418,13 @@ mod tests {
             ),
             ("instance = -1", "`instance` should be a number"),
             (
-                "site = \"ams\"\n\nlisten = 7400\ninstance = -1",
+                "site = \"ams\"\n\nlisten = 7400\ninstance = 1",
                 "line 3: `listen` should be a text",
             ),
             ("labels = 7", "line 1: `labels` should be a table"),
             (
                 "labels = { rack = [7] }",
-                "the label `rack` should be a text, a number, true or false",
+                "`labels` should be a table of texts, numbers, true or false",
             ),
             (
                 "profile = \"moon\"",
@@ -469,6 +432,32 @@ mod tests {
             ),
             ("elector = 2", "`elector` should be a text such as \"2/3\""),
             ("elector = \"2\"", "`elector`: an elector is SEAT/SEATS"),
+            ("[program]\ncommand = ['sleep']", "such as [program.resize]"),
+            (
+                "[program.a]\ncheck = ['true']",
+                "line 2: `check`: invalid type: sequence, expected a table",
+            ),
+            (
+                "[program.a]\ncommand = 'a'\n[program.b]\nroles = []",
+                "line 3: the program `b` needs a `command`",
+            ),
+            (
+                "[program.a]\nstore = 'a'",
+                "line 2: `store` is a key of the node",
+            ),
+            (
+                "[program.a.check]\nevry = 1",
+                "line 2: the key `evry` is unknown; did you mean `every`?",
+            ),
+            ("[program.a.check]\nhttp = 'a:b'", "`http` should be a URL"),
+            (
+                "[program.a.check]\nhttp = 'me@a:1'",
+                "`http` should be a URL",
+            ),
+            (
+                "[program.a.check]\nhttp = 'ftp://a'",
+                "`http` should be a URL",
+            ),
             ("site = \"ams\"\nlisten =", "line 2 is not TOML"),
         ] {
             let problem = ConfigFile::parse(text).unwrap_err();

@@ -3,44 +3,170 @@
 //! `.ci/reference` copies the comment above each key into the manual: an example value, then the meaning.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rolecast::RoleName;
-use rolecast_host::{Check, May, Program, Replace, START_PREFIX, Test, signal_named};
-use toml::de::DeValue;
-
-use crate::settings::config_file::{
-    KEYS, TEXT, TEXTS, Value, number, texts_by_key, typed, unknown_key,
-};
-use crate::terminal::duration::parse_duration;
+use rolecast_host::{Check, Limits, May, Program, Replace, START_PREFIX, Test, signal_named};
 use rolecast_usage::units::parse_bytes;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use toml::Value;
 
-/// What is wrong, as the end of a sentence, and at which byte of the file.
-pub(crate) type Problem = (usize, String);
+use crate::settings::config_values::{
+    duration, number, scalar, should_be, table, text, texts, texts_by_key,
+};
+use crate::settings::url::parse_url;
+
+/// The keys of a `[program.NAME]`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct ProgramKeys {
+    /// `["db"]`: Programs whose instances must all be ready before this program starts.
+    #[serde(deserialize_with = "texts")]
+    after: Vec<String>,
+    /// `{ tcp = "127.0.0.1:6379" }`: A health check. The daemon restarts an instance that keeps failing it.
+    #[serde(deserialize_with = "check")]
+    check: Option<Check>,
+    /// `["./app", "--fast"]`: The executable and its arguments. Required.
+    /// `app` is looked up in `PATH`, and `./app` in `directory`.
+    #[serde(deserialize_with = "command")]
+    command: Vec<String>,
+    /// `0.5`: The CPU limit of one instance, in cores, or as a percentage of one core such as `"50%"`. [default: no limit]
+    #[serde(deserialize_with = "cpu_percent")]
+    cpu_max: Option<u32>,
+    /// `"/srv/app"`: The working directory. [default: the directory of the configuration file]
+    #[serde(deserialize_with = "text")]
+    directory: Option<PathBuf>,
+    /// `{ RUST_LOG = "info" }`: Additional environment variables.
+    /// Values are literal, except that a search path can extend itself, as in `PATH = "/opt/bin:$PATH"`.
+    #[serde(deserialize_with = "texts_by_key")]
+    env: BTreeMap<String, String>,
+    /// `"5m"`: How long an on-demand program, or an instance that was added under load, may be idle before the daemon stops it.
+    /// [default: "10m" for the program, "30s" for an added instance]
+    #[serde(deserialize_with = "duration")]
+    idle_stop: Option<Duration>,
+    /// `4`: The number of instances to run, up to 256.
+    /// With a range such as `[1, 8]`, the daemon adds instances while jobs are waiting. [default: 1]
+    #[serde(deserialize_with = "instances")]
+    instances: Option<Instances>,
+    /// `5`: The number of working versions to keep for `rolecast revert`, including the current one. [default: 3]
+    #[serde(deserialize_with = "keep_versions")]
+    keep_versions: Option<usize>,
+    /// `["orders:*"]`: The roles and patterns that the program may hold and send to. [default: all]
+    #[serde(deserialize_with = "may")]
+    may: Option<May>,
+    /// `"512M"`: The memory limit for all processes of one instance together, at least 4M. [default: no limit]
+    #[serde(deserialize_with = "memory_bytes")]
+    memory_max: Option<u64>,
+    /// `"2m"`: An instance fails if it lacks one of its `roles`, or has not passed its health check, for this long. [default: "30s"]
+    #[serde(deserialize_with = "duration")]
+    ready_within: Option<Duration>,
+    /// `"stop-first"`: Whether a deploy or a restart starts the new instance before it stops the old one (`"start-first"`), or afterwards.
+    /// [default: "start-first" if the program has `roles`, or uses the mesh and has no check of a port, otherwise "stop-first"]
+    #[serde(deserialize_with = "replace")]
+    replace: Option<Replace>,
+    /// `["resize"]`: The roles, queues and patterns that an instance must serve before it counts as ready.
+    #[serde(deserialize_with = "roles")]
+    roles: Vec<RoleName>,
+    /// `"on-demand"`: With `"on-demand"`, the program starts only when a message or a job arrives for one of its `roles`. [default: "always"]
+    #[serde(deserialize_with = "is_on_demand")]
+    start: bool,
+    /// `"QUIT"`: The signal that asks an instance to stop. [default: "TERM"]
+    #[serde(deserialize_with = "stop_signal")]
+    stop_signal: Option<String>,
+    /// `"2m"`: The daemon kills an instance that still runs this long after it was asked to stop. [default: "30s"]
+    #[serde(deserialize_with = "duration")]
+    stop_within: Option<Duration>,
+    /// `"www-data"`: The user as whom the program runs. The daemon must run as root for this. [default: the daemon's user]
+    #[serde(deserialize_with = "user")]
+    user: Option<String>,
+}
+
+/// The keys of a program's `check`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+struct CheckKeys {
+    /// `["redis-cli", "ping"]`: The check passes if this command exits with code 0.
+    /// It runs with the program's user, directory and environment.
+    #[serde(deserialize_with = "command_test")]
+    command: Option<Test>,
+    /// `"30s"`: The interval between two checks. [default: "10s"]
+    #[serde(deserialize_with = "duration")]
+    every: Option<Duration>,
+    /// `"http://127.0.0.1:8000/health"`: The check passes if a `GET` returns a status below 400. HTTPS is not supported.
+    #[serde(deserialize_with = "http_test")]
+    http: Option<Test>,
+    /// `"ping"`: The check passes if the instance replies to a request with this payload, sent to the first of its `roles` that it holds.
+    #[serde(deserialize_with = "text")]
+    request: Option<String>,
+    /// `"127.0.0.1:6379"`: The check passes if this port accepts a connection.
+    #[serde(deserialize_with = "tcp_test")]
+    tcp: Option<Test>,
+    /// `"2s"`: The timeout of one check. [default: "1s" with `request`, otherwise "5s"]
+    #[serde(deserialize_with = "duration")]
+    within: Option<Duration>,
+}
+
+struct Instances {
+    least: u32,
+    most: Option<u32>,
+}
+
+/// A program's name, which is also that of a directory and of a service.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+struct Name(String);
+
+/// A program whose keys fit together.
+struct Checked(Program);
 
 /// Reads the value of the key `program`.
-pub(crate) fn programs(text: &str, table: Value<'_>) -> Result<BTreeMap<String, Program>, Problem> {
-    let mut programs = BTreeMap::new();
-    for (at, name, table) in entries(
-        table,
-        "each program is a table with its name, such as [program.resize]",
-    )? {
-        check_name(&name).map_err(|problem| (at, problem))?;
-        let mut program = Program::default();
-        let wanted = format!(
-            "`{name}` should be in a table with the program's name, such as [program.resize]"
-        );
-        for (at, key, value) in entries(table, &wanted)? {
-            match key.as_str() {
-                // `{ tcp = "127.0.0.1:6379" }`: A health check. The daemon restarts an instance that keeps failing it.
-                "check" => program.check = Some(check(value)?),
-                _ => set(&mut program, text, &key, value).map_err(|problem| (at, problem))?,
-            }
-        }
-        check_whole(&program).map_err(|problem| (at, format!("the program `{name}` {problem}")))?;
-        programs.insert(name, program);
+pub(super) fn programs<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<BTreeMap<String, Program>, D::Error> {
+    let programs: BTreeMap<Name, Checked> = table(from, PROGRAM)?;
+    let programs = programs.into_iter();
+    Ok(programs
+        .map(|(name, program)| (name.0, program.0))
+        .collect())
+}
+
+impl<'de> Deserialize<'de> for Checked {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let keys: ProgramKeys = table(from, PROGRAM)?;
+        let default = Program::default();
+        let program = Program {
+            command: keys.command,
+            instances: keys
+                .instances
+                .as_ref()
+                .map_or(default.instances, |range| range.least),
+            instances_up_to: keys.instances.and_then(|range| range.most),
+            is_on_demand: keys.start,
+            idle_stop: keys.idle_stop,
+            may: keys.may.unwrap_or(default.may),
+            roles: keys.roles,
+            after: keys.after,
+            check: keys.check,
+            ready_within: keys.ready_within.unwrap_or(default.ready_within),
+            stop_within: keys.stop_within.unwrap_or(default.stop_within),
+            env: keys.env,
+            user: keys.user,
+            directory: keys.directory.unwrap_or(default.directory),
+            resolved: default.resolved,
+            stop_signal: keys.stop_signal.unwrap_or(default.stop_signal),
+            replace: keys.replace,
+            keep_versions: keys.keep_versions.unwrap_or(default.keep_versions),
+            limits: Limits {
+                memory_bytes: keys.memory_max,
+                cpu_percent: keys.cpu_max,
+            },
+        };
+        check_whole(&program)
+            .map_err(|problem| D::Error::custom(format!("the program {problem}")))?;
+        Ok(Checked(program))
     }
-    Ok(programs)
 }
 
 /// Checks that a program's keys fit together.
@@ -87,239 +213,185 @@ fn check_whole(program: &Program) -> Result<(), String> {
 }
 
 /// Reads a number, or the least and the most.
-fn instances(key: &str, value: Value<'_>) -> Result<(u32, Option<u32>), String> {
+fn instances<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Instances>, D::Error> {
     let wanted = "a number, such as 4, or the least and the most, such as [1, 8]";
-    let (least, most) = match value.get_ref() {
-        DeValue::Array(_) => match typed::<Vec<u32>>(key, value, wanted)?[..] {
-            [least, most] if least <= most => (least, Some(most)),
-            _ => return Err(format!("`{key}` should be {wanted}")),
+    let instances = match Value::deserialize(from)? {
+        range @ Value::Array(_) => match range.try_into::<Vec<u32>>().as_deref() {
+            Ok(&[least, most]) if least <= most => Some(Instances {
+                least,
+                most: Some(most),
+            }),
+            _ => None,
         },
-        _ => (number(key, value, wanted)?, None),
+        one => number(one, wanted)
+            .unwrap_or_default()
+            .map(|least| Instances { least, most: None }),
     };
-    if least > 0 && most.unwrap_or(least) <= INSTANCES_MAX {
-        Ok((least, most))
-    } else {
-        Err(format!(
-            "`instances` should be from 1 to {INSTANCES_MAX}; with `start = \"on-demand\"` none runs while the program is idle"
-        ))
+    match instances {
+        None => Err(should_be(wanted)),
+        Some(Instances { least, most }) if least == 0 || most.unwrap_or(least) > INSTANCES_MAX => {
+            Err(should_be(&format!(
+                "from 1 to {INSTANCES_MAX}; with `start = \"on-demand\"` none runs while the program is idle"
+            )))
+        }
+        instances => Ok(instances),
     }
 }
 
-fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result<(), String> {
-    match key {
-        // `["./app", "--fast"]`: The executable and its arguments. Required.
-        // `app` is looked up in `PATH`, and `./app` in `directory`.
-        "command" => program.command = command(key, value)?,
-        // `"/srv/app"`: The working directory. [default: the directory of the configuration file]
-        "directory" => program.directory = typed(key, value, TEXT)?,
-        // `"QUIT"`: The signal that asks an instance to stop. [default: "TERM"]
-        "stop-signal" => {
-            let signal = value.get_ref().as_str().and_then(signal_named);
-            let wanted = "`stop-signal` should be the name of a signal, such as \"TERM\", \"INT\" or \"QUIT\"";
-            program.stop_signal = signal.ok_or(wanted)?.to_string();
-        }
-        // `"stop-first"`: Whether a deploy or a restart starts the new instance before it stops the old one (`"start-first"`), or afterwards.
-        // [default: "start-first" if the program has `roles`, or uses the mesh and has no check of a port, otherwise "stop-first"]
-        "replace" => {
-            program.replace = Some(match word(&value).as_str() {
-                "start-first" => Replace::StartFirst,
-                "stop-first" => Replace::StopFirst,
-                _ => return Err("`replace` should be \"start-first\" or \"stop-first\"".to_owned()),
-            });
-        }
-        // `5`: The number of working versions to keep for `rolecast revert`, including the current one. [default: 3]
-        "keep-versions" => match number(key, value, "a number, such as 5")? {
-            0 => {
-                return Err(
-                    "`keep-versions` counts the version that runs, so it should be at least 1"
-                        .to_owned(),
-                );
-            }
-            versions => program.keep_versions = versions,
-        },
-        // `"512M"`: The memory limit for all processes of one instance together, at least 4M. [default: no limit]
-        "memory-max" => program.limits.memory_bytes = Some(memory(&value)?),
-        // `0.5`: The CPU limit of one instance, in cores, or as a percentage of one core such as `"50%"`. [default: no limit]
-        "cpu-max" => program.limits.cpu_percent = Some(cpu_percent(&value)?),
-        // `4`: The number of instances to run, up to 256.
-        // With a range such as `[1, 8]`, the daemon adds instances while jobs are waiting. [default: 1]
-        "instances" => (program.instances, program.instances_up_to) = instances(key, value)?,
-        // `["orders:*"]`: The roles and patterns that the program may hold and send to. [default: all]
-        "may" => {
-            let may = May::parse(typed::<Vec<String>>(key, value, TEXTS)?);
-            program.may = may.map_err(|problem| format!("`may`: {problem}"))?;
-        }
-        // `["resize"]`: The roles, queues and patterns that an instance must serve before it counts as ready.
-        "roles" => {
-            let roles = typed::<Vec<String>>(key, value, TEXTS)?.into_iter();
-            let roles: Result<_, _> = roles.map(|role| RoleName::address(&role)).collect();
-            program.roles = roles.map_err(|error| format!("`roles`: {error}"))?;
-        }
-        // `["db"]`: Programs whose instances must all be ready before this program starts.
-        "after" => program.after = typed(key, value, TEXTS)?,
-        // `"on-demand"`: With `"on-demand"`, the program starts only when a message or a job arrives for one of its `roles`. [default: "always"]
-        "start" => {
-            program.is_on_demand = match word(&value).as_str() {
-                "always" => false,
-                "on-demand" => true,
-                _ => return Err("`start` should be \"always\" or \"on-demand\"".to_owned()),
-            };
-        }
-        // `"5m"`: How long an on-demand program, or an instance that was added under load, may be idle before the daemon stops it.
-        // [default: "10m" for the program, "30s" for an added instance]
-        "idle-stop" => program.idle_stop = Some(duration(key, value)?),
-        // `"2m"`: An instance fails if it lacks one of its `roles`, or has not passed its health check, for this long. [default: "30s"]
-        "ready-within" => program.ready_within = duration(key, value)?,
-        // `"2m"`: The daemon kills an instance that still runs this long after it was asked to stop. [default: "30s"]
-        "stop-within" => program.stop_within = duration(key, value)?,
-        // `{ RUST_LOG = "info" }`: Additional environment variables.
-        // Values are literal, except that a search path can extend itself, as in `PATH = "/opt/bin:$PATH"`.
-        "env" => {
-            program.env = texts_by_key(
-                text,
-                value,
-                "`env` should be a table, such as { RUST_LOG = \"info\" }",
-                "variable",
-            )?;
-        }
-        // `"www-data"`: The user as whom the program runs. The daemon must run as root for this. [default: the daemon's user]
-        "user" => {
-            program.user = Some(match value.get_ref() {
-                DeValue::Integer(id) => id.as_str().to_owned(),
-                _ => typed(key, value, TEXT)?,
-            });
-        }
-        _ if KEYS.contains(&key) && key != "instance" && key != "program" => {
-            return Err(format!(
-                "`{key}` is a key of the node, but what follows [program.NAME] belongs to that program: move it above the first [program.NAME]"
-            ));
-        }
-        unknown => return Err(unknown_key(unknown, PROGRAM_KEYS)),
+fn command<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    match Value::deserialize(from)? {
+        Value::String(file) if !file.contains(' ') => Ok(vec![file]),
+        words => words.try_into().map_err(|_| should_be(COMMAND)),
     }
-    Ok(())
 }
 
-fn memory(value: &Value<'_>) -> Result<u64, String> {
-    let text = match value.get_ref() {
-        DeValue::Integer(bytes) => bytes.as_str(),
-        other => other.as_str().unwrap_or_default(),
-    };
-    let bytes = parse_bytes(text)
-        .ok()
-        .filter(|bytes| *bytes >= MEMORY_BYTES_MIN);
-    bytes.ok_or_else(|| {
-        "`memory-max` should be a size of at least 4M, such as \"512M\" or \"2G\"".to_owned()
-    })
+fn stop_signal<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    let wanted = "the name of a signal, such as \"TERM\", \"INT\" or \"QUIT\"";
+    let signal = signal_named(&scalar(from, wanted)?).ok_or_else(|| should_be(wanted))?;
+    Ok(Some(signal.to_string()))
+}
+
+fn replace<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Replace>, D::Error> {
+    let wanted = "\"start-first\" or \"stop-first\"";
+    match word(from, wanted)?.as_str() {
+        "start-first" => Ok(Some(Replace::StartFirst)),
+        "stop-first" => Ok(Some(Replace::StopFirst)),
+        _ => Err(should_be(wanted)),
+    }
+}
+
+fn is_on_demand<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+    let wanted = "\"always\" or \"on-demand\"";
+    match word(from, wanted)?.as_str() {
+        "always" => Ok(false),
+        "on-demand" => Ok(true),
+        _ => Err(should_be(wanted)),
+    }
+}
+
+/// Reads one of a few words, however it is spelled.
+fn word<'de, D: Deserializer<'de>>(from: D, wanted: &str) -> Result<String, D::Error> {
+    let text = scalar(from, wanted)?;
+    Ok(text.to_ascii_lowercase().replace([' ', '_'], "-"))
+}
+
+fn keep_versions<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
+    match number(from, "a number, such as 5")? {
+        Some(0) => Err(should_be(
+            "at least 1, because it counts the version that runs",
+        )),
+        versions => Ok(versions),
+    }
+}
+
+fn may<'de, D: Deserializer<'de>>(from: D) -> Result<Option<May>, D::Error> {
+    May::parse(texts(from)?).map(Some).map_err(D::Error::custom)
+}
+
+fn roles<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<RoleName>, D::Error> {
+    let roles = texts(from)?.into_iter();
+    roles
+        .map(|role| RoleName::address(&role).map_err(D::Error::custom))
+        .collect()
+}
+
+fn user<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    scalar(from, "the name or the id of a user").map(Some)
+}
+
+fn memory_bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    let wanted = "a size of at least 4M, such as \"512M\" or \"2G\"";
+    match parse_bytes(&scalar(from, wanted)?) {
+        Ok(bytes @ MEMORY_BYTES_MIN..) => Ok(Some(bytes)),
+        _ => Err(should_be(wanted)),
+    }
 }
 
 /// Reads a number of cores, or a percentage of one.
-fn cpu_percent(value: &Value<'_>) -> Result<u32, String> {
-    let text = match value.get_ref() {
-        DeValue::Integer(cores) => cores.as_str(),
-        DeValue::Float(cores) => cores.as_str(),
-        other => other.as_str().unwrap_or_default().trim(),
-    };
+fn cpu_percent<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    let wanted = "a number of cores, such as 0.5 or 2, or a share of one core, such as \"50%\"";
+    let text = scalar(from, wanted)?;
     let (number, factor) = text
         .strip_suffix('%')
-        .map_or((text, 100.0), |percent| (percent, 1.0));
-    match number.trim().parse::<f64>().map(|number| (number * factor).round()) {
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
-        Ok(percent @ 1.0..=1e6) => Ok(percent as u32),
-        _ => Err("`cpu-max` should be a number of cores, such as 0.5 or 2, or a share of one core, such as \"50%\"".to_owned()),
+        .map_or((text.as_str(), 100.0), |percent| (percent, 1.0));
+    match number
+        .trim()
+        .parse::<f64>()
+        .map(|number| (number * factor).round())
+    {
+        #[allow(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "it is in range"
+        )]
+        Ok(percent @ 1.0..=1e6) => Ok(Some(percent as u32)),
+        _ => Err(should_be(wanted)),
     }
 }
 
-/// One of a few words, however it is spelled.
-fn word(value: &Value<'_>) -> String {
-    let text = value.get_ref().as_str().unwrap_or_default();
-    text.to_ascii_lowercase().replace([' ', '_'], "-")
-}
-
-fn command(key: &str, value: Value<'_>) -> Result<Vec<String>, String> {
-    match value.get_ref().as_str() {
-        Some(file) if !file.contains(' ') => Ok(vec![file.to_owned()]),
-        _ => typed(key, value, COMMAND),
+fn check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
+    let keys: CheckKeys = table(from, CHECK)?;
+    let default = Check::default();
+    let tests = [
+        keys.request.map(Test::Request),
+        keys.http,
+        keys.tcp,
+        keys.command,
+    ];
+    let mut tests = tests.into_iter().flatten();
+    let test = tests.next().unwrap_or(default.test);
+    if tests.next().is_some() {
+        return Err(D::Error::custom(
+            "a check has only one of `request`, `http`, `tcp` and `command`",
+        ));
     }
-}
-
-fn check(table: Value<'_>) -> Result<Check, Problem> {
-    let mut check = Check::default();
-    let mut test = None;
-    let mut within = None;
-    let wanted = "`check` should be a table, such as { request = \"ping\", every = \"10s\", within = \"1s\" } or { http = \"http://127.0.0.1:8000/health\" }";
-    for (at, key, value) in entries(table, wanted)? {
-        let set = match key.as_str() {
-            // `"30s"`: The interval between two checks. [default: "10s"]
-            "every" => duration(&key, value).map(|every| check.every = every),
-            // `"2s"`: The timeout of one check. [default: "1s" with `request`, otherwise "5s"]
-            "within" => duration(&key, value).map(|time| within = Some(time)),
-            _ => test_of(&key, value).and_then(|new| match test.replace(new) {
-                Some(_) => Err(
-                    "a `check` has only one of `request`, `http`, `tcp` and `command`".to_owned(),
-                ),
-                None => Ok(()),
-            }),
-        };
-        set.map_err(|problem| (at, problem))?;
-    }
-    check.test = test.unwrap_or(check.test);
-    check.within = within.unwrap_or(match check.test {
-        Test::Request(_) => check.within,
+    let within = keys.within.unwrap_or(match test {
+        Test::Request(_) => default.within,
         _ => SERVER_ANSWERS_WITHIN,
     });
-    Ok(check)
+    let every = keys.every.unwrap_or(default.every);
+    Ok(Some(Check {
+        test,
+        every,
+        within,
+    }))
 }
 
-fn test_of(key: &str, value: Value<'_>) -> Result<Test, String> {
-    match key {
-        // `"ping"`: The check passes if the instance replies to a request with this payload, sent to the first of its `roles` that it holds.
-        "request" => typed(key, value, TEXT).map(Test::Request),
-        // `"http://127.0.0.1:8000/health"`: The check passes if a `GET` returns a status below 400. HTTPS is not supported.
-        "http" => http_test(typed::<String>(key, value, TEXT)?.trim()),
-        // `"127.0.0.1:6379"`: The check passes if this port accepts a connection.
-        "tcp" => {
-            let address: String = typed(key, value, ADDRESS)?;
-            if has_port(&address) {
-                Ok(Test::Tcp(address))
-            } else {
-                Err(format!("`tcp` should be {ADDRESS}"))
-            }
-        }
-        // `["redis-cli", "ping"]`: The check passes if this command exits with code 0.
-        // It runs with the program's user, directory and environment.
-        "command" => match command(key, value)? {
-            words if words.is_empty() => Err(format!("`command` should be {COMMAND}")),
-            words => Ok(Test::Command(words)),
-        },
-        unknown => Err(unknown_key(
-            unknown,
-            ["command", "every", "http", "request", "tcp", "within"],
-        )),
+fn command_test<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Test>, D::Error> {
+    match command(from)? {
+        words if words.is_empty() => Err(should_be(COMMAND)),
+        words => Ok(Some(Test::Command(words))),
     }
 }
 
-fn http_test(url: &str) -> Result<Test, String> {
-    if url.starts_with("https://") {
-        return Err(
-            "a check does not speak HTTPS: use http://, or command = [\"curl\", \"-f\", \"URL\"]"
-                .to_owned(),
-        );
+fn tcp_test<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Test>, D::Error> {
+    let wanted = "a host and a port, such as \"127.0.0.1:6379\"";
+    match scalar(from, wanted)? {
+        address if has_port(&address) => Ok(Some(Test::Tcp(address))),
+        _ => Err(should_be(wanted)),
     }
-    let rest = url.strip_prefix("http://").unwrap_or(url);
-    let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let address = if has_port(host) {
-        host.to_owned()
-    } else {
-        format!("{host}:80")
+}
+
+fn http_test<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Test>, D::Error> {
+    let wanted = "a URL without spaces or a user, such as \"http://127.0.0.1:8000/health\"";
+    let url = parse_url(&text::<String, D>(from)?).ok_or_else(|| should_be(wanted))?;
+    let (Some(authority), Some(path)) = (url.authority(), url.path_and_query()) else {
+        return Err(should_be(wanted));
     };
-    let is_host = has_port(&address) && !host.contains('@') && !rest.contains("://");
-    if is_host && url.bytes().all(|byte| byte.is_ascii_graphic()) {
-        Ok(Test::Http {
-            address,
-            path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
-        })
+    let address = if authority == authority.host() {
+        format!("{authority}:80")
     } else {
-        Err("`http` should be a URL without spaces or a user, such as \"http://127.0.0.1:8000/health\"".to_owned())
+        authority.to_string()
+    };
+    match url.scheme_str() {
+        Some("http") if has_port(&address) && !address.contains('@') => {
+            let path = path.to_string();
+            Ok(Some(Test::Http { address, path }))
+        }
+        Some("https") => Err(D::Error::custom(
+            "a check does not speak HTTPS: use http://, or command = [\"curl\", \"-f\", \"URL\"]",
+        )),
+        _ => Err(should_be(wanted)),
     }
 }
 
@@ -330,69 +402,28 @@ fn has_port(address: &str) -> bool {
     })
 }
 
-/// The entries of a table in the order of the file, each with its position.
-fn entries<'a>(table: Value<'a>, wanted: &str) -> Result<Vec<(usize, String, Value<'a>)>, Problem> {
-    let at = table.span().start;
-    let DeValue::Table(table) = table.into_inner() else {
-        return Err((at, wanted.to_owned()));
-    };
-    let entries = table.into_iter();
-    let mut entries: Vec<_> = entries
-        .map(|(key, value)| (key.span().start, key.into_inner().into_owned(), value))
-        .collect();
-    entries.sort_by_key(|(at, ..)| *at);
-    Ok(entries)
-}
+impl TryFrom<String> for Name {
+    type Error = String;
 
-/// A duration with its unit, or a number of seconds.
-fn duration(key: &str, value: Value<'_>) -> Result<Duration, String> {
-    let text = match value.get_ref() {
-        DeValue::Integer(seconds) => seconds.as_str().to_owned(),
-        _ => typed(key, value, "a duration, such as \"30s\"")?,
-    };
-    parse_duration(text.trim()).map_err(|problem| format!("`{key}`: {problem}"))
-}
-
-/// A name is that of a directory and of a service too.
-fn check_name(name: &str) -> Result<(), String> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let begins_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed) {
-        Ok(())
-    } else {
-        Err(format!(
-            "the program's name {name:?} should begin with a letter or digit, and have up to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"
-        ))
+    fn try_from(name: String) -> Result<Self, String> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let begins_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+        if begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed) {
+            Ok(Name(name))
+        } else {
+            Err(format!(
+                "the name {name:?} should begin with a letter or digit, and have up to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`"
+            ))
+        }
     }
 }
 
+const PROGRAM: &str = "a table with the program's name, such as [program.resize]";
+const CHECK: &str = "a table, such as { request = \"ping\", every = \"10s\", within = \"1s\" } or { http = \"http://127.0.0.1:8000/health\" }";
 const COMMAND: &str = "a list of the file and its arguments, such as [\"/opt/resize\", \"--fast\"]; for a line of the shell, [\"sh\", \"-c\", \"..\"]";
-const ADDRESS: &str = "a host and a port, such as \"127.0.0.1:6379\"";
 /// The default of `within` for a check that is no request.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// Below this, no process even starts.
 const MEMORY_BYTES_MIN: u64 = 4 << 20;
 const INSTANCES_MAX: u32 = 256;
 const NAME_BYTES_MAX: usize = 63;
-
-/// Every key of a program, for suggestions.
-pub(crate) const PROGRAM_KEYS: [&str; 18] = [
-    "after",
-    "check",
-    "command",
-    "cpu-max",
-    "directory",
-    "env",
-    "idle-stop",
-    "instances",
-    "keep-versions",
-    "may",
-    "memory-max",
-    "ready-within",
-    "replace",
-    "roles",
-    "start",
-    "stop-signal",
-    "stop-within",
-    "user",
-];

@@ -1,6 +1,8 @@
 //! What is wrong with the text of a configuration file, by line and cause.
 
-use crate::terminal::lines::is_utf_16;
+use serde::de::DeserializeOwned;
+
+use crate::terminal::nearest::nearest;
 
 /// A file as text; an error is the end of a sentence about the file.
 pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
@@ -41,6 +43,61 @@ pub(crate) fn syntax_problem(text: &str, error: &toml::de::Error) -> String {
             format!("line {line} is not TOML: character {column} is {what}; write {plain} instead")
         }
         None => format!("line {line} is not TOML: {message}"),
+    }
+}
+
+/// Says in which line and for which key serde has refused a configuration, and why.
+pub(crate) fn value_problem(text: &str, error: &toml::de::Error, node_keys: &[String]) -> String {
+    let line = line_at(text, error.span().unwrap_or_default().start);
+    let message = error.message();
+    // The error tells the path of its key only as the last line of its text: in `program.web.check`.
+    let shown = error.to_string();
+    let path = shown.rsplit_once("\nin `").map_or("", |(_, path)| path);
+    let path = path.trim_end().trim_end_matches('`');
+    let key = path.rsplit('.').next().unwrap_or(path);
+    let problem = if let Some((unknown, known)) = unknown_field(message) {
+        unknown_key(unknown, &known, node_keys)
+    } else if let Some(problem) = message.strip_prefix("the program ") {
+        let name = path.strip_prefix("program.").unwrap_or(path);
+        format!("the program `{name}` {problem}")
+    } else if message.starts_with("should be") {
+        format!("`{key}` {message}")
+    } else {
+        format!("`{key}`: {message}")
+    };
+    format!("line {line}: {problem}")
+}
+
+/// The keys of a struct that denies unknown fields, as its error lists them.
+pub(crate) fn keys_of<T: DeserializeOwned>() -> Vec<String> {
+    let error = toml::from_str::<T>("'?' = 0").err();
+    let fields = error
+        .as_ref()
+        .and_then(|error| unknown_field(error.message()));
+    let (_, known) = fields.expect("the struct denies unknown fields");
+    known.into_iter().map(str::to_owned).collect()
+}
+
+/// Splits serde's error for an unknown field into that field and the known ones.
+fn unknown_field(message: &str) -> Option<(&str, Vec<&str>)> {
+    let fields = message.strip_prefix("unknown field `")?;
+    let (unknown, known) = fields.rsplit_once("`, expected one of `")?;
+    Some((unknown, known.trim_end_matches('`').split("`, `").collect()))
+}
+
+fn unknown_key(key: &str, known: &[&str], node_keys: &[String]) -> String {
+    // In a program, `instance` is a slip for `instances`, and `program` for `command`.
+    if !["instance", "program"].contains(&key) && node_keys.iter().any(|own| own == key) {
+        return format!(
+            "`{key}` is a key of the node, but what follows [program.NAME] belongs to that program: move it above the first [program.NAME]"
+        );
+    }
+    match nearest(&key.replace('_', "-"), known.iter().copied()) {
+        Some(intended) => format!("the key `{key}` is unknown; did you mean `{intended}`?"),
+        None => format!(
+            "the key `{key}` is unknown; the keys are {}",
+            known.join(", ")
+        ),
     }
 }
 

@@ -258,7 +258,12 @@ impl NodeOptions {
             output.warn(warning);
         }
         let roles = file.roles.clone();
-        let http = file.http.clone();
+        let http = file.http_options();
+        let store = if part == Part::Daemon {
+            file.store_options()
+        } else {
+            StoreOptions::default()
+        };
         let has_socket = file.socket().is_some();
         let mut own = self.own_description(file, part);
         if has_socket && part == Part::Daemon && own.host.is_none() {
@@ -309,7 +314,7 @@ impl NodeOptions {
             roles,
             listen,
             elector: own.elector,
-            store: own.store,
+            store,
             http,
             key,
             profile,
@@ -329,7 +334,7 @@ impl NodeOptions {
             credential: self.credential.clone(),
             certificates: self.certificates.clone(),
         };
-        let trust = Trust::choose(flags.clone(), &variable, file.trust.clone())?;
+        let trust = Trust::choose(flags.clone(), &variable, file.trust_files())?;
         if part != Part::Daemon && trust.is_of_another(&flags) {
             return Err(Failure::usage(
                 "the certificate in the configuration file is that of the node that it describes, which this command would take the place of: give it one of its own with --ca, --cert and --key",
@@ -404,7 +409,6 @@ impl NodeOptions {
             links_max: self.links_max.or(file.links_max),
             memory_max: self.memory_max.or(file.memory_max),
             elector: file.elector,
-            store: file.store,
             labels,
             ..ConfigFile::default()
         }
