@@ -15,46 +15,13 @@ pub(crate) fn nearest<'a>(
         .min_by_key(|candidate| (distance(text, candidate), *candidate))
 }
 
-/// The number of insertions, removals, replacements and swaps of neighbours that lead from `a` to `b` (Damerau and Levenshtein's distance, each place edited once).
 fn distance(a: &str, b: &str) -> usize {
-    let a: Vec<char> = a.to_lowercase().chars().collect();
-    let b: Vec<char> = b.to_lowercase().chars().collect();
-    let mut before: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i];
-        for j in 1..=b.len() {
-            let replaced = last[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let mut best = replaced.min(last[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                best = best.min(before[j - 2] + 1);
-            }
-            row.push(best);
-        }
-        before = std::mem::replace(&mut last, row);
-    }
-    last[b.len()]
+    strsim::osa_distance(&a.to_lowercase(), &b.to_lowercase())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn distances_count_edits() {
-        for (a, b, edits) in [
-            ("", "", 0),
-            ("abc", "", 3),
-            ("", "ab", 2),
-            ("seed", "seeds", 1),
-            ("kitten", "sitting", 3),
-            ("sceret-file", "secret-file", 1),
-            ("ABC", "abc", 0),
-            ("größe", "grosse", 3),
-        ] {
-            assert_eq!(distance(a, b), edits, "{a} {b}");
-        }
-    }
 
     #[test]
     fn only_what_is_near_is_suggested() {
@@ -64,6 +31,7 @@ mod tests {
             ("db-master", Some("db:master")),
             ("Chat", Some("chat")),
             ("cat", Some("chat")),
+            ("caht", Some("chat")),
             ("cart", None),
             ("sead", Some("seeds")),
             ("users", None),
