@@ -6,23 +6,7 @@ use crate::terminal::nearest::nearest;
 
 /// A file as text; an error is the end of a sentence about the file.
 pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    // Without a byte order mark, one of the first two bytes is the upper half of a plain character.
-    if is_utf_16(&bytes) || bytes.iter().take(2).any(|&byte| byte == 0) {
-        return Err(
-            "the text is in UTF-16: save it as UTF-8, for instance with `iconv -f UTF-16 -t UTF-8`"
-                .to_owned(),
-        );
-    }
-    String::from_utf8(bytes).map_err(|error| {
-        let valid = error.utf8_error().valid_up_to();
-        let bytes = error.into_bytes();
-        let line = bytes[..valid].iter().filter(|&&byte| byte == b'\n').count() + 1;
-        let byte = bytes[valid];
-        format!(
-            "line {line} is not in UTF-8 (the byte {byte:#04x} is {:?} in Latin-1): save the file as UTF-8, for instance with `iconv -f LATIN1 -t UTF-8`",
-            char::from(byte)
-        )
-    })
+    String::from_utf8(bytes).map_err(|error| format!("the text should be in UTF-8: {error}"))
 }
 
 /// The number of the line that a byte is in.
@@ -142,19 +126,6 @@ static IMPOSTORS: [Impostor; 5] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_is_no_utf_8_is_named() {
-        let latin_1 = b"# where\nsite = \"Orl\xe9ans\"\n".to_vec();
-        let problem = decode(latin_1).unwrap_err();
-        let start = "line 2 is not in UTF-8 (the byte 0xe9 is 'é' in Latin-1)";
-        assert!(problem.starts_with(start), "{problem}");
-        for text in ["\u{feff}site = 1", "site = 1"] {
-            let utf_16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            assert!(decode(utf_16).unwrap_err().contains("UTF-16"));
-        }
-        assert_eq!(decode(b"a".to_vec()), Ok("a".to_owned()));
-    }
 
     #[test]
     fn characters_that_look_like_others_are_named() {

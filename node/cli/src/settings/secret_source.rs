@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use rolecast::{MeshSecrets, ParseSecretError};
 
 use crate::terminal::failure::Failure;
-use crate::terminal::lines::is_utf_16;
 
 /// The environment variable that names the file with the secret.
 pub(crate) const SECRET_FILE_VARIABLE: &str = "ROLECAST_SECRET_FILE";
@@ -79,7 +78,7 @@ impl SecretSource {
 
 fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
     let shown = path.display();
-    let (bytes, mode) = read_bytes(path).map_err(|error| {
+    let (text, mode) = read_text(path).map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::NotFound => format!("; `rolecast secret new --out {shown}` makes one"),
             io::ErrorKind::PermissionDenied => "; run as the user that owns it, or let this user's group read it (`fsGroup` in Kubernetes)".to_owned(),
@@ -89,13 +88,6 @@ fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
             "the secret file {shown} cannot be read: {error}{hint}"
         ))
     })?;
-    // Without a byte order mark, one of the first two bytes is the upper half of a plain character.
-    if is_utf_16(&bytes) || bytes.iter().take(2).any(|&byte| byte == 0) {
-        return Err(Failure::usage(format!(
-            "the secret file {shown} is text in UTF-16: save it as UTF-8, for instance with `iconv -f UTF-16 -t UTF-8`"
-        )));
-    }
-    let text = String::from_utf8_lossy(&bytes);
     let secrets = text.parse::<MeshSecrets>().map_err(|error| {
         Failure::usage(match error {
             ParseSecretError::Empty => format!(
@@ -114,12 +106,10 @@ fn read_file(path: &Path) -> Result<FoundSecret, Failure> {
 }
 
 /// What is in the file, as far as a secret can be long, and its permissions.
-fn read_bytes(path: &Path) -> io::Result<(Vec<u8>, u32)> {
+fn read_text(path: &Path) -> io::Result<(String, u32)> {
     let file = File::open(path)?;
     let mode = file.metadata()?.permissions().mode();
-    let mut bytes = Vec::new();
-    file.take(LONGEST_BYTES).read_to_end(&mut bytes)?;
-    Ok((bytes, mode))
+    Ok((io::read_to_string(file.take(LONGEST_BYTES))?, mode))
 }
 
 /// Permissions of users who are neither the owner nor in the owner's group.

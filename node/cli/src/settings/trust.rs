@@ -9,7 +9,6 @@ use rolecast::{Credential, NodeBuilder};
 use crate::settings::secret_source::SecretSource;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
-use crate::terminal::lines::is_utf_16;
 
 /// The files of a node with a certificate of the user's own CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
@@ -191,20 +190,14 @@ pub(crate) const CREDENTIAL_FILE_VARIABLE: &str = "ROLECAST_CREDENTIAL_FILE";
 /// Reads a credential's file.
 pub(crate) fn read_credential(path: &Path) -> Result<Credential, Failure> {
     let shown = path.display();
-    let mut bytes = Vec::new();
     let read =
-        std::fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut bytes));
-    read.map_err(|error| {
+        std::fs::File::open(path).and_then(|file| std::io::read_to_string(file.take(1 << 20)));
+    let text = read.map_err(|error| {
         Failure::usage(format!(
             "the credential file {shown} cannot be read: {error}"
         ))
     })?;
-    if is_utf_16(&bytes) {
-        return Err(Failure::usage(format!(
-            "the credential file {shown} is text in UTF-16: save it as UTF-8"
-        )));
-    }
-    let parsed = String::from_utf8_lossy(&bytes).parse();
+    let parsed = text.parse();
     parsed.map_err(|error| Failure::usage(format!("{shown}: {error}")))
 }
 

@@ -120,8 +120,8 @@ impl<R: Read> Input<R> {
         let most = (self.bytes_max + BYTE_ORDER_MARK.len() + LINE_END_BYTES) as u64;
         let reader = self.reader.by_ref();
         reader.take(most).read_until(b'\n', &mut line)?;
-        if self.lines == 0 {
-            begin_text(&mut line)?;
+        if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
+            line.drain(..BYTE_ORDER_MARK.len());
         }
         if line.is_empty() {
             return Ok(None);
@@ -142,25 +142,6 @@ impl<R: Read> Input<R> {
         }
         Ok(Some(line.into()))
     }
-}
-
-/// Takes away what some editors write before a text, and refuses one whose lines cannot be told apart.
-fn begin_text(first: &mut Vec<u8>) -> io::Result<()> {
-    if first.starts_with(BYTE_ORDER_MARK) {
-        first.drain(..BYTE_ORDER_MARK.len());
-    }
-    // Two bytes alone may begin anything; text in UTF-16 has a zero in its first line, if only in the line's end.
-    if is_utf_16(first) && first.contains(&0) {
-        return Err(io::Error::other(
-            "it is text in UTF-16, and lines are taken in UTF-8: convert it, for instance with `iconv -f UTF-16 -t UTF-8`",
-        ));
-    }
-    Ok(())
-}
-
-/// Whether a text says of itself that it is in UTF-16.
-pub(crate) fn is_utf_16(text: &[u8]) -> bool {
-    text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff")
 }
 
 /// U+FEFF in UTF-8, with which some editors begin a file.
@@ -226,18 +207,5 @@ mod tests {
                 (lines.iter().map(|&line| line.to_owned()).collect(), None)
             );
         }
-    }
-
-    #[test]
-    fn text_in_utf_16_is_refused_by_name() {
-        let text = "\u{feff}one\ntwo\n".encode_utf16();
-        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-            let text: Vec<u8> = text.clone().flat_map(bytes).collect();
-            let (read, failed) = blocks(text, 64);
-            assert_eq!(read.concat(), [""; 0]);
-            assert!(failed.unwrap().contains("UTF-16"));
-        }
-        let (read, _) = blocks(b"\xff\xfe\n", 64);
-        assert_eq!(read.concat().len(), 1, "no text at all");
     }
 }

@@ -211,12 +211,6 @@ fn secrets_that_cannot_be_used_are_explained() {
     members("empty").assert_error(2, &["empty is empty"]);
     members("wrong").assert_error(2, &["wrong holds no mesh secret", "rolecast1-"]);
     members(".").assert_error(2, &["the secret file . cannot be read"]);
-    let secret = std::fs::read_to_string(place.path("mesh.secret")).unwrap();
-    for (text, name) in [(format!("\u{feff}{secret}"), "marked"), (secret, "plain")] {
-        let utf_16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        std::fs::write(place.path(name), utf_16).unwrap();
-        members(name).assert_error(2, &[name, "UTF-16", "iconv"]);
-    }
     place
         .run(&["members", "--seed", NOWHERE])
         .assert_error(2, &["--secret-file FILE"]);
@@ -229,6 +223,19 @@ fn secrets_that_cannot_be_used_are_explained() {
         .env("ROLECAST_SECRET", "a")
         .env("ROLECAST_SECRET_FILE", "b");
     run(command, "").assert_error(2, &["unset one of them"]);
+}
+
+#[test]
+fn a_file_that_is_not_in_utf_8_is_named_with_the_cause() {
+    let place = Place::new();
+    let text = "\u{feff}# saved by an editor\n".encode_utf16();
+    let utf_16 = Vec::from_iter(text.flat_map(u16::to_le_bytes));
+    std::fs::write(place.path("saved"), utf_16).unwrap();
+    for flag in ["--secret-file", "--credential", "--config"] {
+        place
+            .run(&["members", "--seed", NOWHERE, flag, "saved"])
+            .assert_error(2, &["file saved", "UTF-8"]);
+    }
 }
 
 #[test]
