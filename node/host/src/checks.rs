@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
+use http_body_util::{BodyExt as _, Limited};
+use hyper::Request;
+use hyper::client::conn::http1;
+use hyper::header::{ACCEPT, CONNECTION, HOST, USER_AGENT};
+use hyper_util::rt::TokioIo;
 use rolecast::{Node, NodeId, RoleName};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::guardian::service::{GuardianStatus, Service};
 
-/// The longest status line that is read.
-const STATUS_BYTES_MAX: u64 = 256;
 /// How much of a response's body is read, so that the server logs no broken connection.
-const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+const BODY_BYTES_MAX: usize = 1 << 20;
+const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A check of one instance that is due.
 #[derive(Debug)]
@@ -72,36 +75,32 @@ async fn connect(address: &str) -> Result<TcpStream, String> {
 }
 
 async fn get(address: &str, path: &str) -> Result<(), String> {
-    let mut stream = BufReader::new(connect(address).await?);
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: rolecast\r\nAccept: */*\r\nConnection: close\r\n\r\n"
-    );
-    let mut line = Vec::new();
-    let broken = |error| format!("{address} did not answer: {error}");
-    stream.write_all(request.as_bytes()).await.map_err(broken)?;
-    (&mut stream)
-        .take(STATUS_BYTES_MAX)
-        .read_until(b'\n', &mut line)
-        .await
-        .map_err(broken)?;
-    let line = String::from_utf8_lossy(&line);
-    let status = line
-        .strip_prefix("HTTP/")
-        .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
-    let mut rest = stream.take(RESPONSE_BYTES_MAX);
-    let mut sink = tokio::io::sink();
-    // The status decides, whether or not the rest comes.
-    let _ = timeout(
-        Duration::from_millis(100),
-        tokio::io::copy(&mut rest, &mut sink),
-    )
-    .await;
+    let request = Request::get(path)
+        .header(HOST, address)
+        .header(USER_AGENT, "rolecast")
+        .header(ACCEPT, "*/*")
+        .header(CONNECTION, "close")
+        .body(String::new())
+        .map_err(|error| format!("http://{address}{path} cannot be requested: {error}"))?;
+    let broken = |error| format!("{address} did not answer in HTTP: {error}");
+    let stream = TokioIo::new(connect(address).await?);
+    let handshake = http1::Builder::new()
+        .title_case_headers(true)
+        .handshake(stream);
+    let (mut sender, connection) = handshake.await.map_err(broken)?;
+    // Dropping the set closes the connection, also when the check times out.
+    let mut tasks = JoinSet::new();
+    tasks.spawn(connection);
+    let response = sender.send_request(request).await.map_err(broken)?;
+    let status = response.status().as_u16();
+    // The status decides, whether or not the body comes.
+    let body = Limited::new(response.into_body(), BODY_BYTES_MAX);
+    let _ = timeout(BODY_TIMEOUT, body.collect()).await;
     match status {
-        Some(200..400_u16) => Ok(()),
-        Some(status) => Err(format!(
+        200..400 => Ok(()),
+        _ => Err(format!(
             "http://{address}{path} answered with status {status}"
         )),
-        None => Err(format!("{address} did not answer in HTTP")),
     }
 }
 
@@ -118,5 +117,43 @@ fn run(service: &Service) -> Result<(), String> {
         _ if exit.is_success => Ok(()),
         Some(line) => Err(format!("{command}: {}: {line}", exit.how)),
         None => Err(format!("{command}: {}", exit.how)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_final_status_decides_an_http_check() {
+        for (response, problem) in [
+            ("HTTP/1.0 200 OK\r\n\r\nfine", None),
+            ("HTTP/1.1 302 Found\r\nContent-Length: 9\r\n\r\n", None),
+            ("HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 204 Fine\r\n\r\n", None),
+            ("HTTP/1.1 503 Busy\r\n\r\n", Some("with status 503")),
+            ("-ERR unknown command\r\n", Some("did not answer in HTTP")),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let serve = async {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                let mut head = String::new();
+                while !head.ends_with("\r\n\r\n") {
+                    assert_ne!(stream.read_line(&mut head).await.unwrap(), 0);
+                }
+                let start = format!("GET /up?a=1 HTTP/1.1\r\nHost: {address}\r\n");
+                assert!(head.starts_with(&start), "{head}");
+                stream.write_all(response.as_bytes()).await.unwrap();
+                stream
+            };
+            let (outcome, _still_open) = tokio::join!(get(&address, "/up?a=1"), serve);
+            match problem {
+                None => outcome.unwrap(),
+                Some(problem) => assert!(outcome.unwrap_err().contains(problem), "{response}"),
+            }
+        }
     }
 }
