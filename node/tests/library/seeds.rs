@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use rolecast::internal::NodeBuilderExt as _;
 use rolecast::{MeshSecret, Node};
-use rolecast_test_support::within;
+use rolecast_test_support::{skip, within};
 
 use crate::mesh::builder;
 
@@ -79,8 +79,7 @@ async fn nodes_that_are_each_others_seeds_meet_in_any_start_order() {
 #[tokio::test]
 async fn a_mesh_runs_over_ipv6() {
     if free("::1").is_none() {
-        println!("skipped: this machine has no IPv6 on loopback");
-        return;
+        return skip("IPv6 on loopback");
     }
     within(async {
         let secret = MeshSecret::generate();

@@ -5,6 +5,7 @@ mod compat;
 mod layers;
 mod links;
 mod releases;
+mod skips;
 mod style;
 mod workspace;
 

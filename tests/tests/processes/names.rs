@@ -3,12 +3,11 @@
 //! Needs `ip`, and the right to make namespaces; says so and does nothing where that is missing.
 
 use std::fs;
-use std::io::{Write as _, stderr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rolecast_test_support::{PATIENCE, Process, tool};
+use rolecast_test_support::{PATIENCE, Process, skip, tool};
 
 use crate::ROLECAST;
 use crate::mesh::{Member, Mesh};
@@ -103,9 +102,7 @@ impl Cable {
         match cable.connect() {
             Ok(()) => Some(cable),
             Err(why) => {
-                // Not with `eprintln`, whose lines only a failing test shows.
-                let said = writeln!(stderr(), "SKIPPED: no network namespaces here: {why}");
-                said.expect("the standard error is open");
+                skip(&format!("network namespaces ({why})"));
                 None
             }
         }

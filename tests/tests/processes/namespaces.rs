@@ -2,11 +2,11 @@
 //!
 //! Needs `ip` and `nft`, and the right to make namespaces; says so and does nothing where that is missing.
 
-use std::io::{Write as _, stderr};
+use std::io::Write as _;
 use std::ops::RangeInclusive;
 use std::process::ChildStdin;
 
-use rolecast_test_support::{Process, tool};
+use rolecast_test_support::{Process, skip, tool};
 use serde_json::Value;
 
 use crate::ROLECAST;
@@ -20,9 +20,7 @@ fn dead_links_are_not_dead_nodes() {
     let places = match Places::make() {
         Ok(places) => places,
         Err(why) => {
-            // Not with `eprintln`, whose lines only a failing test shows.
-            let said = writeln!(stderr(), "SKIPPED: no network namespaces here: {why}");
-            return said.expect("the standard error is open");
+            return skip(&format!("network namespaces ({why})"));
         }
     };
     let mesh = Mesh::new();

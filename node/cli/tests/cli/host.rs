@@ -12,7 +12,7 @@ use std::{fs, thread};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use rolecast::Node;
-use rolecast_test_support::{eventually, is_running, run, tool};
+use rolecast_test_support::{eventually, is_running, run, skip, tool};
 use serde_json::Value;
 
 use crate::machine::{ANSWER, Machine};
@@ -582,7 +582,7 @@ fn the_secret_stays_with_the_daemon() {
 #[test]
 fn other_users_attach_only_if_they_are_named_and_change_nothing() {
     if !geteuid().is_root() {
-        return eprintln!("skipped: only root can run commands as other users");
+        return skip("root, to run commands as other users");
     }
     let mut machine = Machine::new();
     fs::set_permissions(machine.place.path(""), fs::Permissions::from_mode(0o755)).unwrap();

@@ -1,10 +1,9 @@
 //! Machines with networks of their own: Linux network namespaces, joined by switches.
 
-use std::io::{Write as _, stderr};
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rolecast_test_support::{Process, tool};
+use rolecast_test_support::{Process, skip, tool};
 
 use crate::ROLECAST;
 use crate::mesh::Mesh;
@@ -25,9 +24,7 @@ impl Machines {
         match Machines::make(names) {
             Ok(machines) => Some(machines),
             Err(why) => {
-                // Not with `eprintln`, whose lines only a failing test shows.
-                let said = writeln!(stderr(), "SKIPPED: no network namespaces here: {why}");
-                said.expect("the standard error is open");
+                skip(&format!("network namespaces ({why})"));
                 None
             }
         }
