@@ -5,6 +5,7 @@ import json
 import re
 import urllib.request
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from harness import Failure, Json, Process, eventually
 from trial import Trial, find_program
@@ -252,8 +253,17 @@ class Etcd:
 
 def run_bench(lab: Trial, benchmark: str, **settings: object) -> Json:
     """Run `rolecast bench` with these settings as its options, and give its result."""
+    return _measure(lab, [lab.rolecast, "bench", benchmark, "--json"], settings)
+
+
+def run_bare_quic(lab: Trial, benchmark: str, **settings: object) -> Json:
+    """Run a benchmark of `rolecast bench` over bare QUIC, and give its result."""
+    return _measure(lab, [Path(lab.rolecast).with_name("bare-quic"), benchmark], settings)
+
+
+def _measure(lab: Trial, command: list[object], settings: dict[str, object]) -> Json:
     flags = [f"--{setting}" for setting in as_assignments(settings)]
-    process = lab.start(lab.rolecast, "bench", benchmark, *flags, "--json")
+    process = lab.start(*command, *flags)
     result = process.event(within=BENCH_TIMEOUT_S)
     if process.wait():
         raise process.failure("bench has failed")

@@ -3,7 +3,6 @@
 //! A benchmark is a coordinator, which is the process that was started, and processes of the same program that send and receive over loopback.
 //! The coordinator talks to them over their standard input and output and takes no part itself, so that what they use is what the mesh uses.
 
-mod ceiling;
 mod ends;
 mod fleet;
 mod from_all;
@@ -18,12 +17,10 @@ mod part;
 mod payload;
 mod peer;
 mod plan;
-mod plot;
 mod publish;
 mod queue;
 mod result;
 mod roundtrip;
-mod scale;
 mod senders;
 mod stream;
 mod subscribe;
@@ -33,13 +30,13 @@ mod words;
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use rolecast::Dissemination;
 use rolecast_usage::units::parse_bytes;
 
 use crate::bench::part::runtime;
 use crate::bench::plan::{Apart, Plan, Promise, Scenario, System};
-use crate::bench::result::{Measured, check_lost, compare};
+use crate::bench::result::{Measured, check_lost};
 use crate::mesh::session::block_on;
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
@@ -57,11 +54,6 @@ pub(crate) struct BenchArgs {
 enum ScenarioArgs {
     #[command(flatten)]
     Pattern(Pattern),
-    /// Run a benchmark over bare QUIC connections, as an upper bound
-    Ceiling {
-        #[command(subcommand)]
-        pattern: Pattern,
-    },
     /// Measure the speed and memory use of streaming one large payload to all subscribers
     Stream {
         #[command(flatten)]
@@ -94,22 +86,6 @@ enum ScenarioArgs {
     Queue(queue::QueueArgs),
     /// Measure how fast three keepers store messages, and how fast a consumer drains them
     Kept(kept::KeptArgs),
-    /// Measure the cost of a delivery for several subscriber counts and message sizes
-    Scale {
-        /// Subscriber counts
-        #[arg(long, value_name = "N,N", value_delimiter = ',', default_values_t = [2, 4, 8, 16, 32, 64], value_parser = clap::value_parser!(u32).range(1..=256))]
-        subs: Vec<u32>,
-        /// Message sizes in bytes
-        #[arg(long, value_name = "BYTES,BYTES", value_delimiter = ',', default_values_t = [64, 1_024, 65_536, 1_048_576], value_parser = size(0))]
-        sizes: Vec<u32>,
-        /// Also measure bare QUIC, to show the baseline cost of that many processes
-        #[arg(long, value_enum, value_name = "SYSTEM")]
-        against: Option<Reference>,
-        #[command(flatten)]
-        promise: PromiseArgs,
-        #[command(flatten)]
-        threads: ThreadArgs,
-    },
     /// Measure how long new processes with one seed take to discover each other
     Join {
         /// Number of processes
@@ -121,18 +97,12 @@ enum ScenarioArgs {
         #[command(flatten)]
         threads: ThreadArgs,
     },
-    /// Draw an SVG chart from the --json results of other benchmarks, one per line of stdin
-    Plot {
-        /// The chart to draw
-        #[arg(value_enum)]
-        chart: plot::Chart,
-    },
     /// Run one process of a benchmark (internal)
     #[command(hide = true)]
     Part,
 }
 
-/// What can be measured over bare QUIC too.
+/// The benchmarks that can also run behind daemons, or across a network.
 #[derive(Debug, Subcommand)]
 enum Pattern {
     /// Measure multicast throughput to all subscribers
@@ -154,7 +124,7 @@ struct FanoutArgs {
     #[arg(long, value_name = "M", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
     /// Send to this many roles in turn, which the subscribers receive through one pattern. Needs messages of at least 8 bytes
-    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "against", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     roles: u32,
     #[command(flatten)]
     run: RunArgs,
@@ -174,7 +144,7 @@ struct LatencyArgs {
     #[arg(long, value_name = "S", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     secs: u64,
     /// Also send large payloads of this size, one after the other. At least 17M, such as 100M
-    #[arg(long, value_name = "BYTES", value_parser = parse_transfer, conflicts_with_all = ["system", "against"])]
+    #[arg(long, value_name = "BYTES", value_parser = parse_transfer, conflicts_with = "system")]
     beside: Option<u64>,
     #[command(flatten)]
     run: RunArgs,
@@ -192,7 +162,7 @@ struct ReqrepArgs {
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     inflight: u32,
     /// Send the requests to this role, through this machine's daemon. Any reply counts, and a lost request fails the run
-    #[arg(long, conflicts_with_all = ["system", "against", "apart"])]
+    #[arg(long, conflicts_with_all = ["system", "apart"])]
     role: Option<String>,
     #[command(flatten)]
     run: RunArgs,
@@ -227,19 +197,8 @@ struct PromiseArgs {
 #[derive(Clone, Copy, Debug, Args)]
 struct RunArgs {
     /// The system to measure
-    #[arg(
-        long,
-        value_enum,
-        default_value = "rolecast",
-        conflicts_with = "against"
-    )]
+    #[arg(long, value_enum, default_value = "rolecast")]
     system: System,
-    /// Alternate with runs over bare QUIC, and report the median ratio
-    #[arg(long, value_enum)]
-    against: Option<Reference>,
-    /// Number of pairs of runs, with --against
-    #[arg(long, value_name = "P", default_value_t = 3, requires = "against", value_parser = clap::value_parser!(u32).range(3..=100))]
-    pairs: u32,
     /// Run the subscribers in another network namespace instead of on loopback. Takes its name, the local address and the remote address, such as far,10.9.0.1,10.9.0.2
     #[arg(long, value_name = "NAMESPACE,IP,IP", value_parser = Apart::parse)]
     apart: Option<Apart>,
@@ -260,20 +219,11 @@ impl ThreadArgs {
     }
 }
 
-/// What can be measured against.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Reference {
-    /// Bare QUIC connections with the same settings
-    Ceiling,
-}
-
 /// Runs one benchmark and prints its result.
 pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
     match args.scenario {
         ScenarioArgs::Pattern(pattern) => run_pattern(pattern, output),
-        ScenarioArgs::Ceiling { pattern } => run_ceiling(pattern, output),
         ScenarioArgs::Part => part::run(),
-        ScenarioArgs::Plot { chart } => plot::run(chart, output),
         ScenarioArgs::Stream {
             group,
             size,
@@ -303,22 +253,6 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
         ScenarioArgs::Kept(args) => {
             block_on(&runtime(args.threads as usize)?, kept::run(&args, output))
         }
-        ScenarioArgs::Scale {
-            subs,
-            sizes,
-            against,
-            promise,
-            threads,
-        } => {
-            let grid = scale::Grid {
-                subs: &subs,
-                sizes: &sizes,
-                promise: promise.settle(),
-                threads: threads.count(),
-                against: against.is_some(),
-            };
-            block_on(&runtime(0)?, scale::run(grid, output))
-        }
         ScenarioArgs::Join {
             nodes,
             within,
@@ -332,9 +266,9 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
 
 fn run_pattern(pattern: Pattern, output: &Output) -> Result<(), Failure> {
     let role = pattern.role();
-    let (plan, run) = pattern.settle();
+    let plan = pattern.settle();
     let Some(role) = role else {
-        return finish(plan, Some(run), output);
+        return finish(plan, output);
     };
     let progress = Progress::new();
     let measured = block_on(&runtime(0)?, measure::of_role(plan, role, &progress))?;
@@ -342,29 +276,7 @@ fn run_pattern(pattern: Pattern, output: &Output) -> Result<(), Failure> {
     show(&measured, output)
 }
 
-/// Runs a pattern over bare QUIC.
-fn run_ceiling(pattern: Pattern, output: &Output) -> Result<(), Failure> {
-    if pattern.role().is_some() {
-        return Err(Failure::usage(
-            "bare QUIC has no roles: leave out `ceiling` or `--role`",
-        ));
-    }
-    let beside = matches!(&pattern, Pattern::Latency(args) if args.beside.is_some());
-    let (plan, run) = pattern.settle();
-    if run.against.is_some() {
-        let told =
-            "bare QUIC is what others are measured against: leave out `ceiling` or `--against`";
-        return Err(Failure::usage(told));
-    }
-    if beside {
-        let told = "bare QUIC sends nothing beside the messages: leave out `ceiling` or `--beside`";
-        return Err(Failure::usage(told));
-    }
-    let system = System::Ceiling;
-    finish(Plan { system, ..plan }, None, output)
-}
-
-/// Runs a scenario that is compared with no other system.
+/// Runs a scenario between full nodes on loopback.
 fn run_alone(
     scenario: Scenario,
     size: usize,
@@ -378,7 +290,7 @@ fn run_alone(
         threads,
         apart: None,
     };
-    finish(plan, None, output)
+    finish(plan, output)
 }
 
 impl Pattern {
@@ -390,7 +302,7 @@ impl Pattern {
         }
     }
 
-    fn settle(self) -> (Plan, RunArgs) {
+    fn settle(self) -> Plan {
         let (scenario, size, run) = match self {
             Pattern::Fanout(FanoutArgs {
                 group,
@@ -437,26 +349,25 @@ impl Pattern {
                 (Scenario::Reqrep { count, inflight }, size, run)
             }
         };
-        let plan = Plan {
+        Plan {
             system: run.system,
             scenario,
             size: size as usize,
             threads: run.threads.count(),
             apart: run.apart,
-        };
-        (plan, run)
+        }
     }
 }
 
 /// Measures, and prints what came of it.
-fn finish(plan: Plan, run: Option<RunArgs>, output: &Output) -> Result<(), Failure> {
-    if plan.roles() > 1 && (plan.system == System::Ceiling || plan.size < size_of::<u64>()) {
-        return Err(Failure::usage(
-            "--roles needs messages of at least 8 bytes, and bare QUIC has no roles",
-        ));
+fn finish(plan: Plan, output: &Output) -> Result<(), Failure> {
+    if plan.roles() > 1 && plan.size < size_of::<u64>() {
+        return Err(Failure::usage("--roles needs messages of at least 8 bytes"));
     }
-    let pairs = run.and_then(|run| run.against.map(|_| run.pairs));
-    let measured = block_on(&runtime(0)?, carry_out(plan, pairs))?;
+    let mut progress = Progress::new();
+    progress.title(format!("{} {}", plan.system_name(), plan.scenario_name()));
+    let measured = block_on(&runtime(0)?, measure::measure(plan, &progress))?;
+    drop(progress);
     show(&measured, output)
 }
 
@@ -480,34 +391,6 @@ impl PromiseArgs {
             k_safe: self.k_safe,
         }
     }
-}
-
-/// Measures once, or in so many pairs.
-async fn carry_out(plan: Plan, pairs_wanted: Option<u32>) -> Result<Measured, Failure> {
-    let mut progress = Progress::new();
-    let Some(pairs_wanted) = pairs_wanted else {
-        progress.title(format!("{} {}", plan.system_name(), plan.scenario_name()));
-        return measure::measure(plan, &progress).await;
-    };
-    let mut pairs = Vec::new();
-    for pair in 1..=pairs_wanted {
-        let title = |plan: Plan| {
-            format!(
-                "{} {}, pair {pair} of {pairs_wanted}",
-                plan.system_name(),
-                plan.scenario_name(),
-            )
-        };
-        let ceiling = Plan {
-            system: System::Ceiling,
-            ..plan
-        };
-        progress.title(title(plan));
-        let measured = measure::measure(plan, &progress).await?;
-        progress.title(title(ceiling));
-        pairs.push((measured, measure::measure(ceiling, &progress).await?));
-    }
-    compare(pairs).ok_or_else(|| Failure::failed("there was nothing to compare"))
 }
 
 /// Prints the result; a loss is a failure.

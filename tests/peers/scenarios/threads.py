@@ -1,11 +1,12 @@
 """Requests in tokio's two runtimes: Rolecast, bare QUIC, and async-nats."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
+from harness import Json
 from options import Options
 from report import Figure, Systems
-from systems import Nats, per_second, run_bench, run_clients
+from systems import Nats, per_second, run_bare_quic, run_bench, run_clients
 from trial import Trial
 
 SIZE = 64
@@ -17,21 +18,19 @@ CASES = {0: "current-thread", 2: "two worker threads"}
 def systems(options: Options) -> Systems:
     """One process sends requests of 64 B from 64 tasks, and another returns their payloads.
 
-    Both have a current-thread runtime, or two worker threads.
+    Both have a current-thread runtime, or two worker threads. It needs `bare-quic` beside R.
     """
     return {
-        "rolecast": partial(measure_bench, system="rolecast"),
-        "bare-quic": partial(measure_bench, system="ceiling"),
+        "rolecast": partial(measure_bench, run=run_bench),
+        "bare-quic": partial(measure_bench, run=run_bare_quic),
         options.nats_name("nats"): measure_nats,
     }
 
 
-def measure_bench(lab: Trial, system: str) -> Iterator[Figure]:
+def measure_bench(lab: Trial, run: Callable[..., Json]) -> Iterator[Figure]:
     count = 2_000 if lab.options.is_quick else 300_000
     for threads, case in CASES.items():
-        result = run_bench(
-            lab, "reqrep", system=system, size=SIZE, inflight=INFLIGHT, threads=threads, count=count
-        )
+        result = run(lab, "reqrep", size=SIZE, inflight=INFLIGHT, threads=threads, count=count)
         yield Figure(case, "per_s", result["req_per_s"])
 
 

@@ -2,6 +2,7 @@
 //!
 //! Every wait has a condition and a long deadline, ports are the system's choice, and processes are killed when a test ends however it ends.
 
+mod bare_quic;
 mod candidates;
 mod concurrent;
 mod crash;

@@ -1,8 +1,7 @@
-//! What every system that is measured can do.
+//! The ends of a measurement, so that one loop serves multicasts, ordered messages, requests and jobs.
 
 use bytes::Bytes;
 
-use crate::bench::payload::Stray;
 use crate::terminal::failure::Failure;
 
 /// The sending end of a fan-out.
@@ -15,14 +14,6 @@ pub(crate) trait Sink {
 
     /// Waits until all that was sent has arrived, if that can be known.
     async fn settle(&mut self) -> Result<(), Failure>;
-}
-
-/// The receiving end of a fan-out.
-pub(crate) trait Source {
-    /// Waits for payloads and hands over those that are there.
-    ///
-    /// Cancel safe.
-    async fn take(&mut self, each: impl FnMut(&[u8]) -> Result<(), Stray>) -> Result<(), Failure>;
 }
 
 /// One who asks.

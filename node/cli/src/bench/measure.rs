@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use futures_util::future::try_join_all;
 use rolecast::MeshSecret;
 
-use crate::bench::ceiling;
 use crate::bench::fleet::Process;
 use crate::bench::plan::{Plan, Scenario, System};
 use crate::bench::result::Measured;
@@ -20,11 +19,12 @@ pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured,
         return all_to_all(plan, secs, progress).await;
     }
     progress.note("starting the processes");
-    let both = |access: Access| (Vec::new(), [access.clone(), access]);
     let (daemons, [access, publishers]) = match plan.system {
-        System::Rolecast => both(Access::Secret(MeshSecret::generate().to_string())),
+        System::Rolecast => {
+            let access = Access::Secret(MeshSecret::generate().to_string());
+            (Vec::new(), [access.clone(), access])
+        }
         System::Attached | System::Direct => start_daemons(plan).await?,
-        System::Ceiling => both(ceiling::access()?),
     };
     let (mut subscribers, addrs) =
         start_found(plan, Part::Subscriber, plan.subs(), &access).await?;

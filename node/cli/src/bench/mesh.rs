@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast::{Channel, Inbox, InboxItem, Node, Profile, Receipt};
 
-use crate::bench::ends::{Caller, Replier, Sink, Source};
+use crate::bench::ends::{Caller, Replier, Sink};
 use crate::bench::part::Control;
 use crate::bench::payload::Stray;
 use crate::bench::plan::{Crowd, Plan, Scenario, System};
@@ -103,7 +103,7 @@ async fn start(job: &Job, control: &mut Control) -> Result<Node, Failure> {
                 .map_err(|_| Failure::failed("a daemon has no id"))?;
             (secret, Node::builder().seeds(*addr).behind(daemon))
         }
-        _ => return Err(Failure::failed("a node needs a mesh secret")),
+        Access::Attached(_) => return Err(Failure::failed("a node needs a mesh secret")),
     };
     if job.plan.system == System::Attached {
         builder = builder.without_direct_links();
@@ -326,14 +326,16 @@ impl Caller for Channel {
     }
 }
 
-struct MeshEnd {
+/// The receiving end.
+pub(crate) struct MeshEnd {
     inbox: Inbox,
     items: Vec<InboxItem>,
 }
 
-impl Source for MeshEnd {
+impl MeshEnd {
+    /// Waits for payloads and hands over those that are there.
     #[inline]
-    async fn take(
+    pub(crate) async fn take(
         &mut self,
         mut each: impl FnMut(&[u8]) -> Result<(), Stray>,
     ) -> Result<(), Failure> {
@@ -361,9 +363,7 @@ impl Source for MeshEnd {
         }
         Ok(())
     }
-}
 
-impl MeshEnd {
     async fn reply_to_all(mut self) -> Result<(), Failure> {
         while let Some(item) = self.inbox.next().await {
             if let Some(request) = item.into_message() {
@@ -378,7 +378,7 @@ impl MeshEnd {
 
 impl Replier for MeshEnd {
     async fn serve(self) -> Result<(), Failure> {
-        // In a task, as the bare connections' streams are: to wake the future that the runtime blocks on takes tokio one system call more.
+        // In a task, because to wake the future that the runtime blocks on takes tokio one system call more.
         match tokio::spawn(self.reply_to_all()).await {
             Ok(ended) => ended,
             Err(error) => Err(Failure::failed(error.to_string())),

@@ -7,9 +7,8 @@ use std::thread;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
-use crate::bench::plan::System;
+use crate::bench::mesh;
 use crate::bench::words::{Order, Word};
-use crate::bench::{ceiling, mesh};
 use crate::mesh::session::block_on;
 use crate::terminal::failure::Failure;
 
@@ -23,13 +22,7 @@ pub(crate) fn run() -> Result<(), Failure> {
     };
     let mut control = Control { orders };
     block_on(&runtime(job.plan.threads)?, async {
-        let worked = match job.plan.system {
-            System::Rolecast | System::Attached | System::Direct => {
-                mesh::run(&job, &mut control).await
-            }
-            System::Ceiling => ceiling::run(&job, &mut control).await,
-        };
-        if let Err(failure) = worked {
+        if let Err(failure) = mesh::run(&job, &mut control).await {
             control.say(&Word::Failed(failure.to_string()))?;
         }
         std::future::pending().await

@@ -62,8 +62,6 @@ pub(crate) enum System {
     Attached,
     /// Processes behind two daemons, with direct links between them
     Direct,
-    /// Bare QUIC connections with the same settings: the upper bound for this machine
-    Ceiling,
 }
 
 /// What the processes do.
@@ -198,7 +196,6 @@ impl Plan {
             System::Rolecast => "rolecast",
             System::Attached => "attached",
             System::Direct => "direct",
-            System::Ceiling => "quinn",
         }
     }
 
@@ -210,14 +207,8 @@ impl Plan {
         {
             return "total order, kept by a majority of the electors, encrypted".to_owned();
         }
-        let (System::Rolecast | System::Attached | System::Direct, Some(promise)) =
-            (self.system, self.promise())
-        else {
-            return match self.system {
-                System::Ceiling => "bare QUIC streams, fifo, encrypted",
-                _ => "request/reply, encrypted",
-            }
-            .to_owned();
+        let Some(promise) = self.promise() else {
+            return "request/reply, encrypted".to_owned();
         };
         let spreads = promise.dissemination;
         let safe = match promise.k_safe {

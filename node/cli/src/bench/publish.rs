@@ -37,7 +37,7 @@ pub(crate) async fn run(
     }
     sink.settle().await?;
     let ended_ns = now_ns();
-    // A bare connection still sends what was written to it, which is part of the work: it ends when all subscribers are through.
+    // The publisher's CPU time counts until all subscribers are through.
     control.say(&Word::Sent(plan.count()))?;
     control.end().await;
     control.say(&Word::Done(Box::new(Tally {

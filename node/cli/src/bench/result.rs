@@ -39,8 +39,6 @@ pub(crate) struct Measured {
     /// The peak resident memory of each process, the publisher last, if it was measured.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) peak_rss_kb_each: Vec<u64>,
-    #[serde(flatten)]
-    pub(crate) comparison: Option<Comparison>,
 }
 
 /// What held the sender back, if it was not the receivers alone.
@@ -76,24 +74,6 @@ pub(crate) struct Times {
     pub(crate) p90_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) max_us: f64,
-}
-
-/// How a system did next to bare QUIC connections, over several pairs of runs.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct Comparison {
-    /// What is compared: deliveries per second, or the median time.
-    pub(crate) figure: &'static str,
-    /// The median of the pairs' ratios.
-    pub(crate) ratio: f64,
-    /// The median of the pairs' ratios of what 99 % of deliveries took at most, if that is what is compared.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) ratio_p99: Option<f64>,
-    /// The ratio of each pair.
-    pub(crate) ratios: Vec<f64>,
-    /// What the bare connections reached in each pair.
-    pub(crate) ceiling: Vec<f64>,
-    /// What was measured in each pair.
-    pub(crate) measured: Vec<f64>,
 }
 
 impl Measured {
@@ -146,7 +126,6 @@ impl Measured {
                 _ => Vec::new(),
             },
             wire: None,
-            comparison: None,
         }
     }
 
@@ -158,16 +137,6 @@ impl Measured {
             loopback_packets_per_delivery: each(traffic.packets),
         });
         Measured { wire, ..self }
-    }
-
-    /// The figure by which a scenario is compared, and its name: of what comes one after the other the time that it takes, of what is crowded how much there is of it.
-    pub(crate) fn figure(&self) -> (&'static str, f64) {
-        let crowded = matches!(self.pace, Some(Pace::Inflight { inflight: 2.. }));
-        match (self.times, self.per_s) {
-            (Some(times), _) if !crowded => ("p50_us", times.p50_us),
-            (_, PerSecond::Deliveries(per_s)) => ("deliveries_per_s", per_s),
-            (_, PerSecond::Requests(per_s)) => ("req_per_s", per_s),
-        }
     }
 }
 
@@ -181,35 +150,6 @@ impl Times {
             max_us: rounded(times.longest_ns() as f64 / 1e3, 1),
         }
     }
-}
-
-/// The run whose figure is the median, with the comparison of all pairs in it; the other system's run comes second in a pair.
-pub(crate) fn compare(mut pairs: Vec<(Measured, Measured)>) -> Option<Measured> {
-    let ratio = |(run, ceiling): &(Measured, Measured)| run.figure().1 / ceiling.figure().1;
-    let ratios: Vec<f64> = pairs.iter().map(|pair| rounded(ratio(pair), 3)).collect();
-    let p99 = |measured: &Measured| measured.times.map(|times| times.p99_us);
-    let ratios_p99 = pairs
-        .iter()
-        .map(|(run, ceiling)| Some(rounded(p99(run)? / p99(ceiling)?, 3)));
-    let comparison = Comparison {
-        figure: pairs.first()?.0.figure().0,
-        ratio: median(ratios.clone()),
-        ratio_p99: ratios_p99.collect::<Option<Vec<f64>>>().map(median),
-        ratios,
-        ceiling: pairs
-            .iter()
-            .map(|(_, ceiling)| ceiling.figure().1)
-            .collect(),
-        measured: pairs.iter().map(|(run, _)| run.figure().1).collect(),
-    };
-    let lost = pairs.iter().map(|(run, _)| run.lost).sum();
-    pairs.sort_by(|(a, _), (b, _)| a.figure().1.total_cmp(&b.figure().1));
-    let (middle, _) = pairs.swap_remove(pairs.len() / 2);
-    Some(Measured {
-        lost,
-        comparison: Some(comparison),
-        ..middle
-    })
 }
 
 /// A failure if so many messages were lost, and not none.
@@ -260,7 +200,7 @@ mod tests {
     use crate::bench::plan::System;
     use crate::bench::usage::Usage;
 
-    fn fanout(per_s: u64, lost: u64) -> Measured {
+    fn fanout(per_s: u64) -> Measured {
         let plan = Plan {
             system: System::Rolecast,
             scenario: Scenario::Fanout {
@@ -285,8 +225,7 @@ mod tests {
         };
         let received = Tally {
             ended_ns: 2_000_000_000,
-            delivered: per_s - lost,
-            lost,
+            delivered: per_s,
             usage,
             ..Tally::default()
         };
@@ -295,7 +234,7 @@ mod tests {
 
     #[test]
     fn every_promised_field_is_there() {
-        let json = serde_json::to_value(fanout(1_000_000, 0)).expect("it can be written");
+        let json = serde_json::to_value(fanout(1_000_000)).expect("it can be written");
         let fields = [
             ("system", "rolecast".into()),
             ("mode", "digest, fifo, acknowledged, encrypted".into()),
@@ -317,50 +256,5 @@ mod tests {
         for (name, value) in fields {
             assert_eq!(object.get(name), Some(&value), "{name}");
         }
-    }
-
-    fn requests(inflight: usize, took_ns: u64) -> Measured {
-        let plan = Plan {
-            system: System::Rolecast,
-            scenario: Scenario::Reqrep { count: 1, inflight },
-            size: 64,
-            threads: 0,
-            apart: None,
-        };
-        let mut times = Histogram::default();
-        times.record(took_ns);
-        let asked = Tally {
-            ended_ns: took_ns,
-            delivered: 1,
-            times,
-            ..Tally::default()
-        };
-        Measured::new(plan, &asked, &[])
-    }
-
-    #[test]
-    fn single_requests_are_compared_by_their_time_and_crowds_by_their_number() {
-        let ratios = |inflight| {
-            let pairs = vec![(requests(inflight, 200_000), requests(inflight, 100_000))];
-            let comparison = compare(pairs).and_then(|middle| middle.comparison);
-            let comparison = comparison.expect("there is a pair");
-            let [ratio, p99] = [Some(comparison.ratio), comparison.ratio_p99];
-            let tenth = |ratio: Option<f64>| ratio.map(|ratio| rounded(ratio, 1));
-            (comparison.figure, tenth(ratio), tenth(p99))
-        };
-        assert_eq!(ratios(1), ("p50_us", Some(2.0), Some(2.0)));
-        assert_eq!(ratios(2), ("req_per_s", Some(0.5), Some(2.0)));
-    }
-
-    #[test]
-    fn a_comparison_shows_the_middle_run_and_forgets_no_loss() {
-        let pairs = [(100, 200), (300, 400), (200, 300)]
-            .map(|(run, ceiling)| (fanout(run, u64::from(run == 300)), fanout(ceiling, 0)));
-        let middle = compare(pairs.into()).expect("there are pairs");
-        assert_eq!((middle.count, middle.lost), (200, 1));
-        let comparison = middle.comparison.expect("it was compared");
-        assert_eq!(comparison.ratio, 0.667);
-        assert_eq!(comparison.ratios, [0.5, 0.748, 0.667]);
-        assert!(compare(Vec::new()).is_none());
     }
 }

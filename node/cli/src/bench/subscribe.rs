@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::bench::ends::Source;
 use crate::bench::histogram::Histogram;
+use crate::bench::mesh::MeshEnd;
 use crate::bench::part::Control;
 use crate::bench::payload::{Sequence, Stray, stamp_ns};
 use crate::bench::plan::Plan;
@@ -16,7 +16,7 @@ use crate::terminal::failure::Failure;
 
 /// Receives the warm-up and what is measured, and says what came of it.
 pub(crate) async fn run(
-    source: &mut impl Source,
+    source: &mut MeshEnd,
     plan: &Plan,
     control: &mut Control,
 ) -> Result<(), Failure> {
@@ -63,7 +63,7 @@ impl Arrivals {
     /// Takes messages until so many are accounted for, or until nothing comes any more after all was sent.
     async fn take_until(
         &mut self,
-        source: &mut impl Source,
+        source: &mut MeshEnd,
         upto: u64,
         control: &mut Control,
     ) -> Result<(), Failure> {

@@ -64,8 +64,6 @@ pub(crate) enum Access {
     Behind(String, SocketAddr, String),
     /// The daemon of this machine admits the process, which asks the holders of this role.
     Attached(String),
-    /// A certificate and its private key, in DER.
-    Certificate { certificate: Vec<u8>, key: Vec<u8> },
 }
 
 impl std::fmt::Debug for Access {

@@ -2,8 +2,6 @@
 
 use serde_json::Value;
 
-use rolecast_test_support::run;
-
 use crate::place::Place;
 
 /// Runs a benchmark and gives the objects that it prints.
@@ -45,45 +43,6 @@ fn everything_that_one_sends_is_counted_at_each_receiver() {
 }
 
 #[test]
-fn bare_connections_are_measured_in_turn() {
-    let args = [
-        "fanout",
-        "--subs",
-        "2",
-        "--count",
-        "2000",
-        "--against",
-        "ceiling",
-    ];
-    let compared = measure(&[&args[..], &["--pairs", "3"]].concat());
-    assert_counted(&compared[0], 4_000);
-    let ratios = compared[0]["ratios"].as_array().expect("a list");
-    assert_eq!(ratios.len(), 3, "{compared:?}");
-    assert!(ratios.contains(&compared[0]["ratio"]), "{compared:?}");
-
-    let line = compared[0].to_string();
-    let place = Place::new();
-    let drawn = run(place.command(&["bench", "plot", "ratios"]), &line);
-    assert_eq!(drawn.code, Some(0), "{drawn:?}");
-    assert!(drawn.stdout.starts_with("<svg"), "{drawn:?}");
-    assert!(drawn.stdout.contains("fanout to 2, 64 B"), "{drawn:?}");
-}
-
-#[test]
-fn bare_connections_are_measured_alone() {
-    let latency = ["ceiling", "latency", "--subs", "2", "--secs", "1"];
-    let measured = measure(&latency);
-    assert_counted(&measured[0], 2_000);
-    assert_eq!(measured[0]["system"], "quinn", "{measured:?}");
-
-    let place = Place::new();
-    let both = ["bench", "ceiling", "reqrep", "--against", "ceiling"];
-    let refused = place.run(&both);
-    assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.stderr.contains("leave out"), "{refused:?}");
-}
-
-#[test]
 fn everything_that_all_send_is_counted_at_all() {
     let mesh = measure(&["mesh", "--nodes", "3", "--secs", "1"]);
     let count = mesh[0]["count"].as_u64().expect("a count");
@@ -105,23 +64,6 @@ fn one_order_is_measured_beside_none() {
         );
     }
     assert!(measured["p50_us"].as_f64() <= measured["p99_us"].as_f64());
-}
-
-#[test]
-fn a_row_is_printed_for_each_size_and_number_and_the_growth_after_them() {
-    let scale = measure(&["scale", "--subs", "4,5", "--sizes", "65536"]);
-    let subs: Vec<&Value> = scale.iter().map(|row| &row["subs"]).collect();
-    assert_eq!(subs[..2], [4, 5], "{scale:?}");
-    let [.., growth] = &scale[..] else {
-        panic!("nothing was measured");
-    };
-    assert_eq!(
-        (&growth["from_subs"], &growth["to_subs"]),
-        (&4.into(), &5.into())
-    );
-    let cost = |row: usize| scale[row]["cpu_us_per_delivery"].as_f64().expect("a cost");
-    let ratio = growth["cpu_growth"].as_f64().expect("a ratio");
-    assert!((cost(1) / cost(0) - ratio).abs() < 0.01, "{scale:?}");
 }
 
 #[test]
