@@ -114,7 +114,7 @@ impl Measured {
                 _ => PerSecond::Deliveries(rounded(per_s, 1)),
             },
             MB_per_s: rounded(per_s * plan.size as f64 / 1e6, 3),
-            times: (times.total() > 0).then(|| Times::new(&times)),
+            times: (!times.is_empty()).then(|| Times::new(&times)),
             cpu_s: rounded(cpu_us as f64 / 1e6, 6),
             cpu_us_per_delivery: rounded(cpu_us as f64 / delivered.max(1) as f64, 4),
             peak_rss_kb: all()
@@ -147,7 +147,7 @@ impl Times {
             p50_us: part_us(0.5),
             p90_us: part_us(0.9),
             p99_us: part_us(0.99),
-            max_us: rounded(times.longest_ns() as f64 / 1e3, 1),
+            max_us: part_us(1.0),
         }
     }
 }
