@@ -93,6 +93,15 @@ fn pure_crates_link_nothing_impure() {
 }
 
 #[test]
+fn keepers_read_no_time_zones_from_their_machine() {
+    // The command adds features to the jiff that the pure crate of the keepers uses.
+    let features = features_of("jiff", "rolecast-cli");
+    let databases = Vec::from_iter(features.iter().filter(|name| name.starts_with("tzdb-")));
+    assert_eq!(databases, ["tzdb-bundle-always"]);
+    assert!(!features_of("jiff", "rolecast-kept").contains("std"));
+}
+
+#[test]
 fn pure_crates_ban_what_is_not_pure() {
     for pure in [
         "membership",

@@ -239,6 +239,22 @@ fn a_file_that_is_not_in_utf_8_is_named_with_the_cause() {
 }
 
 #[test]
+fn a_date_is_refused_if_it_needs_a_local_zone_that_is_unknown() {
+    let place = Place::new();
+    // The zones are bundled, and have no copies under `posix/`.
+    for zone in ["Nowhere/Land", "posix/Europe/Berlin"] {
+        let listen = |date: &str| {
+            let mut command =
+                place.command(&["listen", "chat", "--kept", "--as", "a", "--since", date]);
+            command.args(["--seed", NOWHERE]).env("TZ", zone);
+            run(command, "")
+        };
+        listen("2026-03-01T08:00").assert_error(2, &["local time zone is unknown", "TZ"]);
+        listen("2026-03-01T08:00Z").assert_error(2, &["--secret-file FILE"]);
+    }
+}
+
+#[test]
 fn a_secret_may_have_been_saved_by_an_editor_or_a_script() {
     let place = Place::new();
     let secret = std::fs::read_to_string(place.path("mesh.secret")).unwrap();

@@ -1,7 +1,6 @@
 //! Reads durations and dates. `docs/reference/times.md` has the examples that every interface follows.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{env, fs};
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -73,10 +72,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Reads a point in the past: an age, such as `2h`, or an ISO date.
 ///
 /// # Errors
-/// The text is neither.
+/// The text is neither, or it needs the local time zone, which cannot be found.
 pub fn parse_since(text: &str, zone: DefaultZone) -> Result<KeptStart, String> {
     let start = if looks_like_date(text) {
-        parse_date(text, || zone.find()).map(KeptStart::Time)
+        parse_date(text, || zone.find())?.map(KeptStart::Time)
     } else {
         let age = text.trim().trim_end_matches(" ago");
         parse_duration(age).ok().map(KeptStart::Age)
@@ -88,10 +87,10 @@ pub fn parse_since(text: &str, zone: DefaultZone) -> Result<KeptStart, String> {
 /// Reads a point in the future: a duration, such as `2h`, or an ISO date.
 ///
 /// # Errors
-/// The text is neither.
+/// The text is neither, or it needs the local time zone, which cannot be found.
 pub fn parse_delay(text: &str, zone: DefaultZone) -> Result<Delay, String> {
     let delay = if looks_like_date(text) {
-        parse_date(text, || zone.find()).map(Delay::Until)
+        parse_date(text, || zone.find())?.map(Delay::Until)
     } else {
         parse_time(text).map(Delay::For)
     };
@@ -131,18 +130,25 @@ fn looks_like_date(text: &str) -> bool {
     }
 }
 
-fn parse_date(text: &str, default_zone: impl FnOnce() -> Option<TimeZone>) -> Option<SystemTime> {
+/// Returns `None` if the text is no date, and the error of `default_zone` if the date needs that zone.
+fn parse_date(
+    text: &str,
+    default_zone: impl FnOnce() -> Result<Option<TimeZone>, String>,
+) -> Result<Option<SystemTime>, String> {
     let iso = without_spaces(text);
     let time = if iso.contains('[') {
-        iso.parse::<ZonedDateTime>().ok()?.timestamp()
+        iso.parse::<ZonedDateTime>()
+            .ok()
+            .map(|time| time.timestamp())
     } else if let Ok(time) = iso.parse::<Timestamp>() {
-        time
+        Some(time)
+    } else if let Ok(civil) = iso.parse::<DateTime>() {
+        default_zone()?.and_then(|zone| zone.to_timestamp(civil).ok())
     } else {
-        let civil: DateTime = iso.parse().ok()?;
-        default_zone()?.to_timestamp(civil).ok()?
+        None
     };
     // No message is older than 1970.
-    Some(UNIX_EPOCH + Duration::try_from(time.as_duration()).unwrap_or_default())
+    Ok(time.map(|time| UNIX_EPOCH + Duration::try_from(time.as_duration()).unwrap_or_default()))
 }
 
 /// Joins the date, the time and the zone, between which people and many programs put spaces.
@@ -164,23 +170,14 @@ fn without_spaces(text: &str) -> String {
 }
 
 impl DefaultZone {
-    fn find(self) -> Option<TimeZone> {
+    fn find(self) -> Result<Option<TimeZone>, String> {
         match self {
-            DefaultZone::Local => Some(local_zone().unwrap_or(TimeZone::UTC)),
-            DefaultZone::Utc => Some(TimeZone::UTC),
-            DefaultZone::None => None,
+            DefaultZone::Local => TimeZone::try_system().map(Some).map_err(|error| {
+                format!("the local time zone is unknown ({error}): set TZ to a name such as Europe/Berlin, or add a zone to the date")
+            }),
+            DefaultZone::Utc => Ok(Some(TimeZone::UTC)),
+            DefaultZone::None => Ok(None),
         }
-    }
-}
-
-/// Finds the zone as tzset(3) does. jiff's own search needs its feature `std`, which would give the pure crates a clock.
-fn local_zone() -> Option<TimeZone> {
-    let setting = env::var("TZ").unwrap_or_else(|_| "/etc/localtime".to_owned());
-    let name = setting.trim_start_matches(':');
-    if name.starts_with('/') {
-        TimeZone::tzif("local", &fs::read(name).ok()?).ok()
-    } else {
-        TimeZone::get(name).or_else(|_| TimeZone::posix(name)).ok()
     }
 }
 
@@ -219,11 +216,11 @@ mod tests {
         for (text, utc) in examples("Dates") {
             let expected = utc.parse::<Timestamp>().ok();
             let expected = expected.map(|time| UNIX_EPOCH + time.as_duration().unsigned_abs());
-            let in_berlin = parse_date(text, || TimeZone::get("Europe/Berlin").ok());
+            let in_berlin = parse_date(text, || Ok(TimeZone::get("Europe/Berlin").ok())).unwrap();
             assert_eq!(in_berlin, expected, "{text}");
             let since = parse_since(text, DefaultZone::Utc).ok();
             let delay = parse_delay(text, DefaultZone::Utc).ok();
-            let in_utc = parse_date(text, || Some(TimeZone::UTC));
+            let in_utc = parse_date(text, || Ok(Some(TimeZone::UTC))).unwrap();
             assert_eq!(since, in_utc.map(KeptStart::Time), "{text}");
             assert_eq!(delay, in_utc.map(Delay::Until), "{text}");
         }
