@@ -1,7 +1,4 @@
-"""Runs the HTTP guide, and the first example of the Python client's README: `interfaces.py ROLECAST`, as root.
-
-`.ci/release npm` runs the first example of the TypeScript client's README.
-"""
+"""Runs the HTTP guide, and the first example of the Python client's README: `interfaces.py ROLECAST`, as root."""
 
 import argparse
 import os
