@@ -200,7 +200,7 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
     browser = Browser(lab, browser_name)
     mesh = Mesh(lab)
     ports = [lab.port() for _ in range(4)]
-    root, below, recommended, released = (f"http://127.0.0.1:{port}" for port in ports)
+    root, below, recommended, no_upgrade = (f"http://127.0.0.1:{port}" for port in ports)
 
     nodes: dict[str, Process] = {}
 
@@ -228,7 +228,7 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
         """,
         # This stands for nginx's default of 60 s.
         "send_timeout 200ms;\n" + location,
-        # Release 0.1.3 recommended the same without WebSocket.
+        # The same without WebSocket.
         re.sub(r".*proxy_set_header (Upgrade|Connection).*", "", location),
     ]
     start_nginx(lab, dict(zip(ports, servers, strict=True)))
@@ -251,7 +251,7 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
     check_slash_in_name(lab, f"{recommended}/mesh/")
     check_paused_reader(lab, f"{recommended}/mesh/")
     check_clients(lab, browser, f"{recommended}/mesh/", "websocket")
-    check_clients(lab, browser, f"{released}/mesh/", "http")
+    check_clients(lab, browser, f"{no_upgrade}/mesh/", "http")
     check_tokens(browser, below)
 
     send_from_page(browser, f"{below}/plain/", "refused")

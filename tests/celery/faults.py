@@ -204,11 +204,9 @@ def large_tasks_drain_from_a_full_store(lab: Lab) -> None:
 
 
 def the_released_adapter_works_beside_this_one(lab: Lab) -> None:
-    """A task that the released worker cannot read becomes a dead letter, and is not lost."""
-    if not hasattr(make_app("rolecast://").backend, "chord_expires"):
-        return  # The released adapter needs Celery 5.7.
+    """During a deploy, the workers and clients of 0.1.5 share queues and chords with these."""
     archive, root = lab.folder / "released.tar", Path(__file__).parents[2]
-    run("git", "-C", root, "archive", "--output", archive, "e98587a1", "node/clients/python")
+    run("git", "-C", root, "archive", "--output", archive, "c761a22f", "node/clients/python")
     lab.run("tar", "-xf", archive)
     released = lab.folder / "node/clients/python"
     it = Deployment(lab)
@@ -226,12 +224,7 @@ def the_released_adapter_works_beside_this_one(lab: Lab) -> None:
         env = {"CELERY_URL": it.url, "PYTHONPATH": f"{client}:{Path(__file__).parent}"}
         assert lab.run(sys.executable, "-c", program, env=env).stdout == "[0, 1, 2, 3]\n" * 2
 
-    result = it.task("echo", LARGE).delay()
-    eventually(lambda: it.queue().get("dead") == 1, "the dead letter")
-    it.workers["old"].stop()
-    it.app.control.add_consumer("celery", destination=["new@test"])
-    it.nodes[0].call("POST /v1/kept/celery:queue:celery/again")
-    assert result_of(result) == LARGE
+    assert result_of(it.task("echo", LARGE).delay()) == LARGE
 
 
 def a_chord_outlasts_its_results(lab: Lab) -> None:

@@ -107,7 +107,7 @@ def a_requeued_message_keeps_its_chunks(it: Deployment) -> None:
 
 
 def what_fits_keeps_its_format(it: Deployment) -> None:
-    """Release 0.1.4 reads a line of JSON before a task's body, and a result as it is."""
+    """These are stored formats: a task is a line of JSON before its body, and a result is as it is."""
     mesh, backend = mesh_of(it), it.app.backend
     it.task("echo", "x" * (MIB - 2000), queue="unserved").delay()
     [job] = mesh.kept("celery:queue:unserved").read()

@@ -66,17 +66,15 @@ class Page:
         return "".join(f"{line}\n" for line in self._browser.run("return lines"))
 
 
-def start(lab: Lab, name: str, cluster: Cluster, clients: Path = CLIENTS) -> Process:
-    """Start the process with this name. `clients` may be the folder of a release's clients."""
+def start(lab: Lab, name: str, cluster: Cluster) -> Process:
+    """Start the process with this name."""
     env = {"ROLECAST_URL": ",".join(cluster.urls), "ROLECAST_TOKEN": TOKEN}
-    env["PYTHONPATH"] = f"{clients / 'python'}:{HERE}"
-    if clients != CLIENTS:
-        env["RELEASED_CLIENT"] = "1"
+    env["PYTHONPATH"] = f"{CLIENTS / 'python'}:{HERE}"
     python = ROOT / "target/python/bin/python"
     commands: dict[str, Sequence[object]] = {
         "python": [python, HERE / "python_program.py"],
         "celery": [ROOT / "target/celery/bin/python", HERE / "celery_program.py"],
-        "typescript": ["node", clients / "typescript/tests/restarts/program.js"],
+        "typescript": ["node", TYPESCRIPT / "tests/restarts/program.js"],
         "socket.io": ["node", TYPESCRIPT / "tests/restarts/socket-io.js", lab.port(), lab.port()],
     }
     return lab.start(*commands[name], name=name, env=env)

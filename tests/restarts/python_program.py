@@ -1,17 +1,12 @@
 """An application of the Python client. Its parts have connections of their own, as processes would."""
 
-import os
 import threading
 import time
-from typing import Any
 
 import rolecast
 
 from traffic import IS_OVER, in_background, report, send_steadily
 
-# A released client lacks `shuffle`, and its node would wait for the long job to end before it stops.
-IS_RELEASED = "RELEASED_CLIENT" in os.environ
-OPTIONS: dict[str, Any] = {} if IS_RELEASED else {"shuffle": True}
 HAS_OWNER = threading.Event()
 
 
@@ -24,7 +19,7 @@ def receive(kind: str, messages: rolecast.Messages) -> None:
 def work(mesh: rolecast.Mesh, kind: str) -> None:
     def run(job: rolecast.Job) -> None:
         report("got", kind, job.text)
-        if kind == "long-job" and not IS_RELEASED:
+        if kind == "long-job":
             IS_OVER.wait()
         time.sleep(0.02)
 
@@ -32,7 +27,7 @@ def work(mesh: rolecast.Mesh, kind: str) -> None:
 
 
 def contend() -> None:
-    mesh = rolecast.Mesh(**OPTIONS)
+    mesh = rolecast.Mesh(shuffle=True)
     while True:
         with mesh.own("python:lock") as owner:
             report("got", "lock", owner.fence)
@@ -43,7 +38,7 @@ def contend() -> None:
 
 
 def main() -> None:
-    server = rolecast.Mesh(**OPTIONS, drain_on_sigterm=False)
+    server = rolecast.Mesh(shuffle=True, drain_on_sigterm=False)
     for kind in ("messages", "requests"):
         in_background(receive, kind, server.listen(f"python:{kind}"))
     for kind in ("jobs", "kept-jobs", "long-job"):
@@ -51,7 +46,7 @@ def main() -> None:
     for _ in range(2):
         in_background(contend)
     HAS_OWNER.wait()
-    client = rolecast.Mesh(**OPTIONS)
+    client = rolecast.Mesh(shuffle=True)
     send_steadily(
         {
             "messages": lambda number: client.publish("python:messages", str(number)),

@@ -3,7 +3,7 @@
 import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { Mesh } from "rolecast";
-import { IS_RELEASED, sleep, Traffic } from "./traffic.js";
+import { sleep, Traffic } from "./traffic.js";
 
 const traffic = new Traffic(console.log);
 createInterface(process.stdin).on("line", () => traffic.tell());
@@ -14,7 +14,7 @@ void traffic.receive("requests", await server.listen("typescript:requests"));
 for (const kind of ["jobs", "kept-jobs", "long-job"]) {
   const run = async (job) => {
     traffic.report("got", kind, job.text());
-    await (kind === "long-job" && !IS_RELEASED ? traffic.over : sleep(20));
+    await (kind === "long-job" ? traffic.over : sleep(20));
   };
   void server.work(`typescript:${kind}`, run, { atOnce: 32 });
 }

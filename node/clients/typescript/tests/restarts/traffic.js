@@ -1,8 +1,6 @@
 /** Sends steadily, and prints what `tests/restarts/record.py` reads. It also runs in a page. */
 
 const EVERY_MS = 20;
-/** A released client lacks `shuffle`, and its node would wait for the long job to end before it stops. */
-export const IS_RELEASED = Boolean(globalThis.process?.env.RELEASED_CLIENT);
 
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
@@ -21,8 +19,7 @@ export class Traffic {
 
   /** The options of each client. */
   get options() {
-    const options = { onWarning: (message) => this.#print(`warned ${message}`) };
-    return IS_RELEASED ? options : { ...options, shuffle: true };
+    return { shuffle: true, onWarning: (message) => this.#print(`warned ${message}`) };
   }
 
   /** The first call begins the traffic, and the second one ends it. */
