@@ -9,8 +9,8 @@ target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
 # What .ci/tools installs.
 python="$root/target/python/bin"
 export PATH="$PATH:$root/target/tools/bin:/usr/sbin"
-# The commits that count as released, newest first.
-releases=(e98587a1 e2f464af 59d13e95 49012fe 2c5ed89)
+# The release whose programs have to keep working, and from which the night upgrades a mesh.
+release=c761a22f
 
 # A directory that is removed at the end, after the script's background processes have been stopped.
 dir="$(mktemp -d)"

@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # The checks of compatibility read the released commits.
+          # The checks of released programs read the released commit.
           fetch-depth: 0
       # The lints belong to this compiler.
       - uses: dtolnay/rust-toolchain@1.95.0
@@ -32,7 +32,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-deny,cargo-semver-checks
+          tool: cargo-deny
       # Only root may make the network namespaces that some tests need.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" CI=true CARGO_DENY_ADVISORIES=1 NO_SKIPS=1 .ci/run
       - name: let the cache read what root has built

@@ -31,7 +31,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # Some jobs build released commits, and cargo cannot install from a shallow clone.
+          # Some jobs build the released commit, and cargo cannot install from a shallow clone.
           fetch-depth: 0
       # The counts in tests/instructions.txt belong to this compiler.
       - uses: dtolnay/rust-toolchain@1.95.0

@@ -1,165 +1,217 @@
-"""Type-checks programs that were written against a release with today's library.
+"""Runs the examples of a release's manual with this version: `check.py COMMIT ROLECAST`, as root.
 
-    python3 tests/released/check.py COMMIT...
+The release's own suites in tests/manual follow its pages, with today's command, clients and crates.
+rustdoc runs the Rust blocks of its other pages and of its API reference, and rustc checks the
+programs to which the manual links. `breaks.toml` lists the deliberate breaks, and edits the examples.
 
-The programs are those of the commit itself: its examples, the code blocks of its manual and of its
-API reference, and a function for each public type that names every variant and field.
-They are checked against what `cargo test --workspace` has built, so this takes seconds.
+An example that today's manual has unchanged is left to today's tests, unless you pass `--all`.
 """
 
-import io
+import argparse
 import json
+import os
 import re
+import shlex
 import shutil
-import subprocess
 import sys
-import tarfile
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 
+from harness import Failure, Skip, run, run_tests
+
 ROOT = Path(__file__).resolve().parents[2]
-# What the programs may use.
-CRATES = "rolecast rolecast_sim futures_util postcard rcgen serde tempfile tokio tracing_subscriber"
-# The crates whose items the library re-exports, and their sources.
-SOURCES = {
-    "rolecast": "node/src/",
-    "rolecast_membership": "membership/src/",
-    "rolecast_protocol": "protocol/src/",
-    "rolecast_transport": "transport/src/",
+BREAKS = Path(__file__).with_name("breaks.toml")
+
+# For each page, the scripts in the release's tests/manual that follow it, with the name of the test.
+SUITES = {
+    "README.md": ["examples.py readme_shell", "rust.py readme"],
+    "docs/start/python-tutorial.md": ["examples.py python_tutorial"],
+    "docs/start/rust-tutorial.md": ["rust.py tutorial"],
+    "docs/guides/background-jobs.md": ["examples.py background_jobs"],
+    "docs/guides/browsers.md": ["examples.py live_notifications"],
+    "docs/guides/celery.md": ["examples.py celery"],
+    "docs/guides/command-line.md": ["plain_pages.py command_line"],
+    "docs/guides/deploys.md": ["examples.py deploy"],
+    "docs/guides/http.md": ["interfaces.py http_guide"],
+    "docs/guides/kept-messages.md": ["plain_pages.py kept_messages"],
+    "docs/guides/locks.md": ["examples.py leader_election"],
+    "docs/guides/publish-subscribe.md": ["examples.py publish_subscribe"],
+    "docs/guides/queues.md": ["plain_pages.py queues"],
+    "docs/guides/requests.md": ["examples.py request_reply"],
+    "docs/guides/schedules.md": ["examples.py cron_job"],
+    "docs/guides/socket-io.md": ["examples.py socket_io"],
+    "docs/guides/tracing.md": ["examples.py tracing"],
+    "docs/operating/production.md": ["production.py"],
+    "node/clients/python/README.md": ["interfaces.py python_readme"],
+    "node/clients/typescript/README.md": ["plain_pages.py typescript_readme"],
 }
-INTERNAL = re.compile(r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+|\*)")
-# The names that the fields of public types mention.
-PRELUDE = """use rolecast::*;
-use std::{collections::BTreeMap, io, net::SocketAddr, ops::Range, path::PathBuf};
-use std::time::{Duration, SystemTime};
-"""
-# A release with fewer programs than this was not read correctly.
-PROGRAMS_MIN = 200
+# The release's files whose Rust blocks are doc tests.
+DOCUMENTED = ["docs/guides/*.md", "docs/operating/*.md", "docs/reference/*.md", "node/README.md"]
+DOCUMENTED += ["node/src/**/*.rs", "sim/src/harness/**/*.rs"]
+# The programs to which its manual links.
+LINKED = ["node/examples/*.rs", "sim/tests/todo/main.rs"]
+# What the Rust examples may use.
+CRATES = "rolecast rolecast_sim futures_util postcard rcgen serde tempfile tokio tracing_subscriber"
+
+Tests = dict[str, Callable[[], object]]
 
 
-def output(*command: str) -> str:
-    """Runs a command at the root of the repository, and returns what it prints."""
-    return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
+@dataclass(frozen=True)
+class Edit:
+    """An upgrade step, as a change of one file of the release."""
+
+    file: str
+    old: str
+    new: str
 
 
-def files_of(commit: str) -> dict[str, str]:
-    """Reads the Rust and Markdown files of a commit."""
-    command = ["git", "archive", commit, "*.rs", "*.md"]
-    with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=ROOT))) as archive:
-        return {
-            member.name: file.read().decode()
-            for member in archive
-            if member.isfile() and (file := archive.extractfile(member))
+def read_edits() -> list[Edit]:
+    edits = []
+    for entry in tomllib.loads(BREAKS.read_text())["break"]:
+        if not (entry.pop("what", None) and entry.pop("step", None)):
+            sys.exit(f"every break in {BREAKS} needs `what` and `step`")
+        if entry:
+            edits.append(Edit(**entry))
+    return edits
+
+
+class Manual:
+    """The files of the release with some edits, in a folder that leads to today's clients and tools."""
+
+    def __init__(self, commit: str, name: str, edits: Iterable[Edit]) -> None:
+        # Within the checkout, the suites' cargo finds today's workspace.
+        self.folder = ROOT / "target/released" / name
+        shutil.rmtree(self.folder, ignore_errors=True)
+        self.folder.mkdir(parents=True)
+        paths = ["README.md", "docs", "contrib", "tests/manual", "tests/harness", "node/README.md"]
+        paths += ["node/clients/*/README.md", "node/src", "node/examples"]
+        paths += ["sim/src/harness", "sim/tests/todo"]
+        archive = self.folder / "release.tar"
+        run("git", "archive", "--output", archive, commit, *paths, cwd=ROOT)
+        run("tar", "-xf", archive, cwd=self.folder)
+        self._link_to_checkout()
+        for edit in edits:
+            text = (self.folder / edit.file).read_text()
+            if edit.old not in text:
+                sys.exit(f"{BREAKS}: {edit.file} of {commit} does not contain {edit.old!r}")
+            (self.folder / edit.file).write_text(text.replace(edit.old, edit.new))
+
+    def _link_to_checkout(self) -> None:
+        for folder in (".ci", "target"):
+            (self.folder / folder).mkdir()
+        links = [f"target/{group}" for group in ("python", "celery", "tools")]
+        links += ["node/clients/python/rolecast", "node/clients/typescript/node_modules"]
+        for path in links:
+            (self.folder / path).symlink_to(ROOT / path)
+        # A suite packs these files, which would not work with links.
+        run(ROOT / ".ci/tools", "typescript", within=None)
+        typescript = Path("node/clients/typescript")
+        shutil.copy(ROOT / typescript / "package.json", self.folder / typescript)
+        shutil.copytree(ROOT / typescript / "dist", self.folder / typescript / "dist")
+        # The release has no suite for these pages.
+        shutil.copy(ROOT / "tests/manual/plain_pages.py", self.folder / "tests/manual")
+        # Through a link, this script would take the release's folder for the checkout.
+        installer = self.folder / ".ci/tools"
+        installer.write_text(f'#!/bin/sh\nexec {shlex.quote(str(ROOT / ".ci/tools"))} "$@"\n')
+        installer.chmod(0o755)
+
+    def files(self, patterns: Iterable[str]) -> list[str]:
+        found = (path for pattern in patterns for path in self.folder.glob(pattern))
+        return sorted(str(path.relative_to(self.folder)) for path in found)
+
+    def tests(self, rolecast: str, *, runs_all: bool, only: str | None = None) -> Tests:
+        """Names the tests of its examples, or of those in the file `only`."""
+        tests: Tests = {}
+        for page, suites in SUITES.items():
+            if only in (None, page) and (runs_all or not self._is_followed_today(page)):
+                tests |= {suite: partial(self._follow, suite, rolecast) for suite in suites}
+        doc_tests = {
+            f"{file}:{line}": block
+            for file in self.files(DOCUMENTED)
+            if only in (None, file)
+            for line, block in rust_blocks(self.folder / file)
+            if runs_all or block not in doc_tests_of_today()
         }
+        if doc_tests:
+            tests[f"{len(doc_tests)} Rust blocks"] = partial(self._run_doc_tests, doc_tests)
+        if programs := [file for file in self.files(LINKED) if only in (None, file)]:
+            tests[f"{len(programs)} Rust programs"] = partial(self._check_programs, programs)
+        return tests
+
+    def _is_followed_today(self, page: str) -> bool:
+        """Whether a suite of today's tests/manual follows a page with the same blocks."""
+        scripts = (script.read_text() for script in ROOT.glob("tests/manual/*.py"))
+        if not any(f'"{page}"' in script for script in scripts):
+            return False
+        then, now = (blocks((root / page).read_text()) for root in (self.folder, ROOT))
+        return [block for _, block in then] == [block for _, block in now]
+
+    def _follow(self, suite: str, rolecast: str) -> None:
+        script, *test = suite.split()
+        path = self.folder / "tests/manual" / script
+        output = run(sys.executable, path, rolecast, *test, within=None).stdout
+        if skipped := re.search(r"SKIPPED[^:]*: (.*)", output):
+            raise Skip(skipped[1])
+
+    def _run_doc_tests(self, doc_tests: dict[str, str]) -> None:
+        """Makes each block the documentation of a module that is named after its place."""
+        library = self.folder / "blocks.rs"
+        with library.open("w") as source:
+            for place, block in doc_tests.items():
+                name = re.sub(r"\W", "_", place)
+                print(f'#[doc = r########"\n{block}\n"########]\npub mod {name} {{}}', file=source)
+        rustdoc = ["rustdoc", "--edition=2024", "--test", library, *libraries()]
+        output = run(*rustdoc, cwd=self.folder, within=None).stdout
+        passed = sum(map(int, re.findall(r"(\d+) passed", output)))
+        assert passed == len(doc_tests), output
+
+    def _check_programs(self, programs: list[str]) -> None:
+        rustc = ["rustc", "--edition=2024", "--test", "--emit=metadata", "--cap-lints=allow"]
+        for program in programs:
+            run(*rustc, *libraries(), program, cwd=self.folder, within=None)
 
 
-def exports_of(library: str) -> dict[str, str]:
-    """Maps each name that `lib.rs` or a module in it exports to the folder that defines it."""
-    uses = re.findall(r"^ *pub use (\w+)(?:::\w+)*::(\{[^}]*\}|\w+);", library, re.MULTILINE)
-    return {
-        name: SOURCES.get(crate, SOURCES["rolecast"])
-        for crate, names in uses
-        for name in re.findall(r"\w+", names)
-    }
+def blocks(markdown: str) -> Iterator[tuple[int, str]]:
+    """Yields the line and the text of each code block, with its fences."""
+    for block in re.finditer(r"^( *)```.*?^\1```$", markdown, re.DOTALL | re.MULTILINE):
+        yield markdown.count("\n", 0, block.start()) + 1, block[0]
 
 
-def code_blocks(path: str, text: str) -> Iterator[tuple[int, str]]:
-    """Yields the line and the program of each block that rustdoc compiles."""
-    is_rust = path.endswith(".rs")
-    if is_rust:
+def rust_blocks(file: Path) -> Iterator[tuple[int, str]]:
+    """Yields the blocks that rustdoc compiles, of a page or of a source file's documentation."""
+    text = file.read_text()
+    is_source = file.suffix == ".rs"
+    if is_source:
         docs = (re.match(r"\s*//[/!] ?(.*)", line) for line in text.splitlines())
         text = "\n".join(doc[1] if doc else "" for doc in docs)
-    for block in re.finditer(r"^```(.*)\n((?:.*\n)*?)```$", text, re.MULTILINE):
-        tags = set(filter(None, block[1].split(",")))
-        if tags <= {"rust", "no_run", "should_panic"} and (is_rust or "rust" in tags):
-            code = re.sub(r"^\s*#( |$)", "", block[2], flags=re.MULTILINE)
-            if "fn main(" not in code:
-                code = f"fn main() {{ let _ = || {{\n{code}}}; }}"
-            yield text.count("\n", 0, block.start()) + 1, code
+    for line, block in blocks(text):
+        tags = set(re.findall(r"\w+", block.partition("\n")[0]))
+        if tags <= {"rust", "no_run", "should_panic"} and (is_source or "rust" in tags):
+            yield line, block
 
 
-def as_a_user_writes_it(code: str, exports: dict[str, str]) -> str | None:
-    """Takes re-exported items from `rolecast`; None if the code needs an internal item."""
-    names = (name for used in INTERNAL.findall(code) for name in re.findall(r"\w+|\*", used))
-    return INTERNAL.sub(r"rolecast::\1", code) if all(name in exports for name in names) else None
+@cache
+def doc_tests_of_today() -> set[str]:
+    """Returns the blocks that `cargo test --workspace` runs, of the sources and the included pages."""
+    sources = [ROOT / "tests/src/lib.rs", *ROOT.glob("node/src/**/*.rs")]
+    sources += ROOT.glob("sim/src/**/*.rs")
+    pages = [
+        source.parent / page
+        for source in sources
+        for page in re.findall(r'doc = include_str!\("(.*\.md)"\)', source.read_text())
+    ]
+    return {block for file in sources + pages for _, block in rust_blocks(file)}
 
 
-def split(text: str) -> list[str]:
-    """Splits a list of variants or fields at the commas that are in no brackets."""
-    parts, depth = [""], 0
-    for character in text:
-        depth += (character in "({<") - (character in ")}>")
-        if character == "," and depth == 0:
-            parts.append("")
-        else:
-            parts[-1] += character
-    return [part.strip() for part in parts if part.strip()]
-
-
-def match_arm(path: str, body: str, *, is_struct: bool, is_open: bool) -> str:
-    """Writes an arm that binds the public fields of a variant or a struct, and checks their types."""
-    fields = []
-    for index, field in enumerate(split(body[1:-1])):
-        if is_struct and not field.startswith("pub "):
-            is_open = True
-        elif body.startswith("("):
-            fields.append((str(index), field.removeprefix("pub ")))
-        else:
-            name, _, kind = field.removeprefix("pub ").partition(":")
-            fields.append((name, INTERNAL.sub(r"rolecast::\1", kind)))
-    bound = "".join(f"{name}: field_{name}, " for name, _ in fields) + (".." if is_open else "")
-    typed = "".join(f"let _: &{kind} = field_{name}; " for name, kind in fields)
-    return f"{path} {{ {bound} }} => {{ {typed} }}"
-
-
-def shape(name: str, source: str) -> str | None:
-    """Writes a function that only compiles while a type has its variants and public fields."""
-    pattern = rf"^pub (enum|struct) {name}(<\w>)? ?(\(.*\)|\{{\n(?:.*\n)*?\}})"
-    found = re.search(pattern, source, re.MULTILINE)
-    if not found:
-        return None
-    kind, generics, body = found.groups("")
-    is_open = "#[non_exhaustive]" in source[: found.start()].rpartition("\n\n")[2]
-    open_variants = re.findall(r"#\[non_exhaustive\]\s*(\w+)", body)
-    body = re.sub(r'//.*|#\[(?:"(?:\\.|[^"\\])*"|[^"\]])*\]', "", body)
-    if kind == "struct":
-        arms = [match_arm(name, body, is_struct=True, is_open=is_open)]
-    else:
-        variants = (re.findall(r"(?s)(\w+)\s*(.*)", variant)[0] for variant in split(body[1:-1]))
-        arms = [
-            match_arm(
-                f"{name}::{variant}", fields, is_struct=False, is_open=variant in open_variants
-            )
-            for variant, fields in variants
-        ]
-        arms += ["_ => {}"] * is_open
-    lines = "\n".join(arms)
-    return (
-        f"{PRELUDE}fn shape{generics}(value: &{name}{generics}) {{ match value {{\n{lines}\n}} }}"
-    )
-
-
-def programs_of(files: dict[str, str]) -> Iterator[tuple[str, str]]:
-    """Yields a file name and the code of each program."""
-    exports = exports_of(files["node/src/lib.rs"])
-    yield "exports.rs", f"use rolecast::{{{', '.join(exports)}}};"
-    for path, text in files.items():
-        if path.startswith("node/examples/") or path == "sim/tests/todo/main.rs":
-            yield path, text
-        elif path.startswith(("README.md", "docs/", "sim/src/harness/", *SOURCES.values())):
-            for line, block in code_blocks(path, text):
-                if code := as_a_user_writes_it(block, exports):
-                    yield f"{path}-{line}.rs", code
-            for name, folder in exports.items():
-                if path.startswith(folder) and name in text and (code := shape(name, text)):
-                    yield f"{path}-{name}.rs", code
-
-
+@cache
 def libraries() -> list[str]:
-    """Returns the flags with which rustc finds the crates that the tests use."""
-    built = output("cargo", "test", "--workspace", "--no-run", "-q", "--message-format=json")
+    """Returns the flags with which rustc finds the crates that the long tests have built."""
+    cargo = ["cargo", "long", "--test", "check", "--no-run", "-q", "--message-format=json"]
     flags = []
-    for message in map(json.loads, built.splitlines()):
+    for message in map(json.loads, run(*cargo, cwd=ROOT, within=None).stdout.splitlines()):
         for file in message.get("filenames", []):
             if file.endswith(".rlib") and message["target"]["name"] in CRATES.split():
                 flags += ["--extern", f"{message['target']['name']}={file}"]
@@ -167,39 +219,32 @@ def libraries() -> list[str]:
     return flags
 
 
-def check(commit: str, flags: list[str]) -> bool:
-    """Type-checks the programs of one commit, as the modules of one crate."""
-    folder = ROOT / "target" / "released" / commit
-    shutil.rmtree(folder, ignore_errors=True)
-    files = files_of(commit)
-    programs = dict(programs_of(files))
-    if len(programs) < PROGRAMS_MIN:
-        sys.exit(f"only {len(programs)} programs were found in {commit}")
-    modules = {path: text for path, text in files.items() if path.startswith("sim/tests/todo/")}
-    root = "".join(f'#[path = "{path}"] mod m{number};\n' for number, path in enumerate(programs))
-    for path, code in {**modules, **programs, "lib.rs": root}.items():
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        (folder / path).write_text(code, encoding="utf-8")
-    rustc = [
-        "rustc",
-        "--edition=2024",
-        "--test",
-        "--emit=metadata",
-        "--cap-lints=allow",
-    ]
-    holds = subprocess.run([*rustc, *flags, "lib.rs"], cwd=folder, check=False).returncode == 0
-    verdict = "compile" if holds else f"DO NOT ALL COMPILE (they are in {folder})"
-    print(f"{len(programs)} programs of {commit} {verdict}")
-    return holds
+def check_needed(edit: Edit, without_it: Manual, rolecast: str) -> None:
+    """Fails unless an example of the edit's file fails without the edit."""
+    for test in without_it.tests(rolecast, runs_all=True, only=edit.file).values():
+        try:
+            test()
+        except Failure:
+            return
+    raise Failure(f"no example needs this edit of {BREAKS}: {edit}")
 
 
 def main() -> int:
-    """Checks every commit that the arguments name."""
-    if len(sys.argv) < 2:
-        sys.exit(__doc__)
-    flags = libraries()
-    verdicts = [check(commit, flags) for commit in sys.argv[1:]]
-    return 0 if all(verdicts) else 1
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit", help="the release, which .ci/harness.sh names")
+    parser.add_argument("rolecast", type=os.path.abspath, help="the command to test")
+    parser.add_argument("only", nargs="?", default="", help="a part of a test's name")
+    parser.add_argument("--all", action="store_true", help="also run the unchanged examples")
+    args = parser.parse_intermixed_args()
+    edits = read_edits()
+    tests = Manual(args.commit, "manual", edits).tests(args.rolecast, runs_all=args.all)
+    for number, edit in enumerate(edits, 1):
+        others = [other for other in edits if other is not edit]
+        without_it = Manual(args.commit, f"without-edit-{number}", others)
+        tests[f"edit {number} is needed"] = partial(check_needed, edit, without_it, args.rolecast)
+    selected = {name: test for name, test in tests.items() if args.only in name}
+    # One at a time, because the suites share their folders for tools and builds.
+    return run_tests(selected, again=[sys.argv[0], "--all", args.commit, args.rolecast])
 
 
 if __name__ == "__main__":
