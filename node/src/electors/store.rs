@@ -337,6 +337,39 @@ end
         assert_eq!(parse(&STORED.replace("3:0:7", "9:0:7")), None);
     }
 
+    /// Each folder has the files of the first of three electors, as that release's command left them.
+    /// The group had ordered a message for `ledger`, and the elector was stopped while a lock had a lease of 10 s.
+    #[tokio::test]
+    async fn the_files_of_every_release_open_whole() {
+        let testdata = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/electors");
+        for release in ["0.1.2", "0.1.3", "0.1.4", "0.1.5"] {
+            let folder = testdata.join(release);
+            let stored = |name| read(&folder.join(name)).expect("it is readable");
+            let state = StateDir::open(folder.clone()).expect("it is a directory");
+            let store = Store::open(state, 0).await.expect(release);
+            let directory = store.directory();
+            assert_eq!(Some(render(&directory)), stored(FILE), "{release}");
+            assert_eq!(
+                store.size().map(Size::render),
+                stored(SIZE_FILE),
+                "{release}"
+            );
+            let used = Some(&directory.stored.used).filter(|used| !used.generations().is_empty());
+            assert_eq!(used.map(usage_file::render), stored(USED_FILE), "{release}");
+            assert_eq!(store.was_stopped, release != "0.1.2", "{release}");
+            assert_eq!(directory.stored.lease.length(), Duration::from_secs(10));
+            let members = directory.stored.roster.group.expect(release).members;
+            assert_eq!(members[0].directory(), Some(directory.id), "{release}");
+            assert!(members.iter().all(|member| member.directory().is_some()));
+        }
+    }
+
+    #[test]
+    fn a_stored_member_whose_whole_nonce_is_random_has_no_directory() {
+        let group = parse_config(&format!("9 0 1:9:{}", u64::MAX)).expect("it is whole");
+        assert_eq!(group.members[0].directory(), None);
+    }
+
     #[test]
     fn the_channels_of_a_single_elector_are_read_from_format_1() {
         let text = "9\nledger\nend\n";
