@@ -27,11 +27,10 @@
 //! | `voting.rs` | an elector's task |
 //! | `local.rs` | what that task shares with its node, and tells its operator |
 //! | `store.rs` | its file in the state directory |
-//! | `compat.rs` | how electors of earlier releases are recognised |
+//! | `usage_file.rs` | the file with the channels that were used |
 
 mod agent;
 mod claims;
-mod compat;
 mod feeds;
 pub(crate) mod handover;
 pub(crate) mod info;

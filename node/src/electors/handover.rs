@@ -3,8 +3,10 @@
 //! The old node signs a *ticket*, which names its ownership. The client brings it to the new node, which has the electors commit the adoption.
 //! A ticket cannot be guessed, and is void once that ownership has ended or moved.
 
+use std::time::Duration;
+
 use rolecast_membership::RoleName;
-use rolecast_quorum::{Client, FormerOwner};
+use rolecast_quorum::{Client, FormerOwner, LeaseLength};
 
 use super::lock::LockGuard;
 use crate::Node;
@@ -22,7 +24,9 @@ impl Node {
     /// The ticket with which another node adopts a lock of this node; `None` if this node cannot sign.
     pub(crate) fn handover_ticket(&self, lock: &LockGuard) -> Option<String> {
         let (role, FormerOwner { client, claim }) = lock.ownership();
-        let claims = format!("{} {} {claim} {role}", client.node.to_hex(), client.number);
+        let node = client.node.to_hex();
+        let lease_ms = client.lease.length().as_millis();
+        let claims = format!("{node} {} {lease_ms} {claim} {role}", client.ordinal);
         self.trust().sign_statement(CONTEXT, &claims)
     }
 
@@ -32,7 +36,8 @@ impl Node {
         let mut words = statement.claims.split(' ');
         let client = Client {
             node: words.next()?.parse().ok()?,
-            number: words.next()?.parse().ok()?,
+            ordinal: words.next()?.parse().ok()?,
+            lease: LeaseLength::new(Duration::from_millis(words.next()?.parse().ok()?))?,
         };
         let claim = words.next()?.parse().ok()?;
         let is_valid = statement.may.is_all() && words.next() == Some(role.as_str());
@@ -40,4 +45,4 @@ impl Node {
     }
 }
 
-const CONTEXT: &[u8] = b"rolecast handover of a lock, version 1\0";
+const CONTEXT: &[u8] = b"rolecast handover of a lock, version 2\0";

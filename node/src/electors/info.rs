@@ -3,18 +3,15 @@
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_quorum::{Counts, Query, Request, Seats, Status};
+use rolecast_quorum::{Counts, Query, QueryReply, Seats, Status};
 
+use super::agent::ask;
 use super::elector_role;
 use super::queries::statuses;
 use super::size::{SizeQuery, SizeReply, ask_claimant, claim_role};
 use crate::Node;
 use crate::error::JoinError;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::encode;
-
-/// A status query with this header asks for the elector's wall clock instead. The reply has the time in the same header.
-pub(super) const CLOCK_HEADER: &str = "unix-ms";
 
 /// One elector of the mesh; see [`Node::electors`].
 ///
@@ -120,17 +117,17 @@ impl Node {
 
     /// How many milliseconds an elector's wall clock is ahead of this node's. Any difference that the round trip could explain is left out.
     ///
-    /// Returns `None` if the elector does not answer within a second, or runs a release before 0.1.3.
+    /// Returns `None` if the elector does not answer within a second.
     ///
     /// Cancel safe.
     pub(crate) async fn elector_clock_ahead_ms(&self, seat: u8) -> Option<i64> {
         let core = self.core();
-        let channel = core.channel(Ok(elector_role(seat)));
-        let request = channel.request(encode(&Request::from(Query::Status)));
         let asked_ms = core.clock().wall_ms();
-        let request = request.header(CLOCK_HEADER, "");
-        let reply = request.timeout(Duration::from_secs(1)).await.ok()?;
-        let theirs_ms: u64 = reply.header(CLOCK_HEADER)?.parse().ok()?;
+        let deadline = deadline_in(Duration::from_secs(1));
+        let QueryReply::Clock(theirs_ms) = ask(&core, seat, Query::Clock.into(), deadline).await?
+        else {
+            return None;
+        };
         let nearest_ms = theirs_ms.min(core.clock().wall_ms()).max(asked_ms);
         i64::try_from(i128::from(theirs_ms) - i128::from(nearest_ms)).ok()
     }
@@ -187,13 +184,12 @@ pub(super) fn state_of(status: &Status) -> ElectorState {
 
 fn describe(seat: u8, node: NodeId, status: Option<Status>, waiting: Vec<NodeId>) -> ElectorInfo {
     let state = status.as_ref().map_or(ElectorState::Silent, state_of);
-    let health = status.as_ref().and_then(|status| status.health.as_ref());
-    let members = status.iter().flat_map(|status| &status.members);
-    let group = health.map_or_else(
-        || members.map(|member| member.seat).collect(),
-        |health| health.seats,
-    );
-    let reason = health.and_then(|health| health.wait_reason.clone());
+    let group = status
+        .as_ref()
+        .map_or(Seats::default(), |status| status.group_seats);
+    let reason = status
+        .as_ref()
+        .and_then(|status| status.wait_reason.clone());
     let counts = status.as_ref().map(|status| status.counts);
     let Counts {
         clients,
@@ -209,7 +205,7 @@ fn describe(seat: u8, node: NodeId, status: Option<Status>, waiting: Vec<NodeId>
         clients,
         claims,
         channels,
-        group: Seats::iter(group).collect(),
+        group: group.iter().collect(),
         reason,
         waiting,
     }

@@ -5,8 +5,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{OwnerEntry, Query, QueryReply};
 
-use super::compat::is_outdated;
-use super::queries::{ask_until, may_have_electors, statuses};
+use super::queries::{ask_until, may_have_electors};
 use crate::Node;
 use crate::error::NO_ELECTORS;
 use crate::runtime::clock::deadline_in;
@@ -42,9 +41,6 @@ pub enum OwnersError {
     /// No majority of the electors answers.
     #[error("no majority of the electors answers: `rolecast electors` shows them")]
     NoQuorum,
-    /// The leading elector is of a release that lists no owners.
-    #[error("the leading elector is of an earlier release, which lists no owners: upgrade it")]
-    Outdated,
 }
 
 impl Node {
@@ -77,12 +73,7 @@ impl Node {
             let deadline = deadline_in(ANSWERED_WITHIN + core.electors().timing.slack);
             let reply = ask_until(core, &Query::Owners(after.clone()), deadline).await;
             let Some(QueryReply::Owners(page)) = reply else {
-                let mut statuses = statuses(core).await.into_iter().filter_map(|(_, s)| s);
-                return Err(if statuses.any(|s| s.has_quorum && is_outdated(&s)) {
-                    OwnersError::Outdated
-                } else {
-                    OwnersError::NoQuorum
-                });
+                return Err(OwnersError::NoQuorum);
             };
             let is_more = page
                 .last()
@@ -104,7 +95,7 @@ fn describe(entry: OwnerEntry) -> OwnerInfo {
         node: entry.grant.client.node,
         fence: entry.grant.fence,
         age: Duration::from_millis(entry.age_ms),
-        lease: entry.grant.client.lease().length(),
+        lease: entry.grant.client.lease.length(),
         waiting: entry.waiting,
     }
 }

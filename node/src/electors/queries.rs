@@ -53,8 +53,10 @@ pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> 
     loop {
         for seat in core.electors().seats() {
             let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().timing.slack));
-            let request = Request::new(query.clone(), true);
-            // A legacy elector forwards nothing, but this loop reaches the leader too.
+            let request = Request {
+                query: query.clone(),
+                forward: true,
+            };
             match ask(core, seat, request, within).await {
                 None
                 | Some(

@@ -5,7 +5,6 @@ use std::time::Duration;
 use rolecast_quorum::{Query, QueryReply, Status};
 use tokio::time::Instant;
 
-use super::compat::is_outdated;
 use super::info::{ElectorState, state_of};
 use super::queries::{ask_all, may_have_electors, statuses};
 use crate::Node;
@@ -34,11 +33,6 @@ pub enum RecoverError {
         "the elector in seat {0} is in the mesh and does not answer, so it may still vote: stop it, and try again"
     )]
     Silent(u8),
-    /// The elector in this seat is of a release that cannot recover. Nothing has changed.
-    #[error(
-        "the elector in seat {0} is of an earlier release, which cannot recover: upgrade or stop it"
-    )]
-    Outdated(u8),
     /// This process is restricted to some roles. Nothing has changed.
     #[error("this process is restricted to some roles, so it may not recover the electors")]
     Forbidden,
@@ -102,9 +96,6 @@ async fn survivors(core: &Core) -> Result<Vec<u8>, RecoverError> {
         }
         if seat_with(|status| status.is_some_and(|status| status.has_quorum)).is_some() {
             return Err(RecoverError::NotNeeded);
-        }
-        if let Some(seat) = seat_with(|status| status.is_some_and(is_outdated)) {
-            return Err(RecoverError::Outdated(seat));
         }
         match seat_with(|status| status.is_none()) {
             None => return Ok(statuses.into_iter().map(|(seat, _)| seat).collect()),

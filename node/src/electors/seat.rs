@@ -161,13 +161,8 @@ async fn is_needed(core: &Core, seat: u8) -> bool {
     let Some(own) = working.iter().find(|status| status.voter.seat == seat) else {
         return false;
     };
-    let is_full_member = |status: &&Status| {
-        let is_waiting = status
-            .health
-            .as_ref()
-            .is_some_and(|own| own.wait_reason.is_some());
-        status.voter.seat != seat && !is_waiting
-    };
+    let is_full_member =
+        |status: &&Status| status.voter.seat != seat && status.wait_reason.is_none();
     // A sole elector never counts as needed, because no successor can be admitted until it leaves.
     own.members.len() > 1 && working.iter().filter(is_full_member).count() <= own.members.len() / 2
 }

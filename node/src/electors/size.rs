@@ -47,7 +47,7 @@ pub(crate) struct Size {
     earlier: u8,
 }
 
-/// A query from `resize_electors` or `doctor` to a node that claims a seat. Only append variants.
+/// A query from `resize_electors` or `doctor` to a node that claims a seat.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum SizeQuery {
     /// Asks whether the node has a state directory in which to store another number.
@@ -74,7 +74,7 @@ impl Size {
             Some(stored) if number.seat <= stored.seats => (stored.seats, stored.is_requested),
             // A node whose seat was removed waits for it like a new one.
             Some(_) => (flag, false),
-            // The flag counts as a request, unless the directory is empty. Earlier releases did not record their flag, so it may have changed.
+            // The flag counts as a request, unless the directory is empty. A directory with a group but without this file does not say whether the flag has changed.
             None => (flag, store.is_none_or(Store::has_group)),
         };
         Size {
@@ -161,7 +161,7 @@ pub(crate) fn claim_role(seat: u8) -> RoleName {
         .expect("the prefix and a seat form a valid role name")
 }
 
-/// The nodes that claim a seat, except those of release 0.1.3 and earlier, which publish no claim.
+/// The nodes that claim a seat.
 pub(crate) async fn claimants(core: &Core, seat: u8) -> Vec<NodeId> {
     core.channel(Ok(claim_role(seat))).callable().await
 }

@@ -10,15 +10,13 @@ use bytes::Bytes;
 use rolecast_membership::{May, NodeId, Right, RoleName, Time};
 use rolecast_protocol::EXPRESS_PAYLOAD_MAX;
 use rolecast_quorum::{
-    Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, Packet, PeerMessage, Query,
-    QueryId, QueryReply, Request, SEATS_MAX, Status,
+    Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, PeerMessage, Query, QueryId,
+    QueryReply, Request, SEATS_MAX, Status,
 };
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::agent::ask;
-use super::compat::is_outdated;
-use super::info::CLOCK_HEADER;
 use super::local::{
     CANNOT_WRITE, DISK_HANGS, Deferred, Reporter, report_failed_write, report_rival,
 };
@@ -321,14 +319,9 @@ impl<'a> ElectorTask<'a> {
     /// Whether this elector has to leave the seat to a rival. A member of a working group wins, then a member of any group, then the smaller node id.
     fn yields_to(&self, rival: NodeId, theirs: &Status) -> bool {
         let ours = self.elector.status();
-        let precedence = |status: &Status| status.health.as_ref()?.precedence;
-        let rank = |status: &Status, id| (status.has_quorum, precedence(status), Reverse(id));
-        let yields = if is_outdated(theirs) {
-            rival < self.core.id()
-        } else {
-            rank(theirs, rival) > rank(&ours, self.core.id())
-        };
-        let groups = precedence(&ours).zip(precedence(theirs));
+        let rank = |status: &Status, id| (status.has_quorum, status.precedence, Reverse(id));
+        let yields = rank(theirs, rival) > rank(&ours, self.core.id());
+        let groups = ours.precedence.zip(theirs.precedence);
         let are_two = groups.is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
         if are_two && ours.has_quorum && theirs.has_quorum {
             report_rival(ours.voter.seat, yields);
@@ -454,11 +447,10 @@ impl<'a> ElectorTask<'a> {
         let now = self.core.clock().now_with_sleep();
         let from = message.origin();
         let may = self.core.rights_of(from);
-        let wants_clock = message.header(CLOCK_HEADER).is_some();
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
-            let packet = decode(&payload).filter(|_| may.is_all());
-            for message in packet.into_iter().flat_map(Packet::into_messages) {
+            let packet: Option<Vec<PeerMessage>> = decode(&payload).filter(|_| may.is_all());
+            for message in packet.into_iter().flatten() {
                 self.elector.handle_message(now, message);
             }
             return;
@@ -470,11 +462,6 @@ impl<'a> ElectorTask<'a> {
             missing.is_none() && (may.is_all() || names_only_sender(from, &request.query))
         });
         if let Some(request) = request {
-            if matches!(request.query, Query::Status) && wants_clock {
-                let now_ms = self.core.clock().wall_ms().to_string();
-                // The sender may have gone.
-                return drop(responder.reply("").header(CLOCK_HEADER, now_ms).send());
-            }
             self.queries += 1;
             let id = QueryId(self.queries);
             self.responders.insert(id, responder);
@@ -496,14 +483,7 @@ impl<'a> ElectorTask<'a> {
             match output {
                 Output::Send(seat, sent) => packets.entry(seat).or_default().push(sent),
                 Output::Reply(id, mut reply) => {
-                    if let QueryReply::Status(Status {
-                        health: Some(health),
-                        ..
-                    }) = &mut reply
-                        && let Some(problem) = self.disk_problem()
-                    {
-                        health.wait_reason = Some(problem.to_owned());
-                    }
+                    self.add_machine_state(&mut reply);
                     if let Some(responder) = self.responders.remove(&id) {
                         // A client that gets no answer repeats its query.
                         let _ = responder.send_reply(encode(&reply));
@@ -515,7 +495,21 @@ impl<'a> ElectorTask<'a> {
             }
         }
         for (seat, messages) in packets {
-            self.send(seat, encode(&Packet::new(messages)));
+            self.send(seat, encode(&messages));
+        }
+    }
+
+    /// Adds to a reply what the elector, which has no I/O, cannot know.
+    fn add_machine_state(&self, reply: &mut QueryReply) {
+        match reply {
+            QueryReply::Status(status) => {
+                if let Some(problem) = self.disk_problem() {
+                    status.wait_reason = Some(problem.to_owned());
+                }
+            }
+            // The clock may have been set since the elector started.
+            QueryReply::Clock(now_ms) => *now_ms = self.core.clock().wall_ms(),
+            _ => {}
         }
     }
 
@@ -585,7 +579,8 @@ fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
         | Query::Renew(_)
         | Query::Owner(_)
         | Query::Owners(_)
-        | Query::Status => None,
+        | Query::Status
+        | Query::Clock => None,
     }
 }
 
@@ -595,7 +590,9 @@ fn author_of(query: &Query) -> Option<NodeId> {
         Query::Register { node, .. } => Some(*node),
         Query::Renew(client) | Query::Execute { client, .. } => Some(client.node),
         Query::Listen(listen) => Some(listen.listener.node),
-        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) => None,
+        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) | Query::Clock => {
+            None
+        }
     }
 }
 
@@ -607,6 +604,8 @@ fn names_only_sender(from: NodeId, query: &Query) -> bool {
         Query::Listen(listen) => {
             listen.listener.node == from && listen.client.is_none_or(|client| client.node == from)
         }
-        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) => true,
+        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) | Query::Clock => {
+            true
+        }
     }
 }

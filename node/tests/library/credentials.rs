@@ -13,7 +13,7 @@ use rolecast_membership::{Attached, Epoch, Identity, Record, RoleName, Time};
 use rolecast_protocol::{
     Batch, CallKind, Config, Dissemination, Engine, Input, LinkId, Output, Pick, StreamKind, Target,
 };
-use rolecast_quorum::{Action, Client, Query, QueryReply, Request};
+use rolecast_quorum::{Action, Client, LeaseLength, Query, QueryReply, Request};
 use rolecast_test_support::{until, within};
 use rolecast_transport::{self as transport, Link, NodeKey, Transport, TransportEvent, Trust};
 use tokio::time::{Instant, timeout};
@@ -507,7 +507,8 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
         };
         let claim = |node: &Node, name| Query::Execute {
             client: Client {
-                number: 1,
+                lease: LeaseLength::DEFAULT,
+                ordinal: 1,
                 node: node.id(),
             },
             number: 1,
@@ -518,7 +519,8 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
             batch.push(b"order");
             Query::Execute {
                 client: Client {
-                    number: 1,
+                    lease: LeaseLength::DEFAULT,
+                    ordinal: 1,
                     node: guest.id(),
                 },
                 number: 1,

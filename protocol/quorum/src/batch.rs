@@ -1,7 +1,4 @@
 //! Messages that travel together, and follow each other in the order of their channel.
-//!
-//! Their encoded headers follow the last message, framed like messages, up to the last one that has any.
-//! Release 0.1.1 takes such a batch for malformed, so the headers are split off for it.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use rolecast_membership::Epoch;
@@ -26,7 +23,10 @@ pub struct Batch {
     /// The epoch in which the sender was when it sent them.
     pub epoch: Epoch,
     count: u32,
+    /// The messages, each after its length.
     bytes: Bytes,
+    /// The encoded headers of the messages, framed in the same way, up to the last message that has any.
+    headers: Bytes,
 }
 
 impl Batch {
@@ -37,7 +37,7 @@ impl Batch {
 
     /// How much memory they take.
     pub fn len_bytes(&self) -> usize {
-        self.bytes.len()
+        self.bytes.len() + self.headers.len()
     }
 
     /// Whether the batch holds as many messages as it claims, and none that is too long.
@@ -45,60 +45,41 @@ impl Batch {
     /// A batch from a peer is checked with this before it is used.
     pub fn is_valid(&self) -> bool {
         let count = self.count as usize;
-        let mut rest = &self.bytes[..];
         count > 0
-            && skip(&mut rest, count, MESSAGE_BYTES_MAX) == count
-            && skip(&mut rest, count, HEADER_BYTES_MAX) <= count
-            && rest.is_empty()
+            && count_items(&self.bytes, MESSAGE_BYTES_MAX) == Some(count)
+            && count_items(&self.headers, HEADER_BYTES_MAX).is_some_and(|headers| headers <= count)
     }
 
     /// Whether the batch is no larger than one that took no message after it was [full](BatchBuilder::is_full).
     ///
     /// The electors cannot replicate a log entry that does not fit in a packet, nor any entry after it.
     pub(crate) fn is_within_limits(&self) -> bool {
-        self.count <= BATCH_MESSAGES_MAX && self.bytes.len() <= BATCH_BYTES_MAX
+        self.count <= BATCH_MESSAGES_MAX && self.len_bytes() <= BATCH_BYTES_MAX
     }
 
     /// The messages, which share the batch's memory.
     pub fn messages(&self) -> Messages {
-        let rest = self.bytes.slice(..self.headers_at());
+        let rest = self.bytes.clone();
         Messages { rest }
     }
 
     /// The encoded headers of the messages, up to the last message that has any.
     pub fn headers(&self) -> Messages {
-        let rest = self.bytes.slice(self.headers_at()..);
+        let rest = self.headers.clone();
         Messages { rest }
-    }
-
-    /// Removes the headers, and returns them.
-    pub(crate) fn split_off_headers(&mut self) -> Bytes {
-        self.bytes.split_off(self.headers_at())
-    }
-
-    /// Adds headers that were split off.
-    pub(crate) fn join_headers(&mut self, headers: &[u8]) {
-        if !headers.is_empty() {
-            self.bytes = [&self.bytes, headers].concat().into();
-        }
-    }
-
-    fn headers_at(&self) -> usize {
-        let mut rest = &self.bytes[..];
-        skip(&mut rest, self.count as usize, usize::MAX);
-        self.bytes.len() - rest.len()
     }
 }
 
-/// Skips up to `count` items of at most `bytes_max` each; returns how many there were.
-fn skip(rest: &mut &[u8], count: usize, bytes_max: usize) -> usize {
-    let mut next = || {
+/// The number of framed items in these bytes; `None` if one is cut off or longer than `bytes_max`.
+fn count_items(mut rest: &[u8], bytes_max: usize) -> Option<usize> {
+    let mut count = 0;
+    while !rest.is_empty() {
         let (length, after) = rest.split_first_chunk::<LENGTH_BYTES>()?;
         let length = u32::from_le_bytes(*length) as usize;
-        *rest = after.get(length..).filter(|_| length <= bytes_max)?;
-        Some(())
-    };
-    (0..count).take_while(|_| next().is_some()).count()
+        rest = after.get(length..).filter(|_| length <= bytes_max)?;
+        count += 1;
+    }
+    Some(count)
 }
 
 /// The messages of a [`Batch`], in their order.
@@ -160,12 +141,12 @@ impl BatchBuilder {
     }
 
     /// The batch, sent in this epoch of its sender.
-    pub fn finish(mut self, epoch: Epoch) -> Batch {
-        self.bytes.extend_from_slice(&self.headers);
+    pub fn finish(self, epoch: Epoch) -> Batch {
         Batch {
             epoch,
             count: self.count,
             bytes: self.bytes.freeze(),
+            headers: self.headers.into(),
         }
     }
 }
@@ -201,12 +182,16 @@ mod tests {
             count: 3,
             ..good.clone()
         };
+        let surplus_headers = Batch {
+            headers: batch(&["a", "b", "c"]).bytes,
+            ..good.clone()
+        };
         let none = Batch {
             count: 0,
             bytes: Bytes::new(),
             ..good
         };
-        for invalid in [short, more, none] {
+        for invalid in [short, more, surplus_headers, none] {
             assert!(!invalid.is_valid(), "{invalid:?}");
         }
     }

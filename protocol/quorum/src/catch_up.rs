@@ -4,6 +4,7 @@
 //! The elector asks one member after the other for earlier batches, a piece at a time, until no member has more.
 //! It does not wait for a member that it cannot reach, but asks that member when it returns.
 
+use rolecast_membership::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::ages::Moment;
@@ -17,15 +18,21 @@ const PIECE_BYTES: usize = 4 << 20;
 const TIMEOUT_TICKS: u8 = 10;
 const TIMEOUT_TICKS_MAX: u8 = 160;
 
-/// A request for kept messages, or the reply to one.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CatchUp {
+/// A request for kept messages.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct CatchUpQuery {
     /// The generation to which both electors must belong.
     generation: u64,
     /// The number of the first batch that the asking elector has.
     before: u64,
-    /// The batches before that number; `None` in a query.
-    pub(crate) batches: Option<Vec<Ordered>>,
+}
+
+/// The reply to a [`CatchUpQuery`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CatchUpReply {
+    query: CatchUpQuery,
+    /// The batches before the query's number, each with its age in milliseconds.
+    batches: Vec<(Ordered, u64)>,
 }
 
 /// The progress of an elector that is catching up.
@@ -67,7 +74,7 @@ impl CatchUpProgress {
         generation: u64,
         history: &History,
         reachable: Seats,
-    ) -> Option<(u8, CatchUp)> {
+    ) -> Option<(u8, CatchUpQuery)> {
         if !self.is_asking() {
             let returned = self
                 .postponed
@@ -93,11 +100,10 @@ impl CatchUpProgress {
         asks.then(|| self.query(generation, history)).flatten()
     }
 
-    fn query(&self, generation: u64, history: &History) -> Option<(u8, CatchUp)> {
-        let query = CatchUp {
+    fn query(&self, generation: u64, history: &History) -> Option<(u8, CatchUpQuery)> {
+        let query = CatchUpQuery {
             generation,
             before: history.first(),
-            batches: None,
         };
         Some((*self.sources.last()?, query))
     }
@@ -105,22 +111,25 @@ impl CatchUpProgress {
     /// Handles a member's reply; returns the next query.
     pub(crate) fn on_reply(
         &mut self,
+        now: Time,
         from: u8,
-        reply: CatchUp,
-        moments: &[Moment],
+        reply: CatchUpReply,
         generation: u64,
         history: &mut History,
-    ) -> Option<(u8, CatchUp)> {
-        let is_awaited = self.sources.last() == Some(&from) && reply.before == history.first();
-        if reply.generation != generation || !is_awaited {
+    ) -> Option<(u8, CatchUpQuery)> {
+        let CatchUpReply { query, batches } = reply;
+        let is_awaited = self.sources.last() == Some(&from) && query.before == history.first();
+        if query.generation != generation || !is_awaited {
             return None;
         }
-        let batches = reply.batches.unwrap_or_default();
         let has_none = batches.is_empty();
-        let is_valid = batches.iter().all(|ordered| ordered.batch.is_valid());
+        let is_valid = batches.iter().all(|(ordered, _)| ordered.batch.is_valid());
+        let dated = batches
+            .into_iter()
+            .map(|(ordered, age_ms)| (ordered, Moment::before(now, age_ms)));
         if has_none || !is_valid {
             self.sources.pop();
-        } else if !history.prepend(batches, moments) || history.first() == 0 {
+        } else if !history.prepend(dated.collect()) || history.first() == 0 {
             self.sources.clear();
             self.postponed.clear();
         }
@@ -129,29 +138,20 @@ impl CatchUpProgress {
     }
 }
 
-impl CatchUp {
-    /// Whether this is a query and not a reply.
-    pub(crate) fn is_query(&self) -> bool {
-        self.batches.is_none()
-    }
-
-    /// For each batch of an answer, a moment by which it had been ordered.
-    pub(crate) fn moments(&self, history: &History) -> impl Iterator<Item = Moment> {
-        let batches = self.batches.iter().flatten();
-        batches.map(|ordered| history.moment_of(ordered.number))
-    }
-
+impl CatchUpQuery {
     /// The reply to this query from `history`.
-    pub(crate) fn reply(&self, generation: u64, history: &History) -> CatchUp {
+    pub(crate) fn reply(self, now: Time, generation: u64, history: &History) -> CatchUpReply {
         let batches = if generation == self.generation {
             history.before(self.before, PIECE_BYTES)
         } else {
             Vec::new()
         };
-        CatchUp {
-            generation: self.generation,
-            before: self.before,
-            batches: Some(batches),
+        let aged = batches
+            .into_iter()
+            .map(|(ordered, moment)| (ordered, moment.least_age_ms(now)));
+        CatchUpReply {
+            query: self,
+            batches: aged.collect(),
         }
     }
 }

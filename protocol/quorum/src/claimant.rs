@@ -12,7 +12,7 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use crate::batch::Batch;
 use crate::canary::planted;
 use crate::leases::{LeaseLength, STOPS_WITHIN};
-use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Updates};
+use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Slot, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
 use crate::renewals::Renewals;
@@ -261,7 +261,7 @@ impl Claimant {
         self.has_reported_no_quorum
     }
 
-    /// Whether the electors have registered the client, with the requested lease or a longer one.
+    /// Whether the electors have registered the client, with the requested lease.
     pub fn is_registered(&self) -> bool {
         self.client.is_some()
     }
@@ -412,12 +412,6 @@ impl Claimant {
             .as_mut()
             .filter(|in_flight| in_flight.pending.is_none())
         {
-            // An elector that was rolled back refuses an adoption, which would hold up all later actions.
-            if let Action::Adopt(role, _) = &in_flight.task.action
-                && (self.claims.get(role)).is_none_or(|claim| claim.inherited_until <= now)
-            {
-                in_flight.task.action = Action::Claim(role.clone());
-            }
             let query = Query::Execute {
                 client,
                 number: in_flight.number,
@@ -439,7 +433,7 @@ impl Claimant {
         }
         let listener = ListenerId {
             node: self.node,
-            slot: LISTENER + self.lease.to_byte(),
+            slot: Slot::Grants(self.lease),
         };
         let query = Query::Listen(Listen {
             client: self.client,
@@ -524,8 +518,7 @@ impl Claimant {
 
     fn on_registered(&mut self, now: Time, client: Client) {
         self.note_reply(now);
-        // A longer lease at the electors than here only delays the next owner.
-        let is_granted = client.lease() >= self.lease;
+        let is_granted = client.lease == self.lease;
         if self.lease.is_long() {
             self.events.push_back(ClientEvent::LongLease(is_granted));
         }
@@ -736,6 +729,3 @@ impl Claimant {
         }
     }
 }
-
-/// The first listener slot of claimants, which add their lease to it. Lower slots belong to the [`Receiver`](crate::Receiver).
-const LISTENER: u8 = 2;

@@ -8,7 +8,6 @@
 
 mod forgetting;
 mod maintenance;
-mod packet;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -16,10 +15,11 @@ use std::mem;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{NodeId, RoleName, Time};
+use serde::{Deserialize, Serialize};
 
-pub use self::packet::{Packet, PeerMessage};
-use crate::ages::{Moment, Timestamps};
+use crate::ages::{Ages, Moment, Timestamps};
 use crate::batch::BATCH_MESSAGES_MAX;
+use crate::catch_up::{CatchUpQuery, CatchUpReply};
 use crate::durable::DurableState;
 use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
@@ -27,7 +27,7 @@ use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
 use crate::query::{Limit, OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
-use crate::seat::{Directory, Rival, Seat};
+use crate::seat::{Directory, Envelope, Rival, Seat};
 use crate::state::{
     Action, ActionResult, CLIENTS_MAX, Client, Command, Effect, Grant, Ordered, State,
     number_of_position,
@@ -50,6 +50,19 @@ const OWNERS_MAX: usize = 1_000;
 /// The driver's id for a pending query; each one is larger than the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueryId(pub u64);
+
+/// What an elector sends to another one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum PeerMessage {
+    /// A message of the consensus protocol.
+    Consensus(Box<Envelope<State>>),
+    /// A request for kept messages, with the seat of the sender.
+    CatchUpQuery(u8, CatchUpQuery),
+    /// Kept messages, with the seat of the sender.
+    CatchUpReply(u8, CatchUpReply),
+    /// The timestamps that a newcomer needs.
+    Ages(Ages),
+}
 
 /// What the driver has to do for an elector.
 #[derive(Debug)]
@@ -227,10 +240,9 @@ impl Elector {
     /// Handles a client's query. Every query gets exactly one reply.
     pub fn handle_query(&mut self, now: Time, id: QueryId, request: Request) {
         self.advance(now);
-        let forward = request.forward;
-        let query = request.into_query(self.seat.supports_headers());
+        let Request { query, forward } = request;
         let refusal = match &query {
-            Query::Status | Query::Recover(_) => None,
+            Query::Status | Query::Recover(_) | Query::Clock => None,
             Query::Listen(listen) if self.serves_as_follower(listen) => None,
             _ => self.redirect(),
         };
@@ -286,27 +298,20 @@ impl Elector {
                 self.seat.wake();
                 self.status_queries.push((id, query));
             }
+            Query::Clock => self.reply(id, QueryReply::Clock(self.wall_clock_ms(now))),
             Query::Register {
                 node,
                 max_fence,
                 lease,
             } => {
                 let nonce = self.rng.random();
-                let join = if self.can_grant(lease) {
-                    Command::RegisterWithLease {
-                        node,
-                        nonce,
-                        max_fence,
-                        lease,
-                    }
-                } else {
-                    Command::Register {
-                        node,
-                        nonce,
-                        max_fence,
-                    }
+                let command = Command::Register {
+                    node,
+                    nonce,
+                    max_fence,
+                    lease: self.lease_for(lease),
                 };
-                self.propose(id, ProposalId::Register(nonce), join);
+                self.propose(id, ProposalId::Register(nonce), command);
             }
             // Confirm first: of two generations, only the one that has a quorum is current.
             Query::Listen(listen) if listen.is_read || self.is_of_another_generation(&listen) => {
@@ -382,10 +387,8 @@ impl Elector {
     pub fn handle_message(&mut self, now: Time, message: PeerMessage) {
         match message {
             PeerMessage::Consensus(envelope) => self.seat.handle(*envelope),
-            PeerMessage::CatchUp(from, catch_up) => self.on_catch_up(now, from, catch_up, &[]),
-            PeerMessage::CatchUpWithAges(from, catch_up, ages_ms) => {
-                self.on_catch_up(now, from, catch_up, &ages_ms);
-            }
+            PeerMessage::CatchUpQuery(from, query) => self.on_catch_up_query(now, from, query),
+            PeerMessage::CatchUpReply(from, reply) => self.on_catch_up_reply(now, from, reply),
             PeerMessage::Ages(ages) => self.timestamps.learn(now, ages),
         }
         self.advance(now);
@@ -440,8 +443,9 @@ impl Elector {
 
     fn send_envelopes(&mut self, now: Time) {
         for (seat, envelope) in self.seat.take_envelopes() {
-            let newcomer = envelope.admits(seat).filter(|voter| voter.reads_ages());
-            let ages = newcomer.map(|_| PeerMessage::Ages(self.timestamps.ages(now)));
+            let ages = envelope
+                .is_join()
+                .then(|| PeerMessage::Ages(self.timestamps.ages(now)));
             let message = [PeerMessage::Consensus(Box::new(envelope))]
                 .into_iter()
                 .chain(ages);
@@ -577,7 +581,7 @@ impl Elector {
         Some(match query {
             Query::Renew(client) if !state.knows(*client) => QueryReply::Expired,
             Query::Renew(client)
-                if client.lease().is_long() && client.ordinal() > reserved.long_client =>
+                if client.lease.is_long() && client.ordinal > reserved.long_client =>
             {
                 return None;
             }
@@ -719,11 +723,13 @@ impl Elector {
         }
     }
 
-    /// Whether a client gets a lease other than the default: all members have to understand it, and to remember a long one.
-    fn can_grant(&self, lease: LeaseLength) -> bool {
-        lease != LeaseLength::DEFAULT
-            && self.seat.supports_lease_lengths()
-            && (!lease.is_long() || self.seat.all_have_directories())
+    /// The lease that a client gets. A long one needs members that can all remember it.
+    fn lease_for(&self, requested: LeaseLength) -> LeaseLength {
+        if self.seat.all_have_directories() {
+            requested
+        } else {
+            requested.min(LeaseLength::DEFAULT)
+        }
     }
 
     fn is_of_another_generation(&self, listen: &Listen) -> bool {
@@ -826,7 +832,7 @@ impl Elector {
 /// The number that the next generation has to exceed because of this answer.
 fn highest_number(reply: &QueryReply) -> Option<u64> {
     match reply {
-        QueryReply::Registered(client) => Some(client.ordinal()),
+        QueryReply::Registered(client) => Some(client.ordinal),
         QueryReply::Executed(ActionResult::Appended { first }) => Some(number_of_position(
             first.saturating_add(BATCH_MESSAGES_MAX.into()),
         )),

@@ -7,7 +7,7 @@ use rolecast_membership::{RoleName, Time};
 
 use crate::ages::Moment;
 use crate::canary::planted;
-use crate::catch_up::{CatchUp, CatchUpProgress};
+use crate::catch_up::{CatchUpProgress, CatchUpQuery, CatchUpReply};
 use crate::history::{self, History};
 use crate::listeners::{Cursor, Listen, ListenerId, Listeners, Matches, Pattern, Since, Updates};
 use crate::state::{Ordered, State, first_position};
@@ -101,7 +101,7 @@ impl Feed {
     }
 
     /// Handles a tick; returns the next catch-up query and its destination, if one is due.
-    pub(crate) fn tick(&mut self, reachable: Seats) -> Option<(u8, CatchUp)> {
+    pub(crate) fn tick(&mut self, reachable: Seats) -> Option<(u8, CatchUpQuery)> {
         let catching_up = self.catching_up.as_mut()?;
         let asked = catching_up.tick(self.generation, &self.history, reachable);
         self.catching_up
@@ -109,23 +109,20 @@ impl Feed {
         asked
     }
 
-    /// Answers another elector's query for messages, with the age of each batch in milliseconds.
-    pub(crate) fn serve_catch_up(&self, now: Time, query: &CatchUp) -> (CatchUp, Vec<u64>) {
-        let reply = query.reply(self.generation, &self.history);
-        let moments = reply.moments(&self.history);
-        let ages_ms = moments.map(|moment| moment.least_age_ms(now)).collect();
-        (reply, ages_ms)
+    /// Answers another elector's query for messages.
+    pub(crate) fn serve_catch_up(&self, now: Time, query: CatchUpQuery) -> CatchUpReply {
+        query.reply(now, self.generation, &self.history)
     }
 
     /// Takes another elector's messages; returns the next query and its destination.
     pub(crate) fn on_catch_up_reply(
         &mut self,
+        now: Time,
         from: u8,
-        reply: CatchUp,
-        moments: &[Moment],
-    ) -> Option<(u8, CatchUp)> {
+        reply: CatchUpReply,
+    ) -> Option<(u8, CatchUpQuery)> {
         let catching_up = self.catching_up.as_mut()?;
-        let next = catching_up.on_reply(from, reply, moments, self.generation, &mut self.history);
+        let next = catching_up.on_reply(now, from, reply, self.generation, &mut self.history);
         self.catching_up
             .take_if(|catching_up| catching_up.is_over());
         next
@@ -265,11 +262,7 @@ impl Feed {
                     break;
                 }
                 bytes += ordered.batch.len_bytes();
-                let mut ordered = ordered.clone();
-                if !listen.reads_headers {
-                    ordered.batch.split_off_headers();
-                }
-                updates.messages.push(ordered);
+                updates.messages.push(ordered.clone());
             }
         }
         let bytes_max = UPDATES_BYTES_FULL.min(listen.bytes_max as usize);

@@ -83,8 +83,8 @@ impl History {
         }
     }
 
-    /// The last batches before `number`, up to about `bytes_max`.
-    pub(crate) fn before(&self, number: u64, bytes_max: usize) -> Vec<Ordered> {
+    /// The last batches before `number`, up to about `bytes_max`, each with a moment by which it had been ordered.
+    pub(crate) fn before(&self, number: u64, bytes_max: usize) -> Vec<(Ordered, Moment)> {
         let end = self.offset(number);
         if end > self.batches.len() {
             return Vec::new();
@@ -96,21 +96,21 @@ impl History {
             left = left.saturating_sub(bytes(ordered));
             has_room
         });
-        let mut before: Vec<Ordered> = earlier.cloned().collect();
+        let dated = earlier.map(|ordered| (ordered.clone(), self.moment_of(ordered.number)));
+        let mut before = Vec::from_iter(dated);
         before.reverse();
         before
     }
 
     /// Puts batches before the first one; returns false if they do not fit there, or there is no room for more.
     ///
-    /// `moments` says when each one had been ordered, as far as that is known.
-    pub(crate) fn prepend(&mut self, batches: Vec<Ordered>, moments: &[Moment]) -> bool {
-        for (index, ordered) in batches.into_iter().enumerate().rev() {
+    /// Each batch comes with a moment by which it had been ordered.
+    pub(crate) fn prepend(&mut self, batches: Vec<(Ordered, Moment)>) -> bool {
+        for (ordered, moment) in batches.into_iter().rev() {
             let fits = ordered.number.wrapping_add(1) == self.first;
             if !fits || self.kept_bytes + bytes(&ordered) > KEPT_BYTES {
                 return false;
             }
-            let moment = moments.get(index).copied().unwrap_or(self.forgotten_by);
             self.forgotten_by = self.forgotten_by.min(moment);
             self.moments.push_front(self.forgotten_by);
             self.first = ordered.number;
@@ -176,7 +176,7 @@ impl History {
     }
 
     /// A moment by which a kept batch had been ordered.
-    pub(crate) fn moment_of(&self, number: u64) -> Moment {
+    fn moment_of(&self, number: u64) -> Moment {
         self.moments[self.offset(number)]
     }
 
@@ -206,6 +206,7 @@ mod tests {
 
     use super::*;
     use crate::batch::BatchBuilder;
+    use crate::leases::LeaseLength;
     use crate::state::Client;
 
     const NOW: Moment = Moment::of(rolecast_membership::Time::ZERO);
@@ -217,7 +218,8 @@ mod tests {
             channel: name(channel),
             number,
             client: Client {
-                number: 1,
+                lease: LeaseLength::DEFAULT,
+                ordinal: 1,
                 node: NodeId::from_bytes([1; 32]),
             },
             first,
@@ -273,16 +275,16 @@ mod tests {
         }
         new.begin(NOW, 40);
         new.push(NOW, ordered(40, "one", 40, &large));
-        assert!(new.prepend(old.before(new.first(), 4 << 20), &[]));
+        assert!(new.prepend(old.before(new.first(), 4 << 20)));
         assert_eq!(firsts(&new, "one", 0), [36, 38, 40]);
         assert_eq!(firsts(&new, "two", 0), [37, 39]);
         while new.first() > 0 {
-            assert!(new.prepend(old.before(new.first(), 4 << 20), &[]));
+            assert!(new.prepend(old.before(new.first(), 4 << 20)));
         }
         assert_eq!(firsts(&new, "two", 0), firsts(&old, "two", 0));
         assert!(old.before(0, 1).is_empty());
         assert!(old.before(41, 1).is_empty(), "it does not know that one");
-        assert!(!new.prepend(vec![ordered(7, "one", 7, &large)], &[]));
+        assert!(!new.prepend(vec![(ordered(7, "one", 7, &large), NOW)]));
     }
 
     #[test]

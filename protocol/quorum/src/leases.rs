@@ -17,7 +17,7 @@ use crate::voter::GroupId;
 
 /// How long a client owns its roles after it sent a renewal that was confirmed, in steps of 250 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(from = "u8", into = "u8")]
+#[serde(from = "u8")]
 pub struct LeaseLength(u8);
 
 const STEP: Duration = Duration::from_millis(250);
@@ -52,22 +52,6 @@ impl LeaseLength {
     pub(crate) fn expiry(self) -> Duration {
         self.length() * 5 / 4 + STOPS_WITHIN
     }
-
-    /// Decodes a lease length. Zero stands for the default, which is what the clients of legacy electors have.
-    pub(crate) fn from_byte(byte: u8) -> Self {
-        match byte {
-            0 => LeaseLength::DEFAULT,
-            steps => LeaseLength(steps).clamp(LeaseLength::MIN, LeaseLength::MAX),
-        }
-    }
-
-    pub(crate) fn to_byte(self) -> u8 {
-        if self == LeaseLength::DEFAULT {
-            0
-        } else {
-            self.0
-        }
-    }
 }
 
 impl Default for LeaseLength {
@@ -77,14 +61,9 @@ impl Default for LeaseLength {
 }
 
 impl From<u8> for LeaseLength {
-    fn from(byte: u8) -> Self {
-        LeaseLength::from_byte(byte)
-    }
-}
-
-impl From<LeaseLength> for u8 {
-    fn from(lease: LeaseLength) -> u8 {
-        lease.to_byte()
+    /// A peer may send any number of steps.
+    fn from(steps: u8) -> Self {
+        LeaseLength(steps).clamp(LeaseLength::MIN, LeaseLength::MAX)
     }
 }
 
@@ -157,7 +136,7 @@ impl Leases {
     pub(crate) fn renew(&mut self, now: Time, client: Client) -> bool {
         let is_in_time = !self.expiring.contains(&client);
         if is_in_time {
-            let expires = now + client.lease().expiry();
+            let expires = now + client.lease.expiry();
             self.expires.insert(client, expires);
             self.due = Time::first_of([self.due, Some(expires)]);
         }
@@ -178,7 +157,7 @@ impl Leases {
             if planted!(ExpiredAtOnce) {
                 self.expires.entry(client).or_insert(now);
             }
-            let expires = now + client.lease().expiry();
+            let expires = now + client.lease.expiry();
             self.expires.entry(client).or_insert(expires);
         }
         self.due = self.expires.values().copied().filter(|at| *at > now).min();
@@ -214,7 +193,8 @@ mod tests {
                 granted.map(Duration::from_millis)
             );
             if let Some(lease) = lease {
-                assert_eq!(LeaseLength::from_byte(lease.to_byte()), lease);
+                let sent = postcard::to_stdvec(&lease).expect("it is a number");
+                assert_eq!(postcard::from_bytes(&sent), Ok(lease));
                 assert!(lease.expiry() >= (lease.length() + STOPS_WITHIN) * 6 / 5);
             }
         }

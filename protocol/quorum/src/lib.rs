@@ -28,14 +28,12 @@
 //! | `usage.rs` | which channels the last generations have used |
 //! | `replica.rs` | votes, log replication, commits and snapshots |
 //! | `election.rs` | heartbeats and the election timeout |
-//! | `compat.rs` | what only *legacy* and *outdated* electors, of releases 0.1.1 and 0.1.2, need |
 
 mod ages;
 mod batch;
 pub mod canary;
 mod catch_up;
 mod claimant;
-mod compat;
 mod durable;
 mod election;
 mod elector;
@@ -62,17 +60,19 @@ mod wait_reason;
 
 pub use ages::Ages;
 pub use batch::{Batch, BatchBuilder, MESSAGE_BYTES_MAX, Messages};
-pub use catch_up::CatchUp;
+pub use catch_up::{CatchUpQuery, CatchUpReply};
 pub use claimant::{AppendOutcome, BatchId, Claimant, ClientEvent};
 pub use durable::{Configuration, DurableState, Roster, Watermarks};
 pub use election::{Heartbeat, Term};
-pub use elector::{Elector, ElectorConfig, Output, Packet, PeerMessage, QueryId};
+pub use elector::{Elector, ElectorConfig, Output, PeerMessage, QueryId};
 pub use leases::LeaseLength;
-pub use listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Since, Updates};
+pub use listeners::{
+    Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Since, Slot, Updates,
+};
 pub use machine::{Entry, StateMachine};
 pub use picker::OutgoingQuery;
 pub use polls::ReadId;
-pub use query::{Health, Limit, OwnerEntry, Query, QueryReply, Request, Status};
+pub use query::{Limit, OwnerEntry, Query, QueryReply, Request, Status};
 pub use receiver::{Delivery, Receiver};
 pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};

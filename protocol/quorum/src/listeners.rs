@@ -10,11 +10,10 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::compat::or_default;
 use crate::elector::QueryId;
+use crate::leases::LeaseLength;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 use crate::usage::UsedChannels;
-use crate::voter::SEATS_MAX;
 
 /// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
@@ -24,8 +23,6 @@ const CHANNELS_MAX: usize = 262_144;
 const RESUMING_MAX: usize = CHANNELS_MAX / 4;
 /// The most channels that one command raises, so that it fits in a packet. The listener's next query raises the others.
 const RAISED_MAX: usize = 1_024;
-/// A standby listener adds its follower's seat to this slot, which is above those of the claimants.
-const STANDBY_SLOTS: u8 = 246;
 
 /// Identifies a listener across its queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,22 +30,31 @@ pub struct ListenerId {
     /// The listener's node.
     pub node: NodeId,
     /// Distinguishes the listeners of one node.
-    pub slot: u8,
+    pub slot: Slot,
+}
+
+/// One of the long polls that a node can have open at the same time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Slot {
+    /// The poll of the claimant that has this lease.
+    Grants(LeaseLength),
+    /// The poll for channels that has this index.
+    Channels(u8),
+    /// The poll for patterns that has this index.
+    Patterns(u8),
+    /// A poll that waits at the leader while the follower in this seat serves its node, and is answered when that follower falls behind.
+    ///
+    /// A poll at the follower cannot show that the follower has died.
+    Standby(u8),
 }
 
 impl ListenerId {
-    /// A listener that waits at the leader while the follower in `seat` serves its node, and is answered when that follower falls behind.
-    ///
-    /// A poll at the follower cannot show that the follower has died. To an elector of release 0.1.4, this is a poll without channels.
-    pub(crate) fn standby(node: NodeId, seat: u8) -> Self {
-        let slot = STANDBY_SLOTS + seat;
-        ListenerId { node, slot }
-    }
-
-    /// The seat of the follower for which this listener [stands by](Self::standby).
+    /// The seat of the follower for which this listener [stands by](Slot::Standby).
     pub(crate) fn watched_follower(self) -> Option<u8> {
-        let seat = self.slot.checked_sub(STANDBY_SLOTS)?;
-        (1..=SEATS_MAX).contains(&seat).then_some(seat)
+        match self.slot {
+            Slot::Standby(seat) => Some(seat),
+            _ => None,
+        }
     }
 }
 
@@ -66,16 +72,10 @@ pub struct Listen {
     /// The channels, each with the position to resume from.
     pub channels: Vec<(RoleName, Since)>,
     /// For how many milliseconds the program has already held each starting channel's role, by the channel's index. The channel has to begin that long ago.
-    #[serde(deserialize_with = "or_default")]
     pub overdue_ms: BTreeMap<u32, u64>,
-    /// Whether the listener reads batches with headers, as release 0.1.1 does not.
-    #[serde(deserialize_with = "or_default")]
-    pub reads_headers: bool,
     /// The patterns, each with the batch to resume from.
-    #[serde(deserialize_with = "or_default")]
     pub patterns: Vec<(Pattern, Cursor)>,
-    /// Whether the leader answers at once, with everything that was committed when the query arrived. Up to release 0.1.4, it is an ordinary long poll.
-    #[serde(deserialize_with = "or_default")]
+    /// Whether the leader answers at once, with everything that was committed when the query arrived.
     pub is_read: bool,
     /// Whether the listener is a guest. Each elector determines that itself.
     #[serde(skip)]
@@ -146,7 +146,6 @@ impl Listen {
             bytes_max,
             channels: Vec::new(),
             overdue_ms: BTreeMap::new(),
-            reads_headers: true,
             patterns: Vec::new(),
             is_read: false,
             is_guest: false,
@@ -245,19 +244,14 @@ pub struct Updates {
     /// Messages, in their order for each channel. If they begin later than the client asked, what comes before is not kept.
     pub messages: Vec<Ordered>,
     /// The overdue channels that may have had messages which are not kept, from this position up to where they begin.
-    #[serde(deserialize_with = "or_default")]
     pub missed: BTreeMap<RoleName, u64>,
     /// The updates for the patterns. Patterns for which the reply has no room are omitted.
-    #[serde(deserialize_with = "or_default")]
     pub matches: Vec<Matches>,
     /// Which of the listener's channels the earlier generations have used, if that is known.
-    #[serde(deserialize_with = "or_default")]
     pub used_in_past: Option<UsedChannels>,
     /// A channel that the electors have forgotten continues at this position or below, so a jump up to here skips no message.
-    #[serde(deserialize_with = "or_default")]
     pub floor: u64,
     /// The numbers of the batches that the reply covers: it has all of them that the listener lacks in its channels.
-    #[serde(deserialize_with = "or_default")]
     pub covered: Range<u64>,
 }
 
@@ -346,7 +340,7 @@ impl Listeners {
         waiting.map(|(id, _)| *id)
     }
 
-    /// The queries that [stand by](ListenerId::standby) for a follower.
+    /// The queries that [stand by](Slot::Standby) for a follower.
     pub(crate) fn on_standby(&self) -> impl Iterator<Item = QueryId> {
         let listeners = self.by_listener.iter();
         let standing_by = listeners.filter(|(listener, _)| listener.watched_follower().is_some());

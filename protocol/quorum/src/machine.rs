@@ -41,11 +41,6 @@ pub trait StateMachine: Clone + Debug {
     fn is_open(&self) -> bool {
         true
     }
-
-    /// Whether a voter of release 0.1.2 or earlier would continue from this state as the others do.
-    fn suits_outdated_voters(&self) -> bool {
-        true
-    }
 }
 
 /// One entry of a log.

@@ -126,7 +126,7 @@ impl ElectorPicker {
         self.outgoing.push_back(OutgoingQuery {
             id,
             seat,
-            request: Request::new(query, forward),
+            request: Request { query, forward },
             within,
         });
         PendingQuery {

@@ -16,8 +16,8 @@ pub(crate) const RECENT: usize = 0;
 const RECENT_MAX: usize = 32;
 /// A large poll with this many names takes no more, unless all do.
 const LARGE_FULL: usize = 1_024;
-/// The most large polls, each of which needs a listener's slot.
-pub(crate) const LARGE_POLLS_MAX: u8 = 64;
+/// The most large polls.
+const LARGE_POLLS_MAX: usize = 64;
 
 /// Identifies a read, which fetches all that a channel or a pattern has committed so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,8 +26,8 @@ pub struct ReadId(pub(crate) u64);
 /// One of the queries that are open at the same time.
 #[derive(Debug, Default)]
 pub(crate) struct LongPoll {
-    /// The listener's slot.
-    pub(crate) slot: u8,
+    /// The poll's index, by which the electors tell it from the others.
+    pub(crate) index: u8,
     pub(crate) names: BTreeSet<RoleName>,
     pub(crate) pending: Option<PendingQuery>,
     pub(crate) ask_at: Time,
@@ -40,9 +40,9 @@ pub(crate) struct LongPoll {
 }
 
 impl LongPoll {
-    fn new(slot: u8) -> Self {
+    fn new(index: usize) -> Self {
         LongPoll {
-            slot,
+            index: u8::try_from(index).expect("`LARGE_POLLS_MAX` limits the number of polls"),
             ..LongPoll::default()
         }
     }
@@ -92,7 +92,6 @@ pub(crate) struct Polls {
     /// The fixed polls, and then the large ones.
     polls: Vec<LongPoll>,
     fixed: usize,
-    first_large_slot: u8,
     /// The index of each name's poll.
     by_name: BTreeMap<RoleName, usize>,
     /// The reads that have not ended.
@@ -100,12 +99,11 @@ pub(crate) struct Polls {
 }
 
 impl Polls {
-    /// Fixed polls in these slots, of which the first is [`RECENT`].
-    pub(crate) fn new(slots: &[u8], first_large_slot: u8) -> Self {
+    /// This many fixed polls, of which the first is [`RECENT`].
+    pub(crate) fn new(fixed: usize) -> Self {
         Polls {
-            polls: slots.iter().copied().map(LongPoll::new).collect(),
-            fixed: slots.len(),
-            first_large_slot,
+            polls: (0..fixed).map(LongPoll::new).collect(),
+            fixed,
             by_name: BTreeMap::new(),
             reads: BTreeMap::new(),
         }
@@ -125,12 +123,11 @@ impl Polls {
     fn move_recent(&mut self, now: Time) {
         let large = self.fixed..self.polls.len();
         let size = |index: &usize| self.polls[*index].names.len();
-        let count = u8::try_from(large.len()).expect("each poll has a slot, which is a u8");
+        let count = large.len();
         let index = match large.min_by_key(size) {
             Some(index) if size(&index) < LARGE_FULL || count == LARGE_POLLS_MAX => index,
             _ => {
-                self.polls
-                    .push(LongPoll::new(self.first_large_slot + count));
+                self.polls.push(LongPoll::new(self.polls.len()));
                 self.polls.len() - 1
             }
         };
@@ -189,11 +186,6 @@ impl Polls {
         &self.polls[index].names
     }
 
-    pub(crate) fn names_in_slot(&self, slot: u8) -> impl Iterator<Item = &RoleName> {
-        let poll = self.polls.iter().find(|poll| poll.slot == slot);
-        poll.into_iter().flat_map(|poll| &poll.names)
-    }
-
     pub(crate) fn next_due(&self) -> Option<Time> {
         self.polls.iter().map(LongPoll::due).min()
     }
@@ -213,7 +205,7 @@ mod tests {
 
     #[test]
     fn one_more_name_is_sent_with_few_others_however_many_there_are() {
-        let mut polls = Polls::new(&[0], 100);
+        let mut polls = Polls::new(1);
         let names = 50_000;
         let mut listed = 0;
         for number in 0..names {

@@ -1,14 +1,8 @@
 //! The queries of clients, and the replies of electors.
-//!
-//! Release 0.1.1 skips what follows the last field that it knows, and refuses a variant that it does not know.
-//! So a field that was added later ends its message, and is read with [`or_default`].
 
-use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Serialize};
 
-use crate::batch::Batch;
-use crate::compat::or_default;
 use crate::leases::LeaseLength;
 use crate::listeners::{Listen, Updates};
 use crate::replica::LogIndex;
@@ -22,39 +16,15 @@ pub struct Request {
     /// The query.
     pub query: Query,
     /// The client may not reach the leader, so a follower forwards the query instead of redirecting it.
-    #[serde(deserialize_with = "or_default")]
     pub forward: bool,
-    /// The headers of the messages that the query appends.
-    #[serde(deserialize_with = "or_default")]
-    headers: Bytes,
-}
-
-impl Request {
-    /// A request in a form that every release reads.
-    pub fn new(mut query: Query, forward: bool) -> Self {
-        let headers = query.batch_mut().map(Batch::split_off_headers);
-        Request {
-            query,
-            forward,
-            headers: headers.unwrap_or_default(),
-        }
-    }
-
-    /// The query, with or without the headers of its messages.
-    pub(crate) fn into_query(mut self, keeps_headers: bool) -> Query {
-        if let Some(batch) = self.query.batch_mut() {
-            batch.join_headers(&self.headers);
-            if !keeps_headers {
-                batch.split_off_headers();
-            }
-        }
-        self.query
-    }
 }
 
 impl From<Query> for Request {
     fn from(query: Query) -> Self {
-        Request::new(query, false)
+        Request {
+            query,
+            forward: false,
+        }
     }
 }
 
@@ -72,16 +42,6 @@ impl Query {
             _ => false,
         }
     }
-
-    fn batch_mut(&mut self) -> Option<&mut Batch> {
-        match self {
-            Query::Execute {
-                action: Action::Append { batch, .. },
-                ..
-            } => Some(batch),
-            _ => None,
-        }
-    }
 }
 
 /// A client's query.
@@ -94,7 +54,6 @@ pub enum Query {
         /// The largest fence that it has seen.
         max_fence: u64,
         /// The requested lease. The client id in the reply holds the granted one.
-        #[serde(deserialize_with = "or_default")]
         lease: LeaseLength,
     },
     /// Renews a client's lease.
@@ -118,6 +77,8 @@ pub enum Query {
     Owners(Option<RoleName>),
     /// Bootstraps a group with the electors in these seats, because the majority is gone for good.
     Recover(Seats),
+    /// Reads this elector's wall clock.
+    Clock,
 }
 
 /// An elector's reply to a query.
@@ -160,8 +121,10 @@ pub enum QueryReply {
     Owners(Vec<OwnerEntry>),
     /// Whether the elector is recovering. It is not if it knows of a working majority.
     Recovering(bool),
-    /// The query exceeds a limit. Releases up to 0.1.2 cannot read this reply, and ask again.
+    /// The query exceeds a limit.
     Full(Limit),
+    /// The elector's wall clock, in milliseconds since 1970.
+    Clock(u64),
 }
 
 /// A table of the electors that is full.
@@ -190,18 +153,10 @@ pub struct Status {
     pub commit_index: LogIndex,
     /// The numbers of clients, claims and ordered channels.
     pub counts: Counts,
-    /// The elector's health.
-    #[serde(deserialize_with = "or_default")]
-    pub health: Option<Health>,
-}
-
-/// An elector's health. Legacy electors do not report it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Health {
     /// The precedence of the elector's group, if it has one.
     pub precedence: Option<Precedence>,
-    /// The seats of its group.
-    pub seats: Seats,
+    /// The seats of its group, even before it is a full member.
+    pub group_seats: Seats,
     /// Why the elector is not a full member of a working group.
     pub wait_reason: Option<String>,
 }

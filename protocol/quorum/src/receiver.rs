@@ -6,7 +6,7 @@
 //! A program may hold a role before any elector has said where its channel begins.
 //! The query then says for how long it has held the role, and the channel begins with what was ordered since.
 //!
-//! The poll for busy channels goes to a follower if the leader names one. A [standby](ListenerId::standby) poll then waits at the leader, as do the polls for quiet channels.
+//! The poll for busy channels goes to a follower if the leader names one. A [standby](Slot::Standby) poll then waits at the leader, as do the polls for quiet channels.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::feed::UPDATES_BYTES_FULL;
-use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Updates};
+use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Slot, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
 use crate::polls::{Polls, RECENT, ReadId};
 use crate::query::{Query, QueryReply};
@@ -35,10 +35,10 @@ pub(crate) const POSITION_MAX: u64 = 1 << 62;
 
 /// The index of the poll for busy channels. It is repeated often, and so does not list the quiet ones.
 const BUSY: usize = 1;
-/// The index of the poll that stands by at the leader. It has no channels, and the follower determines its slot.
+/// The index of the poll that stands by at the leader. It has no channels.
 const STANDBY: usize = 2;
-/// The listener's slot of the first large poll, above those of the claimants.
-pub(crate) const FIRST_LARGE_SLOT: u8 = 64;
+/// The number of polls that always exist.
+const FIXED_POLLS: usize = 3;
 
 /// Marks the ids of the subscriber's queries.
 const SUBSCRIBER: u64 = 1 << 63;
@@ -99,7 +99,7 @@ impl Receiver {
             picker: ElectorPicker::new(timing),
             transit: TRANSIT_MIN,
             channels: BTreeMap::new(),
-            polls: Polls::new(&[0, 1, 2], FIRST_LARGE_SLOT),
+            polls: Polls::new(FIXED_POLLS),
             follower: None,
             subscriber: Subscriber::new(node, bytes_max, timing),
             deliveries: VecDeque::new(),
@@ -258,11 +258,10 @@ impl Receiver {
             let is_read = poll.take_reads(reads, |name| self.channels[name].is_full);
             let follower = self.follower.filter(|_| index == BUSY && !is_read);
             let watched = self.follower.filter(|_| index == STANDBY);
-            let own = ListenerId {
+            let listener = ListenerId {
                 node: self.node,
-                slot: poll.slot,
+                slot: watched.map_or(Slot::Channels(poll.index), Slot::Standby),
             };
-            let listener = watched.map_or(own, |seat| ListenerId::standby(self.node, seat));
             let mut listen = Listen {
                 is_read,
                 ..Listen::new(listener, self.bytes_max)
@@ -298,7 +297,7 @@ impl Receiver {
         }
         if let Some((poll, pending)) = self.polls.take_pending(id) {
             poll.ask_at = now + pause_after(reply.as_ref());
-            let slot = poll.slot;
+            let index = usize::from(poll.index);
             let is_from_follower = self.follower == Some(pending.seat);
             match reply {
                 Some(QueryReply::Updates(updates)) => {
@@ -312,13 +311,13 @@ impl Receiver {
                         self.polls.end_reads(&reads);
                     }
                     self.on_begins(now, pending.sent, covers_until, &updates);
-                    self.note_complete(slot, updates.covered.end);
+                    self.note_complete(index, updates.covered.end);
                     self.on_messages(now, updates);
                     // The other polls belong at the leader, to which the next elector leads.
                     if sooner == Some(pending.seat) {
                         self.picker.leave_seat(pending.seat);
                     }
-                    if sooner.is_some() || usize::from(slot) == STANDBY {
+                    if sooner.is_some() || index == STANDBY {
                         self.set_follower(now, sooner);
                     }
                 }
@@ -399,8 +398,8 @@ impl Receiver {
     }
 
     /// Records how far the reply to a poll has covered its channels. A channel that was added or resumed has replaced the query.
-    fn note_complete(&mut self, slot: u8, number: u64) {
-        for channel in self.polls.names_in_slot(slot) {
+    fn note_complete(&mut self, index: usize, number: u64) {
+        for channel in self.polls.names(index) {
             let progress = self
                 .channels
                 .get_mut(channel)

@@ -14,10 +14,8 @@
 //! | `reconfiguration.rs` | the members of the next group |
 //! | `storage.rs` | what waits for the state directory |
 //! | `usage.rs` | how the electors learn which channels a generation has used |
-//! | `compat.rs` | what a group can do while it has members of earlier releases |
 
 mod bootstrap;
-mod compat;
 mod peers;
 mod reconfiguration;
 mod storage;
@@ -32,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use self::bootstrap::Recovery;
 use self::peers::{Affiliation, PeerStatus, Peers, Presence};
 pub use self::storage::Directory;
-pub(crate) use self::usage::UsageReport;
+use self::usage::UsageReport;
 use crate::durable::{Configuration, DurableState, PastGeneration, Roster};
 use crate::machine::{Entry, StateMachine};
 use crate::replica::{LogIndex, Message, Replica};
@@ -59,21 +57,12 @@ pub struct Envelope<M: StateMachine> {
     /// The sender.
     from: Voter,
     body: Body<M>,
-    /// Whether the sender is outdated, which the packet around the envelope tells.
-    #[serde(skip)]
-    pub(crate) is_outdated: bool,
-    /// The usage that goes with a status. It travels at the end of the packet, where earlier releases skip it.
-    #[serde(skip)]
-    pub(crate) usage: Option<UsageReport>,
 }
 
 impl<M: StateMachine> Envelope<M> {
-    /// The voter in this seat that the message brings into a group, if it does.
-    pub(crate) fn admits(&self, seat: u8) -> Option<Voter> {
-        match &self.body {
-            Body::Join { members, .. } => members.iter().copied().find(|m| m.seat == seat),
-            _ => None,
-        }
+    /// Whether the message brings its receiver into a group.
+    pub(crate) fn is_join(&self) -> bool {
+        matches!(self.body, Body::Join { .. })
     }
 }
 
@@ -83,7 +72,7 @@ impl<M: StateMachine> Envelope<M> {
     deserialize = "M: Deserialize<'de>, M::Command: Deserialize<'de>"
 ))]
 enum Body<M: StateMachine> {
-    /// Sent with every tick to a seat that is silent, or has a legacy voter.
+    /// Sent with every tick to a seat that is silent.
     Hello(Presence),
     /// A consensus message between the voters of one group.
     Replica(GroupId, Message<M>),
@@ -96,8 +85,8 @@ enum Body<M: StateMachine> {
     },
     /// This group has succeeded the receiver's, and does not include the receiver.
     Dismiss(GroupId),
-    /// Sent with every tick to the seats that do not get a plain `Hello`.
-    HelloWithStatus(Presence, Box<PeerStatus>),
+    /// Sent with every tick to the seats that are reachable.
+    HelloWithStatus(Presence, Box<PeerStatus>, UsageReport),
 }
 
 /// Two groups that both had a majority have met.
@@ -455,8 +444,7 @@ impl<M: StateMachine> Seat<M> {
             affiliation,
             may_bootstrap: self.may_bootstrap,
         };
-        let peer = self.peers.reachable_in(seat);
-        if peer.is_none_or(|peer| !peer.voter.exchanges_status()) {
+        if self.peers.reachable_in(seat).is_none() {
             return self.send(seat, Body::Hello(presence));
         }
         let status = PeerStatus {
@@ -468,17 +456,16 @@ impl<M: StateMachine> Seat<M> {
             recovers_with: self.recovery.map(|recovery| recovery.seats),
             awake_ticks: self.awake_ticks,
         };
-        self.send(seat, Body::HelloWithStatus(presence, Box::new(status)));
+        let usage = self.usage_report_for(seat);
+        self.send(
+            seat,
+            Body::HelloWithStatus(presence, Box::new(status), usage),
+        );
     }
 
     /// Handles a message from another seat.
     pub fn handle(&mut self, envelope: Envelope<M>) {
-        let Envelope {
-            from,
-            body,
-            is_outdated,
-            usage,
-        } = envelope;
+        let Envelope { from, body } = envelope;
         if from.seat == self.me.seat || !(1..=SEATS_MAX).contains(&from.seat) {
             return;
         }
@@ -489,16 +476,11 @@ impl<M: StateMachine> Seat<M> {
             Phase::Member(group) => &group.members[..],
             _ => &[],
         };
-        let is_occupant = self.peers.observe(from, is_outdated, members);
+        let is_occupant = self.peers.observe(from, members);
         match body {
             Body::Hello(presence) => self.on_hello(from, is_occupant, &presence, None),
-            Body::HelloWithStatus(presence, status) if status.durable.is_valid() => {
-                let is_complete = if let Some(report) = &usage {
-                    self.on_usage_report(from, report)
-                } else {
-                    self.on_untracked_peer(from, status.durable.past().map(|past| past.generation));
-                    true
-                };
+            Body::HelloWithStatus(presence, status, usage) if status.durable.is_valid() => {
+                let is_complete = self.on_usage_report(from, &usage);
                 self.on_hello(
                     from,
                     is_occupant,
@@ -539,7 +521,7 @@ impl<M: StateMachine> Seat<M> {
         presence: &Presence,
         status: Option<&PeerStatus>,
     ) {
-        // A voter that sends no status either never quiesces, or does not receive this voter's hellos.
+        // A voter that sends no status may not receive this voter's hellos.
         self.stay_awake(status.map_or(AWAKE_TICKS, |status| status.awake_ticks.saturating_sub(1)));
         if is_occupant {
             self.peers.on_hello(from, presence, status);
@@ -553,7 +535,9 @@ impl<M: StateMachine> Seat<M> {
         };
         match (&self.phase, theirs) {
             (Phase::Member(own), Some(theirs)) if own.id.generation != theirs.generation => {
-                self.on_rival(from, theirs.generation, presence.seats, status);
+                if let Some(status) = status.filter(|status| status.has_quorum) {
+                    self.on_rival(from, theirs.generation, status);
+                }
             }
             (Phase::Member(own), _)
                 if is_occupant && theirs.is_none_or(|theirs| is_before(theirs, own.id)) =>
@@ -584,22 +568,10 @@ impl<M: StateMachine> Seat<M> {
             .is_none_or(|replica| !replica.state().is_open())
     }
 
-    /// Handles a hello from another generation. This voter yields if only the other group works, or both do and the other has precedence.
-    fn on_rival(
-        &mut self,
-        from: Voter,
-        generation: Generation,
-        seats: u8,
-        status: Option<&PeerStatus>,
-    ) {
-        let size = match status {
-            Some(status) if status.has_quorum => {
-                let group = status.durable.roster.group.as_ref();
-                group.map_or(0, |group| group.members.len())
-            }
-            None if self.assumes_quorum_of(from) => usize::from(seats),
-            _ => return,
-        };
+    /// Handles a hello from a working group of another generation. This voter yields if its own group does not work, or the other has precedence.
+    fn on_rival(&mut self, from: Voter, generation: Generation, status: &PeerStatus) {
+        let group = status.durable.roster.group.as_ref();
+        let size = group.map_or(0, |group| group.members.len());
         let prevails = if self.has_quorum() {
             Some(Precedence { size, generation }) > self.precedence()
         } else {
@@ -613,9 +585,7 @@ impl<M: StateMachine> Seat<M> {
             // The other group reports the meeting too.
             self.send_hello(from.seat);
             self.become_free();
-            if let Some(status) = status {
-                self.durable.roster = status.durable.roster.clone();
-            }
+            self.durable.roster = status.durable.roster.clone();
         }
     }
 
@@ -769,14 +739,8 @@ impl<M: StateMachine> Seat<M> {
     }
 
     fn send(&mut self, seat: u8, body: Body<M>) {
-        let has_status = matches!(body, Body::HelloWithStatus(..));
-        let envelope = Envelope {
-            from: self.me,
-            body,
-            is_outdated: false,
-            usage: has_status.then(|| self.usage_report_for(seat)),
-        };
-        self.envelopes.push((seat, envelope));
+        let from = self.me;
+        self.envelopes.push((seat, Envelope { from, body }));
     }
 }
 

@@ -32,26 +32,12 @@ const POSITIONS_PER_NUMBER: u64 = 1 << 11;
 /// A process that starts again is another client, and so is one whose lease has run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 pub struct Client {
-    /// Its [`ordinal`](Self::ordinal), with its [`lease`](Self::lease) in the top byte.
-    ///
-    /// So the state holds every lease, in a format that release 0.1.1 reads too.
-    pub number: u64,
+    /// The lease that the electors have granted it. Clients sort by this field first.
+    pub lease: LeaseLength,
+    /// The client's serial number, which is larger than that of every earlier client.
+    pub ordinal: u64,
     /// Its node.
     pub node: NodeId,
-}
-
-const LEASE_SHIFT: u32 = 56;
-
-impl Client {
-    /// The client's serial number, which is larger than that of every earlier client.
-    pub fn ordinal(self) -> u64 {
-        self.number % (1 << LEASE_SHIFT)
-    }
-
-    /// The lease that the electors have granted it.
-    pub fn lease(self) -> LeaseLength {
-        LeaseLength::from_byte((self.number >> LEASE_SHIFT) as u8)
-    }
 }
 
 /// The smallest number of a generation whose positions all lie at or above this one.
@@ -79,7 +65,11 @@ pub enum Command {
         nonce: u64,
         /// The largest fence that the process has seen, in earlier generations too.
         max_fence: u64,
+        /// Its lease.
+        lease: LeaseLength,
     },
+    /// Raises the last fence to one that another generation may have given.
+    RaiseFence(u64),
     /// Raises the next positions of these channels, above those that earlier generations assigned.
     RaisePositions(Vec<(RoleName, u64)>),
     /// Removes a client whose lease has run out.
@@ -95,18 +85,7 @@ pub enum Command {
         /// The action.
         action: Action,
     },
-    /// Registers a client with a lease other than the default. No legacy voter may be in the group.
-    RegisterWithLease {
-        /// Its node.
-        node: NodeId,
-        /// A random number, drawn by the elector that was asked.
-        nonce: u64,
-        /// The largest fence that the process has seen.
-        max_fence: u64,
-        /// Its lease.
-        lease: LeaseLength,
-    },
-    /// Forgets each of these channels, if its next position is still this one. No outdated voter may be in the group.
+    /// Forgets each of these channels, if its next position is still this one.
     Forget(Vec<(RoleName, u64)>),
 }
 
@@ -124,7 +103,7 @@ pub enum Action {
         /// The messages.
         batch: Batch,
     },
-    /// Takes a role over from its owner, with its fence. If that ownership has ended, it claims the role. Every voter has to know this action.
+    /// Takes a role over from its owner, with its fence. If that ownership has ended, it claims the role.
     Adopt(RoleName, FormerOwner),
 }
 
@@ -252,9 +231,9 @@ pub struct State {
     clients: BTreeMap<Client, LastAction>,
     owners: Owners,
     /// The position of the next message of each channel that has one, or had one in an earlier generation.
-    ///
-    /// The [floor](Self::floor) is the entry of [`RoleName::everyone`], which has no order, so that a snapshot keeps its released format.
     channels: BTreeMap<RoleName, u64>,
+    /// The next position of every other channel. It is above all positions of the forgotten ones.
+    floor: u64,
     /// The number of batches that were ordered, in all channels.
     ordered: u64,
 }
@@ -277,6 +256,7 @@ impl StateMachine for State {
             clients: BTreeMap::new(),
             owners: Owners::new(number),
             channels: BTreeMap::new(),
+            floor: first_position(number),
             ordered: 0,
         }
     }
@@ -287,13 +267,18 @@ impl StateMachine for State {
                 node,
                 nonce,
                 max_fence,
-            } => self.register(*node, *nonce, *max_fence, LeaseLength::DEFAULT),
-            Command::RegisterWithLease {
-                node,
-                nonce,
-                max_fence,
                 lease,
-            } => self.register(*node, *nonce, *max_fence, *lease),
+            } => {
+                self.raise_fence(*max_fence);
+                Effect {
+                    registered: self.register(*node, *lease).map(|client| (*nonce, client)),
+                    ..Effect::of(None)
+                }
+            }
+            Command::RaiseFence(fence) => {
+                self.raise_fence(*fence);
+                Effect::of(None)
+            }
             Command::RaisePositions(positions) => {
                 for (channel, position) in positions {
                     self.raise_position(channel, *position);
@@ -332,20 +317,21 @@ impl StateMachine for State {
     }
 
     fn watermarks(&self) -> Watermarks {
-        let position = self.channels.values().max().copied().unwrap_or(0);
+        let position = self.channels.values().copied().fold(self.floor, u64::max);
         let number = number_of_position(position).max(self.registered);
         // Clients sort by their leases first.
         let long = self.clients.keys().rev();
-        let long = long.take_while(|client| client.lease().is_long());
+        let long = long.take_while(|client| client.lease.is_long());
         Watermarks {
             number: number.max(self.last_fence()).min(NUMBER_MAX),
-            lease: (long.clone().next()).map_or(LeaseLength::DEFAULT, |client| client.lease()),
-            long_client: long.map(|client| client.ordinal()).max().unwrap_or(0),
+            lease: (long.clone().next()).map_or(LeaseLength::DEFAULT, |client| client.lease),
+            long_client: long.map(|client| client.ordinal).max().unwrap_or(0),
         }
     }
 
     fn usage(&self) -> GenerationUsage {
-        if self.has_forgotten() {
+        let has_forgotten = self.floor > first_position(self.generation);
+        if has_forgotten {
             GenerationUsage::everything()
         } else {
             GenerationUsage::of(self.channels.keys().map(RoleName::as_str))
@@ -354,10 +340,6 @@ impl StateMachine for State {
 
     fn is_open(&self) -> bool {
         self.owners.is_open()
-    }
-
-    fn suits_outdated_voters(&self) -> bool {
-        !self.has_forgotten()
     }
 }
 
@@ -395,17 +377,12 @@ impl State {
     /// The position that the next message of a channel gets.
     pub fn next_position(&self, channel: &RoleName) -> u64 {
         let next = self.channels.get(channel).copied();
-        next.unwrap_or_else(|| self.floor())
+        next.unwrap_or(self.floor)
     }
 
-    /// The next position of every channel that is not remembered. It is above all positions of the forgotten ones.
+    /// The next position of every channel that is not remembered.
     pub(crate) fn floor(&self) -> u64 {
-        let raised = self.channels.get(&RoleName::everyone()).copied();
-        raised.unwrap_or_else(|| first_position(self.generation))
-    }
-
-    fn has_forgotten(&self) -> bool {
-        self.remembers(&RoleName::everyone())
+        self.floor
     }
 
     pub(crate) fn remembers(&self, channel: &RoleName) -> bool {
@@ -414,20 +391,16 @@ impl State {
 
     /// The remembered channels, each with its next position.
     pub(crate) fn channels(&self) -> impl Iterator<Item = (&RoleName, u64)> {
-        let floor = RoleName::everyone();
-        let channels = self.channels.iter().map(|(channel, next)| (channel, *next));
-        channels.filter(move |(channel, _)| **channel != floor)
+        self.channels.iter().map(|(channel, next)| (channel, *next))
     }
 
     fn forget(&mut self, channels: &[(RoleName, u64)]) {
-        let mut floor = self.floor();
         for (channel, next) in channels {
             if self.channels.get(channel) == Some(next) {
                 self.channels.remove(channel);
-                floor = floor.max(*next);
+                self.floor = self.floor.max(*next);
             }
         }
-        self.channels.insert(RoleName::everyone(), floor);
     }
 
     /// The channels that a pattern's subscribers receive, each with its next position.
@@ -492,25 +465,20 @@ impl State {
         self.owners.after(role)
     }
 
-    fn register(&mut self, node: NodeId, nonce: u64, max_fence: u64, lease: LeaseLength) -> Effect {
-        Effect {
-            registered: self
-                .admit(node, max_fence, lease)
-                .map(|client| (nonce, client)),
-            ..Effect::of(None)
+    fn raise_fence(&mut self, fence: u64) {
+        if self.is_raised_by(fence) {
+            self.owners.raise_fence(fence);
         }
     }
 
-    fn admit(&mut self, node: NodeId, max_fence: u64, lease: LeaseLength) -> Option<Client> {
-        if max_fence < self.generation.saturating_add(FENCE_JUMP_MAX) {
-            self.owners.raise_fence(max_fence);
-        }
+    fn register(&mut self, node: NodeId, lease: LeaseLength) -> Option<Client> {
         if self.clients.len() >= CLIENTS_MAX {
             return None;
         }
         self.registered = self.registered.saturating_add(1);
         let client = Client {
-            number: self.registered | u64::from(lease.to_byte()) << LEASE_SHIFT,
+            lease,
+            ordinal: self.registered,
             node,
         };
         let last = LastAction {
@@ -615,6 +583,7 @@ mod tests {
             node,
             nonce: 3,
             max_fence: 0,
+            lease: LeaseLength::DEFAULT,
         };
         let registered = state.apply(&register).registered;
         let (nonce, client) = registered.expect("there is room");
@@ -654,10 +623,15 @@ mod tests {
             node: NodeId::from_bytes([2; 32]),
             nonce: 1,
             max_fence,
+            lease: LeaseLength::DEFAULT,
         };
         state.apply(&register(1_000));
         state.apply(&register(u64::MAX));
         assert_eq!(state.last_fence(), 1_000);
+        for (reported, last) in [(2_000, 2_000), (1_500, 2_000), (u64::MAX, 2_000)] {
+            state.apply(&Command::RaiseFence(reported));
+            assert_eq!(state.last_fence(), last, "after {reported}");
+        }
 
         let ledger = name("ledger");
         for (reported, next) in [(3, FIRST), (50_000, 50_000), (40_000, 50_000)] {
@@ -675,6 +649,7 @@ mod tests {
             node,
             nonce: 4,
             max_fence: 0,
+            lease: LeaseLength::DEFAULT,
         };
         let registered = state.apply(&register).registered;
         let (_, second) = registered.expect("there is room");
@@ -703,7 +678,7 @@ mod tests {
     fn an_adopted_role_keeps_its_fence_and_a_delayed_adoption_does_not_move_it() {
         let (mut state, first) = with_client();
         let mut register = |number, lease| {
-            let command = Command::RegisterWithLease {
+            let command = Command::Register {
                 node: NodeId::from_bytes([number; 32]),
                 nonce: 4,
                 max_fence: 0,

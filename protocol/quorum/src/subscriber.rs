@@ -9,16 +9,13 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Updates};
+use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Slot, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
-use crate::polls::{LARGE_POLLS_MAX, Polls, RECENT};
+use crate::polls::{Polls, RECENT};
 use crate::query::{Query, QueryReply};
-use crate::receiver::{Delivery, FIRST_LARGE_SLOT, GRACE, POSITION_MAX, TRANSIT_MIN};
+use crate::receiver::{Delivery, GRACE, POSITION_MAX, TRANSIT_MIN};
 use crate::state::{CHANNELS_MAX, first_position};
 use crate::timing::Timing;
-
-/// The listener's slot of the recent patterns, above those of the receiver and the claimants.
-const LISTENER: u8 = u8::MAX;
 
 /// The patterns of one process.
 #[derive(Debug)]
@@ -58,7 +55,7 @@ impl Subscriber {
             bytes_max,
             picker: ElectorPicker::new(timing),
             patterns: BTreeMap::new(),
-            polls: Polls::new(&[LISTENER], FIRST_LARGE_SLOT + LARGE_POLLS_MAX),
+            polls: Polls::new(1),
             transit: TRANSIT_MIN,
         }
     }
@@ -134,7 +131,7 @@ impl Subscriber {
             poll.queries += 1;
             let listener = ListenerId {
                 node: self.node,
-                slot: poll.slot,
+                slot: Slot::Patterns(poll.index),
             };
             let listen = Listen {
                 patterns,

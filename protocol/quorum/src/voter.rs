@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::compat::marked_nonce;
-
 /// The most seats that a mesh has.
 pub const SEATS_MAX: u8 = 7;
 
@@ -18,8 +16,7 @@ pub struct Voter {
     pub number: u64,
     /// A random number, so that no two voters have the same identity even if a clock was set back.
     ///
-    /// Its upper bits tell the voter's release and its state directory.
-    /// The log names the members of a group by `Voter` alone, in a format that release 0.1.1 reads too.
+    /// Its upper bits name the voter's state directory. The file `elector` stores nonces, so their layout must not change.
     pub nonce: u64,
 }
 
@@ -29,6 +26,11 @@ pub struct Voter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryId(u32);
 
+/// The upper 23 bits of a nonce whose other bits have the layout below.
+///
+/// A stored roster can list a voter whose whole nonce is random. That voter had no state directory, whatever its lower bits seem to say.
+const LAYOUT_MARK: u64 = 0x2e_52b8;
+const MARK_SHIFT: u32 = 41;
 const HAS_DIRECTORY: u64 = 1 << 40;
 const DIRECTORY_SHIFT: u32 = 16;
 const DIRECTORY_MAX: u32 = (1 << 24) - 1;
@@ -56,7 +58,6 @@ impl DirectoryId {
 }
 
 impl Voter {
-    /// A voter of this release.
     pub(crate) fn new(seat: u8, number: u64, directory: Option<DirectoryId>, random: u64) -> Self {
         let low = match directory {
             Some(DirectoryId(id)) => {
@@ -64,7 +65,7 @@ impl Voter {
             }
             None => random % HAS_DIRECTORY,
         };
-        let nonce = marked_nonce(low);
+        let nonce = LAYOUT_MARK << MARK_SHIFT | low;
         Voter {
             seat,
             number,
@@ -84,7 +85,8 @@ impl Voter {
     /// The state directory in which the voter stores what it has to remember.
     pub fn directory(self) -> Option<DirectoryId> {
         let id = (self.nonce >> DIRECTORY_SHIFT) as u32 & DIRECTORY_MAX;
-        (self.has_marked_nonce() && self.nonce & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
+        let is_marked = self.nonce >> MARK_SHIFT == LAYOUT_MARK;
+        (is_marked && self.nonce & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
     }
 }
 

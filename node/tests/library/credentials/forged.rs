@@ -2,7 +2,7 @@
 
 use rolecast::{MeshSecret, Node, Ownership};
 use rolecast_queue::{BackOff, DispatchQuery, FailedWorkers, ReportDetails, WorkerReport};
-use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since};
+use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since, Slot};
 use rolecast_test_support::within;
 
 use super::{DAY, guest, role, shop};
@@ -65,7 +65,7 @@ async fn a_guest_raises_no_position_beyond_the_clock() {
         let listen = |node: &Node, since| {
             let listener = ListenerId {
                 node: node.id(),
-                slot: 9,
+                slot: Slot::Channels(9),
             };
             let mut listen = Listen::new(listener, 0);
             listen.channels.push((role("shop:a"), since));

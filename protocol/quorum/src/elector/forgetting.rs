@@ -17,7 +17,7 @@ impl Elector {
     pub(super) fn forget_idle_channels(&mut self) {
         let is_crowded =
             |state: &&State| state.counts().channels + FORGOTTEN_AT_ONCE > CHANNELS_MAX;
-        let Some(state) = self.state_that_may_forget().filter(is_crowded) else {
+        let Some(state) = self.state_as_leader().filter(is_crowded) else {
             return;
         };
         let mut channels = Vec::from_iter(state.channels());
@@ -30,17 +30,15 @@ impl Elector {
 
     /// Whether an append has to wait until other channels are forgotten. Each pending proposal may add a channel.
     pub(super) fn awaits_room_for(&self, channel: &RoleName) -> bool {
-        self.state_that_may_forget().is_some_and(|state| {
+        self.state_as_leader().is_some_and(|state| {
             state.counts().channels + self.proposals.len() >= CHANNELS_MAX
                 && !state.remembers(channel)
         })
     }
 
-    fn state_that_may_forget(&self) -> Option<&State> {
+    fn state_as_leader(&self) -> Option<&State> {
         let replica = self.seat.replica().filter(|replica| replica.is_leader());
-        replica
-            .map(Replica::state)
-            .filter(|_| self.seat.supports_forgetting())
+        replica.map(Replica::state)
     }
 }
 

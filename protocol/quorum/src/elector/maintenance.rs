@@ -3,14 +3,13 @@
 use std::mem;
 use std::time::Duration;
 
-use rand::RngExt as _;
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::Time;
 
 use super::{Elector, Output, PeerMessage};
 use crate::ages::Moment;
-use crate::catch_up::CatchUp;
+use crate::catch_up::{CatchUpQuery, CatchUpReply};
 use crate::machine::StateMachine as _;
-use crate::query::{Health, Query, QueryReply, Status};
+use crate::query::{Query, QueryReply, Status};
 use crate::replica::Replica;
 use crate::state::{Command, Counts};
 use crate::voter::{SEATS_MAX, Seats};
@@ -124,14 +123,7 @@ impl Elector {
         if let Some((replica, max_fence)) = replica.zip(self.seat.foreign_ceiling())
             && replica.state().is_raised_by(max_fence)
         {
-            // The leader reports the fence as a client would, which every release understands. That client expires unused.
-            let node = NodeId::from_bytes([0; 32]);
-            let nonce = self.rng.random();
-            self.seat.append([Command::Register {
-                node,
-                nonce,
-                max_fence,
-            }]);
+            self.seat.append([Command::RaiseFence(max_fence)]);
         }
     }
 
@@ -201,31 +193,24 @@ impl Elector {
             .detect_gap(now, state.generation(), state.ordered(), others);
     }
 
-    /// Handles another elector's catch-up query or reply.
-    pub(super) fn on_catch_up(&mut self, now: Time, from: u8, catch_up: CatchUp, ages_ms: &[u64]) {
-        if self.group.is_none() || !(1..=SEATS_MAX).contains(&from) {
-            return;
+    pub(super) fn on_catch_up_query(&mut self, now: Time, from: u8, query: CatchUpQuery) {
+        if self.group.is_some() && (1..=SEATS_MAX).contains(&from) {
+            let reply = self.feed.serve_catch_up(now, query);
+            let message = PeerMessage::CatchUpReply(self.voter().seat, reply);
+            self.outputs.push_back(Output::Send(from, message));
         }
-        if !catch_up.is_query() {
-            let moments: Vec<Moment> = ages_ms.iter().map(|ms| Moment::before(now, *ms)).collect();
-            let next = self.feed.on_catch_up_reply(from, catch_up, &moments);
-            return self.send_catch_up(next);
-        }
-        let own = self.voter().seat;
-        let (reply, ages_ms) = self.feed.serve_catch_up(now, &catch_up);
-        let mut members = self.seat.members().iter();
-        let message = if members.any(|member| member.seat == from && member.reads_ages()) {
-            PeerMessage::CatchUpWithAges(own, reply, ages_ms)
-        } else {
-            PeerMessage::CatchUp(own, reply.without_headers())
-        };
-        self.outputs.push_back(Output::Send(from, message));
     }
 
-    fn send_catch_up(&mut self, catch_up: Option<(u8, CatchUp)>) {
+    pub(super) fn on_catch_up_reply(&mut self, now: Time, from: u8, reply: CatchUpReply) {
+        if self.group.is_some() {
+            let next = self.feed.on_catch_up_reply(now, from, reply);
+            self.send_catch_up(next);
+        }
+    }
+
+    fn send_catch_up(&mut self, query: Option<(u8, CatchUpQuery)>) {
         let own = self.voter().seat;
-        let sent =
-            catch_up.map(|(to, catch_up)| Output::Send(to, PeerMessage::CatchUp(own, catch_up)));
+        let sent = query.map(|(to, query)| Output::Send(to, PeerMessage::CatchUpQuery(own, query)));
         self.outputs.extend(sent);
     }
 
@@ -271,16 +256,14 @@ impl Elector {
             has_quorum: self.seat.has_quorum(),
             commit_index: replica.map_or(0, Replica::commit_index),
             counts: replica.map_or(Counts::default(), |replica| replica.state().counts()),
-            health: Some(Health {
-                precedence: self.seat.precedence(),
-                seats: self
-                    .seat
-                    .members()
-                    .iter()
-                    .map(|member| member.seat)
-                    .collect(),
-                wait_reason: (wait_reason.map(|why| why.to_string())).or_else(|| self.why_closed()),
-            }),
+            precedence: self.seat.precedence(),
+            group_seats: self
+                .seat
+                .members()
+                .iter()
+                .map(|member| member.seat)
+                .collect(),
+            wait_reason: (wait_reason.map(|why| why.to_string())).or_else(|| self.why_closed()),
         }
     }
 

@@ -6,7 +6,7 @@ use rolecast_membership::{Epoch, RoleName};
 
 use super::*;
 use crate::batch::{BatchBuilder, MESSAGE_BYTES_MAX};
-use crate::listeners::{Cursor, LISTEN_FOR, ListenerId, Since};
+use crate::listeners::{Cursor, LISTEN_FOR, ListenerId, Since, Slot};
 use crate::receiver::{Delivery, Receiver};
 use crate::state::first_position;
 
@@ -108,31 +108,24 @@ fn a_slow_subscriber_is_told_exactly_what_it_missed_of_each_channel() {
 }
 
 #[test]
-fn a_legacy_listener_gets_a_batch_without_its_headers() {
+fn a_listener_gets_a_batch_with_its_headers() {
     let (mut elector, client, now) = lone_elector();
     ask(&mut elector, now, 2, append_to("a", client, 1));
-    for (id, reads_headers) in [(3, true), (4, false)] {
-        let listen = Listen {
-            reads_headers,
-            channels: vec![("a".parse().expect("it is a name"), Since::Back(1))],
-            ..Listen::new(
-                ListenerId {
-                    node: client.node,
-                    slot: 0,
-                },
-                u32::MAX,
-            )
-        };
-        let Some(QueryReply::Updates(updates)) = ask(&mut elector, now, id, Query::Listen(listen))
-        else {
-            panic!("there is a message");
-        };
-        let batch = &updates.messages[0].batch;
-        assert_eq!(
-            (batch.messages().count(), batch.headers().count()),
-            (1, reads_headers.into())
-        );
-    }
+    let listener = ListenerId {
+        node: client.node,
+        slot: Slot::Channels(0),
+    };
+    let listen = Listen {
+        channels: vec![("a".parse().expect("it is a name"), Since::Back(1))],
+        ..Listen::new(listener, u32::MAX)
+    };
+    let Some(QueryReply::Updates(updates)) = ask(&mut elector, now, 3, Query::Listen(listen))
+    else {
+        panic!("there is a message");
+    };
+    let batch = &updates.messages[0].batch;
+    assert_eq!(batch.messages().count(), 1);
+    assert_eq!(Vec::from_iter(batch.headers()), ["a:1\n"]);
 }
 
 #[test]
@@ -150,7 +143,13 @@ fn senders_wait_for_a_listener_that_is_far_behind() {
                     position,
                 },
             )],
-            ..Listen::new(ListenerId { node, slot: 0 }, u32::MAX)
+            ..Listen::new(
+                ListenerId {
+                    node,
+                    slot: Slot::Channels(0),
+                },
+                u32::MAX,
+            )
         })
     };
     for number in 1..=40 {
@@ -217,7 +216,7 @@ fn the_positions_of_many_channels_are_raised_in_several_commands() {
     let name = |number: u32| number.to_string().parse().expect("it is a name");
     let listener = ListenerId {
         node: client.node,
-        slot: 0,
+        slot: Slot::Channels(0),
     };
     let listen = Listen {
         channels: (0..1_500).map(|number| (name(number), since)).collect(),
@@ -243,7 +242,7 @@ fn a_guest_that_is_far_behind_delays_only_its_own_channels() {
     let name = |name| RoleName::address(name).expect("it is a name");
     let listener = ListenerId {
         node: client.node,
-        slot: 0,
+        slot: Slot::Channels(0),
     };
     let to_channel = Listen {
         channels: vec![(name("shop:a"), Since::Back(32))],
@@ -301,9 +300,50 @@ fn a_client_beyond_the_limit_is_told_so_until_others_have_gone() {
 fn a_listener_beyond_the_limit_is_told_so() {
     let (mut elector, client, now) = lone_elector();
     let node = client.node;
-    let mut listen = Listen::new(ListenerId { node, slot: 0 }, 0);
+    let mut listen = Listen::new(
+        ListenerId {
+            node,
+            slot: Slot::Channels(0),
+        },
+        0,
+    );
     let channel: RoleName = "a".parse().expect("it is a name");
     listen.channels = vec![(channel, Since::Back(0)); 262_145];
     let refused = ask(&mut elector, now, 2, Query::Listen(listen));
     assert_eq!(refused, Some(QueryReply::Full(Limit::Listened)));
+}
+
+#[test]
+fn the_polls_of_one_node_do_not_replace_each_other() {
+    let now = Time::from_micros(1);
+    let node = NodeId::from_bytes([1; 32]);
+    let mut receiver = Receiver::new(node, u32::MAX, Timing::NEAR);
+    for number in 0..2_000 {
+        for name in [format!("{number}"), format!("{number}:*")] {
+            receiver.begin(now, RoleName::address(&name).expect("a name"), 0, now);
+        }
+    }
+    receiver.set_seats(now, &[1]);
+    let mut queries = Vec::from_iter(std::iter::from_fn(|| receiver.poll_query()));
+    let leases = (4..=240).map(LeaseLength::from);
+    for lease in leases.clone() {
+        let mut claimant = crate::Claimant::new(node, lease, Timing::NEAR);
+        claimant.set_seats(now, &[1]);
+        claimant.claim(now, "db".parse().expect("it is a name"));
+        let register = claimant.poll_query().expect("it registers first");
+        let client = Client {
+            lease,
+            ordinal: 1,
+            node,
+        };
+        claimant.handle_reply(now, register.id, Some(QueryReply::Registered(client)));
+        queries.extend(std::iter::from_fn(|| claimant.poll_query()));
+    }
+    let mut listeners = BTreeSet::new();
+    for query in queries {
+        if let Query::Listen(Listen { listener, .. }) = query.request.query {
+            assert!(listeners.insert(listener), "{:?} twice", listener.slot);
+        }
+    }
+    assert!(listeners.len() > leases.count() + 2);
 }

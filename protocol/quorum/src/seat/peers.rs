@@ -41,7 +41,7 @@ impl Affiliation {
     }
 }
 
-/// What a voter adds to its [`Presence`] for a peer that is not a legacy voter.
+/// What a voter adds to its [`Presence`] for a peer that it reaches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerStatus {
     pub(super) durable: DurableState,
@@ -62,11 +62,9 @@ pub(super) struct PeerStatus {
 pub(super) struct Peer {
     pub(super) voter: Voter,
     pub(super) presence: Presence,
-    /// The peer's last status; `None` for a legacy voter, and until the peer has received a hello from this seat.
+    /// The peer's last status; `None` until the peer has received a hello from this seat.
     pub(super) status: Option<PeerStatus>,
     pub(super) usage: PeerUsage,
-    /// Whether the peer is of release 0.1.2 or earlier.
-    pub(super) is_outdated: bool,
     /// Ticks since the last hello.
     silent_ticks: u8,
     /// Ticks since the first message.
@@ -80,9 +78,9 @@ impl Peer {
         self.silent_ticks < SILENT_TICKS
     }
 
-    /// Whether the peer has sent its status, or is a legacy voter that has none.
+    /// Whether the peer has sent its status.
     pub(super) fn is_introduced(&self) -> bool {
-        !self.voter.exchanges_status() || self.status.is_some()
+        self.status.is_some()
     }
 
     pub(super) fn is_leaving(&self) -> bool {
@@ -198,7 +196,7 @@ impl Peers {
     }
 
     /// Records the sender as the occupant of its seat; returns false if another process keeps the seat.
-    pub(super) fn observe(&mut self, from: Voter, is_outdated: bool, members: &[Voter]) -> bool {
+    pub(super) fn observe(&mut self, from: Voter, members: &[Voter]) -> bool {
         let slot = &mut self.seats[usize::from(from.seat)];
         match slot {
             Some(peer) if peer.voter == from => true,
@@ -214,7 +212,6 @@ impl Peers {
                     presence,
                     status: None,
                     usage: PeerUsage::default(),
-                    is_outdated,
                     silent_ticks: SILENT_TICKS,
                     known_ticks: 0,
                     is_fresh: false,

@@ -91,8 +91,7 @@ impl<M: StateMachine> Seat<M> {
         let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
         let may_forget =
             !self.durable.has_long_lease() && (is_drained || !self.all_have_directories());
-        let is_eligible =
-            (peer.voter.directory().is_some() || may_forget) && self.is_log_readable_by(peer);
+        let is_eligible = peer.voter.directory().is_some() || may_forget;
         (peer.presence.affiliation == Affiliation::Free && peer.is_introduced() && is_eligible)
             .then_some(peer.voter)
     }

@@ -5,7 +5,7 @@
 //! - A voter takes a peer's status only together with that peer's usage.
 //!
 //! So founders that have a majority of the directories know every channel of the generation before.
-//! A generation with a member that has no directory, or runs release 0.1.4 or earlier, counts as having used every channel.
+//! A generation with a member that has no directory counts as having used every channel.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::voter::Voter;
 
 /// What a voter sends of its usage, along with its status.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct UsageReport {
+pub(super) struct UsageReport {
     digest: u64,
     is_stored: bool,
     /// This is left out if the receiver has reported the same digest.
@@ -31,8 +31,6 @@ pub(crate) struct UsageReport {
 pub(super) struct PeerUsage {
     digest: u64,
     stored: Usage,
-    /// Whether the peer's release keeps no usage.
-    is_untracked: bool,
 }
 
 impl<M: StateMachine> Seat<M> {
@@ -55,7 +53,7 @@ impl<M: StateMachine> Seat<M> {
             } else {
                 self.peers.get(**member).map(|peer| &peer.usage.stored)
             };
-            !self.tracks_usage(**member)
+            member.directory().is_none()
                 || stored.is_some_and(|used| used.allows(generation, channel))
         };
         self.members().iter().filter(allows).count() > self.members().len() / 2
@@ -102,18 +100,6 @@ impl<M: StateMachine> Seat<M> {
         is_merged
     }
 
-    /// Handles a status without a report, whose sender may order messages in its `generation` without storing their channels.
-    pub(super) fn on_untracked_peer(&mut self, from: Voter, generation: Option<u64>) {
-        if let Some(known) = self.peers.usage_mut(from) {
-            known.is_untracked = true;
-        }
-        if let Some(generation) = generation {
-            self.durable
-                .used
-                .add(generation, &GenerationUsage::everything());
-        }
-    }
-
     /// Assumes the worst of a generation whose roster was stored without its usage.
     pub(super) fn complete_stored_usage(&mut self) {
         if let Some(last) = &self.durable.roster.group
@@ -134,7 +120,7 @@ impl<M: StateMachine> Seat<M> {
         let last = self.durable.roster.group.as_ref();
         let is_continued = last
             .is_some_and(|last| last.generation == generation && last.has_directories_of(members));
-        let mut usage = if !members.iter().all(|member| self.tracks_usage(*member)) {
+        let mut usage = if members.iter().any(|member| member.directory().is_none()) {
             GenerationUsage::everything()
         } else if is_continued {
             GenerationUsage::of([])
@@ -152,13 +138,5 @@ impl<M: StateMachine> Seat<M> {
             };
         }
         self.durable.used.add(generation, &usage);
-    }
-
-    fn tracks_usage(&self, member: Voter) -> bool {
-        member.directory().is_some()
-            && !self
-                .peers
-                .get(member)
-                .is_some_and(|peer| peer.usage.is_untracked)
     }
 }

@@ -144,7 +144,7 @@ impl Owners {
     /// Whether a client may take a role over. With a shorter lease, its ownership could end while the program relies on the predecessor's.
     pub(super) fn may_adopt(&self, client: Client, role: &RoleName, from: FormerOwner) -> bool {
         let is_meant = |owner: &Grant| owner.client == from.client && owner.claim == from.claim;
-        client.lease() >= from.client.lease()
+        client.lease >= from.client.lease
             && self.owner(role).is_some_and(is_meant)
             && !self.roles[role].has(client)
     }

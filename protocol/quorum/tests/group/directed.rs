@@ -5,8 +5,8 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
     Action, ActionResult, BatchBuilder, Client, Delivery, Directory, DirectoryId, DurableState,
-    Elector, ElectorConfig, LeaseLength, Output, Packet, PeerMessage, Query, QueryId, QueryReply,
-    Receiver, Timing, WaitReason,
+    Elector, ElectorConfig, LeaseLength, Output, PeerMessage, Query, QueryId, QueryReply, Receiver,
+    Timing, Usage, WaitReason,
 };
 
 struct Trio {
@@ -14,8 +14,6 @@ struct Trio {
     electors: Vec<Elector>,
     directories: [Option<Directory>; 3],
     writes: [Option<DurableState>; 3],
-    /// The packets of these electors end where those of release 0.1.4 do.
-    is_old: [bool; 3],
     /// The disks of these electors write nothing.
     is_stalled: [bool; 3],
     loses_catch_ups: bool,
@@ -30,7 +28,6 @@ impl Trio {
             electors: Vec::new(),
             directories: [None, None, None],
             writes: [None, None, None],
-            is_old: [false; 3],
             is_stalled: [false; 3],
             loses_catch_ups: false,
             started: 0,
@@ -82,10 +79,9 @@ impl Trio {
                 }
                 while let Some(output) = self.electors[index].poll_output() {
                     match output {
-                        Output::Send(_, PeerMessage::CatchUpWithAges(..))
-                            if self.loses_catch_ups => {}
+                        Output::Send(_, PeerMessage::CatchUpReply(..)) if self.loses_catch_ups => {}
                         Output::Send(seat, message) => {
-                            let message = over_the_wire(message, self.is_old[index]);
+                            let message = over_the_wire(&message);
                             self.electors[usize::from(seat) - 1].handle_message(self.now, message);
                         }
                         Output::Reply(_, reply) => replies.push(reply),
@@ -197,14 +193,8 @@ impl Trio {
 
 const NAMES: [&str; 4] = ["chat", "ledger", "ch*", "led*"];
 
-fn over_the_wire(message: PeerMessage, is_old: bool) -> PeerMessage {
-    let bytes = if is_old {
-        postcard::to_stdvec(&(vec![message], true))
-    } else {
-        postcard::to_stdvec(&Packet::new(vec![message]))
-    };
-    let packet: Packet = postcard::from_bytes(&bytes.unwrap()).unwrap();
-    packet.into_messages().remove(0)
+fn over_the_wire(message: &PeerMessage) -> PeerMessage {
+    postcard::from_bytes(&postcard::to_stdvec(message).unwrap()).unwrap()
 }
 
 fn name(role: &str) -> RoleName {
@@ -229,7 +219,7 @@ fn stalled_disks_end_no_lease_and_hold_back_fences_beyond_the_ceiling() {
     let client = trio.client();
     trio.act(client, 1, Action::Claim(name("before")));
     trio.is_stalled = [true; 3];
-    trio.begin(client.ordinal() + 1_000_000);
+    trio.begin(client.ordinal + 1_000_000);
     trio.act(client, 2, Action::Claim(name("beyond")));
     for _ in 0..30 {
         assert_eq!(trio.owned_by(client), 1);
@@ -296,13 +286,13 @@ fn a_first_message_waits_until_any_majority_would_report_its_loss() {
 }
 
 #[test]
-fn a_group_with_an_elector_of_an_earlier_release_may_have_used_every_role() {
+fn a_generation_whose_channels_were_not_stored_may_have_used_every_role() {
     let mut trio = Trio::new();
     let mut holder = trio.holder();
     trio.losses_of(&mut holder);
-    trio.is_old[2] = true;
-    trio.pass(2_000);
-    trio.is_old[2] = false;
+    for directory in trio.directories.iter_mut().flatten() {
+        directory.stored.used = Usage::default();
+    }
     trio.restart();
     assert_eq!(trio.losses_of(&mut holder).len(), NAMES.len());
 }

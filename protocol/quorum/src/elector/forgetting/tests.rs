@@ -6,7 +6,7 @@ use rolecast_membership::{Epoch, NodeId, Time};
 
 use super::*;
 use crate::batch::BatchBuilder;
-use crate::elector::{ElectorConfig, Output, Packet, QueryId};
+use crate::elector::{ElectorConfig, Output, QueryId};
 use crate::leases::LeaseLength;
 use crate::listeners::LISTEN_FOR;
 use crate::query::{Query, QueryReply};
@@ -20,8 +20,6 @@ const NODE: NodeId = NodeId::from_bytes([1; 32]);
 struct Mesh {
     now: Time,
     electors: Vec<Elector>,
-    /// The seat whose packets have the form of release 0.1.2.
-    outdated: Option<u8>,
     queries: u64,
     replies: BTreeMap<QueryId, QueryReply>,
     client: Option<Client>,
@@ -33,13 +31,12 @@ struct Mesh {
 }
 
 impl Mesh {
-    fn new(outdated: Option<u8>) -> Self {
+    fn new() -> Self {
         let now = Time::from_micros(1);
         let elector = |seat| Elector::new(now, ElectorConfig::new(seat, 3, 1, seat.into()));
         let mut mesh = Mesh {
             now,
             electors: (1..=3).map(elector).collect(),
-            outdated,
             queries: 0,
             replies: BTreeMap::new(),
             client: None,
@@ -63,11 +60,10 @@ impl Mesh {
     }
 
     /// Replaces the process in the first seat that does not lead, and returns whether the group admits it.
-    fn restart_follower(&mut self, is_outdated: bool) -> bool {
+    fn restart_follower(&mut self) -> bool {
         let index = usize::from(self.leader() == 0);
         let seat = index as u8 + 1;
         let number = self.electors[index].voter().number + 1_000_000;
-        self.outdated = is_outdated.then_some(seat);
         self.electors[index] = Elector::new(self.now, ElectorConfig::new(seat, 3, number, number));
         self.tick(100);
         self.electors[index].seat().has_quorum()
@@ -112,12 +108,8 @@ impl Mesh {
             while let Some(output) = self.electors[from].poll_output() {
                 match output {
                     Output::Send(seat, message) => {
-                        let mut packet = Packet::new(vec![message]);
-                        packet.is_current = self.outdated != Some(from as u8 + 1);
                         let to = usize::from(seat) - 1;
-                        for message in packet.into_messages() {
-                            self.electors[to].handle_message(self.now, message);
-                        }
+                        self.electors[to].handle_message(self.now, message);
                         due.push_back(to);
                     }
                     Output::Reply(id, reply) => drop(self.replies.insert(id, reply)),
@@ -207,7 +199,7 @@ fn name(text: &str) -> RoleName {
 
 #[test]
 fn any_number_of_channels_is_ordered_without_a_repeated_position_or_a_report_of_loss() {
-    let mut mesh = Mesh::new(None);
+    let mut mesh = Mesh::new();
     for role in ["busy", "idle", "unused", "order:*"] {
         mesh.hold(role);
     }
@@ -223,19 +215,18 @@ fn any_number_of_channels_is_ordered_without_a_repeated_position_or_a_report_of_
         assert_eq!(busy, expected);
         assert_eq!(mesh.take_delivered(), ["busy"]);
     }
-    assert!(mesh.restart_follower(false));
+    assert!(mesh.restart_follower());
     assert!(mesh.append("idle", 1) > idle.map(|position| position + 1));
     for channel in ["unused", "order:0:0"] {
         assert_eq!(mesh.take_delivered().len(), 1);
         mesh.append(channel, 1);
     }
     assert_eq!(mesh.take_delivered(), ["order:0:0"]);
-    assert!(!mesh.restart_follower(true), "it would repeat positions");
 }
 
 #[test]
 fn a_holder_that_was_away_is_told_of_the_lost_messages_of_a_forgotten_channel() {
-    let mut mesh = Mesh::new(None);
+    let mut mesh = Mesh::new();
     let roles = ["ledger", "order:*"];
     for role in roles {
         mesh.hold(role);
@@ -253,15 +244,4 @@ fn a_holder_that_was_away_is_told_of_the_lost_messages_of_a_forgotten_channel() 
         mesh.receiver.set_full(mesh.now, &name(role), false);
         assert_eq!(mesh.take_delivered(), [format!("missed {role}")]);
     }
-}
-
-#[test]
-fn no_channel_is_forgotten_until_the_last_outdated_elector_is_replaced() {
-    let mut mesh = Mesh::new(None);
-    assert!(mesh.restart_follower(true));
-    assert_eq!(mesh.use_channels("a", CHANNELS_MAX + 1).len(), CHANNELS_MAX);
-    assert!(mesh.restart_follower(true));
-    assert_eq!(mesh.append("b", 1), None);
-    assert!(mesh.restart_follower(false));
-    assert!(mesh.append("b", 1).is_some());
 }

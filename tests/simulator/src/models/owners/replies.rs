@@ -63,15 +63,15 @@ impl Replies {
                 }
                 let latest = self.renewed_at.entry(asker.0.0).or_default();
                 *latest = sent.max(*latest);
-                if client.lease().is_long() {
-                    long_client = client.ordinal();
+                if client.lease.is_long() {
+                    long_client = client.ordinal;
                 }
                 owned.iter().map(|grant| grant.fence).max()
             }
             (QueryReply::Updates(updates), _) => {
                 updates.grants.iter().map(|grant| grant.fence).max()
             }
-            (QueryReply::Registered(client), _) => Some(client.ordinal()),
+            (QueryReply::Registered(client), _) => Some(client.ordinal),
             (QueryReply::Executed(ActionResult::Appended { first }), _) => {
                 Some(first / POSITIONS_PER_FENCE)
             }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use rolecast::{InboxItem, Node, RegisterError};
-use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since};
+use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since, Slot};
 use rolecast_sim::{Check, Sim, secs};
 
 const AT_ONCE: Duration = Duration::from_millis(500);
@@ -61,7 +61,13 @@ fn one_role_too_many_is_refused_and_the_others_get_their_messages() {
         let (elector, other) = start(&sim).await;
         let mut ledger = other.register("ledger").await.unwrap();
         let node = elector.id();
-        let mut listen = Listen::new(ListenerId { node, slot: 200 }, 0);
+        let mut listen = Listen::new(
+            ListenerId {
+                node,
+                slot: Slot::Channels(200),
+            },
+            0,
+        );
         listen.channels = vec![("a".parse().unwrap(), Since::Back(0))];
         let QueryReply::Updates(updates) = ask(&elector, Query::Listen(listen.clone())).await
         else {
