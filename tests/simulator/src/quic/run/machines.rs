@@ -206,11 +206,6 @@ impl World<'_> {
             })
             .await?;
             store.state().keepers = seats;
-            // Scripts for release 0.1.3 do this.
-            if stream.percent(25) {
-                let recovered = self.operator(store).recover_store().await;
-                recovered.map_err(|error| self.broken_store(error.to_string()))?;
-            }
         }
         if !owner.is_owner() {
             return Err(self.broken_store("a resize has ended a lease".to_owned()));
@@ -231,7 +226,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Follows the procedure of release 0.1.3: new seats start, the others restart with the new number, surplus ones stop, and the store is recovered.
+    /// Resizes without the command, as electors without state directories do: new seats start, the others restart with the new number, surplus ones stop, and the store is recovered.
     async fn resize_by_restarts(&mut self, store: &Store, seats: Slot) -> Result<(), Violation> {
         let before = store.keepers();
         self.add_machines(store, seats).await?;
