@@ -33,7 +33,7 @@ pub use valid::{Impossible, NODES_MAX};
 /// A run before it runs: the mesh, what breaks in it, and what is asked of it.
 ///
 /// Everything that a seed draws before the run is expanded here; the seed itself only feeds the random streams of the run, one for each purpose and place.
-/// So a scenario means the same to every version of the simulator, however that version draws scenarios.
+/// So a scenario keeps its meaning when the drawing of scenarios changes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Scenario {
     /// The family that it was drawn from.

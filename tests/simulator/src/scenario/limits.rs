@@ -16,9 +16,8 @@ pub(super) enum ProfileData {
     Fast,
 }
 
-/// How [`Limits`] are written; what a line does not name has its usual value.
+/// How [`Limits`] are written.
 #[derive(Serialize, Deserialize)]
-#[serde(default)]
 pub(super) struct LimitsData {
     payload_bytes_max: usize,
     large_bytes_min: usize,
@@ -112,11 +111,5 @@ impl From<&Limits> for LimitsData {
             gap_after_us: micros(limits.gap_after),
             forget_after_us: micros(limits.forget_after),
         }
-    }
-}
-
-impl Default for LimitsData {
-    fn default() -> Self {
-        LimitsData::from(&Limits::default())
     }
 }

@@ -187,7 +187,6 @@ pub struct Span {
     /// For how long.
     pub for_us: u64,
     /// From whom to whom nothing gets through.
-    #[serde(rename = "ways")]
     pub edges: Vec<Edge>,
 }
 

@@ -1,7 +1,8 @@
-//! The one line that repeats a run, on any machine and at any later commit.
+//! The one line that repeats a run on any machine.
 //!
 //! It holds the whole scenario: JSON, compressed (zlib, RFC 1950, whose checksum shows damage) and written in the letters of base64url (RFC 4648).
 //! A line that would be too long to copy is kept in a file, which the line then names: `v1:@path`.
+//! Only the present fields of a scenario are read, so a commit that renames one converts the stored lines.
 //!
 //! The line of a [model](crate::models) holds only the model's name and the seed, so it repeats a run only at the same commit.
 
@@ -213,14 +214,14 @@ fn unpack(body: &str) -> Result<Case, ReplayError> {
     Ok(scenario.into())
 }
 
-/// The first field of the line that this version does not know, unless its value is empty.
+/// The first field of the line that this version does not know.
 fn unknown(said: &Value, understood: &Value) -> Option<String> {
     match (said, understood) {
         (Value::Object(said), Value::Object(understood)) => {
             said.iter()
                 .find_map(|(name, value)| match understood.get(name) {
                     Some(known) => unknown(value, known),
-                    None => (!is_nothing(value)).then(|| name.clone()),
+                    None => Some(name.clone()),
                 })
         }
         (Value::Array(said), Value::Array(understood)) => {
@@ -228,15 +229,6 @@ fn unknown(said: &Value, understood: &Value) -> Option<String> {
             pairs.find_map(|(said, understood)| unknown(said, understood))
         }
         _ => None,
-    }
-}
-
-/// Whether this is a value that serialization omits.
-fn is_nothing(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Array(list) => list.is_empty(),
-        _ => false,
     }
 }
 
@@ -326,8 +318,6 @@ mod tests {
                 "{refused}"
             );
         }
-        let nothing: fn(&mut Value) = |said| said["tides"] = Value::Null;
-        assert!(decode(&line(nothing)).is_ok());
     }
 
     #[test]

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::scenario::plan::Slot;
 
 mod draw;
-mod mode;
 mod patterns;
 mod turnover;
 
@@ -104,7 +103,7 @@ pub enum Ask {
         /// The role concerned.
         role: RoleIndex,
         /// What is to be promised.
-        #[serde(flatten, with = "mode::ModeData")]
+        #[serde(flatten)]
         mode: Mode,
         /// How many messages.
         count: u8,
@@ -114,7 +113,7 @@ pub enum Ask {
     /// Send a batch to all holders of all roles that have names.
     Pattern {
         /// What is to be promised.
-        #[serde(flatten, with = "mode::ModeData")]
+        #[serde(flatten)]
         mode: Mode,
         /// How many messages.
         count: u8,
@@ -126,7 +125,7 @@ pub enum Ask {
         /// The role concerned.
         role: RoleIndex,
         /// The mode of its announcement; its chunks do not wait for other members.
-        #[serde(flatten, with = "mode::ModeData")]
+        #[serde(flatten)]
         mode: Mode,
         /// How many chunks.
         chunks: u8,
@@ -144,7 +143,7 @@ pub enum Ask {
         /// The role concerned.
         role: RoleIndex,
         /// What is to be promised.
-        #[serde(flatten, with = "mode::ModeData")]
+        #[serde(flatten)]
         mode: Mode,
         /// The length of the payload in bytes.
         bytes: u32,

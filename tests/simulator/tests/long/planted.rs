@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// Asserts that each bug of a level shows at its seed in `sim/canaries.txt`.
+/// Asserts that each bug of a level shows at its seed in `tests/simulator/canaries.txt`.
 ///
 /// Each bug has a name and a limit for the search. `shows` has to check that the seed passes without the bug.
 pub(crate) fn assert_found<Bug: Copy>(
