@@ -1,6 +1,6 @@
 //! Tests programs that use Rolecast in virtual time, through partitions, losses and crashes; `docs/guides/testing.md` is the guide.
 //!
-//! Begin with [`check`], which runs a test once for each seed, and prints the command that replays a failure.
+//! Begin with [`check()`], which runs a test once for each seed, and prints the command that replays a failure.
 //! [`Sim`] is the handle through which the test starts nodes and injects faults.
 //!
 //! The nodes are whole nodes, with QUIC and TLS, on a UDP network in memory.

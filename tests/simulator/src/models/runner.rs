@@ -1,4 +1,4 @@
-//! Runs a model in the harness of [`rolecast_sim::check`], and turns the result into an [`Outcome`].
+//! Runs a model in the harness of [`rolecast_sim::check()`], and turns the result into an [`Outcome`].
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
