@@ -30,7 +30,7 @@ use crate::shared::{Executor, Shared, Tasks, lock};
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use crate::socket::SystemSocket;
 use crate::timing::{ANSWER, DRAIN, DRAIN_IN_ORDER, LATE, LINGER, SETUP};
-use crate::tls;
+use crate::version::Version;
 
 /// One UDP socket with one QUIC endpoint on it, and at most one link to each node.
 ///
@@ -73,13 +73,14 @@ pub struct Transport {
 impl Transport {
     /// Binds the socket and starts to accept. Must be called inside a tokio runtime.
     pub fn bind(config: TransportConfig) -> Result<(Transport, Events), BindError> {
-        Transport::bind_speaking(config, tls::ALPN)
+        Transport::bind_speaking(config, Version::OWN, Version::OWN.alpn())
     }
 
-    /// As [`Transport::bind`], with the protocol version given.
+    /// As [`Transport::bind`], for a node of this version that offers these protocols.
     pub(crate) fn bind_speaking(
         config: TransportConfig,
-        alpn: &[u8],
+        version: Version,
+        alpn: Vec<Vec<u8>>,
     ) -> Result<(Transport, Events), BindError> {
         let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
         let settings = Arc::new(Settings::new(&config, alpn).map_err(BindError::Tls)?);
@@ -87,7 +88,7 @@ impl Transport {
             Socket::Abstract { runtime, .. } => Executor::Given(runtime.clone()),
             Socket::Bind(_) | Socket::Bound(_) => Executor::Tokio(runtime),
         };
-        let shared = Arc::new(Shared::new(&config, Tasks(tasks)));
+        let shared = Arc::new(Shared::new(&config, version, Tasks(tasks)));
         let is_abstract = matches!(config.socket, Socket::Abstract { .. });
         let (socket, quic_runtime) = open(config.socket, &shared.dials)?;
         let local_addr = socket.local_addr()?;
@@ -376,12 +377,18 @@ async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: 
         Ok(None) => tracing::debug!(%addr, "dial ended: there is another connection to that node"),
         Err(problem) => {
             let why = match problem.as_dial_error() {
-                DialError::AnotherMesh if shared.trust.may().is_guest() => DialError::RefusedByPeer(
-                    "the credential is of another mesh or of a retired secret, or that node's release knows no credentials".to_owned(),
-                ),
+                DialError::AnotherMesh if shared.trust.may().is_guest() => {
+                    DialError::RefusedByPeer(
+                        "the credential is of another mesh or of a retired secret".to_owned(),
+                    )
+                }
                 // TLS's own words change with every second, and speak of a certificate.
-                DialError::RefusedByPeer(why) if shared.trust.may().is_guest() && why.starts_with("it has expired") => {
-                    DialError::RefusedByPeer("the credential has expired, by that node's clock".to_owned())
+                DialError::RefusedByPeer(why)
+                    if shared.trust.may().is_guest() && why.starts_with("it has expired") =>
+                {
+                    DialError::RefusedByPeer(
+                        "the credential has expired, by that node's clock".to_owned(),
+                    )
                 }
                 why => why,
             };

@@ -143,6 +143,9 @@ pub enum LinkEnd {
     Lost(String),
 }
 
+/// What to do about a node of another protocol.
+pub(crate) const SAME_RELEASE: &str = "run the same release on all nodes";
+
 /// Why a dial failed. Nothing was sent to any application.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -167,8 +170,8 @@ pub enum DialError {
     /// The certificate of the node there is of no use, for instance because it has expired.
     #[error("its certificate is refused: {0}")]
     CertificateRefused(String),
-    /// The node there speaks another version of the protocol.
-    #[error("it speaks another protocol version: {0}")]
+    /// The node there speaks another version of the protocol. The text names the releases of both nodes.
+    #[error("it speaks another protocol version ({0}): {SAME_RELEASE}")]
     Version(String),
     /// Another node was expected at this address.
     #[error("node {found} is at this address")]
@@ -206,7 +209,7 @@ pub enum RefusalReason {
     #[error("it refused this node's certificate: {0}")]
     RefusedByPeer(String),
     /// The dialler speaks another version of the protocol.
-    #[error("it speaks another protocol version: {0}")]
+    #[error("it speaks another protocol version ({0}): {SAME_RELEASE}")]
     Version(String),
     /// The dialler did not finish its handshake in time.
     #[error("it did not finish its handshake in time")]

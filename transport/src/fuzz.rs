@@ -1,4 +1,4 @@
-//! The fuzz target of the deframer; that of the preface is in its own module.
+//! The fuzz target of the deframer.
 
 use bytes::Bytes;
 use rolecast_test_support::fuzz;

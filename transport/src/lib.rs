@@ -47,6 +47,7 @@ mod statement;
 mod timing;
 mod tls;
 mod trust;
+mod version;
 mod visitor;
 mod writer;
 

@@ -3,7 +3,7 @@
 use quinn::{ConnectionError, ReadError, TransportErrorCode, VarInt, WriteError};
 use rolecast_membership::NodeId;
 
-use crate::event::{DialError, LinkEnd, RefusalReason};
+use crate::event::{DialError, LinkEnd, RefusalReason, SAME_RELEASE};
 use crate::link::CloseCode;
 
 /// Why a connection did not become, or is no longer, a link.
@@ -15,6 +15,8 @@ pub(crate) enum Problem {
     Violation(String),
     /// The peer's credential is revoked, has expired, or is none.
     Refused(String),
+    /// The peer speaks another protocol; these are the releases of both ends.
+    OtherProtocol { own: &'static str, theirs: String },
     /// The setup took too long.
     TimedOut,
     /// Another node than the expected one answered.
@@ -47,8 +49,10 @@ pub(crate) mod code {
     pub(crate) const VIOLATION: VarInt = VarInt::from_u32(0x1_0004);
     /// The peer did not get ready in time.
     pub(crate) const TIMED_OUT: VarInt = VarInt::from_u32(0x1_0005);
-    /// The peer's credential or secret is not valid any more.
+    /// The peer's credential or secret is not valid any more, or its protocol cannot tell releases.
     pub(crate) const REFUSED: VarInt = VarInt::from_u32(0x1_0008);
+    /// The ends speak different protocols, and the reason is the release of the one that closes.
+    pub(crate) const RELEASE: VarInt = VarInt::from_u32(0x1_0009);
     /// The whole transport is closing.
     pub(crate) const CLOSING: VarInt = VarInt::from_u32(0x1_0006);
 }
@@ -59,6 +63,14 @@ impl Problem {
         match self {
             Problem::Violation(what) => (code::VIOLATION, what.clone()),
             Problem::Refused(why) => (code::REFUSED, why.clone()),
+            // A peer that cannot ask for this node's release shows the reason of this code to its operator.
+            Problem::OtherProtocol { own, theirs } => {
+                let why = format!(
+                    "its protocol is another one: {}; {SAME_RELEASE}",
+                    releases(own, theirs)
+                );
+                (code::REFUSED, why)
+            }
             Problem::NotExpected(_) => (code::NOT_EXPECTED, "another node was expected".into()),
             Problem::SameKey { same_process } => {
                 let code = if *same_process {
@@ -96,6 +108,7 @@ impl Problem {
     pub(crate) fn as_dial_error(&self) -> DialError {
         match self {
             Problem::Violation(what) => DialError::Violation(what.clone()),
+            Problem::OtherProtocol { own, theirs } => DialError::Version(releases(theirs, own)),
             Problem::Refused(why) => DialError::CertificateRefused(why.clone()),
             Problem::Connection(ConnectionError::ApplicationClosed(close))
                 if close.error_code == code::REFUSED =>
@@ -129,6 +142,9 @@ impl Problem {
     pub(crate) fn as_refusal(&self) -> Option<RefusalReason> {
         match self {
             Problem::Violation(what) => Some(RefusalReason::Violation(what.clone())),
+            Problem::OtherProtocol { own, theirs } => {
+                Some(RefusalReason::Version(releases(theirs, own)))
+            }
             Problem::Refused(why) => Some(RefusalReason::Certificate(why.clone())),
             Problem::TimedOut | Problem::Connection(ConnectionError::TimedOut) => {
                 Some(RefusalReason::TimedOut)
@@ -211,6 +227,11 @@ impl From<WriteError> for Problem {
             other => Problem::Violation(format!("a stream was refused: {other}")),
         }
     }
+}
+
+/// Names the releases of both ends, for the operator of the node with the release `reader`.
+fn releases(other: &str, reader: &str) -> String {
+    format!("it runs release {other}, and this node release {reader}")
 }
 
 /// How TLS failed.

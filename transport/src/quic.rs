@@ -51,9 +51,9 @@ impl<T> Sides<T> {
 
 impl Settings {
     /// The settings for this node; `Err` says why its certificate cannot be used.
-    pub(crate) fn new(config: &TransportConfig, alpn: &[u8]) -> Result<Self, String> {
+    pub(crate) fn new(config: &TransportConfig, alpn: Vec<Vec<u8>>) -> Result<Self, String> {
         let keys = Keys::derive(config);
-        let client = Arc::new(tls::client_config(&config.trust, alpn)?);
+        let client = Arc::new(tls::client_config(&config.trust, alpn.clone())?);
         let server = Arc::new(tls::server_config(&config.trust, alpn)?);
         let client = |initial| {
             let transport = Arc::new(transport_config(End::Dials, initial, None));

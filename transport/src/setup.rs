@@ -18,7 +18,7 @@ use tracing::Instrument as _;
 use crate::event::{LinkEnd, TransportEvent};
 use crate::link::{Link, chain_of};
 use crate::peers::{Peers, Proposal};
-use crate::preface::{MINOR, Preface};
+use crate::preface::Preface;
 use crate::problem::{Problem, code};
 use crate::reader::read_link;
 use crate::shared::{Shared, lock};
@@ -61,6 +61,8 @@ impl Setup {
     }
 
     async fn settle(&self, expected: Option<NodeId>) -> Result<Option<AnnouncedLink>, Problem> {
+        let version = self.shared.version;
+        version.check(&self.connection, self.dialled).await?;
         let (peer, may) = self.identify()?;
         if expected.is_some_and(|expected| expected != peer) {
             return Err(Problem::NotExpected(peer));
@@ -184,7 +186,6 @@ impl Setup {
 
     fn preface(&self, proposal: Proposal) -> Preface {
         Preface {
-            minor: MINOR,
             instance: self.shared.instance,
             attempt: proposal.attempt,
             oldest: proposal.oldest,

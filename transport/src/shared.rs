@@ -19,6 +19,7 @@ use crate::packet_sizes::PacketSizes;
 use crate::peers::Peers;
 use crate::queue::Queue;
 use crate::trust::Trust;
+use crate::version::Version;
 use crate::writer::flush_link;
 
 /// What all tasks of one transport share.
@@ -26,6 +27,7 @@ pub(crate) struct Shared {
     pub(crate) node_id: NodeId,
     pub(crate) trust: Trust,
     pub(crate) instance: u64,
+    pub(crate) version: Version,
     pub(crate) limits: Limits,
     pub(crate) tasks: Tasks,
     pub(crate) queue: Queue,
@@ -47,12 +49,13 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(config: &TransportConfig, tasks: Tasks) -> Self {
+    pub(crate) fn new(config: &TransportConfig, version: Version, tasks: Tasks) -> Self {
         let node_id = config.trust.node_id();
         Shared {
             node_id,
             trust: config.trust.clone(),
             instance: config.instance,
+            version,
             limits: config.limits.clone(),
             tasks,
             queue: Queue::new(&config.limits),

@@ -27,40 +27,38 @@ use rustls::{
 
 use crate::trust::{Trust, TrustError};
 
-/// The protocol and its major version, as TLS negotiates it (RFC 7301); tests in `protocol` and `membership` fail when it has to rise.
-pub(crate) const ALPN: &[u8] = b"rolecast/5";
 /// What every node is called in TLS; a node is known by its key, so the name says nothing.
 pub(crate) const SERVER_NAME: &str = "rolecast";
 
 /// How this node dials.
-pub(crate) fn client_config(trust: &Trust, alpn: &[u8]) -> Result<QuicClientConfig, String> {
+pub(crate) fn client_config(trust: &Trust, alpn: Vec<Vec<u8>>) -> Result<QuicClientConfig, String> {
     QuicClientConfig::try_from(tls_client_config(trust, alpn)?).map_err(|why| why.to_string())
 }
 
 /// How this node answers.
-pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConfig, String> {
+pub(crate) fn server_config(trust: &Trust, alpn: Vec<Vec<u8>>) -> Result<QuicServerConfig, String> {
     QuicServerConfig::try_from(tls_server_config(trust, alpn)?).map_err(|why| why.to_string())
 }
 
-fn tls_client_config(trust: &Trust, alpn: &[u8]) -> Result<rustls::ClientConfig, String> {
+fn tls_client_config(trust: &Trust, alpn: Vec<Vec<u8>>) -> Result<rustls::ClientConfig, String> {
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|why| why.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(trust)))
         .with_client_cert_resolver(Arc::new(trust.clone()));
-    config.alpn_protocols = vec![alpn.to_vec()];
+    config.alpn_protocols = alpn;
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-fn tls_server_config(trust: &Trust, alpn: &[u8]) -> Result<rustls::ServerConfig, String> {
+fn tls_server_config(trust: &Trust, alpn: Vec<Vec<u8>>) -> Result<rustls::ServerConfig, String> {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|why| why.to_string())?
         .with_client_cert_verifier(Arc::new(NodeVerifier::new(trust)))
         .with_cert_resolver(Arc::new(trust.clone()));
-    config.alpn_protocols = vec![alpn.to_vec()];
+    config.alpn_protocols = alpn;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -356,6 +354,7 @@ mod tests {
     use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
     use super::*;
+    use crate::version::Version;
     use crate::{MeshSecret, NodeKey};
 
     /// Whether a server goes on after a client's hello.
@@ -387,9 +386,9 @@ mod tests {
                 .with_no_client_auth()
                 .with_cert_resolver(Arc::new(trust.clone()));
             assert!(agree(client.clone(), server.clone()), "{version:?}");
-            let answering = tls_server_config(&trust, ALPN).unwrap();
+            let answering = tls_server_config(&trust, Version::OWN.alpn()).unwrap();
             assert_eq!(agree(client, answering), is_spoken, "{version:?}");
-            let dialling = tls_client_config(&trust, ALPN).unwrap();
+            let dialling = tls_client_config(&trust, Version::OWN.alpn()).unwrap();
             assert_eq!(agree(dialling, server), is_spoken, "{version:?}");
         }
     }

@@ -70,7 +70,7 @@ fn advice(addr: &SocketAddr, why: &DialError) -> String {
             "the certificate of the node at {addr} cannot be accepted ({why}): start that node with one that is valid"
         ),
         DialError::Version(why) => format!(
-            "the node at {addr} speaks another version of the protocol ({why}): build all programs with the same version"
+            "the node at {addr} speaks another version of the protocol ({why}): build all programs of the mesh with the same release"
         ),
         DialError::Violation(why) => format!(
             "what answers at {addr} does not speak the protocol as a node does ({why}): is it the address of one?"

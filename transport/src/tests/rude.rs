@@ -13,6 +13,7 @@ use crate::preface::Preface;
 use crate::problem::code;
 use crate::quic::Settings;
 use crate::tls;
+use crate::version::Version;
 
 /// One connection to a node, made by hand, with the greater node id, so that the node decides.
 struct Rude {
@@ -26,7 +27,7 @@ struct Rude {
 impl Rude {
     async fn connect(node: &Node) -> Self {
         let (_, large) = ordered_keys();
-        let settings = Settings::new(&config(mesh(&large), 1), tls::ALPN).unwrap();
+        let settings = Settings::new(&config(mesh(&large), 1), Version::OWN.alpn()).unwrap();
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let runtime = std::sync::Arc::new(TokioRuntime);
         let endpoint = Endpoint::new(settings.endpoint.clone(), None, socket, runtime).unwrap();
@@ -46,7 +47,6 @@ impl Rude {
     async fn link(node: &mut Node) -> (Self, RecvStream) {
         let mut rude = Rude::connect(node).await;
         let preface = Preface {
-            minor: 0,
             instance: 1,
             attempt: 1,
             oldest: 1,
@@ -169,11 +169,11 @@ async fn half_a_frame_before_the_connection_closes_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_rubbish_preface_is_refused() {
+async fn a_preface_that_is_cut_off_is_refused() {
     let mut node = polite();
     let mut rude = Rude::connect(&node).await;
-    let request = b"GET / HTTP/1.1\r\nHost: example\r\n\r\n";
-    rude.control.write_all(request).await.unwrap();
+    rude.control.write_all(&[1; 23]).await.unwrap();
+    rude.control.finish().unwrap();
     let why = node
         .until(|event| match event {
             TransportEvent::Refused { why, .. } => Some(why.clone()),
@@ -203,7 +203,7 @@ async fn a_peer_that_says_nothing_is_refused_in_time() {
 #[tokio::test]
 async fn a_dialled_node_that_breaks_the_protocol_is_told_apart() {
     let (_, large) = ordered_keys();
-    let settings = Settings::new(&config(mesh(&large), 1), tls::ALPN).unwrap();
+    let settings = Settings::new(&config(mesh(&large), 1), Version::OWN.alpn()).unwrap();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let addr = socket.local_addr().unwrap();
     let server = (**settings.server.towards(addr.ip())).clone();
@@ -214,6 +214,7 @@ async fn a_dialled_node_that_breaks_the_protocol_is_told_apart() {
     let connection = endpoint.accept().await.unwrap().await.unwrap();
     let mut control = connection.open_uni().await.unwrap();
     control.write_all(b"what do you want?").await.unwrap();
+    control.finish().unwrap();
     let why = node
         .until(|event| match event {
             TransportEvent::DialFailed { why, .. } => Some(why.clone()),

@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 
 use super::harness::{Node, config, linked, mesh};
 use crate::event::{DialError, RefusalReason, StreamKind, TransportEvent};
+use crate::version::{RELEASE, Version};
 use crate::{Limits, MeshSecret, NodeKey, Transport, Trust, TrustError, tls};
 
 fn refused(event: &TransportEvent) -> Option<RefusalReason> {
@@ -47,18 +48,56 @@ async fn another_secret_is_refused_at_both_ends() {
     assert_eq!(stranger.transport.counters().dials_failed, 1);
 }
 
+fn speaking(version: Version, alpn: Vec<Vec<u8>>) -> Node {
+    let config = config(mesh(&NodeKey::generate()), 1);
+    let (transport, events) = Transport::bind_speaking(config, version, alpn).unwrap();
+    Node::of(transport, events)
+}
+
+fn names_releases(other: &str, reader: &str) -> String {
+    format!(
+        "it speaks another protocol version (it runs release {other}, and this node release {reader}): run the same release on all nodes"
+    )
+}
+
 #[tokio::test]
-async fn another_protocol_version_is_refused_at_both_ends() {
-    let trust = mesh(&NodeKey::generate());
-    let (transport, events) = Transport::bind_speaking(config(trust, 1), b"rolecast/9").unwrap();
-    let mut future = Node::of(transport, events);
-    let mut present = Node::start();
-    future.dial(&present);
-    assert!(matches!(future.until(failed).await, DialError::Version(_)));
-    assert!(matches!(
-        present.until(refused).await,
-        RefusalReason::Version(_)
-    ));
+async fn nodes_of_different_protocols_name_both_releases() {
+    let later = Version {
+        protocol: "rolecast/9",
+        release: "0.9.1",
+    };
+    let mut other = speaking(later, later.alpn());
+    let mut own = Node::start();
+    let at_own = names_releases("0.9.1", RELEASE);
+    let at_other = names_releases(RELEASE, "0.9.1");
+    own.dial(&other);
+    assert_eq!(own.until(failed).await.to_string(), at_own);
+    assert_eq!(other.until(refused).await.to_string(), at_other);
+    other.dial(&own);
+    assert_eq!(other.until(failed).await.to_string(), at_other);
+    assert_eq!(own.until(refused).await.to_string(), at_own);
+    assert_eq!(own.transport.counters().links_up, 0);
+}
+
+#[tokio::test]
+async fn a_node_that_tells_no_release_is_named_by_its_protocol() {
+    for (protocol, releases) in [("rolecast/4", "0.1.1 to 0.1.5"), ("rolecast/3", "0.1.0")] {
+        let version = Version {
+            protocol,
+            release: "",
+        };
+        let mut old = speaking(version, vec![protocol.into()]);
+        let mut own = Node::start();
+        let expected = names_releases(releases, RELEASE);
+        own.dial(&old);
+        assert_eq!(own.until(failed).await.to_string(), expected);
+        old.dial(&own);
+        assert_eq!(own.until(refused).await.to_string(), expected);
+        let at_old = old.until(failed).await.to_string();
+        let both = format!("it runs release {RELEASE}, and this node release {releases}");
+        assert!(at_old.contains(&both), "{at_old}");
+        assert_eq!(own.transport.counters().links_up, 0);
+    }
 }
 
 #[tokio::test]
