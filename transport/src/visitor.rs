@@ -1,10 +1,8 @@
 //! Short-lived tokens with which the visitors of a web site subscribe over HTTP.
 //!
 //! A token is `rcv1.` and a [statement](crate::statement), so every node of the mesh can check it.
-//! The claims are the expiry in Unix milliseconds and the names, with spaces between them.
-//! A token that may send has a second line: a random number, the interval in microseconds, and those names. Nodes up to 0.1.3 refuse it.
-//!
-//! The expiry also tells when the token was issued, because nodes of 0.1.4 refuse any further field: see [`Validity`].
+//! The claims are the times of issue and of expiry in Unix milliseconds, and the names, with spaces between them.
+//! A token that may send has a second line: a random number, the interval in microseconds, and those names.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -25,46 +23,11 @@ pub struct VisitorToken {
     validity: Validity,
 }
 
-/// When a token expires, and for how many steps of 10 s it is valid, rounded up.
-///
-/// The last two digits of the expiry are those of the steps. It has a leading zero for each hundred steps, and one more.
-/// An expiry without a leading zero is from 0.1.4 or earlier, and counts as valid for the longest time.
+/// When a token was issued, and when it expires.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Validity {
+    issued_unix_ms: u64,
     expires_unix_ms: u64,
-    steps: u64,
-}
-
-impl Validity {
-    /// The expiry is up to 0.1 s early.
-    fn new(expires_unix_ms: u64, valid_for: Duration) -> Self {
-        let steps = (valid_for.as_millis() as u64).div_ceil(STEP_MS);
-        let early_ms = (expires_unix_ms + 100 - steps % 100) % 100;
-        Validity {
-            expires_unix_ms: expires_unix_ms - early_ms,
-            steps,
-        }
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        let expires_unix_ms: u64 = text.parse().ok()?;
-        let zeros = text.bytes().take_while(|digit| *digit == b'0').count() as u64;
-        let steps = match zeros.checked_sub(1) {
-            Some(hundreds) => 100 * hundreds + expires_unix_ms % 100,
-            None => VALID_FOR_MAX.as_millis() as u64 / STEP_MS,
-        };
-        Some(Validity {
-            expires_unix_ms,
-            steps,
-        })
-    }
-}
-
-impl fmt::Display for Validity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let zeros = "0".repeat(1 + self.steps as usize / 100);
-        write!(f, "{zeros}{}", self.expires_unix_ms)
-    }
 }
 
 /// To which names a visitor may send, and how often.
@@ -141,12 +104,11 @@ impl VisitorToken {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.validity.expires_unix_ms)
     }
 
-    /// The earliest time at which it can have been issued, by the clock of its issuer.
+    /// When it was issued, by the clock of its issuer.
     #[doc(hidden)]
     #[must_use]
     pub fn issued(&self) -> SystemTime {
-        let valid_for = Duration::from_millis(self.validity.steps * STEP_MS);
-        (self.expires().checked_sub(valid_for)).unwrap_or(SystemTime::UNIX_EPOCH)
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.validity.issued_unix_ms)
     }
 
     /// Whether a text claims to be such a token.
@@ -220,7 +182,11 @@ impl Trust {
         if !self.is_known_to_all() {
             return Err(VisitorTokenError::CannotSign);
         }
-        let validity = Validity::new(unix_ms(SystemTime::now() + valid_for), valid_for);
+        let now = SystemTime::now();
+        let validity = Validity {
+            issued_unix_ms: unix_ms(now),
+            expires_unix_ms: unix_ms(now + valid_for),
+        };
         self.sign_visitor_token(names, sending, validity)
     }
 
@@ -232,7 +198,12 @@ impl Trust {
     ) -> Result<VisitorToken, VisitorTokenError> {
         let list =
             |names: &[RoleName]| Vec::from_iter(names.iter().map(RoleName::as_str)).join(" ");
-        let mut claims = format!("{validity} {}", list(&names));
+        let mut claims = format!(
+            "{} {} {}",
+            validity.issued_unix_ms,
+            validity.expires_unix_ms,
+            list(&names)
+        );
         if let Some(VisitorSending { names, interval }) = &sending {
             // Two visitors with the same rights must not share a rate.
             let random = ring::rand::generate(&ring::rand::SystemRandom::new());
@@ -273,11 +244,15 @@ impl Trust {
             Some((first, second)) => (first, Some(parse_sending(second)?)),
             None => (&*claims, None),
         };
-        let (expires, names) = claims.split_once(' ')?;
-        let names = VisitorToken::parse_names(names.split(' ')).ok()?;
-        let validity = Validity::parse(expires)?;
+        let mut words = claims.split(' ');
+        let validity = Validity {
+            issued_unix_ms: words.next()?.parse().ok()?,
+            expires_unix_ms: words.next()?.parse().ok()?,
+        };
+        let names = VisitorToken::parse_names(words).ok()?;
         // An issuer's clock may be ahead, but a process that has lost its rights must not leave tokens that last for ever.
         let is_too_long = validity.expires_unix_ms > unix_ms(SystemTime::now() + 2 * VALID_FOR_MAX);
+        let is_ordered = validity.issued_unix_ms <= validity.expires_unix_ms;
         // Any process with a certificate can sign claims, so its rights are checked here and not only when it issues a token.
         let is_allowed = !may.is_guest()
             && names.iter().all(|name| may.hold(name))
@@ -285,7 +260,7 @@ impl Trust {
                 .iter()
                 .flat_map(|own| &own.names)
                 .all(|name| may.send_to(name));
-        (is_allowed && !is_too_long).then(|| VisitorToken {
+        (is_allowed && is_ordered && !is_too_long).then(|| VisitorToken {
             text: text.to_owned(),
             names,
             sending,
@@ -325,9 +300,8 @@ impl fmt::Debug for VisitorToken {
 }
 
 const PREFIX: &str = "rcv1.";
-const CONTEXT: &[u8] = b"rolecast visitor token, version 1\0";
+const CONTEXT: &[u8] = b"rolecast visitor token, version 2\0";
 const VALID_FOR_MAX: Duration = Duration::from_secs(24 * 3_600);
-const STEP_MS: u64 = 10_000;
 const SEND_INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(1)..=VALID_FOR_MAX;
 /// A token has to fit into the 8 KiB that nginx allows for an HTTP header.
 const NAMES_BYTES_MAX: usize = 2 << 10;
@@ -347,8 +321,12 @@ mod tests {
     fn forced(issuer: &Trust, name: &str, from_now_ms: i64) -> String {
         let expires = unix_ms(SystemTime::now()).saturating_add_signed(from_now_ms);
         let names = VisitorToken::parse_names([name]).unwrap();
+        let validity = Validity {
+            issued_unix_ms: 0,
+            expires_unix_ms: expires,
+        };
         issuer
-            .sign_visitor_token(names, None, Validity::new(expires, VALID_FOR_MAX))
+            .sign_visitor_token(names, None, validity)
             .unwrap()
             .text
     }
@@ -375,20 +353,15 @@ mod tests {
     }
 
     #[test]
-    fn an_expiry_is_a_number_that_also_tells_for_how_long_its_token_is_valid() {
-        let expires = 1_798_981_234_567;
-        for (valid_s, text) in [
-            (1, "01798981234501"),
-            (600, "01798981234560"),
-            (695, "01798981234470"),
-            (3_600, "00001798981234560"),
-        ] {
-            let validity = Validity::new(expires, Duration::from_secs(valid_s));
-            assert_eq!(validity.to_string(), text);
-            assert!(Validity::parse(text) == Some(validity), "{text}");
-            assert_eq!(validity.steps, valid_s.div_ceil(10));
-        }
-        assert_eq!(Validity::parse("1798981234567").unwrap().steps, 8_640);
+    fn a_token_tells_when_it_was_issued() {
+        let issuer = node(&MeshSecret::generate());
+        let names = VisitorToken::parse_names(["news"]).unwrap();
+        let before = unix_ms(SystemTime::now());
+        let valid_for = Duration::from_secs(61);
+        let token = issuer.issue_visitor_token(names, valid_for).unwrap();
+        let token = issuer.check_visitor_token(&token.text).unwrap();
+        assert!(unix_ms(token.issued()) >= before);
+        assert_eq!(token.issued() + valid_for, token.expires());
     }
 
     #[test]
