@@ -3,7 +3,8 @@
 //! The process sends its public key, and gets a certificate and the way into the mesh; the mesh secret stays with the daemon.
 //!
 //! A message is one line: a verb, then `key=value` fields, with tabs between them.
-//! Programs and daemons are upgraded apart from each other, so both skip verbs and fields that they do not know.
+//! The request for an admission and its answer name the `protocol` and the `release` of their sender, and each end refuses another protocol.
+//! These two fields, the verbs of those messages and the refusal are the same in every protocol, and must never change.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,6 +13,9 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use rolecast_membership::{May, NodeId, SecretId};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
+
+use crate::problem::clean;
+use crate::version::{PROTOCOL, RELEASE};
 
 /// What a process says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,8 +164,8 @@ impl ToDaemon {
     #[must_use]
     pub fn encode(&self) -> String {
         match self {
-            ToDaemon::Attach { key } => encode("attach", [("key", HEXLOWER.encode(key))]),
-            ToDaemon::Announce(node) => encode("announce", [("node", node.to_hex())]),
+            ToDaemon::Attach { key } => encode_versioned("attach", [("key", HEXLOWER.encode(key))]),
+            ToDaemon::Announce(node) => encode_versioned("announce", [("node", node.to_hex())]),
             ToDaemon::Work { delivered, open } => encode(
                 "work",
                 [
@@ -174,10 +178,21 @@ impl ToDaemon {
         }
     }
 
-    /// `None` if the line is no message that this version knows.
-    #[must_use]
-    pub fn decode(line: &str) -> Option<Self> {
+    /// Reads a line.
+    ///
+    /// # Errors
+    /// Why the process is refused, as a sentence: it speaks another protocol, or the line is malformed.
+    pub fn decode(line: &str) -> Result<Self, String> {
         let fields = Fields(line);
+        if matches!(fields.verb(), "attach" | "announce")
+            && let Some(release) = fields.release_of_other_protocol()
+        {
+            return Err(other_protocols(&release, RELEASE));
+        }
+        Self::from_fields(&fields).ok_or_else(|| "the process has sent a malformed line".to_owned())
+    }
+
+    fn from_fields(fields: &Fields<'_>) -> Option<Self> {
         match fields.verb() {
             "attach" => Some(ToDaemon::Attach {
                 key: fields.bytes("key")?.try_into().ok()?,
@@ -222,7 +237,7 @@ impl ToProcess {
                     .iter()
                     .map(|id| ("secret", id.to_string()));
                 let optional = daemon.into_iter().chain(may).chain(secrets);
-                encode("admitted", cas.chain(fields).chain(seeds).chain(optional))
+                encode_versioned("admitted", cas.chain(fields).chain(seeds).chain(optional))
             }
             ToProcess::Refused(why) => encode("refused", [("why", why.clone())]),
             ToProcess::Leave(within) => encode("leave", [("ms", within.as_millis().to_string())]),
@@ -230,14 +245,19 @@ impl ToProcess {
         }
     }
 
-    /// `None` if the line is no message that this version knows.
+    /// Reads a line; `None` if it is malformed. The admission by a daemon of another protocol counts as a refusal.
     #[must_use]
     pub fn decode(line: &str) -> Option<Self> {
         let fields = Fields(line);
+        if fields.verb() == "admitted"
+            && let Some(release) = fields.release_of_other_protocol()
+        {
+            return Some(ToProcess::Refused(other_protocols(RELEASE, &release)));
+        }
         match fields.verb() {
             "admitted" => Some(ToProcess::Admitted(Box::new(Admission {
                 daemon: fields.parsed("daemon"),
-                is_vouched: fields.parsed("vouched").unwrap_or(false),
+                is_vouched: fields.parsed("vouched")?,
                 may: match fields.one("may") {
                     Some(roles) => May::parse(roles.split_whitespace()).ok()?,
                     None => May::ALL,
@@ -270,6 +290,21 @@ impl ToProcess {
     }
 }
 
+fn other_protocols(of_process: &str, of_daemon: &str) -> String {
+    format!(
+        "the process runs release {of_process} and the daemon release {of_daemon}, which speak different protocols: run the same release in both"
+    )
+}
+
+fn encode_versioned(
+    verb: &str,
+    fields: impl IntoIterator<Item = (&'static str, String)>,
+) -> String {
+    let version = [("protocol", PROTOCOL), ("release", RELEASE)];
+    let version = version.map(|(key, value)| (key, value.to_owned()));
+    encode(verb, version.into_iter().chain(fields))
+}
+
 fn encode(verb: &str, fields: impl IntoIterator<Item = (&'static str, String)>) -> String {
     let mut line = verb.to_owned();
     for (key, value) in fields {
@@ -287,6 +322,16 @@ struct Fields<'a>(&'a str);
 impl Fields<'_> {
     fn verb(&self) -> &str {
         self.0.split('\t').next().unwrap_or_default()
+    }
+
+    /// The sender's release, unless it speaks this protocol.
+    fn release_of_other_protocol(&self) -> Option<String> {
+        if self.one("protocol").as_deref() == Some(PROTOCOL) {
+            return None;
+        }
+        Some(clean(
+            self.one("release").as_deref().unwrap_or("0.1.5 or earlier"),
+        ))
     }
 
     fn all(&self, key: &str) -> impl Iterator<Item = String> {
@@ -330,13 +375,26 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_version_adds_is_skipped() {
-        let leave = ToProcess::Leave(Duration::from_secs(2));
-        assert_eq!(
-            ToProcess::decode("leave\tmsgs=1\tms=2000\twhy=deploy"),
-            Some(leave)
-        );
-        assert_eq!(ToProcess::decode("pause\tms=2000"), None);
+    fn each_end_refuses_another_protocol_and_names_both_releases() {
+        for (version, release) in [
+            ("\tprotocol=rolecast/9\trelease=0.9.1", "0.9.1"),
+            ("", "0.1.5 or earlier"),
+        ] {
+            for verb in ["attach", "announce"] {
+                let why = ToDaemon::decode(&format!("{verb}{version}\tkey=00")).unwrap_err();
+                let both = format!("runs release {release} and the daemon release {RELEASE},");
+                assert!(why.contains(&both), "{why}");
+            }
+            let Some(ToProcess::Refused(why)) = ToProcess::decode(&format!("admitted{version}"))
+            else {
+                panic!("the process has not refused {version:?}");
+            };
+            let both = format!("runs release {RELEASE} and the daemon release {release},");
+            assert!(why.contains(&both), "{why}");
+        }
+        let attach = ToDaemon::Attach { key: [7; 32] };
+        assert_eq!(ToDaemon::decode(attach.encode().trim_end()), Ok(attach));
+        assert!(ToDaemon::decode("pause\tms=2000").is_err());
     }
 
     #[tokio::test]

@@ -110,6 +110,8 @@ pub enum Event {
 pub(crate) enum Input {
     Connected(Peer),
     Message(Peer, ToDaemon),
+    /// A process has sent a line for which it is refused, with this reason.
+    Unreadable(Peer, String),
     Disconnected {
         connection: u64,
         by_peer: bool,
@@ -528,6 +530,7 @@ impl Supervisor {
                 self.refuse(&peer, why);
             }
             Input::Connected(_) => {}
+            Input::Unreadable(peer, why) => self.refuse(&peer, why),
             Input::Message(peer, ToDaemon::Attach { key }) => {
                 self.admit(&peer, Identity::Key(key));
             }

@@ -209,9 +209,14 @@ async fn serve_connection(
             () = &mut first_message_timeout, if !has_sent => return Ok(()),
             read = read_line(&mut stream, &mut line, LINE_BYTES_MAX) => {
                 let read = read?.ok_or(io::ErrorKind::UnexpectedEof)?;
-                let Some(message) = ToDaemon::decode(&read) else { continue };
-                has_sent |= !matches!(message, ToDaemon::Claims(_));
-                inputs.send(Input::Message(peer.clone(), message)).await.map_err(io::Error::other)?;
+                let input = match ToDaemon::decode(&read) {
+                    Ok(message) => {
+                        has_sent |= !matches!(message, ToDaemon::Claims(_));
+                        Input::Message(peer.clone(), message)
+                    }
+                    Err(why) => Input::Unreadable(peer.clone(), why),
+                };
+                inputs.send(input).await.map_err(io::Error::other)?;
             }
         }
     }

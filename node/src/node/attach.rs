@@ -84,7 +84,7 @@ pub(crate) struct Attachment {
     /// The daemon's address and its seeds, at which the node looks for the mesh while the daemon is away.
     seeds: Vec<String>,
     connection: Connection,
-    /// The daemon that has last admitted this node, if it has said who it is.
+    /// The daemon that has last admitted this node.
     daemon: Option<NodeId>,
     /// The address of a daemon that has restarted.
     redial_addrs: Vec<SocketAddr>,
@@ -107,6 +107,12 @@ struct Connection {
     line: Vec<u8>,
 }
 
+/// Why an attempt to attach has failed. The text completes [`StartError::Attach`].
+enum NotAttached {
+    Unreachable(String),
+    Refused(String),
+}
+
 impl Attachment {
     /// Asks to be admitted, and completes the builder with the daemon's answer.
     pub(crate) async fn open(
@@ -127,10 +133,12 @@ impl Attachment {
             ATTACH_TIMEOUT
         };
         let attached = timeout(patience, Connection::attach(&socket, &request)).await;
-        let attached = attached.unwrap_or_else(|_| Err("the daemon does not answer".to_owned()));
-        let (connection, admission) = attached.map_err(|problem| StartError::Attach {
-            socket: socket.clone(),
-            problem,
+        let silent = || NotAttached::Unreachable("the daemon does not answer".to_owned());
+        let attached = attached.unwrap_or_else(|_| Err(silent()));
+        let (connection, admission) = attached.map_err(|why| {
+            let (NotAttached::Refused(problem) | NotAttached::Unreachable(problem)) = why;
+            let socket = socket.clone();
+            StartError::Attach { socket, problem }
         })?;
         let trust = match credentials {
             Credentials::Key(key) => Trust::from_admission(&admission, &key)?,
@@ -251,6 +259,7 @@ impl Attachment {
     }
 
     async fn reconnect(&mut self, shared: &Shared) {
+        let mut has_warned = false;
         loop {
             sleep(RETRY_AFTER).await;
             let attached = timeout(
@@ -258,6 +267,11 @@ impl Attachment {
                 Connection::attach(&self.socket, &self.request),
             )
             .await;
+            if let Ok(Err(NotAttached::Refused(why))) = &attached
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                tracing::warn!(%why, "the node cannot attach to its daemon again, and keeps trying");
+            }
             if let Ok(Ok((connection, admission))) = attached {
                 if self.ip.is_some_and(|ip| has_moved(ip, &admission.listen)) {
                     let reason = ClosedReason::AddressChanged;
@@ -298,14 +312,15 @@ impl Attachment {
 }
 
 impl Connection {
-    /// Connects and requests admission. The error text completes [`StartError::Attach`].
-    async fn attach(socket: &Path, request: &ToDaemon) -> Result<(Self, Admission), String> {
+    /// Connects and requests admission.
+    async fn attach(socket: &Path, request: &ToDaemon) -> Result<(Self, Admission), NotAttached> {
         let stream = UnixStream::connect(socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
                 "no daemon runs there; start `rolecast dev`, or `rolecast node --config FILE` with `attach` or a program in the file".to_owned()
             }
             _ => error.to_string(),
-        })?;
+        });
+        let stream = stream.map_err(NotAttached::Unreachable)?;
         let mut connection = Connection {
             stream: BufReader::new(stream),
             line: Vec::new(),
@@ -313,9 +328,10 @@ impl Connection {
         // A daemon that refuses says why and closes, so its answer counts even if this fails.
         let _ = connection.send(request).await;
         loop {
-            match connection.next().await.map_err(|error| error.to_string())? {
+            let message = connection.next().await;
+            match message.map_err(|error| NotAttached::Unreachable(error.to_string()))? {
                 ToProcess::Admitted(admission) => return Ok((connection, *admission)),
-                ToProcess::Refused(why) => return Err(why),
+                ToProcess::Refused(why) => return Err(NotAttached::Refused(why)),
                 ToProcess::Leave(_) | ToProcess::Control(_) => {}
             }
         }
@@ -327,14 +343,10 @@ impl Connection {
 
     /// Cancel safe.
     async fn next(&mut self) -> io::Result<ToProcess> {
-        loop {
-            let line = attach::read_line(&mut self.stream, &mut self.line, LINE_BYTES_MAX).await?;
-            let line =
-                line.ok_or_else(|| io::Error::other("the daemon has closed the connection"))?;
-            if let Some(message) = ToProcess::decode(&line) {
-                return Ok(message);
-            }
-        }
+        let line = attach::read_line(&mut self.stream, &mut self.line, LINE_BYTES_MAX).await?;
+        let line = line.ok_or_else(|| io::Error::other("the daemon has closed the connection"))?;
+        ToProcess::decode(&line)
+            .ok_or_else(|| io::Error::other("the daemon has sent a malformed line"))
     }
 }
 

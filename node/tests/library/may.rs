@@ -27,7 +27,7 @@ async fn attach(secret: &MeshSecret, daemon: &Node, told: &[&str]) -> Node {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
         let mut line = String::new();
         stream.read_line(&mut line).await.unwrap();
-        let Some(ToDaemon::Attach { key }) = ToDaemon::decode(line.trim_end()) else {
+        let Ok(ToDaemon::Attach { key }) = ToDaemon::decode(line.trim_end()) else {
             panic!("{line}");
         };
         let until = SystemTime::now() + Duration::from_secs(3_600);
