@@ -2,10 +2,12 @@
 //!
 //! This is the receiver's hot path.
 //! The driver appends each batch as one `Arrival`, the inbox unpacks it into [`InboxItem`]s on demand, and one ticket per batch goes back to the engine.
-//! Begin with `Inbox::poll_item`.
+//! Begin with `polling.rs`.
 //!
 //! | file | contents |
 //! | --- | --- |
+//! | `polling.rs` | waiting for the next item |
+//! | `unpacking.rs` | turning arrivals into items |
 //! | `register.rs` | taking up a role, which creates the inbox |
 //! | `subscription.rs` | whole messages for one of several tasks |
 //! | `gathering.rs` | large payloads for a program that wants whole messages |
@@ -20,11 +22,13 @@ pub(crate) mod calls;
 mod gathering;
 mod item;
 pub(crate) mod message;
+mod polling;
 pub(crate) mod reader;
 pub(crate) mod register;
 pub(crate) mod relayed_call;
 pub(crate) mod relaying;
 pub(crate) mod subscription;
+mod unpacking;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -32,29 +36,21 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
 use futures_core::Stream;
-use rolecast_membership::{NodeId, RoleName, Time};
-use rolecast_protocol::{
-    BatchMessage, Delivery, Filter, Gap, Headers, InboxId, LastTaken, Messages, Origin, Refusal,
-    ReplyTo, Seq, Ticket,
-};
-use rolecast_quorum::Ordered;
+use rolecast_membership::{NodeId, RoleName};
+use rolecast_protocol::{Delivery, Filter, InboxId};
 use tokio::sync::oneshot;
-use tokio::task::coop;
 
 use crate::error::ClosedReason;
-use crate::messaging::calls::responder::Responder;
-use crate::messaging::inbox::arrival::{Announced, Arrival, InboxQueue, refuse};
-use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
+use crate::messaging::inbox::arrival::{Arrival, InboxQueue};
+use crate::messaging::inbox::calls::WaitingCalls;
 use crate::messaging::inbox::gathering::Gathering;
 pub use crate::messaging::inbox::item::InboxItem;
-use crate::messaging::inbox::message::{Addressing, Message, Source};
-use crate::messaging::inbox::reader::{InUse, Reader};
+use crate::messaging::inbox::reader::Reader;
 use crate::messaging::inbox::relaying::DeferredAck;
-use crate::messaging::large::{LargeMessage, PayloadReader};
+use crate::messaging::inbox::unpacking::{CurrentBatch, OrderedBatch};
 use crate::node::driver::command::Command;
-use crate::node::layer::{InboxLease, OrderedWindow};
+use crate::node::layer::InboxLease;
 use crate::node::shared::Shared;
 
 /// A holder's stream of what is sent to its role.
@@ -123,46 +119,6 @@ pub struct Inbox {
     /// False for a subscription that senders do not wait for.
     is_in_receipts: bool,
     reader: Arc<Reader>,
-}
-
-/// A totally ordered batch of one sender.
-struct OrderedBatch {
-    messages: rolecast_quorum::Messages,
-    source: Arc<Source>,
-    next: Seq,
-    bytes: usize,
-    window: Arc<dyn OrderedWindow>,
-}
-
-/// The batch that is being unpacked.
-struct CurrentBatch {
-    messages: Messages,
-    source: Arc<Source>,
-    next: Seq,
-    ticket: Ticket,
-}
-
-impl CurrentBatch {
-    fn last_taken(&self) -> Option<LastTaken> {
-        Some(LastTaken {
-            origin: self.source.origin(),
-            flow: self.source.flow()?,
-            seq: Seq(self.next.0 - 1),
-        })
-    }
-
-    #[inline]
-    fn next(&mut self) -> Option<Message> {
-        let BatchMessage { payload, call } = self.messages.next()?;
-        let seq = self.next;
-        self.next.0 += 1;
-        Some(Message {
-            payload,
-            source: Arc::clone(&self.source),
-            seq: Some(seq),
-            responder: call.map(|call| Responder::new(Arc::clone(&self.source), call)),
-        })
-    }
 }
 
 impl Inbox {
@@ -424,354 +380,6 @@ impl Inbox {
         self.held = false;
         self.id
     }
-
-    fn poll_many(
-        &mut self,
-        cx: &mut Context<'_>,
-        into: &mut Vec<InboxItem>,
-        limit: usize,
-    ) -> Poll<usize> {
-        let before = into.len();
-        while into.len() - before < limit.max(1) {
-            let is_due = (into.len() - before).is_multiple_of(ITEMS_PER_BUDGET_UNIT);
-            let next = if is_due {
-                self.poll_fairly(cx)
-            } else {
-                self.poll_item(cx)
-            };
-            match next {
-                Poll::Ready(Some(item)) => {
-                    into.push(item);
-                    let taken = into.len() - before;
-                    let upto = limit.min(taken.next_multiple_of(ITEMS_PER_BUDGET_UNIT));
-                    self.take_from_batch(into, upto.saturating_sub(taken));
-                }
-                Poll::Ready(None) => break,
-                Poll::Pending if into.len() == before => return Poll::Pending,
-                Poll::Pending => break,
-            }
-        }
-        Poll::Ready(into.len() - before)
-    }
-
-    /// The next item, unless the task has used up its cooperative budget and must yield to other tasks, such as the driver.
-    #[inline]
-    fn poll_fairly(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
-        let budget = std::task::ready!(coop::poll_proceed(cx));
-        let next = self.poll_item(cx);
-        if next.is_ready() {
-            budget.made_progress();
-        }
-        next
-    }
-
-    #[inline]
-    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
-        self.poll_admitted(cx, |_, arrival| Some(arrival))
-    }
-
-    /// The next item among the arrivals that `admit` gives back.
-    #[inline]
-    fn poll_admitted(
-        &mut self,
-        cx: &mut Context<'_>,
-        admit: impl Fn(&mut Self, Arrival) -> Option<Arrival>,
-    ) -> Poll<Option<InboxItem>> {
-        if let Some(closed) = self.check_lease() {
-            return Poll::Ready(closed);
-        }
-        loop {
-            if let Some(message) = self.next_of_batch() {
-                return Poll::Ready(Some(InboxItem::Message(message)));
-            }
-            if self.ordered.is_some()
-                && let Some(message) = self.next_in_order()
-            {
-                return Poll::Ready(Some(InboxItem::Message(message)));
-            }
-            let Some(arrival) = self.arrived.pop_front() else {
-                if self.ended {
-                    return Poll::Ready(None);
-                }
-                self.reader.on_taking();
-                let Poll::Ready(has_more) = self.queue.poll_take(cx, &mut self.arrived) else {
-                    self.on_idle();
-                    return Poll::Pending;
-                };
-                self.ended = !has_more;
-                continue;
-            };
-            let Some(arrival) = admit(self, arrival) else {
-                continue;
-            };
-            self.matched = None;
-            if let Some(item) = self.open(arrival) {
-                return Poll::Ready(Some(item));
-            }
-        }
-    }
-
-    /// The next call for a subscription. If there is none, the next one wakes the task.
-    #[inline]
-    fn take_call(&self, cx: &Context<'_>) -> Option<Arrival> {
-        match self.calls.as_ref()?.take(self.id, cx.waker()) {
-            Ok(call) => Some(call),
-            Err(KeyedCalls::None) => None,
-            Err(KeyedCalls::Waiting | KeyedCalls::WaitingBesideIdle) => {
-                // Those calls may be holding back others for this subscription. A closed node has none.
-                let _ = self.shared.submit(Command::Review);
-                None
-            }
-        }
-    }
-
-    #[inline]
-    fn on_idle(&self) {
-        self.reader.on_idle();
-        if self.shared.is_stopping() {
-            // A closed node waits for nothing.
-            let _ = self.shared.submit(Command::Review);
-        }
-    }
-
-    /// Moves all that the driver has queued into `arrived`.
-    fn take_arrivals(&mut self, cx: &mut Context<'_>) {
-        let mut arrivals = VecDeque::new();
-        while self.queue.poll_take(cx, &mut arrivals) == Poll::Ready(true) {
-            self.arrived.append(&mut arrivals);
-        }
-    }
-
-    /// Appends up to `limit` messages of the batch that is being unpacked, and leaves its last one to [`Self::next_of_batch`].
-    #[inline]
-    fn take_from_batch(&mut self, into: &mut Vec<InboxItem>, limit: usize) {
-        let Some(current) = &mut self.current else {
-            return;
-        };
-        let count = limit.min(current.messages.len().saturating_sub(1));
-        let messages = (0..count).map(|_| current.next().expect("`count` is within the batch"));
-        into.extend(messages.map(InboxItem::Message));
-    }
-
-    /// The next message of the batch that is being unpacked.
-    #[inline]
-    fn next_of_batch(&mut self) -> Option<Message> {
-        let current = self.current.as_mut()?;
-        let message = current.next();
-        if current.messages.len() == 0 {
-            let ticket = current.ticket;
-            self.current = None;
-            self.acknowledge(ticket);
-        }
-        message
-    }
-
-    /// If the lease has ended, ends the inbox and refuses its contents.
-    #[inline]
-    fn check_lease(&mut self) -> Option<Option<InboxItem>> {
-        let lease = self.lease.as_ref()?;
-        if self.ended || !lease.is_over() {
-            return None;
-        }
-        self.ended = true;
-        self.gathering.iter().for_each(|own| own.report_skips());
-        self.refuse_rest();
-        Some(Some(InboxItem::Closed(ClosedReason::NotOwner)))
-    }
-
-    /// The next message of the totally ordered batch that is being unpacked.
-    fn next_in_order(&mut self) -> Option<Message> {
-        let ordered = self.ordered.as_mut()?;
-        let (payload, seq) = loop {
-            let Some(payload) = ordered.messages.next() else {
-                ordered.window.on_taken(ordered.bytes);
-                self.ordered = None;
-                return None;
-            };
-            let seq = ordered.next;
-            ordered.next.0 += 1;
-            if self.filter.is_empty() || self.filter.accepts(ordered.source.headers(Some(seq))) {
-                break (payload, seq);
-            }
-        };
-        Some(Message {
-            payload,
-            source: Arc::clone(&ordered.source),
-            seq: Some(seq),
-            responder: None,
-        })
-    }
-
-    /// Turns an arrival into an item, or into the batch to unpack.
-    fn open(&mut self, arrival: Arrival) -> Option<InboxItem> {
-        match arrival {
-            Arrival::Delivery(Delivery::Messages {
-                origin,
-                flow,
-                first,
-                batch,
-                ticket,
-                ..
-            }) => {
-                let addressing = Addressing::ToAll(flow);
-                let source = self.source(origin, addressing, first, batch.headers().cloned());
-                let source = Arc::new(source.with_deadline(batch.deadline()));
-                let messages = batch.into_messages();
-                self.current = Some(CurrentBatch {
-                    messages,
-                    source,
-                    next: first,
-                    ticket,
-                });
-                None
-            }
-            Arrival::Delivery(Delivery::Call {
-                from,
-                wants_reply,
-                payload,
-                headers,
-                deadline,
-                ticket,
-                ..
-            }) => (self.open_call(from, wants_reply, payload, headers, deadline, ticket))
-                .map(InboxItem::Message),
-            Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
-            Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
-            Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
-            // The driver hands these over in another form.
-            Arrival::Delivery(
-                Delivery::Large { .. }
-                | Delivery::Chunk { .. }
-                | Delivery::LargeEnd { .. }
-                | Delivery::Unannounced { .. },
-            ) => None,
-            Arrival::Large(announced) => Some(InboxItem::Large(self.open_large(announced))),
-            Arrival::Ordered {
-                ordered,
-                known,
-                window,
-            } => {
-                self.open_ordered(&ordered, known, window);
-                None
-            }
-            Arrival::Match(role, arrival) => {
-                self.matched = Some(role);
-                self.open(*arrival)
-            }
-            Arrival::PassedOver(origin) => {
-                self.passed_over_by = Some(origin);
-                let epoch = self.shared.epoch();
-                Some(InboxItem::Gap(Gap::DeclaredDown { epoch }))
-            }
-            Arrival::Returned(call) => Some(InboxItem::Message(call.into_message())),
-            Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
-            Arrival::Marker(reached) => {
-                // The relay may have stopped waiting.
-                let _ = reached.send(());
-                None
-            }
-            Arrival::Closed(reason) => {
-                self.ended = true;
-                Some(InboxItem::Closed(reason))
-            }
-        }
-    }
-
-    /// What the messages from `first` on have in common.
-    // A call would copy the result.
-    #[inline(always)]
-    fn source(
-        &self,
-        origin: Origin,
-        addressing: Addressing,
-        first: Seq,
-        headers: Option<Arc<[Headers]>>,
-    ) -> Source {
-        let mut source = Source::new(&self.shared, origin, addressing, self.item_role());
-        source.is_in_receipts = self.is_in_receipts;
-        source.in_use = (self.tracks_use).then(|| InUse::new(&self.reader, &self.shared));
-        source.with_headers(first, headers)
-    }
-
-    /// Turns a call into a message, unless the node is stopping and refuses the call.
-    fn open_call(
-        &self,
-        from: ReplyTo,
-        wants_reply: bool,
-        payload: Bytes,
-        headers: Headers,
-        deadline: Option<Time>,
-        ticket: Ticket,
-    ) -> Option<Message> {
-        let addressing = Addressing::ToOne(from.call);
-        let source = self.source(from.origin, addressing, Seq(0), alone(headers));
-        let source = Arc::new(source.with_deadline(deadline.filter(|_| wants_reply)));
-        let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
-        self.shared.consume(ticket);
-        // The driver has refused the requests that were still queued, and another holder may already have this one.
-        if let Some(responder) = &mut responder
-            && from.origin.node != self.shared.id
-            && self.shared.is_stopping()
-            && !self.role().is_served_while_stopping()
-        {
-            responder.refuse(Refusal::NotHolder);
-            return None;
-        }
-        Some(Message {
-            payload,
-            source,
-            seq: None,
-            responder,
-        })
-    }
-
-    fn open_large(&mut self, announced: Announced) -> LargeMessage {
-        let Announced {
-            origin,
-            flow,
-            seq,
-            large,
-            length,
-            headers,
-            is_causal,
-            download,
-            ticket,
-        } = announced;
-        self.acknowledge(ticket);
-        let addressing = Addressing::ToAll(flow);
-        let source = Arc::new(self.source(origin, addressing, seq, alone(headers)));
-        let reader = PayloadReader::new(Arc::clone(&source), download);
-        LargeMessage {
-            source,
-            seq: Some(seq),
-            payload_flow: large,
-            length,
-            is_causal,
-            reader,
-        }
-    }
-
-    /// Starts on a totally ordered batch, skipping its first `known` messages.
-    fn open_ordered(&mut self, ordered: &Ordered, known: u32, window: Arc<dyn OrderedWindow>) {
-        self.shared.other_work.on_ordered();
-        let origin = Origin {
-            node: ordered.client.node,
-            epoch: ordered.batch.epoch,
-        };
-        let mut messages = ordered.batch.messages();
-        (0..known).for_each(|_| drop(messages.next()));
-        // The electors carry headers without reading them.
-        let decode = |headers: Bytes| Headers::decode(&headers).unwrap_or_default();
-        let headers = Vec::from_iter(ordered.batch.headers().map(decode));
-        let headers = (!headers.is_empty()).then(|| headers.into());
-        self.ordered = Some(OrderedBatch {
-            messages,
-            source: Arc::new(self.source(origin, Addressing::InOrder, Seq(ordered.first), headers)),
-            next: Seq(ordered.first + u64::from(known)),
-            bytes: ordered.batch.len_bytes(),
-            window,
-        });
-    }
 }
 
 impl Stream for Inbox {
@@ -794,32 +402,6 @@ impl Drop for Inbox {
     }
 }
 
-impl Inbox {
-    /// Refuses the arrivals that the program will never read.
-    fn refuse_rest(&mut self) {
-        let is_kept = self.role == RoleName::everyone();
-        if let Some(current) = self.current.take() {
-            for call in current.messages.filter_map(|message| message.call) {
-                drop(Responder::new(Arc::clone(&current.source), call));
-            }
-            if is_kept {
-                self.shared.consume(current.ticket);
-            }
-        }
-        if let Some(mut gathering) = self.gathering.take() {
-            gathering.restore(&mut self.arrived);
-        }
-        let arrived = std::mem::take(&mut self.arrived);
-        let queued = self.queue.close_and_drain();
-        if let Some(ordered) = self.ordered.take() {
-            ordered.window.on_taken(ordered.bytes);
-        }
-        for arrival in arrived.into_iter().chain(queued) {
-            refuse(&self.shared, arrival, is_kept);
-        }
-    }
-}
-
 impl fmt::Debug for Inbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Inbox")
@@ -828,12 +410,5 @@ impl fmt::Debug for Inbox {
     }
 }
 
-/// The list of headers for a message that comes alone.
-fn alone(headers: Headers) -> Option<Arc<[Headers]>> {
-    (!headers.is_empty()).then(|| [headers].into())
-}
-
 /// What a large payload counts for in [`Inbox::unread_bytes`].
 const UNREAD_LARGE_BYTES: usize = 256 << 10;
-/// In `next_many`, this many items cost one unit of the task's cooperative budget.
-const ITEMS_PER_BUDGET_UNIT: usize = 64;

@@ -13,7 +13,8 @@ use rolecast_protocol::{Delivery, InboxId, Payload, Refusal, Seq, Ticket};
 
 use super::arrival::Arrival;
 use super::message::{Addressing, Message, Source};
-use super::{Inbox, InboxItem, alone};
+use super::unpacking::alone;
+use super::{Inbox, InboxItem};
 use crate::node::driver::command::Command;
 use crate::node::shared::{Shared, ShutdownGuard};
 
