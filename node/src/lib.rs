@@ -102,13 +102,6 @@ pub use node::simulation;
 #[doc(hidden)]
 pub mod internal;
 
-// Releases up to 0.1.4 export these from the root. The list does not grow.
-#[doc(hidden)]
-pub use internal::{
-    Admission, AttemptOutcome, Availability, DeferredAck, ForeignAttempt, JobOptions, KeepOptions,
-    LockWait, Relayed, RelayedCall, SkipReport, Spelling, check_directory,
-};
-
 /// The options and results of what a [`Channel`] sends: multicasts, requests and ordered messages.
 pub mod sending {
     pub use bytes::Bytes;

@@ -194,7 +194,7 @@ fn layers_use_the_core_only_through_its_public_api_and_its_wall() {
     assert!(through_the_wall > 10, "only {through_the_wall} were seen");
 }
 
-/// `lib.rs` hides the module `internal`, and the paths at which releases have exported its types.
+/// `lib.rs` hides the module `internal`.
 #[test]
 fn the_library_hides_nothing_but_its_internal_module() {
     const HIDDEN: &str = "doc(hidden)";
@@ -206,12 +206,9 @@ fn the_library_hides_nothing_but_its_internal_module() {
     let lib = std::fs::read_to_string(root().join("node/src/lib.rs")).expect("it is text");
     let lib = code_of(&lib);
     let hidden = lib.windows(2).filter(|pair| pair[0].contains(HIDDEN));
-    let released = "pub use internal::{Admission, AttemptOutcome, Availability, DeferredAck, \
-        ForeignAttempt, JobOptions, KeepOptions, LockWait, Relayed, RelayedCall, SkipReport, \
-        Spelling, check_directory,};";
     assert_eq!(
         Vec::from_iter(hidden.map(|pair| pair[1].as_str())),
-        ["pub mod internal;", released]
+        ["pub mod internal;"]
     );
 }
 
