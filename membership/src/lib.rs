@@ -33,10 +33,9 @@ pub use api::{Config, Event, Input, Liveness, Member, Output};
 pub use audit::Audit;
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use links::seeds::SEEDS_MAX;
-pub use membership::own::{Description, RoleRefusal};
+pub use membership::own::Description;
 pub use membership::revocations::REVOCATIONS_MAX;
 pub use membership::{MEMBERS_MAX, Membership};
-pub use record::compat::{Capability, OLD_ROLES_MAX, REVISION};
 pub use record::credential::{
     CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
 };
@@ -54,3 +53,12 @@ pub use record::{
 };
 pub use simulation::schedule::{Due, Schedule};
 pub use time::{Profile, Time};
+
+/// A part of the protocol that every member has.
+#[derive(Clone, Copy, Debug)]
+pub enum Capability {
+    /// Tickets have a time.
+    TimedTickets,
+    /// A keeper tells a traceback from the reason that it follows.
+    Tracebacks,
+}

@@ -487,10 +487,8 @@ impl Membership {
     /// Begins a datagram with one of SWIM's packets.
     pub(crate) fn begin_packet(&self, swim: &[u8]) -> PacketBuilder {
         let mut packet = PacketBuilder::new(self.registry.side(), &shorten(swim));
-        if is_refusal(swim)
-            && let Some(weight) = self.weight()
-        {
-            packet.add(&News::Weight(weight).encode());
+        if is_refusal(swim) {
+            packet.add(&News::Weight(self.weight()).encode());
         }
         packet
     }

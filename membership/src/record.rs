@@ -1,6 +1,5 @@
 //! The record that a node publishes about itself, and the names of roles.
 
-pub(crate) mod compat;
 pub(crate) mod credential;
 pub(crate) mod difference;
 pub(crate) mod may;
@@ -17,11 +16,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use self::compat::REVISION;
-use self::credential::{CredentialInfo, SecretId};
+use self::credential::SecretId;
 use self::may::{May, UNRESTRICTED};
-use self::patterns::Subscriptions;
+use self::patterns::with_patterns;
 use self::place::Placed;
+use self::vitals::Vitals;
 use crate::{Identity, NodeId};
 
 /// The longest role name, in bytes.
@@ -222,35 +221,28 @@ pub struct Record {
     /// Free key-value pairs.
     pub labels: BTreeMap<String, String>,
     /// The roles that the node holds and the patterns to which it subscribes, each with its registration.
+    #[serde(deserialize_with = "with_patterns")]
     pub roles: BTreeMap<RoleName, Registration>,
     /// For each role, how many messages from before its registration the node wants replayed by each sender that keeps some; a role that is not listed wants none.
+    #[serde(deserialize_with = "with_patterns")]
     pub replays: BTreeMap<RoleName, u32>,
     /// The versions at which the node's place last changed.
     pub placed: Placed,
     /// The members that the node failed to link to; traffic for them is routed over other nodes.
     pub unreachable: BTreeSet<NodeId>,
-    /// Set if the node is attached to a daemon. It is encoded behind the other fields, and only if it is set.
-    #[serde(skip)]
+    /// Set if the node is attached to a daemon.
     pub attached: Option<Box<Attached>>,
     /// Roles and patterns that the node has received without a break since a registration that has ended, each with that registration.
-    #[serde(skip)]
+    #[serde(deserialize_with = "with_patterns")]
     pub inherited: BTreeMap<RoleName, Registration>,
     /// Whether the node is a daemon that watches its processes, so that others need not probe them.
-    #[serde(skip)]
     pub is_watching: bool,
-    /// The mesh secrets that the node trusts, the signing one first; empty if it has certificates, or does not say.
-    #[serde(skip)]
+    /// The mesh secrets that the node trusts, the signing one first; empty if it has certificates, or is simulated.
     pub secrets: Vec<SecretId>,
     /// The roles whose programs are not ready, so that calls should go to other holders.
-    #[serde(skip)]
     pub unready: BTreeSet<RoleName>,
-    /// What the node understands. From revision 1 on, it applies differences of records, also within sessions, and forgets closed flows.
-    /// From revision 2 on, it reads the terms of calls, express frames and reports that it was passed over, and sends copies to observers.
-    #[serde(skip)]
-    pub revision: u8,
-    /// The encoded fields of later versions, which are passed on.
-    #[serde(skip)]
-    pub later_fields: Vec<u8>,
+    /// What the node tells operators. A simulated node tells nothing.
+    pub vitals: Option<Box<Vitals>>,
 }
 
 /// What the record of an attached process adds.
@@ -261,6 +253,7 @@ pub struct Attached {
     /// Whether it can have links to other nodes too.
     pub is_dialable: bool,
     /// The restriction in its certificate.
+    #[serde(with = "may::published")]
     pub may: May,
 }
 
@@ -284,8 +277,7 @@ impl Record {
             is_watching: false,
             secrets: Vec::new(),
             unready: BTreeSet::new(),
-            revision: REVISION,
-            later_fields: Vec::new(),
+            vitals: None,
         }
     }
 
@@ -342,7 +334,7 @@ impl Record {
     }
 
     fn check_parts(&self) -> Result<(), RecordError> {
-        if self.roles.keys().any(RoleName::is_narrowed) {
+        if self.names().any(RoleName::is_narrowed) {
             return Err(RecordError::Narrowed);
         }
         let roles = self.roles.len().max(self.replays.len());
@@ -375,21 +367,8 @@ impl Record {
     /// The record in its wire format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        self.encode_as(Extent::Whole)
-    }
-
-    fn encode_as(&self, extent: Extent) -> Bytes {
-        if self.is_old() {
-            return self.encode_revision_0();
-        }
-        let attached = self.attached.as_deref();
-        let access = (&self.secrets, self.may().credential());
-        let (plain, rest) =
-            Subscriptions::split(self).unwrap_or_else(|| (self.clone(), Subscriptions::default()));
-        let fields = (plain, attached, rest, self.is_watching, access);
-        let known = postcard::to_stdvec(&(fields, &self.unready, self.revision, extent))
-            .expect("a record can be encoded");
-        [&known[..], &self.later_fields].concat().into()
+        let encoded = postcard::to_stdvec(self).expect("a record can be encoded");
+        encoded.into()
     }
 
     /// Reads only the identity and the version of an encoded record.
@@ -397,67 +376,14 @@ impl Record {
         postcard::take_from_bytes(bytes).ok().map(|(head, _)| head)
     }
 
-    /// Reads an encoded record; `None` if it is malformed, passes a limit or is an excerpt.
-    /// Later versions may append fields, which are skipped here and passed on with the rest.
+    /// Reads an encoded record; `None` if it is malformed or passes a limit.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > RECORD_BYTES_MAX {
             return None;
         }
-        let (mut record, rest) = postcard::take_from_bytes::<Record>(bytes).ok()?;
-        // A part that cannot be read must not count as none: it may hold a restriction.
-        let rest = match rest {
-            [1, attached @ ..] => {
-                let (attached, rest) = postcard::take_from_bytes(attached).ok()?;
-                record.attached = Some(attached);
-                rest
-            }
-            [0, rest @ ..] => rest,
-            _ => &[],
-        };
-        if let Ok((subscriptions, rest)) = postcard::take_from_bytes(rest) {
-            record.is_watching = rest.first() == Some(&1);
-            let rest = rest.get(1..).and_then(|rest| record.decode_access(rest));
-            if rest.and_then(|rest| record.decode_last_fields(rest)) == Some(Extent::Excerpt) {
-                return None;
-            }
-            Subscriptions::add_to(subscriptions, &mut record);
-        }
-        record.check_parts().is_ok().then_some(record)
-    }
-
-    /// Reads the fields behind the credential, as far as the record has them.
-    fn decode_last_fields(&mut self, bytes: &[u8]) -> Option<Extent> {
-        let (unready, rest) = postcard::take_from_bytes(bytes).ok()?;
-        self.unready = unready;
-        let ((revision, extent), rest) = postcard::take_from_bytes(rest).ok()?;
-        self.revision = revision;
-        if !self.is_old() {
-            self.later_fields = rest.to_vec();
-        }
-        Some(extent)
-    }
-
-    /// Reads the secrets and the credential, and returns what follows. A guest whose credential cannot be read may do nothing.
-    fn decode_access<'a>(&mut self, bytes: &'a [u8]) -> Option<&'a [u8]> {
-        type Access = (Vec<SecretId>, Option<CredentialInfo>);
-        let ((secrets, credential), rest) = postcard::take_from_bytes::<Access>(bytes).ok()?;
-        self.secrets = secrets.into_iter().take(2).collect();
-        if let Some((attached, credential)) = self.attached.as_mut().zip(credential) {
-            attached.may = May::of_credential(credential);
-        }
-        Some(rest)
+        crate::wire::decode::<Record>(bytes).filter(|record| record.check_parts().is_ok())
     }
 }
-
-/// How much of a record its encoding has.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Extent {
-    Whole,
-    Excerpt,
-}
-
-/// By so many bytes the lengths of a record's lists, and its version, may grow.
-pub(crate) const LENGTHS_BYTES: usize = 32;
 
 /// Which limit a record passes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -527,8 +453,8 @@ mod tests {
 
     fn record() -> impl Strategy<Value = Record> {
         let role = || {
-            let name = proptest::string::string_regex("[a-z:-]{1,12}").expect("a pattern");
-            name.prop_map(|name| RoleName::new(&name).expect("a role's name"))
+            let name = proptest::string::string_regex("[a-z:-]{1,12}[*]?").expect("a pattern");
+            name.prop_map(|name| RoleName::address(&name).expect("a role's name"))
         };
         let roles =
             proptest::collection::btree_map(role(), any::<u64>().prop_map(Registration), 0..5);
@@ -557,11 +483,11 @@ mod tests {
                 labels,
                 (roles, replays, placed, unreachable),
             )| Record {
-                secrets: Vec::new(),
-                unready: BTreeSet::new(),
-                revision: 0,
-                later_fields: Vec::new(),
-                is_watching: false,
+                secrets: vec![SecretId([7; 4])],
+                unready: (roles.keys().filter(|role| !role.is_pattern()).cloned()).collect(),
+                inherited: roles.clone(),
+                vitals: (version % 3 == 0).then(Box::default),
+                is_watching: version % 5 == 0,
                 identity,
                 version,
                 site,
@@ -576,7 +502,6 @@ mod tests {
                     service: placed[2],
                     instance: placed[3],
                 },
-                inherited: BTreeMap::new(),
                 attached: unreachable.first().map(|&daemon| {
                     Box::new(Attached {
                         daemon,
@@ -590,33 +515,34 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_that_of_the_version() {
+    fn the_format_is_that_of_the_protocol() {
         let mut runner = TestRunner::deterministic();
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
-            let mut record = record().new_tree(&mut runner).expect("a record").current();
-            let whole = record.encode();
-            let attached = record.attached.take();
-            let bytes = record.encode();
-            for &byte in &bytes {
+            let record = record().new_tree(&mut runner).expect("a record").current();
+            for &byte in &record.encode() {
                 hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
             }
-            let appended = attached.map_or_else(Vec::new, |attached| {
-                let is_dialable = [u8::from(attached.is_dialable)];
-                [
-                    &[1],
-                    &attached.daemon.as_bytes()[..],
-                    &is_dialable,
-                    b"\x01\x01\x05log:*",
-                ]
-                .concat()
-            });
-            assert_eq!(whole, [&bytes[..], &appended].concat());
         }
         assert_eq!(
-            hash, 1_593_147_048_217_437_889,
-            "records are written in another way, or others are drawn here: in the first case, raise the number in `ALPN` (transport/src/tls.rs)"
+            hash, 7_796_747_152_372_298_039,
+            "records are written in another way, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
+    }
+
+    #[test]
+    fn a_guests_record_has_its_credential() {
+        let id = crate::CredentialId::new([1; 11], 1);
+        let rights = crate::Rights::new(["orders:*"], ["mail"]).unwrap();
+        let credential = crate::CredentialInfo::new(id, "shop", rights).unwrap();
+        let mut runner = TestRunner::deterministic();
+        let mut record = record().new_tree(&mut runner).expect("a record").current();
+        record.attached = Some(Box::new(Attached {
+            daemon: record.identity.id,
+            is_dialable: false,
+            may: May::of_credential(credential),
+        }));
+        assert_eq!(Record::decode(&record.encode()), Some(record));
     }
 
     proptest! {
@@ -625,36 +551,8 @@ mod tests {
             let bytes = record.encode();
             prop_assert_eq!(Record::decode(&bytes), Some(record.clone()));
             prop_assert_eq!(Record::peek(&bytes), Some((record.identity, record.version)));
-            // A 1 in that place begins the part of an attached node.
-            let not_attached = (record.attached.is_none() && more == 1).then_some(0);
-            let later = [&bytes[..], not_attached.as_slice(), &[more]].concat();
-            prop_assert_eq!(Record::decode(&later), Some(record.clone()), "a later version says more");
+            prop_assert_eq!(Record::decode(&[&bytes[..], &[more]].concat()), None);
             prop_assert_eq!(Record::decode(&bytes[..bytes.len() - 1]), None);
-        }
-
-        #[test]
-        fn a_daemon_says_that_it_watches_behind_all_that_earlier_versions_read(record in record()) {
-            let watching = Record { is_watching: true, ..record.clone() };
-            prop_assert!(watching.encode().starts_with(&record.encode()));
-            prop_assert_eq!(Record::decode(&watching.encode()), Some(watching));
-        }
-
-        #[test]
-        fn unready_roles_follow_all_that_earlier_versions_read(record in record()) {
-            let unready = Record { unready: record.roles.keys().cloned().collect(), ..record.clone() };
-            prop_assert!(unready.encode().starts_with(&record.encode()));
-            prop_assert_eq!(Record::decode(&unready.encode()), Some(unready));
-        }
-
-        #[test]
-        fn the_revision_follows_all_that_earlier_versions_read(
-            record in record(),
-            later_fields in proptest::collection::vec(any::<u8>(), 0..4),
-        ) {
-            let unready = Record { unready: record.roles.keys().cloned().collect(), ..record };
-            let current = Record { revision: REVISION, later_fields, ..unready.clone() };
-            prop_assert!(current.encode().starts_with(&unready.encode()));
-            prop_assert_eq!(Record::decode(&current.encode()), Some(current));
         }
 
         #[test]

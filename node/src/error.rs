@@ -9,7 +9,7 @@ mod sending;
 use std::io;
 use std::path::PathBuf;
 
-use rolecast_membership::{Epoch, NodeId, OLD_ROLES_MAX, RecordError, RoleNameError, RoleRefusal};
+use rolecast_membership::{Epoch, RecordError, RoleNameError};
 use rolecast_protocol::{HeaderError, Refusal};
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
@@ -187,14 +187,6 @@ pub enum RegisterError {
         "no pattern matches the roles that begin with \"rolecast:\", which are the library's own"
     )]
     InternalPattern,
-    /// A member runs a release that cannot read so many roles of this node.
-    #[error(
-        "node {node} runs an earlier release, which allows a member at most {OLD_ROLES_MAX} roles, and fewer if their names are long: upgrade that node, or drop a role"
-    )]
-    OldMember {
-        /// The member.
-        node: NodeId,
-    },
     /// The electors refuse a further claim.
     #[error(
         "the mesh has 65,536 claims already; each lock counts, and each queue for which a node has workers"
@@ -215,15 +207,6 @@ pub enum RegisterError {
         "the nodes of this mesh hold 262,144 roles and patterns already, which is the electors' limit: drop some, or subscribe to patterns instead"
     )]
     TooManyInMesh,
-}
-
-impl RegisterError {
-    pub(crate) fn from_refusal(refusal: RoleRefusal) -> Self {
-        match refusal {
-            RoleRefusal::Record(error) => error.into(),
-            RoleRefusal::OldMember(node) => RegisterError::OldMember { node },
-        }
-    }
 }
 
 /// Why a wait for holders failed.

@@ -568,7 +568,7 @@ pub enum Event {
     Announced(u64),
     /// The barrier that [`Engine::begin_barrier`](crate::Engine::begin_barrier) began last has ended.
     BarrierEnded {
-        /// False if a member has failed, has not answered in time, or is of a release without barriers.
+        /// False if a member has failed, or has not answered in time.
         is_complete: bool,
     },
     /// Every member of the destination set has taken all messages up to `upto`, or was named in [`Event::Lost`], [`Event::Evicted`] or [`Event::Superseded`].

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
-use rolecast_membership::{Capability, Epoch, Identity, Membership, NodeId, Time};
+use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
 
 use crate::api::config::Limits;
+use crate::api::headers::Headers;
 use crate::api::{
     Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, Refusal, Seq,
     Started, Ticket,
@@ -231,6 +232,7 @@ impl Context {
             let head = DataHead::Answer {
                 call: call.0,
                 answer: WireAnswer::Refused(Refusal::NotHolder),
+                headers: Headers::new(),
             };
             self.push(Recipient { node, epoch }, &head, Bytes::new(), Cargo::Plain);
         }
@@ -255,13 +257,9 @@ impl Context {
         }
     }
 
-    /// Tells the subscriptions of a role that the start which is reported next follows a loss. From revision 2 on, the origin says so itself.
+    /// Tells the subscriptions of a role that the start which is reported next follows a loss. A live origin says so itself.
     pub(crate) fn report_passed_over(&mut self, outlet: &Outlet, key: FlowKey) {
-        if !self.group.has_subscriptions()
-            || self
-                .group
-                .supports(key.origin, key.epoch, Capability::PassedOverReports)
-        {
+        if !self.group.has_subscriptions() || self.group.is_present(key) {
             return;
         }
         for inbox in self.group.inboxes_for(&outlet.role) {

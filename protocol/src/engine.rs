@@ -412,7 +412,7 @@ impl Engine {
                 Notice::Released { key, upto } => receiver.on_forward_acked(cx, now, key, upto),
                 Notice::Dropped(frame) => repair.on_dropped(cx, receiver, frame),
                 Notice::Resumed(node, epoch) => {
-                    self.window_notices.send(cx, node, epoch);
+                    self.window_notices.send(cx, node);
                     receiver.repeat_acks(cx, node, epoch);
                     repair.digest_to(cx, sender, receiver, now, node);
                 }

@@ -17,7 +17,7 @@ use crate::fuzz::mesh::Mesh;
 use crate::fuzz::script::Script;
 use crate::fuzz::watch::Watch;
 use crate::wire::batch::Batch;
-use crate::wire::{Control, DataHead, decode_control, decode_data, encode_control, encode_head};
+use crate::wire::{decode_control, decode_data, encode_control, encode_head};
 
 /// Decodes bytes, and checks that the allocations stay in proportion to their length.
 fn measured(bytes: &[u8], read: impl FnOnce()) {
@@ -37,7 +37,7 @@ fn control_frames() {
         let damaged = Script::new(input).damaged_control();
         for bytes in [input, &damaged] {
             measured(bytes, || drop(decode_control(bytes)));
-            if let Some(control) = decode_control(bytes).filter(|c| *c != Control::Later) {
+            if let Some(control) = decode_control(bytes) {
                 let again = encode_control(&control);
                 assert_eq!(decode_control(&again), Some(control));
             }
@@ -51,7 +51,7 @@ fn data_frames() {
         let damaged = Script::new(input).damaged_data();
         for bytes in [Bytes::copy_from_slice(input), damaged] {
             measured(&bytes, || drop(decode_data(&bytes)));
-            if let Some((head, body)) = decode_data(&bytes).filter(|d| d.0 != DataHead::Later) {
+            if let Some((head, body)) = decode_data(&bytes) {
                 let again = [&encode_head(&head)[..], &body].concat();
                 assert_eq!(decode_data(&again.into()), Some((head, body)));
             }

@@ -197,6 +197,8 @@ pub(crate) fn batch_frame(key: FlowKey, first: u64, batch: &Batch) -> Bytes {
         count: batch.count(),
         stability: 0,
         deps: Vec::new(),
+        headers: String::new(),
+        terms: None,
     });
     let (front, payload) = batch.parts();
     [&head[..], front, payload].concat().into()

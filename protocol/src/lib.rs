@@ -6,7 +6,6 @@
 mod api;
 mod calls;
 pub mod canary;
-mod compat;
 mod context;
 mod due;
 mod engine;

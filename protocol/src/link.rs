@@ -124,8 +124,6 @@ pub(crate) struct Peer {
     ended_at: Option<Time>,
     /// The incarnation in which the peer is a member, and since when.
     member_since: Option<(Epoch, Time)>,
-    /// Whether the record of that incarnation says that it reads packed frames.
-    reads_packed: bool,
     /// Whether the link to it has ever carried frames of routes, which its session knows nothing of.
     has_relayed: bool,
     /// The latest few datagrams that wait for a link, each with the time at which it was queued.

@@ -1,8 +1,7 @@
 //! The frames that engines exchange, and their encoding.
 //!
 //! Control frames are one postcard value each.
-//! A data frame is the length of its head, the head, which is one postcard value, and the payload, if there is one.
-//! Later versions may append fields to a frame or a head, and may add kinds of frames; this version skips the former and ignores the latter.
+//! A data frame is its head, which is one postcard value, and the payload, if there is one.
 //! The transport bounds the length of a frame before it allocates it, and no field of a head can claim more than the frame holds.
 
 pub(crate) mod batch;
@@ -28,14 +27,14 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::api::headers::Headers;
 use crate::api::{FlowId, Origin, Refusal};
-use crate::wire::batch::Body;
 use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
 use crate::wire::digest::{FlowDigest, Gone, Pull, Span};
 use crate::wire::packed::PackedHead;
 use crate::wire::relay::{ROUTE_MAX, RelayHead};
-use crate::wire::terms::CallTerms;
+use crate::wire::terms::{BatchTerms, CallTerms};
 
 /// How many frames were received in each stream, in the order of [`StreamName::ALL`].
 pub(crate) type Received = [u64; 2];
@@ -64,10 +63,12 @@ pub(crate) enum Control<'a> {
         /// The receiver's incarnation.
         to: Epoch,
     },
-    /// The sender is stopping, and refuses calls from here on. [`BeforeStop`] may follow.
+    /// The sender is stopping, and refuses calls from here on.
     Stopping {
         /// The sender's incarnation.
         epoch: Epoch,
+        /// `None` if the sender has no session with the receiver.
+        before: Option<BeforeStop>,
     },
     /// The acknowledgement that follows covers messages that a program behind the sender has not got.
     Skips(Skips),
@@ -91,9 +92,6 @@ pub(crate) enum Control<'a> {
         from: Epoch,
         bytes: u64,
     },
-    /// A kind of frame from a later version.
-    #[serde(skip)]
-    Later,
 }
 
 /// The sender's incarnation, its limits, and how much of the session it already has.
@@ -189,24 +187,15 @@ pub(crate) struct FlowAck {
     pub(crate) registration: Registration,
     pub(crate) upto: u64,
     /// How many further messages the member has that its program has not taken; other nodes need not retain them for it.
-    /// [`FlowAck::FINAL`] marks the final acknowledgement: the member has dropped the role and takes nothing more.
     pub(crate) waiting: u64,
+    /// Whether the member has dropped the role, and takes nothing more.
+    pub(crate) is_final: bool,
 }
 
 impl FlowAck {
-    pub(crate) const FINAL: u64 = u64::MAX;
-
-    pub(crate) fn is_final(&self) -> bool {
-        self.waiting == FlowAck::FINAL
-    }
-
     /// The member is known to have all messages up to here.
     pub(crate) fn held(&self) -> u64 {
-        if self.is_final() {
-            self.upto
-        } else {
-            self.upto.saturating_add(self.waiting)
-        }
+        self.upto.saturating_add(self.waiting)
     }
 }
 
@@ -252,6 +241,10 @@ pub(crate) enum DataHead {
         /// In causal order, how far other flows had been delivered to the origin; only the entries that changed since the previous batch.
         #[serde(deserialize_with = "bounded_vec::<SOURCES_MAX, _, _>")]
         deps: Vec<Dep>,
+        /// The [headers](batch) of all messages, which are validated with the body.
+        headers: String,
+        /// `None` if they are the defaults.
+        terms: Option<BatchTerms>,
     },
     /// Replaces `count` frames that the sender dropped for lack of room, and says up to which message each flow is affected.
     Skipped {
@@ -263,9 +256,17 @@ pub(crate) enum DataHead {
         call: u64,
         role: RoleName,
         wants_reply: bool,
+        #[serde(with = "encoded_headers")]
+        headers: Headers,
+        terms: CallTerms,
     },
     /// The outcome of a call; the body is the reply's payload, if there is one.
-    Answer { call: u64, answer: WireAnswer },
+    Answer {
+        call: u64,
+        answer: WireAnswer,
+        #[serde(with = "encoded_headers")]
+        headers: Headers,
+    },
     /// The sender cancels one of its calls.
     /// It travels in the session, so that it arrives after the request and survives the loss of a link.
     Cancel { call: u64 },
@@ -275,6 +276,8 @@ pub(crate) enum DataHead {
         flow: FlowId,
         registration: Registration,
         refused: bool,
+        /// Whether a reader behind the sender's gateway has missed the payload.
+        is_skipped: bool,
     },
     /// The sender was evicted from one of the receiver's flows, has taken all messages that it has, and asks to be readmitted.
     Rejoin {
@@ -312,16 +315,21 @@ pub(crate) enum DataHead {
     Packed(PackedHead),
     /// The sender has dropped all but the newest entries of the table for this stream's packed frames. It belongs to no session.
     Trim { kept: u16 },
-    /// As `Calls`, and each entry has its [terms](terms::CallTerms).
-    CallsWithTerms { role: RoleName, wants_reply: bool },
     /// One subscription's answer to a request to all. Further ones follow, and an `Answer` is the last.
-    PartialAnswer { call: u64, answer: WireAnswer },
+    PartialAnswer {
+        call: u64,
+        answer: WireAnswer,
+        #[serde(with = "encoded_headers")]
+        headers: Headers,
+    },
     /// A batch of one of the sender's flows, for the receiver's observers.
     Copy {
         role: RoleName,
         flow: FlowId,
         first: u64,
         count: u32,
+        /// As in a `Batch`.
+        headers: String,
     },
     /// The sender drops the copies for the receiver until it has room again, from one to this role on.
     CopiesDropped { role: RoleName },
@@ -331,9 +339,8 @@ pub(crate) enum DataHead {
     Barrier { id: u64 },
     /// Answers a `Barrier`.
     BarrierReached { id: u64 },
-    /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
-    #[serde(skip)]
-    Later,
+    /// Takes the place of a call that was withdrawn before it was sent, or probes for silence. The receiver only acknowledges it.
+    Blank,
 }
 
 /// How a call ended at its holder.
@@ -387,69 +394,38 @@ fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, 
     serializer.serialize_bytes(bytes)
 }
 
+/// For `serde(with)`: the headers of a call or an answer, which are validated when they are read.
+mod encoded_headers {
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use crate::api::headers::Headers;
+
+    #[inline]
+    pub(super) fn serialize<S: Serializer>(
+        headers: &Headers,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(headers.encoded())
+    }
+
+    #[inline]
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Headers, D::Error> {
+        Headers::decode(<&[u8]>::deserialize(deserializer)?)
+            .ok_or_else(|| D::Error::custom("malformed headers"))
+    }
+}
+
 /// Encodes a control frame.
 pub(crate) fn encode_control(control: &Control<'_>) -> Bytes {
     encode(control)
 }
 
-/// Encodes [`Control::Stopping`] with what follows it.
-pub(crate) fn encode_stopping(epoch: Epoch, before: Option<BeforeStop>) -> Bytes {
-    encode(&(Control::Stopping { epoch }, before))
-}
-
-/// What follows [`Control::Stopping`] in a frame; `None` if the sender does not say.
-pub(crate) fn decode_before_stop(frame: &[u8]) -> Option<BeforeStop> {
-    let ((_, before), _later_fields) = postcard::take_from_bytes::<(Control<'_>, _)>(frame).ok()?;
-    before
-}
-
-/// Encodes the head of a data frame, with its length before it.
+/// Encodes the head of a data frame.
 pub(crate) fn encode_head(head: &DataHead) -> Bytes {
-    let mut usual = [0; STACK_BUFFER_BYTES];
-    match write_head(head, &mut usual) {
-        Some(bytes) => Bytes::copy_from_slice(bytes),
-        None => {
-            let head = encode(head);
-            let mut length = [0; VARINT_BYTES_MAX];
-            let length = postcard::to_slice(&head.len(), &mut length)
-                .expect("a length fits `VARINT_BYTES_MAX`");
-            [&*length, &head].concat().into()
-        }
-    }
-}
-
-/// Like [`encode_head`], with encoded headers as a last field, which release 0.1.1 skips.
-#[inline]
-pub(crate) fn encode_head_with(head: &DataHead, headers: &str) -> Bytes {
-    if headers.is_empty() {
-        return encode_head(head);
-    }
-    let head = encode(&(head, headers));
-    [encode(&head.len()), head].concat().into()
-}
-
-/// Like [`encode_head_with`], with the [`terms`] behind the headers unless they are the defaults.
-#[inline]
-pub(crate) fn encode_head_with_terms<T>(head: &DataHead, headers: &str, terms: &T) -> Bytes
-where
-    T: Serialize + Default + PartialEq,
-{
-    if *terms == T::default() {
-        return encode_head_with(head, headers);
-    }
-    let head = encode(&(head, headers, terms));
-    [encode(&head.len()), head].concat().into()
-}
-
-/// Encodes a head whose length fits into one byte; `None` if it is longer.
-fn write_head<'a>(
-    head: &impl Serialize,
-    usual: &'a mut [u8; STACK_BUFFER_BYTES],
-) -> Option<&'a [u8]> {
-    let (length, rest) = usual.split_first_mut()?;
-    let bytes = postcard::to_slice(head, rest).ok()?.len();
-    *length = u8::try_from(bytes).ok().filter(|&bytes| bytes < 0x80)?;
-    Some(&usual[..=bytes])
+    encode(head)
 }
 
 /// Encodes heads into a shared buffer, so that only some of them cost an allocation.
@@ -461,28 +437,10 @@ pub(crate) struct Heads(BytesMut);
 impl Heads {
     pub(crate) fn encode(&mut self, head: &DataHead) -> Bytes {
         let mut usual = [0; STACK_BUFFER_BYTES];
-        match write_head(head, &mut usual) {
-            Some(encoded) => self.share(encoded),
-            None => encode_head(head),
-        }
-    }
-
-    /// Encodes the head of a call or an answer, followed by its headers and its terms.
-    #[inline]
-    pub(crate) fn encode_with(
-        &mut self,
-        head: &DataHead,
-        headers: &str,
-        terms: CallTerms,
-    ) -> Bytes {
-        if headers.is_empty() && terms == CallTerms::default() {
-            return self.encode(head);
-        }
-        let mut usual = [0; STACK_BUFFER_BYTES];
-        let has_terms = terms != CallTerms::default();
-        match has_terms.then(|| write_head(&(head, headers, terms), &mut usual)) {
-            Some(Some(encoded)) => self.share(encoded),
-            _ => encode_head_with_terms(head, headers, &terms),
+        match postcard::to_slice(head, &mut usual) {
+            Ok(encoded) => self.share(encoded),
+            // The head does not fit into the stack buffer.
+            Err(_) => encode_long(head),
         }
     }
 
@@ -497,65 +455,26 @@ impl Heads {
 
 /// Decodes a control frame; `None` if it is malformed.
 pub(crate) fn decode_control(frame: &[u8]) -> Option<Control<'_>> {
-    if control_tag(frame)? > CONTROL_TAG_MAX {
-        return Some(Control::Later);
-    }
-    let (control, _later_fields) = postcard::take_from_bytes(frame).ok()?;
-    Some(control)
+    let (control, rest) = postcard::take_from_bytes(frame).ok()?;
+    rest.is_empty().then_some(control)
 }
 
-/// The variant index of a [`Control`] frame; the rest of the frame is not validated.
-fn control_tag(frame: &[u8]) -> Option<u32> {
+/// The variant index of a [`Control`] or a [`DataHead`]; the rest of the frame is not validated.
+fn tag_of(frame: &[u8]) -> Option<u32> {
     let (tag, _) = postcard::take_from_bytes(frame).ok()?;
     Some(tag)
 }
 
-/// The variant index of a data frame's [`DataHead`]; the rest of the frame is not validated.
-fn data_tag(frame: &[u8]) -> Option<u32> {
-    control_tag(split_head(frame)?.0)
-}
-
-/// Splits a data frame into its encoded head and the rest.
-fn split_head(frame: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (bytes, rest) = postcard::take_from_bytes::<usize>(frame).ok()?;
-    rest.split_at_checked(bytes)
-}
-
 /// Splits a data frame into head and body; `None` if it is malformed.
-pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
-    decode_with_headers(frame).map(|(head, body)| (head, body.bytes))
-}
-
-/// Like [`decode_data`], with the encoded headers and terms. They are not validated.
 #[inline]
-pub(crate) fn decode_with_headers(frame: &Bytes) -> Option<(DataHead, Body<'_>)> {
-    let (head, body) = split_head(frame)?;
-    let (head, rest) = match control_tag(head)? {
-        ..RELAY_TAG | CLOSED_TAG..=DATA_TAG_MAX => postcard::take_from_bytes(head).ok()?,
-        RELAY_TAG => (DataHead::Relay(RelayHead::decode(head)?), &[][..]),
-        _ => return Some((DataHead::Later, Body::default())),
+pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
+    let (head, body) = if tag_of(frame)? == RELAY_TAG {
+        let (head, body) = RelayHead::decode(frame)?;
+        (DataHead::Relay(head), body)
+    } else {
+        postcard::take_from_bytes(frame).ok()?
     };
-    let (headers, terms) = match head {
-        DataHead::Batch { .. }
-        | DataHead::Call { .. }
-        | DataHead::Answer { .. }
-        | DataHead::PartialAnswer { .. }
-        | DataHead::Copy { .. }
-            if !rest.is_empty() =>
-        {
-            postcard::take_from_bytes(rest).ok()?
-        }
-        _ => (&[][..], &[][..]),
-    };
-    let bytes = frame.slice(frame.len() - body.len()..);
-    Some((
-        head,
-        Body {
-            headers,
-            terms,
-            bytes,
-        },
-    ))
+    Some((head, frame.slice(frame.len() - body.len()..)))
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
@@ -563,16 +482,18 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
     match postcard::to_slice(value, &mut usual) {
         Ok(bytes) => Bytes::copy_from_slice(bytes),
         // The value does not fit into the stack buffer.
-        Err(_) => postcard::to_extend(value, Vec::with_capacity(2 * STACK_BUFFER_BYTES))
-            .expect("postcard can encode every wire type")
-            .into(),
+        Err(_) => encode_long(value),
     }
+}
+
+fn encode_long<T: Serialize>(value: &T) -> Bytes {
+    postcard::to_extend(value, Vec::with_capacity(2 * STACK_BUFFER_BYTES))
+        .expect("postcard can encode every wire type")
+        .into()
 }
 
 /// The highest valid sequence number.
 pub(crate) const SEQ_MAX: u64 = 1 << 62;
-/// The body of a [`DataHead::Finished`] whose payload a reader behind the sender's gateway has missed.
-pub(crate) const FINISHED_WITH_SKIP: Bytes = Bytes::from_static(&[1]);
 /// All chunks of a large payload.
 pub(crate) const WHOLE_PAYLOAD: Span = Span {
     first: 1,
@@ -586,8 +507,6 @@ pub(crate) const ROUND_COPIES_MAX: usize = 512;
 pub(crate) const ROUND_BYTES_MAX: usize = 32 << 10;
 /// The tag of a [`Control::Round`].
 const ROUND_TAG: u32 = 10;
-/// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 13;
 /// The tag of a [`Control::Digest`].
 const DIGEST_TAG: u32 = 3;
 /// The tag of a [`Control::Pull`].
@@ -608,9 +527,7 @@ pub(crate) const CHANGES_TAG: u32 = 13;
 const PACKED_TAG: u32 = 17;
 /// The tag of a [`DataHead::Trim`].
 const TRIM_TAG: u32 = 18;
-/// The highest known tag of [`DataHead`].
-const DATA_TAG_MAX: u32 = TRIM_TAG + 7;
-/// The maximum size of a varint, such as the length that precedes a head.
+/// The maximum size of a varint.
 const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
 const STACK_BUFFER_BYTES: usize = 256;
@@ -623,18 +540,16 @@ mod tests {
     use proptest::test_runner::TestRunner;
 
     use super::*;
-    use crate::wire::strategies::{
-        control, data_head, frame, released_control, released_data_head,
-    };
+    use crate::wire::strategies::{control, data_head, frame};
 
-    /// A change of format needs another major version, so that other versions refuse the link instead of misreading its frames.
+    /// A change of format needs another protocol number, so that other releases refuse the link instead of misreading its frames.
     #[test]
-    fn the_wire_format_matches_the_major_version() {
+    fn the_wire_format_is_that_of_the_protocol() {
         let mut runner = TestRunner::deterministic();
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
-            let head = released_data_head().new_tree(&mut runner).expect("a head");
-            let control_frame = released_control().new_tree(&mut runner).expect("a frame");
+            let head = data_head().new_tree(&mut runner).expect("a head");
+            let control_frame = control().new_tree(&mut runner).expect("a frame");
             let frames = [
                 encode_head(&head.current()),
                 encode_control(&control_frame.current()),
@@ -644,8 +559,8 @@ mod tests {
             }
         }
         assert_eq!(
-            hash, 5_712_614_099_984_322_946,
-            "frames are encoded differently, or others are drawn here: in the first case, raise the number in `ALPN` (transport/src/tls.rs)"
+            hash, 3_804_232_353_059_449_342,
+            "frames are encoded differently, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
     }
 
@@ -653,7 +568,7 @@ mod tests {
         #[test]
         fn data_frames_round_trip(head in data_head(), body in vec(any::<u8>(), 0..100)) {
             let encoded = encode_head(&head);
-            let tag = data_tag(&encoded);
+            let tag = tag_of(&encoded);
             prop_assert_eq!(tag == Some(BATCH_TAG), matches!(head, DataHead::Batch { .. }));
             prop_assert_eq!(tag == Some(RELAY_TAG), matches!(head, DataHead::Relay(_)));
             for end in 0..encoded.len() {
@@ -669,9 +584,8 @@ mod tests {
             for end in 0..encoded.len() {
                 prop_assert_eq!(decode_control(&encoded[..end]), None, "cut at {}", end);
             }
-            let later = [&encoded[..], &[tail]].concat();
-            let understood = decode_control(&later);
-            prop_assert_eq!(understood.as_ref(), Some(&control), "a later version says more");
+            let longer = [&encoded[..], &[tail]].concat();
+            prop_assert_eq!(decode_control(&longer), None);
             prop_assert_eq!(decode_control(&encoded), Some(control));
         }
 
@@ -694,11 +608,11 @@ mod tests {
                     bytes[place] = value;
                 }
             }
-            if let Some(control) = decode_control(&bytes).filter(|c| *c != Control::Later) {
+            if let Some(control) = decode_control(&bytes) {
                 let again = encode_control(&control);
                 prop_assert_eq!(decode_control(&again), Some(control));
             }
-            if let Some((head, body)) = decode_data(&bytes.into()).filter(|d| d.0 != DataHead::Later) {
+            if let Some((head, body)) = decode_data(&bytes.into()) {
                 let again = [&encode_head(&head)[..], &body].concat().into();
                 prop_assert_eq!(decode_data(&again), Some((head, body)));
             }
@@ -711,6 +625,8 @@ mod tests {
             call: 300,
             role: "db:master".parse().expect("a role"),
             wants_reply: true,
+            headers: Headers::decode(b"a:1\n").expect("they are well-formed"),
+            terms: CallTerms::default(),
         };
         let frame: Bytes = [&encode_head(&head)[..], b"payload"].concat().into();
         assert_eq!(
@@ -719,19 +635,14 @@ mod tests {
         );
     }
 
-    /// Fields and frames that a later version adds are skipped, not rejected as malformed.
     #[test]
-    fn additions_of_later_versions_are_skipped() {
-        let head = DataHead::Cancel { call: 7 };
-        let known = encode_head(&head);
-        let longer = [&[known[0] + 3], &known[1..], b"new", b"body"].concat();
-        assert_eq!(
-            decode_data(&longer.into()),
-            Some((head, Bytes::from_static(b"body")))
-        );
-        let unknown = Bytes::from_static(&[2, 26, 0, 1, 2, 3]);
-        assert_eq!(decode_data(&unknown), Some((DataHead::Later, Bytes::new())));
-        assert_eq!(decode_control(&[14, 1, 2, 3]), Some(Control::Later));
+    fn unknown_kinds_and_invalid_headers_are_malformed() {
+        assert_eq!(decode_data(&Bytes::from_static(&[99, 0, 1, 2])), None);
+        assert_eq!(decode_control(&[99, 1, 2, 3]), None);
         assert_eq!(decode_control(&[]), None);
+        let answer =
+            |headers: &[u8; 4]| decode_data(&[&[5, 1, 0, 4], &headers[..]].concat().into());
+        assert!(answer(b"a:1\n").is_some());
+        assert_eq!(answer(b"a=1\n"), None);
     }
 }

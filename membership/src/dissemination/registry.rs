@@ -9,7 +9,6 @@ use rand::{Rng, RngExt as _};
 use crate::audit::Audit;
 use crate::dissemination::stored::Stored;
 use crate::random::sample;
-use crate::record::compat::Capability;
 use crate::record::difference::{Changed, ChangedRoles};
 use crate::wire::entry::{Digest, Entry, Stamp};
 use crate::wire::packet::{Side, Weight};
@@ -229,22 +228,19 @@ impl Registry {
         Side::new(self.members.len() + 1, lowest)
     }
 
-    /// The weight of this node's part of the mesh without some members; `None` if an old node is in it.
-    pub(crate) fn weight_without(&self, is_left_out: impl Fn(NodeId) -> bool) -> Option<Weight> {
+    /// The weight of this node's part of the mesh without some members.
+    pub(crate) fn weight_without(&self, is_left_out: impl Fn(NodeId) -> bool) -> Weight {
         let mut machines = BTreeSet::new();
         let mut nodes = 0;
         let records = self.members().map(|member| &member.record);
         for record in records.chain([self.own()]) {
-            if !Capability::SideWeights.is_supported_by(record) {
-                return None;
-            }
             if record.attached.is_none() && !is_left_out(record.identity.id) {
                 machines.insert(record.identity.addr.ip());
                 nodes += 1;
             }
         }
         let machines = u32::try_from(machines.len()).unwrap_or(u32::MAX);
-        Some(Weight { machines, nodes })
+        Weight { machines, nodes }
     }
 
     /// The stored record of a node, which may be this node's own, for encoding it.

@@ -6,19 +6,18 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::record::LENGTHS_BYTES;
 use crate::record::difference::{Changed, ChangedRoles, Difference};
 use crate::wire::entry::{Entry, Stamp};
-use crate::{Liveness, Member, OLD_ROLES_MAX, RECORD_BYTES_MAX, Record, RoleName, Update};
+use crate::{Liveness, Member, Record, RoleName, Update};
 
 /// A record as this node stores it.
 pub(crate) struct Stored {
     pub(crate) member: Member,
     /// The entry's part of every digest that covers it.
     pub(crate) hash: u64,
-    /// The record in one piece, as it came or as it was last encoded.
+    /// A small record in one piece, as it came or as it was last encoded.
     encoded: Option<Bytes>,
-    /// The size of the record's encoding, to within `LENGTHS_BYTES`.
+    /// The size of the record's encoding, apart from what the lengths of its lists and its version have grown by.
     bytes: usize,
     log: Log,
 }
@@ -35,21 +34,17 @@ struct Log {
 impl Stored {
     pub(crate) fn new(record: Record, encoded: Option<Bytes>, liveness: Liveness) -> Self {
         let encoded = encoded.unwrap_or_else(|| record.encode());
-        let mut stored = Stored {
+        Stored {
             hash: Entry::of(&record).hash(),
             bytes: encoded.len(),
-            encoded: None,
+            encoded: (encoded.len() <= WHOLE_BYTES_MAX).then_some(encoded),
             log: Log {
                 base: record.version,
                 head_changed_at: record.version,
                 names: VecDeque::new(),
             },
             member: Member { record, liveness },
-        };
-        if stored.record().is_old() || stored.is_readable_by_old_nodes() {
-            stored.encoded = Some(encoded);
         }
-        stored
     }
 
     pub(crate) fn record(&self) -> &Record {
@@ -136,32 +131,9 @@ impl Stored {
 
     /// The record in one piece, if it has about `bytes_max` at most.
     pub(crate) fn encoded_within(&mut self, bytes_max: usize) -> Option<Bytes> {
-        (self.bytes <= bytes_max).then(|| self.encoded())
-    }
-
-    /// The record in one piece, or an excerpt if it is too large for that.
-    pub(crate) fn encoded(&mut self) -> Bytes {
-        let is_whole = self.is_readable_by_old_nodes();
         let record = &self.member.record;
-        let encode = || {
-            if is_whole {
-                record.encode()
-            } else {
-                record.encode_excerpt()
-            }
-        };
-        self.encoded.get_or_insert_with(encode).clone()
-    }
-
-    pub(crate) fn is_readable_by_old_nodes(&self) -> bool {
-        self.stays_readable_by_old_nodes(0, 0)
-    }
-
-    /// Whether old nodes could read the whole record with so many more roles and bytes.
-    pub(crate) fn stays_readable_by_old_nodes(&self, roles: usize, bytes: usize) -> bool {
-        let record = self.record();
-        (record.roles.len() + roles).max(record.inherited.len()) <= OLD_ROLES_MAX
-            && self.bytes + bytes + LENGTHS_BYTES <= RECORD_BYTES_MAX
+        (self.bytes <= bytes_max)
+            .then(|| self.encoded.get_or_insert_with(|| record.encode()).clone())
     }
 }
 
@@ -178,6 +150,8 @@ impl Log {
     }
 }
 
+/// A record of up to this size travels whole in frames: pulling its changes would cost about as much.
+pub(crate) const WHOLE_BYTES_MAX: usize = 2_048;
 /// The log of even the smallest record has room for so many changes.
 const LOG_MIN: usize = 64;
 
@@ -188,6 +162,9 @@ mod tests {
     use super::*;
     use crate::record::difference::{HeldRole, RoleState};
     use crate::{Epoch, Identity, NodeId, Registration};
+
+    /// By so many bytes the lengths of a record's lists, and its version, may grow.
+    const LENGTHS_BYTES: usize = 32;
 
     fn empty() -> Stored {
         let record = Record::new(Identity {
@@ -262,21 +239,6 @@ mod tests {
                     prop_assert!(node.bytes.abs_diff(record.encode().len()) <= LENGTHS_BYTES);
                 }
             }
-        }
-    }
-
-    #[test]
-    fn old_nodes_get_the_oldest_roles_of_a_large_record_and_later_ones_ignore_that() {
-        for width in [1, 120] {
-            let mut stored = empty();
-            let name = |number: usize| format!("{:0width$}", 2 * OLD_ROLES_MAX - number);
-            (0..=OLD_ROLES_MAX).for_each(|number| toggle(&mut stored, &name(number)));
-            let encoded = stored.encoded();
-            let (excerpt, _) = postcard::take_from_bytes::<Record>(&encoded).unwrap();
-            assert!(encoded.len() <= RECORD_BYTES_MAX);
-            assert!((1_000..=OLD_ROLES_MAX).contains(&excerpt.roles.len()));
-            assert!(excerpt.roles.contains_key(name(0).as_str()));
-            assert_eq!(Record::decode(&encoded), None);
         }
     }
 

@@ -7,15 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::dissemination::pieces::{self, Source};
+use crate::dissemination::stored::WHOLE_BYTES_MAX;
 use crate::membership::Membership;
-use crate::record::compat::Capability;
 use crate::record::difference::Difference;
 use crate::wire::entry::{Entry, Stamp};
 use crate::wire::frame::{ANSWER_BYTES_MAX, Frame, PULL_MAX, Piece};
 use crate::{Event, NodeId, RoleName, Time};
 
-/// A record of up to this size travels whole in frames: pulling its changes would cost about as much.
-const WHOLE_BYTES_MAX: usize = 2_048;
 /// A difference counts as at most this part of a peer's allowance, so that changes can follow even the largest record.
 const COST_BYTES_MAX: usize = ANSWER_BYTES_MAX / 4;
 
@@ -39,7 +37,7 @@ impl Membership {
         let mut records = Vec::new();
         let mut hints = Vec::new();
         for id in ids {
-            match self.whole(id) {
+            match self.encoded_within(id, WHOLE_BYTES_MAX) {
                 Some(encoded) => records.push(encoded),
                 None => hints.extend(self.registry.stamp(id).map(|stamp| Entry { id, stamp })),
             }
@@ -57,14 +55,14 @@ impl Membership {
     }
 
     /// Answers a peer that has these versions of records.
-    pub(crate) fn answer_since(&mut self, to: NodeId, known: &[Entry]) {
+    pub(crate) fn answer(&mut self, to: NodeId, known: &[Entry]) {
         let mut room = *self.answered.entry(to).or_insert(ANSWER_BYTES_MAX);
         let mut records = Vec::new();
         for &Entry { id, stamp } in known.iter().take(PULL_MAX) {
             if room == 0 || self.registry.stamp(id) <= Some(stamp) {
                 continue;
             }
-            if let Some(encoded) = self.whole(id) {
+            if let Some(encoded) = self.encoded_within(id, WHOLE_BYTES_MAX) {
                 records.push(encoded);
             } else if let Some(stored) = self.registry.stored_mut(id) {
                 let sent = self.sent_large.get(&(to, id));
@@ -89,16 +87,6 @@ impl Membership {
         let frames = Frame::records(records.iter(), &mut room);
         self.send_frames(to, frames);
         self.answered.insert(to, room);
-    }
-
-    /// A node's record in one piece, unless it travels by difference.
-    fn whole(&mut self, id: NodeId) -> Option<Bytes> {
-        let stored = self.registry.stored_mut(id)?;
-        if Capability::Differences.is_supported_by(stored.record()) {
-            stored.encoded_within(WHOLE_BYTES_MAX)
-        } else {
-            Some(stored.encoded())
-        }
     }
 
     /// Handles a frame in which a peer sends the changes of its own record ahead of a message.
@@ -142,11 +130,8 @@ impl Membership {
         let stamp = Stamp { epoch, version };
         let entry = Entry { id, stamp };
         let known = self.registry.member(id).map(|member| &member.record);
-        let known = known.filter(|known| {
-            known.identity.epoch == epoch
-                && known.version >= difference.base
-                && Capability::Differences.is_supported_by(known)
-        });
+        let known =
+            known.filter(|known| known.identity.epoch == epoch && known.version >= difference.base);
         let Some(known) = known else {
             return self.on_hint(from, entry, false);
         };

@@ -102,7 +102,6 @@ impl Membership {
             | Frame::Hint(_)
             | Frame::Difference(_)
             | Frame::Pull(_)
-            | Frame::PullSince(_)
             | Frame::Farewell(_)
             | Frame::Ask(_) => Some(frame),
         }
@@ -181,7 +180,7 @@ impl Membership {
             let down = records.map(|record| SwimMember::down(SwimId(record.identity)));
             return self.swim.apply(now, Vec::from_iter(down));
         }
-        // A node that does not say whether it accepts credentials is tried last.
+        // A node that names no secret has certificates or is simulated, and is tried last.
         let full: Vec<&Record> = records.filter(|record| record.attached.is_none()).collect();
         let is_known = full.iter().any(|record| record.accepts_credentials());
         let others = full

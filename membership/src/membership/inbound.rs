@@ -153,8 +153,7 @@ impl Membership {
                 self.on_have(from, first, last, &entries);
             }
             Some(Frame::Hint(entry)) => self.on_hint(from, entry, entry.id == from),
-            Some(Frame::Pull(ids)) => self.answer(from, &ids),
-            Some(Frame::PullSince(known)) => self.answer_since(from, &known),
+            Some(Frame::Pull(known)) => self.answer(from, &known),
             Some(Frame::Difference(piece)) => self.on_piece(from, *piece, Source::Link),
             Some(Frame::Records(records)) => {
                 for encoded in records {

@@ -82,10 +82,9 @@ impl Membership {
             return false;
         }
         let ours = (self.registry).weight_without(|id| is_new(id) || self.is_out_of_reach(id));
-        let is_heavier = ours.zip(weight).is_some_and(|(ours, theirs)| ours > theirs);
+        let is_heavier = weight.is_some_and(|theirs| ours > theirs);
         // It may have joined this side already, and take only some attached processes for down.
-        let knows_more =
-            weight.is_some() && self.weight() == weight && self.registry.side().live > side.live;
+        let knows_more = weight == Some(self.weight()) && self.registry.side().live > side.live;
         let prevails = is_heavier || knows_more;
         let pause = self.tempo.probe_rtt;
         if prevails && self.newcomers.may_refuse(self.now, src.id(), pause) {

@@ -13,20 +13,9 @@ use crate::record::difference::{Changed, ChangedRoles, HeldRole, RoleState};
 use crate::wire::entry::Stamp;
 use crate::wire::frame::Frame;
 use crate::{
-    Event, May, Membership, NodeId, OLD_ROLES_MAX, Output, ROLES_MAX, Record, RecordError,
-    Registration, RoleName, SecretId, Service, Time, UNREACHABLE_MAX,
+    Event, May, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
+    SecretId, Service, Time, UNREACHABLE_MAX, Vitals,
 };
-
-/// Why a role was not taken up; nothing has changed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RoleRefusal {
-    /// The record would pass a limit.
-    #[error(transparent)]
-    Record(#[from] RecordError),
-    /// This member is [old](Record::is_old), and could not read the record.
-    #[error("node {0} reads at most {OLD_ROLES_MAX} roles of a member")]
-    OldMember(NodeId),
-}
 
 /// A node's location, service and labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,31 +81,31 @@ impl Membership {
     /// Takes up a role; if it is held already, returns the existing registration.
     ///
     /// # Errors
-    /// [`RoleRefusal`] if the record would pass a limit.
-    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<Registration, RoleRefusal> {
+    /// [`RecordError`] if the record would pass a limit.
+    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<Registration, RecordError> {
         self.take_up_with(now, role, 0)
     }
 
     /// Takes up a role and asks each of its senders to replay `replay` earlier messages; if it is held already, returns the existing registration.
     ///
     /// # Errors
-    /// [`RoleRefusal`] if the record would pass a limit.
+    /// [`RecordError`] if the record would pass a limit.
     pub fn take_up_with(
         &mut self,
         now: Time,
         role: RoleName,
         replay: u32,
-    ) -> Result<Registration, RoleRefusal> {
+    ) -> Result<Registration, RecordError> {
         let own = self.registry.own();
         if let Some(registration) = own.roles.get(&role) {
             return Ok(*registration);
         }
         if role.is_narrowed() {
-            return Err(RecordError::Narrowed.into());
+            return Err(RecordError::Narrowed);
         }
         let roles = own.roles.len() + 1;
         if roles > ROLES_MAX {
-            return Err(RecordError::TooManyRoles { roles }.into());
+            return Err(RecordError::TooManyRoles { roles });
         }
         let registration = Registration(own.version + 1);
         let held = Some(HeldRole {
@@ -128,20 +117,8 @@ impl Membership {
             held,
             ..own.state(&role)
         };
-        let stored = self.registry.own_stored();
-        if !stored.stays_readable_by_old_nodes(1, state.encoded_bytes(&role))
-            && let Some(old) = self.members().find(|member| member.record.is_old())
-        {
-            return Err(RoleRefusal::OldMember(old.record.identity.id));
-        }
         self.publish_roles(now, [(role, state)]);
         Ok(registration)
-    }
-
-    /// Whether [old](Record::is_old) members see all roles of this node. If not, they see the oldest ones.
-    #[must_use]
-    pub fn is_readable_by_old_nodes(&self) -> bool {
-        self.registry.own_stored().is_readable_by_old_nodes()
     }
 
     /// Drops a role; returns whether it was held.
@@ -174,8 +151,8 @@ impl Membership {
     }
 
     /// Publishes this node's vitals, if they have changed.
-    pub fn set_vitals(&mut self, now: Time, vitals: &crate::Vitals) {
-        self.change_head(now, |head| head.set_vitals(vitals));
+    pub fn set_vitals(&mut self, now: Time, vitals: Vitals) {
+        self.change_head(now, |head| head.vitals = Some(Box::new(vitals)));
     }
 
     /// Publishes that this attached node has another daemon.
@@ -202,7 +179,7 @@ impl Membership {
 
     /// The frames that bring a peer from this version of the own record to the current one; from version 0, they have the whole record.
     ///
-    /// The peer must not be [old](Record::is_old). It takes them as [`Input::Changes`](crate::Input::Changes), in order.
+    /// The peer takes them as [`Input::Changes`](crate::Input::Changes), in order.
     #[must_use]
     pub fn changes_since(&self, version: u64) -> Vec<Bytes> {
         let epoch = self.registry.own().identity.epoch;

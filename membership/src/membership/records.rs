@@ -165,22 +165,6 @@ impl Membership {
         }
     }
 
-    /// Sends a peer these records, each in one piece.
-    pub(crate) fn answer(&mut self, to: NodeId, ids: &[NodeId]) {
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        let room = self.answered.entry(to).or_insert(ANSWER_BYTES_MAX);
-        for &id in ids.iter().take(PULL_MAX) {
-            if let Some(stored) = self.registry.stored_mut(id).filter(|_| bytes < *room) {
-                let encoded = stored.encoded();
-                bytes += encoded.len();
-                records.push(encoded);
-            }
-        }
-        let frames = Frame::records(records.iter(), room);
-        self.send_frames(to, frames);
-    }
-
     /// Asks a peer for what is new in the records of these nodes.
     pub(crate) fn pull(&mut self, from: NodeId, ids: &[NodeId]) {
         let known = |&id: &NodeId| Entry {
@@ -188,7 +172,7 @@ impl Membership {
             stamp: self.registry.stamp(id).unwrap_or_default(),
         };
         let frames = ids.chunks(PULL_MAX);
-        let frames = frames.map(|ids| Frame::PullSince(ids.iter().map(known).collect()).encode());
+        let frames = frames.map(|ids| Frame::Pull(ids.iter().map(known).collect()).encode());
         self.send_frames(from, frames.collect());
     }
 

@@ -284,7 +284,7 @@ impl Membership {
     /// The weight of this node's side of a partition.
     ///
     /// A node that is cut off gives up its peers one by one, and would otherwise weigh as much as the side that it has lost.
-    pub(crate) fn weight(&self) -> Option<Weight> {
+    pub(crate) fn weight(&self) -> Weight {
         self.registry.weight_without(|id| self.is_out_of_reach(id))
     }
 
@@ -304,9 +304,9 @@ impl Membership {
         }
         let ours = self.registry.side();
         let own = self.swim.identity();
-        // An old node on either side compares only the numbers of members, and all nodes have to come to the same answer.
-        let prevails = match self.weight().zip(weight) {
-            Some((own_weight, weight)) if own_weight != weight => own_weight > weight,
+        let own_weight = self.weight();
+        let prevails = match weight {
+            Some(weight) if own_weight != weight => own_weight > weight,
             _ => ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id()),
         };
         if prevails && self.guest.is_none() {

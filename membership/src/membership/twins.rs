@@ -9,7 +9,8 @@ use rand::RngExt as _;
 use crate::id::SwimId;
 use crate::membership::{Membership, Phase};
 use crate::wire::codec::Parsed;
-use crate::{Epoch, Event, Identity};
+use crate::wire::frame::Frame;
+use crate::{Epoch, Event, Identity, Record};
 
 /// Two processes with the same epoch each advance it by a random number up to this.
 const EPOCHS_APART: u64 = 1_024;
@@ -18,9 +19,13 @@ impl Membership {
     /// Sends a peer the stored record of its incarnation if that has another address: two processes have its key and chose the same epoch.
     pub(crate) fn tell_of_twin(&mut self, identity: Identity) {
         let known = self.registry.member(identity.id);
-        let known = known.map(|member| member.record.identity);
-        if known.is_some_and(|known| known.epoch == identity.epoch && known.addr != identity.addr) {
-            self.answer(identity.id, &[identity.id]);
+        let is_twin = |known: &&Record| {
+            known.identity.epoch == identity.epoch && known.identity.addr != identity.addr
+        };
+        if let Some(known) = known.map(|member| &member.record).filter(is_twin) {
+            // The peer looks only at the identity and the version, and the roles may not fit into a frame.
+            let frame = Frame::Records(vec![&known.head().encode()]).encode();
+            self.send_frames(identity.id, vec![frame]);
         }
     }
 

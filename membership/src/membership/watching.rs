@@ -3,7 +3,6 @@
 //! Every other probe period it sends them all a heartbeat with its digest, and probes those that do not answer.
 //! A process is *covered* while its daemon is a member that watches it, their link works, and it is not suspect. Otherwise it is probed like any member.
 //! A process that misses the heartbeats probes its daemon, and only if that fails the other members.
-//! Daemons of release 0.1.1 do not say in their records that they watch, so their processes are never covered.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
+use crate::record::patterns::with_patterns;
 use crate::{Identity, ROLES_MAX, Record, Registration, RoleName};
 
 /// How the record of a live node changed within its incarnation.
@@ -59,20 +59,8 @@ pub(crate) struct Difference {
     pub(crate) base: u64,
     /// The encoded record without its roles.
     pub(crate) head: Option<Changed<Vec<u8>>>,
-    #[serde(deserialize_with = "roles_and_patterns")]
+    #[serde(deserialize_with = "with_patterns")]
     pub(crate) roles: ChangedRoles,
-}
-
-/// A [`RoleName`] by itself is never read as a pattern.
-fn roles_and_patterns<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<ChangedRoles, D::Error> {
-    let states = BTreeMap::<&str, Changed<RoleState>>::deserialize(deserializer)?;
-    let parse = |(text, state)| {
-        let name = RoleName::parse_any(text).or_else(|_| RoleName::address(text));
-        Ok((name.map_err(D::Error::custom)?, state))
-    };
-    states.into_iter().map(parse).collect()
 }
 
 impl Difference {
@@ -117,7 +105,6 @@ impl RoleState {
         let name_bytes = name.as_str().len() + varint(name.as_str().len() as u64);
         let held = self.held.map_or(0, |held| {
             let replay = match held.replay {
-                replay if name.is_pattern() => varint(replay.into()),
                 0 => 0,
                 replay => name_bytes + varint(replay.into()),
             };
@@ -189,8 +176,7 @@ impl Record {
             attached: self.attached.clone(),
             is_watching: self.is_watching,
             secrets: self.secrets.clone(),
-            revision: self.revision,
-            later_fields: self.later_fields.clone(),
+            vitals: self.vitals.clone(),
             ..Record::new(self.identity)
         }
     }

@@ -18,10 +18,12 @@ use crate::record::patterns::OBSERVER_PREFIX;
 /// assert!(!may.hold(&RoleName::new("db")?));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// Its serde form is the list of roles, which the daemon stores. A record has the whole restriction, with a guest's credential.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Option<Vec<String>>", into = "Option<Vec<String>>")]
 pub struct May {
-    /// A guest has an empty list, so that release 0.1.1, which reads only this, allows it nothing.
+    /// A guest has an empty list.
     roles: Option<Arc<[RoleName]>>,
     credential: Option<Arc<CredentialInfo>>,
 }
@@ -178,6 +180,35 @@ impl From<May> for Option<Vec<String>> {
     }
 }
 
+/// For `serde(with)`: a restriction in a record.
+pub(super) mod published {
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{CredentialInfo, May};
+
+    #[derive(Serialize, Deserialize)]
+    enum Restriction {
+        Roles(Option<Vec<String>>),
+        Credential(CredentialInfo),
+    }
+
+    pub(crate) fn serialize<S: Serializer>(may: &May, serializer: S) -> Result<S::Ok, S::Error> {
+        let restriction = match may.credential() {
+            Some(credential) => Restriction::Credential(credential.clone()),
+            None => Restriction::Roles(may.clone().into()),
+        };
+        restriction.serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<May, D::Error> {
+        match Restriction::deserialize(deserializer)? {
+            Restriction::Roles(roles) => May::try_from(roles).map_err(D::Error::custom),
+            Restriction::Credential(credential) => Ok(May::of_credential(credential)),
+        }
+    }
+}
+
 impl fmt::Display for May {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.entries() {
@@ -217,7 +248,7 @@ pub const WORKER_PREFIX: &str = "rolecast:worker:";
 pub const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
 /// The prefix of the role that a client holds while no dispatcher knows of its jobs; the name of the queue follows.
 ///
-/// No restriction covers it, because release 0.1.1 would refuse the record of a restricted process that held it.
+/// No restriction covers it, so a restricted process does not hold it.
 pub const BACKLOG_PREFIX: &str = "rolecast:backlog:";
 /// The prefix of the role that a daemon holds for a role whose program it would start; that role follows.
 pub const START_PREFIX: &str = "rolecast:start:";

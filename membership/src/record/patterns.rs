@@ -5,12 +5,13 @@
 //! It must not change while any matching registration remains, or the remaining inboxes would lose the messages in flight.
 //! So a registration that ends passes its number on, in [`Record::inherited`].
 //!
-//! In memory, a pattern is an entry of [`Record::roles`]. Release 0.1.1 refuses such a name, so patterns are encoded behind the fields that it knows.
+//! A pattern is an entry of [`Record::roles`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
 use crate::record::difference::RoleState;
 use crate::{ROLES_MAX, Record, Registration, RoleName, RoleNameError};
@@ -155,51 +156,18 @@ fn covered_by<'a>(
         })
 }
 
-/// The part of an encoded record that release 0.1.1 skips.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Subscriptions {
-    /// Each pattern with its registration, and the number of messages that it wants replayed.
-    patterns: Vec<(String, Registration, u32)>,
-    inherited: Vec<(String, Registration)>,
-}
-
-impl Subscriptions {
-    /// Splits a record into what every release reads, and the rest; `None` if there is no rest.
-    pub(crate) fn split(record: &Record) -> Option<(Record, Self)> {
-        if record.inherited.is_empty() && !record.roles.keys().any(RoleName::is_pattern) {
-            return None;
-        }
-        let mut plain = record.clone();
-        let mut rest = Subscriptions::default();
-        plain.roles.retain(|name, registration| {
-            if name.is_pattern() {
-                let replay = plain.replays.remove(name).unwrap_or(0);
-                rest.patterns
-                    .push((name.to_string(), *registration, replay));
-            }
-            !name.is_pattern()
-        });
-        let inherited = record.inherited.iter();
-        rest.inherited = Vec::from_iter(inherited.map(|(name, since)| (name.to_string(), *since)));
-        Some((plain, rest))
-    }
-
-    /// Adds the valid entries to a decoded record.
-    ///
-    /// A daemon of release 0.1.1 passes patterns on unchecked, so those beyond the record's restriction are ignored here.
-    pub(crate) fn add_to(self, record: &mut Record) {
-        for (name, registration, replay) in self.patterns {
-            let pattern = RoleName::address(&name).ok();
-            if let Some(pattern) = pattern.filter(|p| p.is_pattern() && record.may().hold(p)) {
-                if replay > 0 {
-                    record.replays.insert(pattern.clone(), replay);
-                }
-                record.roles.insert(pattern, registration);
-            }
-        }
-        let valid = |(name, since): (String, _)| Some((RoleName::address(&name).ok()?, since));
-        record.inherited = self.inherited.into_iter().filter_map(valid).collect();
-    }
+/// For `deserialize_with`: a map whose keys may be patterns. A [`RoleName`] by itself is never read as a pattern.
+pub(super) fn with_patterns<'de, D, V>(deserializer: D) -> Result<BTreeMap<RoleName, V>, D::Error>
+where
+    D: Deserializer<'de>,
+    V: Deserialize<'de>,
+{
+    let entries = BTreeMap::<&str, V>::deserialize(deserializer)?;
+    let parse = |(text, value)| {
+        let name = RoleName::parse_any(text).or_else(|_| RoleName::address(text));
+        Ok((name.map_err(D::Error::custom)?, value))
+    };
+    entries.into_iter().map(parse).collect()
 }
 
 #[cfg(test)]
@@ -207,7 +175,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Attached, Epoch, Identity, May, NodeId};
+    use crate::{Epoch, Identity, NodeId};
 
     const NAMES: [&str; 8] = ["a*", "ab*", "abc*", "ac*", "ab", "abc", "acé", "b"];
     const ROLES: [&str; 8] = ["a", "ab", "abc", "abcd", "abd", "acé", "ad", "b"];
@@ -279,30 +247,5 @@ mod tests {
         for role in [name("rolecast:worker:resize"), RoleName::everyone()] {
             assert_eq!(record.registration(&role), None);
         }
-    }
-
-    #[test]
-    fn a_released_node_reads_a_record_without_its_patterns() {
-        let mut subscriber = record(&["news", "orders:*"]);
-        subscriber.replays.insert(name("orders:*"), 3);
-        let encoded = subscriber.encode();
-        let (known, rest) = postcard::take_from_bytes::<Record>(&encoded).unwrap();
-        assert_eq!((known.roles, rest[0]), (record(&["news"]).roles, 0));
-        assert_eq!(Record::decode(&encoded), Some(subscriber));
-    }
-
-    #[test]
-    fn a_pattern_beyond_the_restriction_of_its_record_is_ignored() {
-        let mut record = record(&["log:app:*", "l*"]);
-        record.attached = Some(Box::new(Attached {
-            daemon: NodeId::from_bytes([2; 32]),
-            is_dialable: false,
-            may: May::parse(["log:*"]).unwrap(),
-        }));
-        let decoded = Record::decode(&record.encode()).unwrap();
-        assert_eq!(
-            Vec::from_iter(decoded.roles.into_keys()),
-            [name("log:app:*")]
-        );
     }
 }

@@ -2,10 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::compat::or_none;
 use crate::{NodeId, Profile, Record, RoleName};
 
-/// The first of a record's [later fields](Record::later_fields).
+/// The part of a [record](crate::Record) that is meant for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vitals {
     /// The node's version of Rolecast: major, minor and patch.
@@ -16,20 +15,15 @@ pub struct Vitals {
     pub https_expires_unix_s: Option<u64>,
     /// The role and the holder for which its multicasts have waited longest, if they have stopped moving.
     pub stuck: Option<(RoleName, NodeId)>,
-    /// Its profile. Release 0.1.3 lacks this field and the next.
-    #[serde(deserialize_with = "or_none")]
-    pub profile: Option<Profile>,
+    /// Its profile.
+    pub profile: Profile,
     /// A peer on the way to which many of its packets are lost.
-    #[serde(deserialize_with = "or_none")]
     pub lossy: Option<NodeId>,
-    /// The name of the share that fills its memory, while that is nearly full. Release 0.1.4 lacks this field.
-    #[serde(deserialize_with = "or_none")]
+    /// The name of the share that fills its memory, while that is nearly full.
     pub short_of_memory: Option<String>,
-    /// From when the expiry of its certificate files deserves a warning. Release 0.1.4 lacks this field and the next.
-    #[serde(deserialize_with = "or_none")]
+    /// From when the expiry of its certificate files deserves a warning.
     pub certificate_warning_unix_s: Option<u64>,
     /// From when the expiry of its HTTPS certificate deserves a warning.
-    #[serde(deserialize_with = "or_none")]
     pub https_warning_unix_s: Option<u64>,
 }
 
@@ -57,28 +51,15 @@ impl LossHistory {
 }
 
 impl Record {
-    /// The node's vitals, unless it is of a release before 0.1.3.
-    #[must_use]
-    pub fn vitals(&self) -> Option<Vitals> {
-        let (vitals, _later_fields) = postcard::take_from_bytes(&self.later_fields).ok()?;
-        Some(vitals)
-    }
-
-    /// Sets the vitals of this node's own record, which has no later fields besides them.
+    /// Replaces the vitals.
     pub fn set_vitals(&mut self, vitals: &Vitals) {
-        self.later_fields = postcard::to_stdvec(vitals).expect("writing to a Vec cannot fail");
+        self.vitals = Some(Box::new(vitals.clone()));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_vitals_of_release_0_1_3_are_read() {
-        let vitals: Vitals = postcard::from_bytes(&[0, 1, 3, 0, 0, 0]).expect("they are complete");
-        assert_eq!((vitals.version, vitals.profile), ([0, 1, 3], None));
-    }
 
     #[test]
     fn only_heavy_and_lasting_loss_makes_a_link_lossy() {

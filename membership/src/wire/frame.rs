@@ -7,7 +7,7 @@ use crate::id::NodeEpoch;
 use crate::record::RECORD_BYTES_MAX;
 use crate::record::credential::Revocation;
 use crate::record::difference::Difference;
-use crate::wire::entry::{Digest, Entry, Stamp};
+use crate::wire::entry::{Digest, Entry};
 use crate::{Epoch, Identity, NodeId};
 
 /// The largest frame, in bytes.
@@ -36,8 +36,8 @@ pub(crate) enum Frame<'a> {
     },
     /// A single entry, which implies nothing about the sender's other records.
     Hint(Entry),
-    /// Asks for the whole records of these nodes, as old nodes do.
-    Pull(Vec<NodeId>),
+    /// Asks for what is newer than these entries.
+    Pull(Vec<Entry>),
     /// Encoded records.
     #[serde(borrow, serialize_with = "serialize_blobs")]
     Records(Vec<&'a [u8]>),
@@ -64,9 +64,6 @@ pub(crate) enum Frame<'a> {
     },
     /// Changes of a record, or a whole record of any size.
     Difference(Box<Piece>),
-    /// Asks for what is newer than these entries. It is encoded as a `Pull` with the stamps behind it, which old nodes skip.
-    #[serde(skip)]
-    PullSince(Vec<Entry>),
 }
 
 /// A part of a difference. Only the first piece has the head.
@@ -97,13 +94,9 @@ pub(crate) struct Gone {
 impl<'a> Frame<'a> {
     pub(crate) fn encode(&self) -> Bytes {
         let room = match self {
-            Frame::PullSince(entries) => {
-                let pull = Frame::Pull(entries.iter().map(|entry| entry.id).collect());
-                let stamps = Vec::from_iter(entries.iter().map(|entry| entry.stamp));
-                let encoded = postcard::to_stdvec(&(pull, stamps));
-                return encoded.expect("a frame can be encoded").into();
+            Frame::Have { entries, .. } | Frame::Pull(entries) => {
+                80 + entries.len() * size_of::<Entry>()
             }
-            Frame::Have { entries, .. } => 80 + entries.len() * size_of::<Entry>(),
             Frame::Ranges { ranges, .. } => 40 + ranges.len() * size_of::<Range>(),
             Frame::Ask(incarnations) | Frame::Known(incarnations) => {
                 8 + incarnations.len() * size_of::<NodeEpoch>()
@@ -119,23 +112,12 @@ impl<'a> Frame<'a> {
             .into()
     }
 
-    /// Reads a frame; `None` if it is too large, malformed or of a kind that later versions have.
-    /// Later versions may append fields, which are skipped.
+    /// Reads a frame; `None` if it is too large or malformed.
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         if bytes.len() > FRAME_BYTES_MAX {
             return None;
         }
-        let (frame, later_fields) = postcard::take_from_bytes(bytes).ok()?;
-        if let Frame::Pull(ids) = &frame
-            && let Ok(stamps) = postcard::from_bytes::<Vec<Stamp>>(later_fields)
-            && !ids.is_empty()
-            && stamps.len() == ids.len()
-        {
-            let entries = ids.iter().zip(stamps);
-            let entries = entries.map(|(&id, stamp)| Entry { id, stamp });
-            return Some(Frame::PullSince(entries.collect()));
-        }
-        Some(frame)
+        crate::wire::decode(bytes)
     }
 
     /// Packs records into frames of at most [`FRAME_BYTES_MAX`] bytes each, until `room` is used up.
@@ -200,6 +182,7 @@ mod tests {
     use serde::Serialize;
 
     use super::*;
+    use crate::wire::entry::Stamp;
 
     fn node() -> impl Strategy<Value = NodeId> {
         any::<[u8; 32]>().prop_map(NodeId::from_bytes)
@@ -249,7 +232,7 @@ mod tests {
                 entries
             }),
             entry().prop_map(Frame::Hint),
-            vec(node(), 0..5).prop_map(Frame::Pull),
+            vec(entry(), 0..5).prop_map(Frame::Pull),
             identity.prop_map(Frame::Farewell),
             vec(gone, 0..5).prop_map(Frame::Gone),
             (node(), vec(range, 0..5)).prop_map(|(from, ranges)| Frame::Ranges { from, ranges }),
@@ -263,20 +246,11 @@ mod tests {
             for end in 0..encoded.len() {
                 prop_assert_eq!(Frame::decode(&encoded[..end]), None, "cut at {}", end);
             }
-            let later = [&encoded[..], &[tail]].concat();
-            let understood = Frame::decode(&later);
-            prop_assert_eq!(understood.as_ref(), Some(&frame), "a later version says more");
+            let longer = [&encoded[..], &[tail]].concat();
+            prop_assert_eq!(Frame::decode(&longer), None);
             prop_assert_eq!(Frame::decode(&encoded), Some(frame));
         }
 
-        #[test]
-        fn an_old_node_reads_a_pull_of_changes_as_one_of_whole_records(entries in vec(entry(), 1..5)) {
-            let whole = Frame::Pull(entries.iter().map(|entry| entry.id).collect());
-            let frame = Frame::PullSince(entries);
-            let encoded = frame.encode();
-            prop_assert!(encoded.starts_with(&whole.encode()));
-            prop_assert_eq!(Frame::decode(&encoded), Some(frame));
-        }
 
         #[test]
         fn every_bundle_of_records_comes_back(records in vec(vec(any::<u8>(), 0..60), 0..5)) {
@@ -293,7 +267,6 @@ mod tests {
                 sum: u64::MAX,
                 count: 3,
             }),
-            Frame::Pull(vec![NodeId::from_bytes([1; 32]); 3]),
             Frame::Records(vec![b"one", b"", b"three"]),
             Frame::Gone(vec![Gone {
                 id: NodeId::from_bytes([1; 32]),

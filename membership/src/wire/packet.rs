@@ -1,7 +1,7 @@
 //! The datagram: an envelope around SWIM's packet, with news of records behind it.
 //!
 //! ```text
-//! kind 1 | live 2 | low 8 | swim length 2 | swim | (news length 2 | news)*
+//! live 2 | low 8 | swim length 2 | swim | news*
 //! ```
 //!
 //! `live` and `low` describe the sender's side of a partition; after its [`Weight`], they decide which side rejoins with new epochs when two sides that declared each other down meet again.
@@ -19,8 +19,7 @@ pub(crate) const DATAGRAM_BYTES_MAX: usize = 1_100;
 /// `foca` asserts that it never changes.
 pub(crate) const SWIM_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - ENVELOPE_BYTES;
 /// What a datagram has beside SWIM's packet and the news.
-const ENVELOPE_BYTES: usize = 13;
-const KIND: u8 = 3;
+const ENVELOPE_BYTES: usize = 12;
 
 /// The nodes whose own probes of a member failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +80,7 @@ pub(crate) enum News<'a> {
     Digest(Digest),
     /// The sender is the receiver's daemon, and watches it.
     Heartbeat,
-    /// The weight of the sender's side. It comes with a refusal, unless an old node is on that side.
+    /// The weight of the sender's side. It comes with a refusal.
     Weight(Weight),
 }
 
@@ -112,16 +111,18 @@ impl<'a> Packet<'a> {
 
     /// Decodes a datagram; `None` if it is malformed.
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
-        if bytes.len() > DATAGRAM_BYTES_MAX || bytes.try_get_u8().ok()? != KIND {
+        if bytes.len() > DATAGRAM_BYTES_MAX {
             return None;
         }
         let live = bytes.try_get_u16().ok()?;
         let low = bytes.try_get_u64().ok()?;
-        let swim = take_block(&mut bytes)?;
+        let swim_bytes = usize::from(bytes.try_get_u16().ok()?);
+        let swim = bytes.split_off(..swim_bytes)?;
         let mut news = Vec::new();
         while !bytes.is_empty() {
-            // Later versions may add other kinds of news, which are skipped.
-            news.extend(postcard::from_bytes(take_block(&mut bytes)?));
+            let (next, rest) = postcard::take_from_bytes(bytes).ok()?;
+            news.push(next);
+            bytes = rest;
         }
         Some(Packet {
             side: Side { live, low },
@@ -129,13 +130,6 @@ impl<'a> Packet<'a> {
             news,
         })
     }
-}
-
-fn take_block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = usize::from(bytes.try_get_u16().ok()?);
-    let (block, rest) = bytes.split_at_checked(len)?;
-    *bytes = rest;
-    Some(block)
 }
 
 /// A datagram under construction.
@@ -148,20 +142,20 @@ impl PacketBuilder {
     pub(crate) fn new(side: Side, swim: &[u8]) -> Self {
         crate::invariant!(swim.len() <= crate::wire::packet::SWIM_BYTES_MAX);
         let mut bytes = Vec::with_capacity(ENVELOPE_BYTES + swim.len());
-        bytes.put_u8(KIND);
         bytes.put_u16(side.live);
         bytes.put_u64(side.low);
-        put_block(&mut bytes, swim);
+        bytes.put_u16(u16::try_from(swim.len()).expect("the packet fits into a datagram"));
+        bytes.put_slice(swim);
         PacketBuilder { bytes }
     }
 
     /// Adds encoded news; returns whether there was room.
     pub(crate) fn add(&mut self, news: &[u8]) -> bool {
-        let fits = self.bytes.len() + 2 + news.len() <= DATAGRAM_BYTES_MAX;
+        let fits = self.bytes.len() + news.len() <= DATAGRAM_BYTES_MAX;
         if fits {
             // A vector without spare capacity becomes `Bytes` without another allocation.
-            self.bytes.reserve_exact(2 + news.len());
-            put_block(&mut self.bytes, news);
+            self.bytes.reserve_exact(news.len());
+            self.bytes.put_slice(news);
         }
         fits
     }
@@ -174,11 +168,6 @@ impl PacketBuilder {
     pub(crate) fn finish(self) -> Bytes {
         self.bytes.into()
     }
-}
-
-fn put_block(bytes: &mut Vec<u8>, block: &[u8]) {
-    bytes.put_u16(u16::try_from(block.len()).expect("a block is smaller than a datagram"));
-    bytes.put_slice(block);
 }
 
 #[cfg(test)]
@@ -240,12 +229,7 @@ mod tests {
         for end in 0..bytes.len() {
             let _ = Packet::decode(&bytes[..end]);
         }
-        // Later versions tell of other things as well.
-        let mut builder = PacketBuilder::new(side, b"swim");
-        assert!(builder.add(&[99, 1, 2]) && builder.add(&News::Hint(entry).encode()));
-        let later = builder.finish();
-        let later = Packet::decode(&later).expect("it is whole");
-        assert_eq!(later.news, [News::Hint(entry)]);
+        assert!(Packet::decode(&[&bytes[..], &[99]].concat()).is_none());
         assert_eq!(PacketBuilder::new(side, b"").finish().len(), ENVELOPE_BYTES);
     }
 

@@ -179,13 +179,10 @@ fn a_lone_survivor_does_not_take_itself_for_deaf() {
 }
 
 /// Three daemons, of which the last has five processes and is cut off. Returns the places that rejoin when the network heals.
-fn rejoined_after_a_split(seed: u64, revision_of_first: u8) -> Vec<usize> {
+fn rejoined_after_a_split(seed: u64) -> Vec<usize> {
     let mut net = Net::new(Setup::new(seed, Profile::Lan), 8);
     for place in 0..8 {
         let mut record = Record::new(net.identity(place, 1));
-        if place == 0 {
-            record.revision = revision_of_first;
-        }
         record.attached = (place >= 3).then(|| {
             Box::new(Attached {
                 daemon: id(2),
@@ -212,7 +209,7 @@ fn rejoined_after_a_split(seed: u64, revision_of_first: u8) -> Vec<usize> {
 #[test]
 fn one_machine_with_many_processes_does_not_outweigh_two_machines() {
     for seed in 0..10 {
-        let rejoined = rejoined_after_a_split(seed, 1);
+        let rejoined = rejoined_after_a_split(seed);
         assert_eq!(rejoined, [2, 3, 4, 5, 6, 7], "seed {seed}");
     }
 }
@@ -239,12 +236,5 @@ fn what_starts_on_the_smaller_side_makes_no_node_of_the_larger_one_rejoin() {
         let renewed = net.seen(since, |event| matches!(event, Event::Renewed(_)));
         let is_cut_off = |(_, place): &(_, usize)| place % 4 == 3;
         assert!(renewed.iter().all(is_cut_off), "seed {seed}: {renewed:?}");
-    }
-}
-
-#[test]
-fn beside_an_old_node_all_nodes_count_members_as_it_does() {
-    for seed in 0..10 {
-        assert_eq!(rejoined_after_a_split(seed, 0), [0, 1], "seed {seed}");
     }
 }

@@ -3,9 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rolecast_membership::{
-    OLD_ROLES_MAX, Profile, ROLES_MAX, Record, RecordError, RoleName, RoleRefusal,
-};
+use rolecast_membership::{Profile, ROLES_MAX, RecordError, RoleName};
 
 use crate::net::{Net, Setup, id};
 
@@ -86,26 +84,8 @@ fn the_role_beyond_the_limit_is_refused_until_another_is_dropped() {
     hold(&mut net, 0..ROLES_MAX);
     let roles = ROLES_MAX + 1;
     let refused = net.call(0, |node, now| node.take_up(now, user(roles)));
-    assert_eq!(refused, Err(RecordError::TooManyRoles { roles }.into()));
+    assert_eq!(refused, Err(RecordError::TooManyRoles { roles }));
     net.call(0, |node, now| node.drop_role(now, &user(0)));
     hold(&mut net, roles..roles + 1);
     await_copies(&mut net);
-}
-
-#[test]
-fn an_old_member_keeps_the_old_limit_in_force_and_is_named() {
-    let mut net = Net::new(Setup::new(4, Profile::Lan), 2);
-    net.start(0, 1, &[]);
-    let old = Record {
-        revision: 0,
-        ..Record::new(net.identity(1, 1))
-    };
-    net.start_with(1, old, &[0]);
-    net.run(SECOND * 5);
-    hold(&mut net, 0..OLD_ROLES_MAX);
-    let refused = net.call(0, |node, now| node.take_up(now, user(OLD_ROLES_MAX)));
-    assert_eq!(refused, Err(RoleRefusal::OldMember(id(1))));
-    net.leave(1);
-    net.run(SECOND);
-    hold(&mut net, OLD_ROLES_MAX..2 * OLD_ROLES_MAX);
 }

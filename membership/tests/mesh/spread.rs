@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast_membership::{Description, Event, Profile, Record, Registration, RoleName, Service};
+use rolecast_membership::{Description, Event, Profile, Registration, RoleName, Service};
 use rolecast_test_support::effort;
 
 use crate::net::{Net, Setup, id};
@@ -219,32 +219,6 @@ fn a_record_of_four_thousand_roles_spreads() {
         .run_until(SECOND * 10, |net| net.all_know_all())
         .expect("it learns");
     println!("a newcomer: {took:?}");
-}
-
-#[test]
-fn roles_that_an_old_member_cannot_read_are_refused_and_change_nothing() {
-    let mut net = Net::new(Setup::new(3, Profile::Lan), 2);
-    net.start(0, 1, &[]);
-    let old = Record {
-        revision: 0,
-        ..Record::new(net.identity(1, 1))
-    };
-    net.start_with(1, old, &[0]);
-    net.run(SECOND * 5);
-    let long = |number: u32| role(&format!("{number:0>128}"));
-    let refused = (0..4_096)
-        .map(|number| {
-            (
-                number,
-                net.call(0, |node, now| node.take_up(now, long(number))),
-            )
-        })
-        .find(|(_, result)| result.is_err());
-    let (number, result) = refused.expect("the record gets too large");
-    println!("{number}: {result:?}");
-    assert_eq!(net.view(0).record().roles.len(), number as usize);
-    assert_eq!(net.view(0).record().version, u64::from(number) + 1);
-    assert!(net.view(0).record().check().is_ok());
 }
 
 #[test]

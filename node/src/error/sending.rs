@@ -221,16 +221,6 @@ pub enum NotSent {
         /// The holder.
         node: NodeId,
     },
-    /// A holder runs a release that cannot forget the roles to which this node has sent, and has reached its limit.
-    #[error(
-        "node {node} runs an earlier release, which receives at most {max} different roles from one sender: upgrade that node"
-    )]
-    OldHolder {
-        /// The holder.
-        node: NodeId,
-        /// The bound.
-        max: usize,
-    },
     /// The value leaves a field out, as `skip_serializing_if` does, and its receiver would read another value.
     #[error("the value leaves out its field `{field}`, {SKIPPED_FIELD}")]
     SkippedField {
@@ -270,7 +260,6 @@ impl NotSent {
     pub(crate) fn from_opening(error: &OpenFlowError) -> Self {
         match *error {
             OpenFlowError::Full { node, .. } => NotSent::StuckHolder { node },
-            OpenFlowError::OldReceiver { node, max } => NotSent::OldHolder { node, max },
             OpenFlowError::NotKept => NotSent::NotKept,
             OpenFlowError::NoFanout => NotSent::NoFanout,
             OpenFlowError::NotCausal => NotSent::NotCausal,

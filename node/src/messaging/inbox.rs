@@ -210,7 +210,7 @@ impl Inbox {
     ///
     /// It is not needed before this node's own requests and multicasts: a node that gets one of them knows the role.
     /// A node that is joining its mesh first waits for the join, as [`Channel::multicast`](crate::Channel::multicast) does.
-    /// A member that stops answering delays it until it is declared down, for a few seconds. Members of earlier releases are not waited for.
+    /// A member that stops answering delays it until it is declared down, for a few seconds.
     /// Cancel safe: it only waits.
     ///
     /// ```

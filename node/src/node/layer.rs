@@ -13,9 +13,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rolecast_membership::{
-    CONSUMER_PREFIX, Capability, Epoch, May, NodeId, RoleName, RoleNameError, Time,
-};
+use rolecast_membership::{CONSUMER_PREFIX, Epoch, May, NodeId, RoleName, RoleNameError, Time};
 use rolecast_protocol::{Filter, InboxId, Limits};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -350,11 +348,13 @@ impl Core {
             .unwrap_or_else(|_| Err(self.closed_reason().into()))
     }
 
-    /// The members that lack a capability; `None` if the node is closed.
-    pub(crate) async fn members_without(&self, capability: Capability) -> Option<BTreeSet<NodeId>> {
-        let (done, lacking) = oneshot::channel();
-        self.0.submit(Command::Lacking { capability, done }).ok()?;
-        lacking.await.ok()
+    /// The members that lack a capability, which none does.
+    #[expect(clippy::unused_self, reason = "the callers ask their node")]
+    pub(crate) fn members_without(
+        &self,
+        _: rolecast_membership::Capability,
+    ) -> std::future::Ready<Option<BTreeSet<NodeId>>> {
+        std::future::ready(Some(BTreeSet::new()))
     }
 
     /// Gives up the role of an inbox that the program may still have.

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use futures_core::Stream;
 use rolecast_membership::{
     CredentialInfo, Epoch, Liveness, Member, NodeId, Profile, Record, RoleName, SecretId, Service,
+    Vitals,
 };
 use rolecast_transport::DialError;
 use tokio::sync::oneshot;
@@ -71,17 +72,17 @@ pub struct MemberInfo {
     pub takes_service: bool,
     /// The daemon to which it is [attached](Node::attach), if it is.
     pub daemon: Option<NodeId>,
-    /// The mesh secrets that it trusts, the signing one first; empty if it has certificates or is of release 0.1.1.
+    /// The mesh secrets that it trusts, the signing one first; empty if it has certificates.
     pub secrets: Vec<SecretId>,
     /// Its credential, if it has one instead of the secret.
     pub credential: Option<CredentialInfo>,
-    /// Its version of Rolecast, such as `0.1.3`; earlier releases do not say.
+    /// Its version of Rolecast, such as `0.2.0`; `None` for a simulated node.
     pub version: Option<String>,
     /// When its certificate or its CA expires, if it has certificate files.
     pub certificate_expires: Option<SystemTime>,
     /// When the certificate expires with which it serves HTTPS, if it does.
     pub https_expires: Option<SystemTime>,
-    /// From when its certificate or its CA should have been renewed: a week before the expiry, or in the last quarter of a shorter life. Releases up to 0.1.4 do not say.
+    /// From when its certificate or its CA should have been renewed: a week before the expiry, or in the last quarter of a shorter life.
     pub certificate_overdue: Option<SystemTime>,
     /// From when its HTTPS certificate should have been renewed, by the same rule as `certificate_overdue`.
     pub https_overdue: Option<SystemTime>,
@@ -89,7 +90,7 @@ pub struct MemberInfo {
     pub waits_for: Option<StuckHolder>,
     /// The members to which it has no direct link, although it has tried.
     pub unreachable: Vec<NodeId>,
-    /// Its profile; releases up to 0.1.3 do not say.
+    /// Its profile; `None` for a simulated node.
     pub profile: Option<Profile>,
     /// A member on the way to which more than a tenth of its packets have been lost for half a minute.
     pub loses_packets_to: Option<NodeId>,
@@ -142,12 +143,13 @@ impl MemberInfo {
         }
     }
 
-    pub(crate) fn from_record(record: Record, link: LinkState) -> Self {
+    pub(crate) fn from_record(mut record: Record, link: LinkState) -> Self {
         let everyone = RoleName::everyone();
         let service = RoleName::service();
-        let vitals = record.vitals();
+        let vitals = record.vitals.take();
         let version = vitals.as_ref().map(|vitals| vitals.version);
-        let vitals = vitals.unwrap_or_default();
+        let profile = vitals.as_ref().map(|vitals| vitals.profile);
+        let vitals = vitals.map_or_else(Vitals::default, |vitals| *vitals);
         let time = |unix_s| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(unix_s));
         MemberInfo {
             version: version.map(|[major, minor, patch]| format!("{major}.{minor}.{patch}")),
@@ -156,7 +158,7 @@ impl MemberInfo {
             certificate_overdue: vitals.certificate_warning_unix_s.and_then(time),
             https_overdue: vitals.https_warning_unix_s.and_then(time),
             waits_for: vitals.stuck.map(|(role, node)| StuckHolder { role, node }),
-            profile: vitals.profile,
+            profile,
             loses_packets_to: vitals.lossy,
             short_of_memory: vitals.short_of_memory,
             link_addr: None,

@@ -1,6 +1,6 @@
 //! Why a command was not carried out; in every case nothing was sent and nothing has changed.
 
-use rolecast_membership::{NodeId, RoleRefusal, Time};
+use rolecast_membership::{NodeId, RecordError, Time};
 
 /// Why a role was not taken up.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -11,7 +11,7 @@ pub enum TakeUpError {
     Held,
     /// The node's record would exceed a limit.
     #[error(transparent)]
-    Record(#[from] RoleRefusal),
+    Record(#[from] RecordError),
     /// The node is leaving.
     #[error("the node is leaving the mesh")]
     Leaving,
@@ -29,14 +29,6 @@ pub enum OpenFlowError {
         node: NodeId,
         /// Since when flows to it are refused.
         since: Time,
-    },
-    /// A receiver is [old](rolecast_membership::Record::is_old), cannot forget flows, and has as many as it may.
-    #[error("node {node} is of an earlier release, and receives at most {max} flows of one sender")]
-    OldReceiver {
-        /// The receiver.
-        node: NodeId,
-        /// The limit.
-        max: usize,
     },
     /// No member retains best-effort messages, so they can be neither k-safe nor causally ordered.
     #[error(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::RngExt;
-use rolecast_membership::{Capability, Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::CallError;
 use crate::api::headers::Headers;
@@ -23,7 +23,7 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
-use crate::wire::terms::{CallTerms, FOR_THIS_NODE, TimeLeft, sticky_key};
+use crate::wire::terms::{CallTerms, TimeLeft, sticky_key};
 use crate::wire::watch::WatchAnswer;
 use crate::wire::{DataHead, WireAnswer};
 
@@ -201,7 +201,7 @@ impl Calls {
             return self.insert_one(call, one, deadline);
         }
         let outstanding = self.outstanding_at(one.at.node);
-        let verdict = if self.windows.may_apply(outstanding) && has_window(cx, &one) {
+        let verdict = if self.windows.may_apply(outstanding) && one.has_window() {
             let request = Request {
                 call,
                 bytes: one.payload.bytes.len(),
@@ -242,7 +242,7 @@ impl Calls {
     /// Asks when the last of these requests leaves its inbox, because its answer may take much longer.
     fn watch_last_request(&mut self, cx: &mut Context, calls: &[CallId]) {
         for &call in calls.iter().rev() {
-            let Some(one) = self.single_mut(call).filter(|one| has_window(cx, one)) else {
+            let Some(one) = self.single_mut(call).filter(|one| one.has_window()) else {
                 continue;
             };
             let at = one.at;
@@ -297,12 +297,12 @@ impl Calls {
         else {
             unreachable!("the call is outstanding");
         };
+        let is_for_this_node =
+            one.kind == CallKind::OneWay && matches!(one.target, Target::Node(..));
         let terms = CallTerms {
             time_left: TimeLeft::until(*deadline, cx.links.now),
-            sticky_key: match (one.kind, &one.target) {
-                (CallKind::OneWay, Target::Node(..)) => FOR_THIS_NODE,
-                _ => one.sticky_key,
-            },
+            sticky_key: if is_for_this_node { 0 } else { one.sticky_key },
+            is_for_this_node,
             is_urgent: one.is_urgent,
         };
         let at = one.at;
@@ -336,23 +336,16 @@ impl Calls {
             call: call.0,
             role,
             wants_reply,
+            headers: one.payload.headers.clone(),
+            terms,
         };
-        let Payload { bytes, headers } = &one.payload;
+        let bytes = &one.payload.bytes;
         let hops = one.is_urgent.then(|| express_hops(cx, at, &one.payload));
         let is_queued = match hops.flatten() {
             // Its place in the session says nothing about when it arrives.
-            Some(hops) => cx
-                .push_express(hops, at, &head, terms, &one.payload)
-                .is_some(),
+            Some(hops) => cx.push_express(hops, at, &head, bytes).is_some(),
             None => {
-                one.frame = cx.push_with_headers(
-                    at,
-                    &head,
-                    headers.encoded(),
-                    terms,
-                    bytes,
-                    Cargo::Call(call),
-                );
+                one.frame = cx.push_borrowed(at, &head, bytes, Cargo::Call(call));
                 one.frame.is_some()
             }
         };
@@ -472,7 +465,7 @@ impl Calls {
 
     /// Gives up a call that has left this node.
     fn abandon(&mut self, cx: &mut Context, call: CallId, one: &SingleCall) {
-        if has_window(cx, one) {
+        if one.has_window() {
             self.windows.on_abandoned(one.window());
         }
         self.send_cancel(cx, call, one.at);
@@ -573,7 +566,7 @@ impl Calls {
             WireAnswer::Taken => WatchAnswer::decode(&payload.bytes),
             _ => None,
         };
-        let in_inbox = watch.map_or(Duration::ZERO, |watch| watch.in_inbox);
+        let in_inbox = watch.map_or(Duration::ZERO, WatchAnswer::in_inbox);
         self.windows.on_answer(cx.links.now, call, from, in_inbox);
         if !self.unread.is_empty() {
             self.unread.on_answer(cx.links.now, call, from);
@@ -636,12 +629,11 @@ fn answer_of(answer: WireAnswer, payload: Bytes) -> Answer {
     }
 }
 
-/// Whether a call is subject to flow control. An old holder does not report marks.
-pub(super) fn has_window(cx: &Context, one: &SingleCall) -> bool {
-    let Recipient { node, epoch } = one.at;
-    one.kind == CallKind::Request
-        && !one.is_urgent
-        && (node == cx.me.id || cx.group.supports(node, epoch, Capability::CallWindows))
+impl SingleCall {
+    /// Whether the call is subject to flow control.
+    pub(super) fn has_window(&self) -> bool {
+        self.kind == CallKind::Request && !self.is_urgent
+    }
 }
 
 /// Keeps a call that has ended from being sent, if it has not left this node. Returns whether it had not.

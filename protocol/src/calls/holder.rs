@@ -13,12 +13,11 @@ use crate::calls::call::express_hops;
 use crate::calls::shared::Combined;
 use crate::calls::transfers::{NOTICE_BYTES_MIN, send_reply_notice};
 use crate::calls::{Calls, RequestLocation, Watch};
-use crate::compat::sticky_key_in;
 use crate::context::Context;
 use crate::group::InboxKind;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
-use crate::wire::terms::{CallTerms, FOR_THIS_NODE};
+use crate::wire::terms::CallTerms;
 use crate::wire::watch::WatchAnswer;
 use crate::wire::{DataHead, WireAnswer};
 
@@ -75,12 +74,7 @@ impl Calls {
             return;
         }
         kept.call_bytes += bytes;
-        let key = match terms.sticky_key {
-            0 if !payload.headers.is_empty() => sticky_key_in(&payload.headers),
-            FOR_THIS_NODE => 0,
-            key => key,
-        };
-        let is_narrowed = !wants_reply && (terms.sticky_key == FOR_THIS_NODE || role.is_narrowed());
+        let is_narrowed = !wants_reply && (terms.is_for_this_node || role.is_narrowed());
         let is_unconfirmed = !wants_reply && kept.kind == InboxKind::Calls;
         let ticket = Ticket {
             kind: TicketKind::Call {
@@ -98,7 +92,7 @@ impl Calls {
                 payload: payload.bytes,
                 headers: payload.headers,
                 deadline: terms.time_left.deadline(cx.links.now),
-                sticky_key: NonZeroU32::new(key),
+                sticky_key: NonZeroU32::new(terms.sticky_key),
                 is_narrowed,
                 ticket,
             },
@@ -319,12 +313,15 @@ impl Calls {
         let head = DataHead::PartialAnswer {
             call: call.0,
             answer,
+            headers: payload.headers,
         };
-        let Payload { bytes, headers } = &payload;
-        let to = Recipient { node, epoch };
-        let terms = CallTerms::default();
-        cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain)
-            .is_some()
+        cx.push(
+            Recipient { node, epoch },
+            &head,
+            payload.bytes,
+            Cargo::Plain,
+        )
+        .is_some()
     }
 
     /// Tells the caller that this node did not act on its call.
@@ -354,18 +351,17 @@ impl Calls {
             self.on_answer(cx, to, call, answer, payload);
             return true;
         }
+        let Origin { node, epoch } = to;
+        let to = Recipient { node, epoch };
+        let hops = is_urgent.then(|| express_hops(cx, to, &payload));
         let head = DataHead::Answer {
             call: call.0,
             answer,
+            headers: payload.headers,
         };
-        let Origin { node, epoch } = to;
-        let to = Recipient { node, epoch };
-        let terms = CallTerms::default();
-        let Payload { bytes, headers } = &payload;
-        let hops = is_urgent.then(|| express_hops(cx, to, &payload));
         let number = match hops.flatten() {
-            Some(hops) => cx.push_express(hops, to, &head, terms, &payload),
-            None => cx.push_with_headers(to, &head, headers.encoded(), terms, bytes, Cargo::Plain),
+            Some(hops) => cx.push_express(hops, to, &head, &payload.bytes),
+            None => cx.push_borrowed(to, &head, &payload.bytes, Cargo::Plain),
         };
         number.is_some()
     }

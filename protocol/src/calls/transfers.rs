@@ -12,10 +12,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rolecast_membership::{Capability, NodeId, Time};
+use rolecast_membership::{NodeId, Time};
 
 use crate::api::transfer::{Renewal, TRANSFER_BYTES_MIN};
-use crate::api::{CallId, CallKind, Event, Origin, ReplyTo};
+use crate::api::{CallId, CallKind, Event, ReplyTo};
 use crate::calls::window::WindowKey;
 use crate::calls::{Call, Calls, Kind};
 use crate::context::Context;
@@ -179,14 +179,11 @@ impl Calls {
 /// Tells a caller, ahead of all data, that a long reply is on its way.
 #[cold]
 pub(super) fn send_reply_notice(cx: &mut Context, to: ReplyTo) {
-    let Origin { node, epoch } = to.origin;
-    if cx.group.supports(node, epoch, Capability::ReplyNotices) {
-        let notice = Control::Replying {
-            from: cx.me.epoch,
-            call: to.call.0,
-        };
-        cx.send_control_to(node, &notice);
-    }
+    let notice = Control::Replying {
+        from: cx.me.epoch,
+        call: to.call.0,
+    };
+    cx.send_control_to(to.origin.node, &notice);
 }
 
 /// A shorter reply takes a second at most on a link of 1 Mbit/s, and is not worth a further frame.

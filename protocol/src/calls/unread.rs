@@ -13,7 +13,6 @@ use std::time::Duration;
 use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName, Time};
 
 use crate::api::{CallId, CallKind, Origin};
-use crate::calls::call::has_window;
 use crate::calls::window::{STALLED_AFTER, WindowKey};
 use crate::calls::{Call, Calls, Kind, SingleCall};
 use crate::context::{Context, STUCK_AFTER};
@@ -129,7 +128,7 @@ impl Calls {
             return;
         };
         let is_request = one.kind == CallKind::Request;
-        if !is_read_by_program(&one.role) || is_request && !has_window(cx, one) {
+        if !is_read_by_program(&one.role) || is_request && !one.has_window() {
             one.unchecked_since = None;
             return;
         }

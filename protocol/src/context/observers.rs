@@ -16,7 +16,7 @@ use crate::context::buffers::Source;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::batch::{BATCH_OVERHEAD_BYTES, Batch, Note};
-use crate::wire::{DataHead, FlowKey, encode_head_with};
+use crate::wire::{DataHead, FlowKey};
 
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
@@ -83,11 +83,11 @@ impl Context {
                 flow: key.flow,
                 first,
                 count: batch.count(),
+                headers: batch.encoded_headers(),
             };
-            let (prefix, body) = batch.parts();
-            let head = encode_head_with(&head, &batch.encoded_headers());
+            let (_, body) = batch.parts();
             let frame = OutFrame {
-                head: [&head[..], prefix].concat().into(),
+                head: batch.encode_head(&head),
                 body: body.clone(),
                 cargo: Cargo::Copy(key.flow),
             };

@@ -9,9 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{
-    Capability, INTERNAL_PREFIX, NodeId, Record, Registration, RoleName, Time,
-};
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, Record, Registration, RoleName, Time};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -352,12 +350,7 @@ impl Engine {
         let Some((missed, epoch)) = missed.zip(self.cx.group.live_epoch(node)) else {
             return;
         };
-        if missed.is_empty()
-            || !self
-                .cx
-                .group
-                .supports(node, epoch, Capability::PassedOverReports)
-        {
+        if missed.is_empty() {
             return self.forget_absence(node);
         }
         let to = Recipient { node, epoch };

@@ -4,7 +4,7 @@
 //!
 //! Gossip delays the changes of a node that makes many. A subscription that nobody waits for then goes over the open links too, so that it is known as soon as a rare one is.
 
-use rolecast_membership::{Capability, Member, Time};
+use rolecast_membership::{Member, Time};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -26,7 +26,7 @@ pub(super) struct Announcing {
 impl Engine {
     /// Sends this node's record to the members, and returns its version. [`Event::Announced`] follows, with that version or a later one.
     ///
-    /// Members without [`Capability::Differences`] are not waited for. Suspects are, because most are alive and go on sending.
+    /// Suspects are waited for too, because most are alive and go on sending.
     /// If the mesh has many attached processes, their daemons answer for them.
     pub fn announce(&mut self, now: Time) -> u64 {
         self.cx.links.now = now;
@@ -127,10 +127,8 @@ impl Engine {
         let is_remote_process =
             move |member: &&Member| member.record.daemon().is_some_and(|daemon| daemon != own);
         let are_many = self.others().filter(is_remote_process).count() > PROCESSES_MAX;
-        let members = self.others().filter(move |member| {
-            let has_proxy = are_many && is_remote_process(member);
-            !has_proxy && Capability::Differences.is_supported_by(&member.record)
-        });
+        let has_proxy = move |member: &&Member| are_many && is_remote_process(member);
+        let members = self.others().filter(move |member| !has_proxy(member));
         members.map(recipient)
     }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Capability, NodeId, Time};
+use rolecast_membership::{NodeId, Time};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -33,7 +33,7 @@ pub(super) struct Barriers {
 struct OwnBarrier {
     until: Time,
     awaited: BTreeMap<NodeId, AwaitedMember>,
-    /// Whether a member has failed, or is too old to answer.
+    /// Whether a member has failed.
     is_incomplete: bool,
 }
 
@@ -149,14 +149,9 @@ impl Engine {
             return;
         }
         let to = member.to;
-        if (self.cx.group).supports(node, to.epoch, Capability::Barriers) {
-            let id = self.barriers.last_id;
-            self.cx
-                .push(to, &DataHead::Barrier { id }, Bytes::new(), Cargo::Plain);
-        } else {
-            own.awaited.remove(&node);
-            own.is_incomplete = true;
-        }
+        let id = self.barriers.last_id;
+        self.cx
+            .push(to, &DataHead::Barrier { id }, Bytes::new(), Cargo::Plain);
     }
 
     fn answer_if_due(&mut self, node: NodeId) {

@@ -29,10 +29,9 @@ use crate::wire::bundle::{self, BUNDLE_BYTES_MAX};
 use crate::wire::closed::ClosedFlows;
 use crate::wire::digest::{GoneReason, Span};
 use crate::wire::relay::RelayHead;
-use crate::wire::terms;
 use crate::wire::{
-    Acks, Control, DataHead, Dep, Express, FINISHED_WITH_SKIP, FlowAck, FlowKey, SEQ_MAX,
-    WHOLE_PAYLOAD, decode_before_stop, decode_control, decode_with_headers,
+    Acks, BeforeStop, Control, DataHead, Dep, Express, FlowAck, FlowKey, SEQ_MAX, WHOLE_PAYLOAD,
+    decode_control, decode_data,
 };
 
 impl Engine {
@@ -159,7 +158,9 @@ impl Engine {
             Control::Gone(gone) => {
                 repair::fetch::on_gone(cx, sender, receiver, ordering, now, node, &gone);
             }
-            Control::Stopping { epoch } => self.on_stopping(Recipient { node, epoch }, frame),
+            Control::Stopping { epoch, before } => {
+                self.on_stopping(Recipient { node, epoch }, before);
+            }
             Control::Skips(skips) if skips.to == cx.me.epoch => {
                 sender.on_skips(cx, node, skips.flow, &skips.spans);
             }
@@ -184,17 +185,17 @@ impl Engine {
                     cx.links.on_round_ack(node, link, id);
                 }
             }
-            Control::Express(_) | Control::Skips(_) | Control::Idle { .. } | Control::Later => {}
+            Control::Express(_) | Control::Skips(_) | Control::Idle { .. } => {}
         }
         Ok(())
     }
 
     /// Records that a peer refuses further calls, and which calls it cannot have begun.
-    fn on_stopping(&mut self, at: Recipient, frame: &[u8]) {
+    fn on_stopping(&mut self, at: Recipient, before: Option<BeforeStop>) {
         let Engine { cx, calls, .. } = self;
         let peer = cx.links.get_mut(at.node);
         peer.expect("only known peers send frames").stopping = Some(at.epoch);
-        if let Some(before) = decode_before_stop(frame).filter(|before| before.to == cx.me.epoch) {
+        if let Some(before) = before.filter(|before| before.to == cx.me.epoch) {
             let is_late = |number| number > before.frames && cx.links.keeps_its_turn(at, number);
             calls.mark_too_late(at, is_late);
         }
@@ -210,7 +211,7 @@ impl Engine {
         let Some((from, frame)) = self.cx.on_express(peer, express)? else {
             return Ok(());
         };
-        let handled = match decode_with_headers(&frame) {
+        let handled = match decode_data(&frame) {
             Some((head @ (DataHead::Call { .. } | DataHead::Answer { .. }), body)) => {
                 self.on_head(now, from, StreamName::Data, head, body, &frame)
             }
@@ -234,7 +235,7 @@ impl Engine {
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let stream = StreamName::of(stream_kind).expect("control is handled elsewhere");
-        let (head, body) = decode_with_headers(frame).ok_or("a malformed data frame")?;
+        let (head, body) = decode_data(frame).ok_or("a malformed data frame")?;
         let source = StreamSource {
             node,
             stream,
@@ -255,17 +256,13 @@ impl Engine {
                 if matches!(carrier, Carrier::Route(..)) {
                     return Err("a relayed frame within a relayed frame");
                 }
-                self.on_relay(now, node, stream_kind, head, &body.bytes)
+                self.on_relay(now, node, stream_kind, head, &body)
             }
             DataHead::Packed(packed) => {
                 let Carrier::Link(link) = carrier else {
                     return Err("a relayed frame within a relayed frame");
                 };
-                let (head, body) = self
-                    .cx
-                    .links
-                    .packing
-                    .unpack(link, stream, packed, body.bytes)?;
+                let (head, body) = self.cx.links.packing.unpack(link, stream, packed, body)?;
                 self.on_relay(now, node, stream_kind, head, &body)
             }
             DataHead::Trim { kept } => {
@@ -303,7 +300,7 @@ impl Engine {
         now: Time,
         source: StreamSource,
         head: DataHead,
-        body: Body<'_>,
+        body: Bytes,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let StreamSource { node, stream, .. } = source;
@@ -345,7 +342,7 @@ impl Engine {
         from: Origin,
         stream: StreamName,
         mut head: DataHead,
-        body: Body<'_>,
+        body: Bytes,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         if stream_of(&head).is_some_and(|right| right != stream) {
@@ -359,11 +356,11 @@ impl Engine {
             | DataHead::Relay(_)
             | DataHead::Packed(_)
             | DataHead::Trim { .. }
-            | DataHead::Later => {}
+            | DataHead::Blank => {}
             DataHead::DestSet(set) if set.key.origin == from.node && set.key.epoch > from.epoch => {
                 return Err("a flow of an incarnation that has not begun");
             }
-            DataHead::DestSet(_) if !body.bytes.is_empty() => {
+            DataHead::DestSet(_) if !body.is_empty() => {
                 return Err("a destination set with something behind it");
             }
             DataHead::DestSet(set) => {
@@ -382,6 +379,8 @@ impl Engine {
                 count,
                 stability,
                 deps,
+                headers,
+                terms,
             } => {
                 let numbers = BatchNumbers {
                     key,
@@ -390,7 +389,12 @@ impl Engine {
                     count,
                     stability,
                 };
-                let head = frame.slice(..frame.len() - body.bytes.len());
+                let head = frame.slice(..frame.len() - body.len());
+                let body = Body {
+                    headers: &headers,
+                    terms: terms.as_ref(),
+                    bytes: body,
+                };
                 self.on_batch(now, from.node, numbers, &deps, &head, &body)?;
             }
             DataHead::Skipped { flows, .. } => {
@@ -400,14 +404,10 @@ impl Engine {
             DataHead::Closed(closed) => self.on_closed(now, from, closed),
             DataHead::Changes { .. } => {
                 let from = from.node;
-                let bytes = body.bytes;
                 let membership = &mut self.cx.group.membership;
-                membership.handle(now, MembershipInput::Changes { from, bytes });
+                membership.handle(now, MembershipInput::Changes { from, bytes: body });
             }
-            DataHead::Call { .. }
-            | DataHead::Calls { .. }
-            | DataHead::CallsWithTerms { .. }
-            | DataHead::Barrier { .. }
+            DataHead::Call { .. } | DataHead::Calls { .. } | DataHead::Barrier { .. }
                 if self.cx.has_too_many_unacked_answers(from.node) =>
             {
                 return Err("it calls and does not acknowledge the answers");
@@ -416,24 +416,16 @@ impl Engine {
             | DataHead::Answer { .. }
             | DataHead::PartialAnswer { .. }
             | DataHead::Cancel { .. }
-            | DataHead::Watch { .. } => self.on_call_frame(now, from, head, body)?,
+            | DataHead::Watch { .. } => self.on_call_frame(now, from, head, body),
             DataHead::Copy { .. }
             | DataHead::CopiesDropped { .. }
             | DataHead::PassedOver { .. }
             | DataHead::Barrier { .. }
             | DataHead::BarrierReached { .. } => self.on_flowless(now, from, head, body)?,
-            DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } | DataHead::Answers(_) => {
-                self.on_bundle(now, from, &head, &body.bytes)?;
+            DataHead::Calls { .. } | DataHead::Answers(_) => {
+                self.on_bundle(now, from, &head, &body)?;
             }
-            head => {
-                if let DataHead::Finished { flow, .. } = head
-                    && flow.is_large()
-                    && body.bytes == FINISHED_WITH_SKIP
-                {
-                    (self.sender).on_skips(&mut self.cx, from.node, flow, &[WHOLE_PAYLOAD]);
-                }
-                self.on_flow_control(now, from, head)?;
-            }
+            head => self.on_flow_control(now, from, head)?,
         }
         Ok(())
     }
@@ -444,7 +436,7 @@ impl Engine {
         now: Time,
         from: Origin,
         head: DataHead,
-        body: Body<'_>,
+        body: Bytes,
     ) -> Result<(), &'static str> {
         let Origin { node, epoch } = from;
         match head {
@@ -457,9 +449,10 @@ impl Engine {
                 flow,
                 first,
                 count,
+                headers,
             } => {
-                let batch = Batch::parse(count, body.bytes)
-                    .and_then(|batch| batch.parse_headers(body.headers));
+                let batch = Batch::parse(count, body)
+                    .and_then(|batch| batch.parse_headers(headers.as_bytes()));
                 let batch = batch
                     .filter(|_| (1..=SEQ_MAX).contains(&first))
                     .ok_or("a malformed copy")?;
@@ -494,24 +487,15 @@ impl Engine {
     }
 
     /// Handles a frame about one call.
-    fn on_call_frame(
-        &mut self,
-        now: Time,
-        from: Origin,
-        head: DataHead,
-        body: Body<'_>,
-    ) -> Result<(), &'static str> {
+    fn on_call_frame(&mut self, now: Time, from: Origin, head: DataHead, bytes: Bytes) {
         let Engine { cx, calls, .. } = self;
-        let terms = body.terms;
-        let body = Payload {
-            headers: Headers::decode(body.headers).ok_or("malformed headers")?,
-            bytes: body.bytes,
-        };
         match head {
             DataHead::Call {
                 call,
                 role,
                 wants_reply,
+                headers,
+                terms,
             } => {
                 cx.links.on_small_traffic(now);
                 let incoming = IncomingCall {
@@ -521,17 +505,25 @@ impl Engine {
                     },
                     role: &role,
                     wants_reply,
-                    terms: terms::decode(terms),
-                    payload: body,
+                    terms,
+                    payload: Payload { bytes, headers },
                 };
                 calls.on_call(cx, incoming);
             }
-            DataHead::PartialAnswer { call, answer } => {
-                calls.on_partial_answer(cx, from, CallId(call), answer, body);
+            DataHead::PartialAnswer {
+                call,
+                answer,
+                headers,
+            } => {
+                calls.on_partial_answer(cx, from, CallId(call), answer, Payload { bytes, headers });
             }
-            DataHead::Answer { call, answer } => {
+            DataHead::Answer {
+                call,
+                answer,
+                headers,
+            } => {
                 cx.links.on_small_traffic(now);
-                calls.on_answer(cx, from, CallId(call), answer, body);
+                calls.on_answer(cx, from, CallId(call), answer, Payload { bytes, headers });
             }
             DataHead::Cancel { call } => calls.on_cancel(
                 cx,
@@ -550,7 +542,6 @@ impl Engine {
             // `on_head` handles all other frames.
             _ => {}
         }
-        Ok(())
     }
 
     /// Handles the calls or the answers of a bundle.
@@ -576,8 +567,7 @@ impl Engine {
                 bytes: Bytes::copy_from_slice(entry.payload),
             };
             match head {
-                DataHead::Calls { role, wants_reply }
-                | DataHead::CallsWithTerms { role, wants_reply } => {
+                DataHead::Calls { role, wants_reply } => {
                     let incoming = IncomingCall {
                         from: ReplyTo { origin: from, call },
                         role,
@@ -614,7 +604,13 @@ impl Engine {
                 flow,
                 registration,
                 refused,
-            } => sender.on_finished(cx, from, flow, registration, refused),
+                is_skipped,
+            } => {
+                if is_skipped && flow.is_large() {
+                    sender.on_skips(cx, from.node, flow, &[WHOLE_PAYLOAD]);
+                }
+                sender.on_finished(cx, from, flow, registration, refused);
+            }
             DataHead::Rejoin {
                 flow,
                 registration,
@@ -799,8 +795,8 @@ impl Engine {
         for (from, quarantined) in self.receiver.admission.quarantined.take_known(knows) {
             let (frames, missed) = quarantined.into_parts();
             for (stream, frame) in frames {
-                let (head, body) = decode_with_headers(&frame)
-                    .expect("the frame was decoded before its quarantine");
+                let (head, body) =
+                    decode_data(&frame).expect("the frame was decoded before its quarantine");
                 if let Err(what) = self.on_head(now, from, stream, head, body, &frame) {
                     self.cx
                         .link_layer()
@@ -824,15 +820,13 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::Skipped { .. }
         | DataHead::Relay(_)
         | DataHead::Packed(_)
-        | DataHead::Trim { .. }
-        | DataHead::Later => None,
+        | DataHead::Trim { .. } => None,
         DataHead::DestSet(set) => Some(StreamName::of_flow(set.key.flow)),
         DataHead::Batch { key, .. } => Some(StreamName::of_flow(key.flow)),
         DataHead::Call { .. }
         | DataHead::Answer { .. }
         | DataHead::Cancel { .. }
         | DataHead::Calls { .. }
-        | DataHead::CallsWithTerms { .. }
         | DataHead::PartialAnswer { .. }
         | DataHead::Copy { .. }
         | DataHead::CopiesDropped { .. }
@@ -846,6 +840,7 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::LeftOut { .. }
         | DataHead::Closed(_)
         | DataHead::Changes { .. }
+        | DataHead::Blank
         | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }

@@ -36,7 +36,7 @@ impl Engine {
     }
 
     /// Publishes this node's vitals.
-    pub fn set_vitals(&mut self, now: Time, vitals: &rolecast_membership::Vitals) {
+    pub fn set_vitals(&mut self, now: Time, vitals: rolecast_membership::Vitals) {
         self.cx.links.now = now;
         self.change_membership(now, |membership| membership.set_vitals(now, vitals));
     }
@@ -93,7 +93,6 @@ impl Engine {
         let (origin, named, key) = match head {
             DataHead::Call { role, .. }
             | DataHead::Calls { role, .. }
-            | DataHead::CallsWithTerms { role, .. }
             | DataHead::Copy { role, .. }
             | DataHead::CopiesDropped { role } => (peer, Some(&*role), None),
             DataHead::DestSet(set) => (set.key.origin, Some(&set.role), Some(set.key)),

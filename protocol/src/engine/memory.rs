@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rolecast_membership::{Capability, Epoch, NodeId, Time};
+use rolecast_membership::{NodeId, Time};
 
 use crate::context::Context;
 use crate::engine::Engine;
@@ -46,7 +46,7 @@ impl Engine {
         if cx.window_bytes != before || is_repeat_due {
             self.window_notices.sent_at = Some(now);
             for peer in Vec::from_iter(self.others().map(|member| member.record.identity)) {
-                self.window_notices.send(&mut self.cx, peer.id, peer.epoch);
+                self.window_notices.send(&mut self.cx, peer.id);
             }
             self.sender.wake_refused_flows(&mut self.cx);
             self.route_notices(now);
@@ -97,8 +97,8 @@ impl Engine {
 
 impl WindowNotices {
     /// Tells a peer of the present window, unless that has always been the one of the hello.
-    pub(super) fn send(&self, cx: &mut Context, node: NodeId, epoch: Epoch) {
-        if self.sent_at.is_some() && cx.group.supports(node, epoch, Capability::Windows) {
+    pub(super) fn send(&self, cx: &mut Context, node: NodeId) {
+        if self.sent_at.is_some() {
             let window = Control::Window {
                 from: cx.me.epoch,
                 bytes: cx.window_bytes as u64,

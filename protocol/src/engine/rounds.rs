@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::engine::may::role_of_flow;
 use crate::link::stream::StreamName;
 use crate::receiver::quarantine::QUARANTINE_FULL;
-use crate::wire::{ROUND_BYTES_MAX, Round, decode_with_headers};
+use crate::wire::{ROUND_BYTES_MAX, Round, decode_data};
 
 impl Engine {
     pub(super) fn send_due_rounds(&mut self) {
@@ -45,7 +45,7 @@ impl Engine {
             }
             // A slice would keep the whole round in memory for as long as the program keeps one payload.
             let frame = Bytes::copy_from_slice(copy.frame);
-            let (head, body) = decode_with_headers(&frame).ok_or("a malformed data frame")?;
+            let (head, body) = decode_data(&frame).ok_or("a malformed data frame")?;
             match self.on_head(now, from, StreamName::Data, head, body, &frame) {
                 Err(QUARANTINE_FULL) => return Ok(()),
                 handled => handled?,

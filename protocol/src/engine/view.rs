@@ -257,12 +257,6 @@ impl Engine {
         self.cx.group.outlet(role).is_some()
     }
 
-    /// Whether [old](Record::is_old) members see all roles of this node. If not, they see the oldest ones.
-    #[must_use]
-    pub fn is_readable_by_old_nodes(&self) -> bool {
-        self.cx.group.membership.is_readable_by_old_nodes()
-    }
-
     /// Whether this node has fetched the records of the members that there were when it joined.
     #[must_use]
     pub fn has_fetched_members(&self) -> bool {

@@ -89,10 +89,8 @@ impl Far {
             what: Relayed::Datagram,
         };
         let inner = inner.encode(&[]);
-        // The length of the head comes first.
-        let inner = [&[inner[0] + 1, inner[1] | 0x80, 0], &inner[2..]]
-            .concat()
-            .into();
+        // The tag comes first, and gets a second byte.
+        let inner = [&[inner[0] | 0x80, 0], &inner[1..]].concat().into();
         frames.push(self.relay(&mut nothing, StreamKind::Data, &inner));
         frames
     }

@@ -284,7 +284,7 @@ impl Mesh {
             DataHead::Call { .. } => {
                 self.calls.insert(body.clone());
             }
-            DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } => {
+            DataHead::Calls { .. } => {
                 let entries = bundle::entries(body, head.has_terms()).flatten();
                 self.calls
                     .extend(entries.map(|entry| body.slice_ref(entry.payload)));

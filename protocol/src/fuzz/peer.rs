@@ -169,6 +169,8 @@ impl Talk {
             count: batch.count(),
             stability: 0,
             deps: Vec::new(),
+            headers: String::new(),
+            terms: None,
         };
         let (front, payload) = batch.parts();
         self.frame(&head, front, payload)

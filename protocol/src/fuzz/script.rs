@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
 
+use crate::api::headers::Headers;
 use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{FlowId, Refusal, StreamKind};
 use crate::link::stream::StreamName;
@@ -12,6 +13,7 @@ use crate::wire::dest_set::{DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
+use crate::wire::terms::CallTerms;
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, WireAnswer, encode_control, encode_head,
 };
@@ -189,6 +191,7 @@ impl<'a> Script<'a> {
             registration: Registration(self.number()),
             upto: self.number(),
             waiting: self.number(),
+            is_final: self.byte().is_multiple_of(8),
         }
     }
 
@@ -296,6 +299,7 @@ impl<'a> Script<'a> {
                     flow: self.flow(),
                     registration: Registration(self.number()),
                     refused: self.byte() % 2 == 1,
+                    is_skipped: self.byte() % 2 == 1,
                 };
                 (head, Bytes::new())
             }
@@ -317,6 +321,8 @@ impl<'a> Script<'a> {
             call: self.number(),
             role: role(),
             wants_reply: self.byte() % 2 == 1,
+            headers: Headers::new(),
+            terms: CallTerms::default(),
         };
         (head, self.payload())
     }
@@ -327,9 +333,7 @@ impl<'a> Script<'a> {
         } else {
             self.answer()
         };
-        let head = one
-            .of_bundle(self.byte() % 2 == 1)
-            .expect("it is a call or an answer");
+        let head = one.of_bundle().expect("it is a call or an answer");
         let mut body = Vec::new();
         for (call, payload) in self.many(|s| (s.number(), s.payload())) {
             let entry = Entry {
@@ -352,7 +356,14 @@ impl<'a> Script<'a> {
         ];
         let answer = answers[usize::from(self.below(4))];
         let call = self.number();
-        (DataHead::Answer { call, answer }, self.payload())
+        (
+            DataHead::Answer {
+                call,
+                answer,
+                headers: Headers::new(),
+            },
+            self.payload(),
+        )
     }
 
     /// A relayed frame: addressed to the node that receives it, routed over that node, or neither.
@@ -447,6 +458,8 @@ impl<'a> Script<'a> {
                     upto: s.number(),
                 }),
             },
+            headers: String::new(),
+            terms: None,
         };
         let (front, payload) = batch.parts();
         (head, [&front[..], payload].concat().into())

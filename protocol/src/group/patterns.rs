@@ -94,8 +94,6 @@ impl Group {
     }
 
     /// Whether this node receives a role's multicasts under this registration.
-    ///
-    /// A sender of release 0.1.1 sees no patterns, and names the registration of the role itself.
     pub(crate) fn receives_as(&self, role: &RoleName, registration: Registration) -> bool {
         let held = self.own_role(role).map(|own| own.registration);
         held == Some(registration)

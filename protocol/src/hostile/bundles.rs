@@ -10,15 +10,13 @@ use crate::hostile::strangers::identity;
 use crate::hostile::{Linked, deliveries, role};
 use crate::wire::bundle::{self, Entry};
 use crate::wire::strategies::id;
+use crate::wire::terms::CallTerms;
 use crate::wire::{DataHead, decode_data, encode_head};
 
-/// An engine whose linked peer is a member of this revision.
-fn with_member(revision: u8, limits: Limits) -> Linked {
+/// An engine whose linked peer is a member.
+fn with_member(limits: Limits) -> Linked {
     let mut peer = Linked::new(limits);
-    peer.introduce_record(Record {
-        revision,
-        ..Record::new(identity(2, 1))
-    });
+    peer.introduce_record(Record::new(identity(2, 1)));
     peer
 }
 
@@ -52,9 +50,7 @@ fn data_frames(outputs: impl Iterator<Item = Output>) -> Vec<(DataHead, Bytes)> 
 fn calls_in(frames: &[(DataHead, Bytes)]) -> Vec<usize> {
     let calls = frames.iter().filter_map(|(head, body)| match head {
         DataHead::Call { .. } => Some(1),
-        DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } => {
-            Some(bundle::entries(body, head.has_terms()).count())
-        }
+        DataHead::Calls { .. } => Some(bundle::entries(body, head.has_terms()).count()),
         _ => None,
     });
     calls.collect()
@@ -70,7 +66,7 @@ fn bundle_of(count: u64, headers: &[u8]) -> Bytes {
         let payload = &[7; 100];
         Entry {
             call,
-            terms: None,
+            terms: Some(CallTerms::default()),
             headers,
             payload,
         }
@@ -81,18 +77,9 @@ fn bundle_of(count: u64, headers: &[u8]) -> Bytes {
 
 #[test]
 fn the_first_call_of_a_turn_leaves_alone_and_the_others_together() {
-    let mut peer = with_member(1, Limits::default());
+    let mut peer = with_member(Limits::default());
     assert_eq!(calls_in(&request(&mut peer, 1)), [1]);
-    assert_eq!(calls_in(&request(&mut peer, 100)), [1, 80, 19]);
-}
-
-#[test]
-fn an_old_node_gets_every_call_at_once_in_a_frame_that_it_knows() {
-    let frames = request(&mut with_member(0, Limits::default()), 300);
-    assert_eq!(calls_in(&frames), [1; 300]);
-    let is_known =
-        |head: &DataHead| matches!(head, DataHead::Resume { .. } | DataHead::Call { .. });
-    assert!(frames.iter().all(|(head, _)| is_known(head)));
+    assert_eq!(calls_in(&request(&mut peer, 100)), [1, 79, 20]);
 }
 
 #[test]
@@ -101,7 +88,7 @@ fn calls_behind_a_full_link_end_as_not_sent_unless_they_are_in_a_bundle() {
         link_bytes_max: 10_000,
         ..Limits::default()
     };
-    let mut peer = with_member(1, limits);
+    let mut peer = with_member(limits);
     let sent: usize = calls_in(&request(&mut peer, 190)).iter().sum();
     assert_eq!(sent, 128);
     let outputs = peer.handle(DEADLINE, Input::Timeout);
@@ -131,7 +118,7 @@ fn cancelling_one_call_of_a_waiting_bundle_keeps_the_others() {
         };
         data_frames(peer.handle(Time::ZERO, written).into_iter())
     };
-    let mut peer = with_member(1, limits);
+    let mut peer = with_member(limits);
     request(&mut peer, 1);
     while !write(&mut peer).is_empty() {}
     assert_eq!(calls_in(&request(&mut peer, 5)), [1]);
@@ -145,7 +132,7 @@ fn a_full_line_refuses_only_the_requests_to_its_own_role() {
         session_bytes_max: 25_000,
         ..Limits::default()
     };
-    let mut peer = with_member(1, limits);
+    let mut peer = with_member(limits);
     request(&mut peer, 192 + 250);
     let mut call = |role| {
         let target = Target::Node(id(2), role);

@@ -33,6 +33,8 @@ impl Linked {
             count,
             stability,
             deps: Vec::new(),
+            headers: String::new(),
+            terms: None,
         };
         let frame = [&encode_head(&head)[..], &[0]].concat();
         self.say(StreamKind::Data, frame.into())
@@ -148,12 +150,19 @@ fn impossible_values_close_the_link() {
 
 impl Linked {
     /// Node 2 acknowledges, in the session between the current incarnations.
-    fn acknowledge(&mut self, received: [u64; 2], upto: u64, waiting: u64) -> Option<&'static str> {
+    fn acknowledge(
+        &mut self,
+        received: [u64; 2],
+        upto: u64,
+        waiting: u64,
+        is_final: bool,
+    ) -> Option<&'static str> {
         let ack = FlowAck {
             flow: FlowId(1),
             registration: rolecast_membership::Registration(0),
             upto,
             waiting,
+            is_final,
         };
         self.tell(&Control::Acks(Acks {
             from: Epoch(1),
@@ -168,9 +177,12 @@ impl Linked {
 fn acknowledging_unsent_frames_closes_the_link() {
     const WORDS: Option<&str> = Some("an acknowledgement of more than was sent");
     // The engine has sent one message, to itself, and nothing to node 2.
-    assert_eq!(Linked::with_flow().acknowledge([0, 0], 1, 0), None);
+    assert_eq!(Linked::with_flow().acknowledge([0, 0], 1, 0, false), None);
     for received in [[1, 0], [0, 1], [u64::MAX; 2]] {
-        assert_eq!(Linked::with_flow().acknowledge(received, 0, 0), WORDS);
+        assert_eq!(
+            Linked::with_flow().acknowledge(received, 0, 0, false),
+            WORDS
+        );
     }
 }
 
@@ -178,9 +190,9 @@ fn acknowledging_unsent_frames_closes_the_link() {
 fn a_flow_acknowledgement_is_capped_at_what_was_sent() {
     // Another member may have told it of messages in this node's name.
     for upto in [2, SEQ_MAX, u64::MAX] {
-        for waiting in [0, u64::MAX - 1, FlowAck::FINAL] {
+        for (waiting, is_final) in [(0, false), (u64::MAX, false), (0, true), (u64::MAX, true)] {
             let mut peer = Linked::with_flow();
-            assert_eq!(peer.acknowledge([0, 0], upto, waiting), None);
+            assert_eq!(peer.acknowledge([0, 0], upto, waiting, is_final), None);
         }
     }
 }
@@ -321,7 +333,8 @@ fn a_forged_incarnation_of_this_node_reaches_no_inbox() {
         flow: FlowId(1),
         registration: rolecast_membership::Registration(0),
         upto: u64::MAX,
-        waiting: u64::MAX,
+        waiting: 0,
+        is_final: true,
     };
     for (from, to) in [(Epoch(1), Epoch(9)), (Epoch(9), Epoch(1))] {
         let acks = Acks {
@@ -427,6 +440,8 @@ fn flows_that_wait_for_each_other_cause_no_busy_loop() {
             count: 1,
             stability: 0,
             deps: deps.collect(),
+            headers: String::new(),
+            terms: None,
         };
         let frame = [&encode_head(&head)[..], &[0]].concat();
         assert_eq!(deliveries(&peer.hear(StreamKind::Data, frame.into())), 0);

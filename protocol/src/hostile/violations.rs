@@ -4,6 +4,7 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
 
 use crate::api::config::Limits;
+use crate::api::headers::Headers;
 use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{CallId, Event, FlowId, Input, LinkId, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, deliveries, key, reason, resume, role, violations};
@@ -11,6 +12,7 @@ use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestSet, LargeHead};
 use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
+use crate::wire::terms::CallTerms;
 use crate::wire::{Control, DataHead, Dep, Hello, SEQ_MAX, encode_control, encode_head};
 
 impl Linked {
@@ -35,6 +37,8 @@ impl Linked {
             count: 1,
             stability: 0,
             deps: vec![Dep { source: 0, upto }],
+            headers: String::new(),
+            terms: None,
         });
         let (front, payload) = batch.parts();
         self.say(
@@ -190,6 +194,8 @@ fn other_cases() -> [Case; 7] {
                     call,
                     role,
                     wants_reply,
+                    headers: Headers::new(),
+                    terms: CallTerms::default(),
                 };
                 peer.say(StreamKind::Data, encode_head(&head))
             })

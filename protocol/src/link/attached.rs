@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{
-    Capability, Epoch, Identity, Input as MembershipInput, NodeId, Record, RoleName, Time,
+    Epoch, Identity, Input as MembershipInput, NodeId, Record, RoleName, Time,
 };
 
 use crate::canary::planted;
@@ -219,8 +219,6 @@ impl LinkLayer<'_> {
         let member = self.membership.member(id);
         let pairing = member.map_or(Pairing::Linked, |member| Pairing::of(own, &member.record));
         let peer = self.links.get_or_create(id);
-        peer.reads_packed =
-            member.is_some_and(|member| Capability::PackedFrames.is_supported_by(&member.record));
         let before = std::mem::replace(&mut peer.pairing, pairing);
         if pairing == Pairing::Linked {
             if before != Pairing::Linked {

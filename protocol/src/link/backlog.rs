@@ -12,7 +12,7 @@ mod subject;
 
 use std::time::Duration;
 
-use rolecast_membership::{Capability, NodeId, RoleName, Time};
+use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::api::{LinkId, Origin};
 use crate::context::Context;
@@ -109,10 +109,10 @@ impl Context {
             let Some(epoch) = self.links.session_with(node).map(|own| own.peer_epoch) else {
                 continue;
             };
-            let link = self.links.direct(node).filter(|_| {
-                self.links.incarnation_of_link(node) == Some(epoch)
-                    && self.group.supports(node, epoch, Capability::Rounds)
-            });
+            let link = self
+                .links
+                .direct(node)
+                .filter(|_| self.links.incarnation_of_link(node) == Some(epoch));
             let copies = self.links.review_backlog(node, link, role_of);
             let Some((link, copies)) = link.zip(copies) else {
                 continue;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Capability, NodeId, Time};
+use rolecast_membership::{NodeId, Time};
 
 use crate::api::Origin;
 use crate::context::Context;
@@ -37,11 +37,7 @@ impl ExpressBudget {
 impl Context {
     /// The nodes over which a copy of a frame with this payload would travel; `None` if it is too long, or no data can be in its way.
     pub(crate) fn express_hops(&self, to: Recipient, bytes: usize) -> Option<Vec<NodeId>> {
-        if bytes > EXPRESS_PAYLOAD_MAX
-            || !self
-                .group
-                .supports(to.node, to.epoch, Capability::ExpressFrames)
-        {
+        if bytes > EXPRESS_PAYLOAD_MAX {
             return None;
         }
         let peer = self.links.get(to.node)?;

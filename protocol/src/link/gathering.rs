@@ -3,8 +3,6 @@
 //! The first one to a peer leaves at once, in a frame of its own. The others follow it when the driver has taken all outputs.
 //! Nothing is gathered behind a frame that waits for a link: a call in a frame of its own can still be withdrawn, and is then known as not sent.
 
-use rolecast_membership::Capability;
-
 use crate::context::Context;
 use crate::link::Links;
 use crate::link::send::is_message;
@@ -49,16 +47,10 @@ impl Context {
         if self.links.data_stream(to)?.has_open_bundle() {
             self.links.pump(self.me.epoch, to.node, &mut self.out);
         }
-        if !self.group.supports(to.node, to.epoch, Capability::Bundles) {
-            return None;
-        }
-        let reads_terms = self
-            .group
-            .supports(to.node, to.epoch, Capability::CallTerms);
         let stream = self.links.data_stream(to)?;
         // The first frame of a settled session has to start the wait for its acknowledgement.
         let is_allowed = stream.is_gathering && stream.is_handed_over() && !stream.is_settled();
-        let head = head.of_bundle(reads_terms).filter(|_| is_allowed)?;
+        let head = head.of_bundle().filter(|_| is_allowed)?;
         Some(stream.open_bundle(head, entry))
     }
 

@@ -14,7 +14,7 @@ use crate::link::route::{Carrier, InboundRoute};
 use crate::link::session::Recipient;
 use crate::link::stream::StreamName;
 use crate::link::{LinkLayer, LostLink, NewLink, Peer};
-use crate::wire::{BeforeStop, Control, Hello, encode_control, encode_stopping};
+use crate::wire::{BeforeStop, Control, Hello, encode_control};
 
 impl LinkLayer<'_> {
     pub(crate) fn on_link_up(&mut self, now: Time, link: LinkId, addr: SocketAddr, node: NodeId) {
@@ -93,7 +93,8 @@ impl LinkLayer<'_> {
             to: session.peer_epoch,
             frames: session.stream(StreamName::Data).received(),
         });
-        encode_stopping(self.me.epoch, before)
+        let epoch = self.me.epoch;
+        encode_control(&Control::Stopping { epoch, before })
     }
 
     fn hello_for(&self, node: NodeId) -> Hello {

@@ -446,6 +446,8 @@ mod tests {
             count: 1,
             stability: 0,
             deps: Vec::new(),
+            headers: String::new(),
+            terms: None,
         };
         let what = Relayed::Frame(RouteFrame {
             stream_kind: RouteStream::Data,
@@ -468,7 +470,7 @@ mod tests {
         }
         assert!(ends.carry(&batch(3, 2, 1_000, 0)) > 1_000);
         for process in 4..53 {
-            assert_eq!(ends.carry(&batch(process, 2, 1_000, 0)), 9);
+            assert_eq!(ends.carry(&batch(process, 2, 1_000, 0)), 8);
         }
     }
 

@@ -192,7 +192,7 @@ pub(crate) struct FirstLink {
     pub(super) id: LinkId,
     /// For a route, this node's own bytes that are queued in each stream of the link.
     pub(super) waiting: [usize; 2],
-    /// Whether the link starts a route, and its peer reads packed frames.
+    /// Whether the link starts a route, on which frames are packed.
     packs: bool,
 }
 
@@ -546,13 +546,11 @@ impl Links {
     /// The direct link to a peer, for relayed frames.
     fn link_to_relay(&self, relay: NodeId) -> Option<FirstLink> {
         let id = self.direct(relay)?;
-        let peer = self.get(relay)?;
-        let link = peer.link.as_ref()?;
+        let link = self.get(relay)?.link.as_ref()?;
         Some(FirstLink {
             id,
             waiting: link.waiting(),
-            // Another incarnation may be of another release.
-            packs: peer.reads_packed && link.hello == peer.member_since.map(|(epoch, _)| epoch),
+            packs: true,
         })
     }
 

@@ -240,7 +240,7 @@ impl LinkLayer<'_> {
         Ok(None)
     }
 
-    /// Strips what a guest says about other members, since the destination may be of a release that would believe it.
+    /// Strips what a guest says about other members, since the destination may not know yet that it is a guest.
     fn confine(&self, guest: NodeId, what: &Relayed, body: &Bytes) -> Option<Bytes> {
         match what {
             Relayed::Datagram => self.membership.confine_datagram(guest, body),

@@ -6,17 +6,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Capability, NodeId};
+use rolecast_membership::NodeId;
 
-use crate::api::Payload;
 use crate::canary::planted;
 use crate::context::{Context, Notice};
 use crate::flow::retained::RetainedBatch;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::wire::bundle::Entry;
 use crate::wire::digest::{FlowDigest, in_frames};
-use crate::wire::terms::CallTerms;
 use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, WireAnswer, encode_control};
 
 impl Context {
@@ -28,30 +25,22 @@ impl Context {
         body: Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
-        self.push_with_headers(to, head, "", CallTerms::default(), &body, cargo)
+        self.push_borrowed(to, head, &body, cargo)
     }
 
-    /// Like `push`, for a call or an answer with these encoded headers. Only a call has terms.
-    pub(crate) fn push_with_headers(
+    /// Like `push`, and saves a reference count if the frame joins a bundle.
+    pub(crate) fn push_borrowed(
         &mut self,
         to: Recipient,
         head: &DataHead,
-        headers: &str,
-        terms: CallTerms,
         body: &Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
         let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
-        let mut entry = None;
-        if let DataHead::Call { call, .. } | DataHead::Answer { call, .. } = *head {
+        if is_call {
             self.links.on_small_traffic(self.links.now);
-            entry = (!terms.is_urgent).then_some(Entry {
-                call,
-                terms: Some(terms),
-                headers: headers.as_bytes(),
-                payload: body,
-            });
         }
+        let entry = head.as_entry(body);
         if let Some(entry) = entry
             && let number @ Some(_) = self.extend_bundle(to, head, entry)
         {
@@ -66,7 +55,7 @@ impl Context {
             return number;
         }
         let frame = OutFrame {
-            head: self.links.heads.encode_with(head, headers, terms),
+            head: self.links.heads.encode(head),
             body: body.clone(),
             cargo,
         };
@@ -82,19 +71,18 @@ impl Context {
         number
     }
 
-    /// Like `push_with_headers`, and sends an [express](crate::link::express) copy over these nodes.
+    /// Like `push`, and sends an [express](crate::link::express) copy over these nodes.
     #[cold]
     pub(crate) fn push_express(
         &mut self,
         hops: Vec<NodeId>,
         to: Recipient,
         head: &DataHead,
-        terms: CallTerms,
-        Payload { bytes, headers }: &Payload,
+        bytes: &Bytes,
     ) -> Option<u64> {
         let is_call = matches!(head, DataHead::Call { .. });
         let frame = OutFrame {
-            head: self.links.heads.encode_with(head, headers.encoded(), terms),
+            head: self.links.heads.encode(head),
             body: bytes.clone(),
             cargo: if is_call { Cargo::Calls } else { Cargo::Plain },
         };
@@ -139,10 +127,6 @@ impl Context {
     fn send_changes_since(&mut self, to: Recipient, sent: u64, is_awaited: bool) {
         let membership = &self.group.membership;
         let version = membership.record().version;
-        let member = membership.member(to.node);
-        if !member.is_some_and(|member| Capability::Differences.is_supported_by(&member.record)) {
-            return;
-        }
         let Some(session) = self.links.session(to.node, to.epoch) else {
             return;
         };

@@ -8,7 +8,7 @@ use rolecast_membership::{Audit, Time};
 use crate::api::snapshot::StreamState;
 use crate::api::{CallId, FlowId, StreamKind};
 use crate::wire::bundle::{BUNDLE_BYTES_FULL, Entry};
-use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
+use crate::wire::{DataHead, FlowKey, encode_head};
 
 /// The streams of a session. Each has its own frame numbers, and its own transport stream on every link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,13 +168,10 @@ impl Cargo {
 }
 
 impl OutFrame {
-    /// A frame that the receiver acknowledges and otherwise ignores: an answer to call 0.
+    /// A frame that the receiver acknowledges and otherwise ignores.
     pub(super) fn blank() -> Self {
         OutFrame {
-            head: encode_head(&DataHead::Answer {
-                call: 0,
-                answer: WireAnswer::Taken,
-            }),
+            head: encode_head(&DataHead::Blank),
             body: Bytes::new(),
             cargo: Cargo::Plain,
         }
@@ -236,14 +233,14 @@ impl Stream {
         if !open.head.bundles(head) || open.body.len() >= BUNDLE_BYTES_FULL {
             return None;
         }
-        entry.for_bundle(&open.head).write(&mut open.body);
+        entry.write(&mut open.body);
         Some(self.last_number())
     }
 
     /// Appends the frame of a bundle with this first entry, and returns its number.
     pub(super) fn open_bundle(&mut self, head: DataHead, entry: Entry<'_>) -> u64 {
         let cargo = match head {
-            DataHead::Calls { .. } | DataHead::CallsWithTerms { .. } => Cargo::Calls,
+            DataHead::Calls { .. } => Cargo::Calls,
             _ => Cargo::Plain,
         };
         let number = self.push(OutFrame {
@@ -252,7 +249,7 @@ impl Stream {
             cargo,
         });
         let mut body = Vec::with_capacity(BUNDLE_CAPACITY_MIN.max(self.last_bundle_bytes * 5 / 4));
-        entry.for_bundle(&head).write(&mut body);
+        entry.write(&mut body);
         self.open = Some(OpenBundle { head, body });
         number
     }

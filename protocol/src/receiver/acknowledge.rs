@@ -186,10 +186,11 @@ impl FlowIn {
             registration: self.registration,
             upto: self.marks.acked,
             waiting: if self.final_ack_sent {
-                FlowAck::FINAL
+                0
             } else {
                 self.marks.reported_held.saturating_sub(self.marks.acked)
             },
+            is_final: self.final_ack_sent,
         }
     }
 }

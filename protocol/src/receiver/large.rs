@@ -15,7 +15,7 @@ use crate::link::stream::Cargo;
 use crate::receiver::{FLOWS_IN_MAX, FlowIn, Ready, Receiver};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet};
-use crate::wire::{DataHead, FINISHED_WITH_SKIP, FlowKey};
+use crate::wire::{DataHead, FlowKey};
 
 /// A large payload at a member.
 #[derive(Debug)]
@@ -511,18 +511,14 @@ impl Receiver {
             flow: key.flow,
             registration: flow.registration(),
             refused,
+            is_skipped: flow.has_skips(),
         };
         let to = Recipient {
             node: key.origin,
             epoch: key.epoch,
         };
         let present = flow.own_epoch() == cx.me.epoch;
-        let body = if flow.has_skips() {
-            FINISHED_WITH_SKIP
-        } else {
-            Bytes::new()
-        };
-        if present && cx.push(to, &head, body, Cargo::Plain).is_none() {
+        if present && cx.push(to, &head, Bytes::new(), Cargo::Plain).is_none() {
             return;
         }
         let flow = self.flows.get_mut(&key);

@@ -17,8 +17,7 @@ use crate::receiver::{Arrival, FlowIn, Receiver};
 use crate::wire::batch::{Batch, Body};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::digest::Span;
-use crate::wire::terms::{self, BatchTerms};
-use crate::wire::{DataHead, Dep, FlowKey, SEQ_MAX, decode_with_headers};
+use crate::wire::{DataHead, Dep, FlowKey, SEQ_MAX, decode_data};
 
 /// The head of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -296,10 +295,12 @@ impl Receiver {
                     first,
                     count,
                     stability,
+                    headers,
+                    terms,
                     ..
                 },
-                body,
-            )) = decode_with_headers(&batch.head)
+                _,
+            )) = decode_data(&batch.head)
             else {
                 continue;
             };
@@ -316,7 +317,8 @@ impl Receiver {
             };
             let body = Body {
                 bytes: batch.body.clone(),
-                ..body
+                headers: &headers,
+                terms: terms.as_ref(),
             };
             self.accept_batch(cx, now, cx.me.id, checked, &[], &body)?;
             self.deliver_ready(cx, now, key);
@@ -541,14 +543,14 @@ impl Receiver {
         }
         let batch = Batch::parse(count, body.bytes.clone()).ok_or("a malformed batch")?;
         let batch = batch
-            .parse_headers(body.headers)
+            .parse_headers(body.headers.as_bytes())
             .ok_or("malformed headers")?;
-        let batch = if body.terms.is_empty() {
-            batch
-        } else {
-            let terms: BatchTerms<'_> = terms::decode(body.terms);
-            flow.slow = terms.slow.into();
-            batch.with_terms(&terms, now)
+        let batch = match body.terms {
+            Some(terms) => {
+                flow.slow = terms.slow.into();
+                batch.with_terms(terms, now)
+            }
+            None => batch,
         };
         if batch.has_requests() && from == key.origin && cx.has_too_many_unacked_answers(from) {
             return Err("it asks and does not acknowledge the answers");

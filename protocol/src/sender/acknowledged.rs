@@ -45,7 +45,7 @@ impl Sender {
         };
         Some(Acked {
             has_advanced,
-            final_of: ack.is_final().then_some(holder),
+            final_of: ack.is_final.then_some(holder),
             has_all,
         })
     }

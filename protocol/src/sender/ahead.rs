@@ -4,7 +4,7 @@
 //! Its backlog is *excused*, which means that it does not count against the window.
 //! When the member answers again, the excuse shrinks with its backlog, so it stops nobody as long as it gains.
 //!
-//! Members of every release accept and retain a full window plus the longest payload, because one batch may exceed the window.
+//! Members accept and retain a full window plus the longest payload, because one batch may exceed the window.
 //! A flow runs ahead only within that amount, so all-or-none and the bounds on memory hold without a further promise.
 
 use std::collections::BTreeSet;

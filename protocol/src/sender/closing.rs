@@ -8,7 +8,6 @@
 //!
 //! A holder that takes nothing keeps its flows open; `shares` limits how many.
 
-mod compat;
 mod passed_over;
 mod shares;
 
@@ -16,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Capability, Epoch, NodeId, RoleName, Time};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::OpenFlowError;
 use crate::api::mode::{Mode, SlowMembers};
@@ -38,7 +37,7 @@ use crate::wire::{DataHead, encode_head};
 
 /// How many of the flows that a node used last always stay open. It may have a third more.
 pub const FLOWS_KEPT: usize = 1_536;
-/// The most flows of one sender in which a holder may have unread messages before it is refused further ones. This is also all that an old node accepts.
+/// The most flows of one sender in which a holder may have unread messages before it is refused further ones.
 pub const FLOWS_PER_RECEIVER_MAX: usize = 4_096;
 
 /// What the sender keeps in order to close flows.
@@ -225,7 +224,6 @@ impl Sender {
         let larges = self.flows.large();
         let parents = larges.filter_map(|(_, flow)| Some(flow.large.as_ref()?.parent));
         let parents: Vec<FlowId> = parents.collect();
-        let old = self.closing.old_receivers(cx);
         let mut closable = Vec::new();
         let mut owing = Vec::new();
         for (_, id) in by_use {
@@ -233,9 +231,7 @@ impl Sender {
                 .flows
                 .get_mut(&id)
                 .expect("the id was just listed from this table");
-            let is_needed = self.ids.is_ahead(id)
-                || parents.contains(&id)
-                || old.iter().any(|(_, known)| known.open.get(&id).is_some());
+            let is_needed = self.ids.is_ahead(id) || parents.contains(&id);
             if planted!(ClosedEarly) && !is_needed {
                 closable.push(id);
                 continue;
@@ -312,9 +308,7 @@ impl Sender {
 
 impl KnownFlows {
     fn is_untold(&self, cx: &Context, node: NodeId) -> bool {
-        self.has_closed
-            && self.told != cx.group.live_epoch(node)
-            && !cx.group.lacks(node, Capability::ClosedFlows)
+        self.has_closed && self.told != cx.group.live_epoch(node)
     }
 
     fn tell(&mut self, cx: &mut Context, node: NodeId, frame: &Bytes) {

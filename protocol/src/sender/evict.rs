@@ -372,10 +372,12 @@ impl Sender {
             count: batch.count(),
             stability,
             deps: Vec::new(),
+            headers: batch.encoded_headers(),
+            terms: batch.terms(self.flows[&id].slow(), cx.links.now),
         };
         let (_, body) = batch.parts();
         let frame = OutFrame {
-            head: batch.encode_head(&head, self.flows[&id].slow(), cx.links.now),
+            head: batch.encode_head(&head),
             body: body.clone(),
             cargo: Cargo::Own {
                 flow: id,

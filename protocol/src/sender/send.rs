@@ -79,8 +79,10 @@ impl Sender {
             count,
             stability,
             deps,
+            headers: batch.encoded_headers(),
+            terms: batch.terms(flow.slow(), now),
         };
-        let head = batch.encode_head(&head, flow.slow(), now);
+        let head = batch.encode_head(&head);
         let (_, body) = batch.parts();
         if cx.group.has_observers() {
             cx.copy_to_observers(&flow.role, key, first, &batch);

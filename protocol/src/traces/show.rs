@@ -180,7 +180,7 @@ impl Net {
     fn frame_text(stream_kind: StreamKind, bytes: &Bytes) -> Option<String> {
         let what = match stream_kind {
             StreamKind::Control => match decode_control(bytes) {
-                Some(Control::Membership(_) | Control::Express(_) | Control::Later) | None => {
+                Some(Control::Membership(_) | Control::Express(_)) | None => {
                     return None;
                 }
                 Some(Control::Hello(hello)) => {
@@ -201,7 +201,7 @@ impl Net {
                     format!("digest {}", flows.join(" "))
                 }
                 Some(Control::Pull(pull)) => format!("pull of {}", pull_text(&pull)),
-                Some(Control::Stopping { epoch }) => format!("stopping @{epoch}"),
+                Some(Control::Stopping { epoch, .. }) => format!("stopping @{epoch}"),
                 Some(Control::Replying { call, .. }) => format!("replying to {call}"),
                 Some(Control::Round(round)) => format!("round {}", round.id),
                 Some(Control::Window { bytes, .. }) => format!("window of {bytes}"),
@@ -253,7 +253,7 @@ impl Net {
             DataHead::Trim { .. } => unreachable!("it is not told"),
             DataHead::Closed(_) => "closed flows".to_owned(),
             DataHead::Changes { .. } => "changes".to_owned(),
-            DataHead::Calls { role, .. } | DataHead::CallsWithTerms { role, .. } => {
+            DataHead::Calls { role, .. } => {
                 format!("calls {role}")
             }
             DataHead::PartialAnswer { answer, .. } => format!("partial answer {answer:?}"),
@@ -264,7 +264,7 @@ impl Net {
             DataHead::Watch { .. } => "watch".to_owned(),
             DataHead::Barrier { .. } => "barrier".to_owned(),
             DataHead::BarrierReached { .. } => "barrier reached".to_owned(),
-            DataHead::Later => "something that a later version says".to_owned(),
+            DataHead::Blank => "blank".to_owned(),
             DataHead::Resume {
                 from, to, first, ..
             } => format!("resume @{from} @{to} at {first}"),

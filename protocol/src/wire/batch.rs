@@ -16,7 +16,7 @@ use crate::api::headers::Headers;
 use crate::api::mode::SlowMembers;
 use crate::api::{CallId, FlowId};
 use crate::wire::terms::{BatchTerms, KEY_HASH_BYTES, TimeLeft, key_hash};
-use crate::wire::{DataHead, encode_head_with_terms, varint};
+use crate::wire::{DataHead, encode_head, varint};
 
 /// The frame that carries the messages `first..=last` of a flow.
 #[derive(Clone, Copy, Debug)]
@@ -27,13 +27,11 @@ pub(crate) struct EncodedBatch<'a> {
     pub(crate) body: &'a Bytes,
 }
 
-/// What follows the known fields of a received frame's head.
-#[derive(Debug, Default)]
+/// What a received frame has of a batch, not yet validated.
+#[derive(Debug)]
 pub(crate) struct Body<'a> {
-    /// The encoded headers, not yet validated.
-    pub(crate) headers: &'a [u8],
-    /// The encoded [terms](crate::wire::terms) behind them.
-    pub(crate) terms: &'a [u8],
+    pub(crate) headers: &'a str,
+    pub(crate) terms: Option<&'a BatchTerms>,
     pub(crate) bytes: Bytes,
 }
 
@@ -241,21 +239,30 @@ impl Batch {
         self.extras.as_ref().is_some_and(|extras| extras.wants_each)
     }
 
-    /// The head of the batch's frame in a flow with this policy, up to its first payload.
+    /// The batch's terms in a flow with this policy; `None` if they are the defaults.
     #[inline]
-    pub(crate) fn encode_head(&self, head: &DataHead, slow: SlowMembers, now: Time) -> Bytes {
+    pub(crate) fn terms(&self, slow: SlowMembers, now: Time) -> Option<BatchTerms> {
+        let deadline = self.deadline();
+        let wants_each = self.wants_each_answer();
+        if slow == SlowMembers::Wait && deadline.is_none() && !wants_each {
+            return None;
+        }
         let mut key_hashes = Vec::new();
         if slow == SlowMembers::KeepLast {
-            key_hashes.extend(self.keys().iter().flat_map(|key| key_hash(key)));
+            key_hashes.extend(self.keys().iter().map(|key| key_hash(key)));
         }
-        let deadline = self.deadline();
-        let terms = BatchTerms {
+        Some(BatchTerms {
             slow: slow.into(),
             time_left: deadline.map_or(TimeLeft(0), |at| TimeLeft::until(at, now)),
-            wants_each: self.wants_each_answer(),
-            key_hashes: &key_hashes,
-        };
-        let head = encode_head_with_terms(head, &self.encoded_headers(), &terms);
+            wants_each,
+            key_hashes,
+        })
+    }
+
+    /// Encodes the batch's frame up to its first payload.
+    #[inline]
+    pub(crate) fn encode_head(&self, head: &DataHead) -> Bytes {
+        let head = encode_head(head);
         if self.head.is_empty() {
             head
         } else {
@@ -265,12 +272,14 @@ impl Batch {
 
     /// Adds the terms that came from a peer. Call it last.
     #[inline]
-    pub(crate) fn with_terms(self, terms: &BatchTerms<'_>, now: Time) -> Self {
+    pub(crate) fn with_terms(self, terms: &BatchTerms, now: Time) -> Self {
         if self.has_requests {
             return self.requested(terms.time_left.deadline(now), terms.wants_each);
         }
-        let bytes = (terms.key_hashes.len()).min(self.count as usize * KEY_HASH_BYTES);
-        self.with_key_hashes(Bytes::copy_from_slice(&terms.key_hashes[..bytes]))
+        let count = terms.key_hashes.len().min(self.count as usize);
+        self.with_key_hashes(Bytes::copy_from_slice(
+            terms.key_hashes[..count].as_flattened(),
+        ))
     }
 
     #[inline]

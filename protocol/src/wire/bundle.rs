@@ -1,6 +1,6 @@
 //! Bundles: several short calls to one role, or several answers of one kind, in one frame.
 //!
-//! The head says what they have in common. The body is a list of [`Entry`]s, without a count.
+//! The head says what they have in common. The body is a list of [`Entry`]s, without a count, which is encoded by hand for speed.
 
 use crate::wire::terms::{CallTerms, TimeLeft};
 use crate::wire::{DataHead, VARINT_BYTES_MAX, varint};
@@ -9,7 +9,7 @@ use crate::wire::{DataHead, VARINT_BYTES_MAX, varint};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
     pub(crate) call: u64,
-    /// Set in a [`DataHead::CallsWithTerms`], whose calls are never urgent.
+    /// Set for a call, which is never urgent in a bundle.
     pub(crate) terms: Option<CallTerms>,
     /// Encoded, and not validated.
     pub(crate) headers: &'a [u8],
@@ -22,20 +22,14 @@ impl Entry<'_> {
         self.headers.len() + self.payload.len() <= SHORT_BYTES
     }
 
-    /// Leaves the terms out if a bundle with this head has none.
-    #[inline]
-    pub(crate) fn for_bundle(self, head: &DataHead) -> Self {
-        let terms = self.terms.filter(|_| head.has_terms());
-        Entry { terms, ..self }
-    }
-
     /// Appends it to the body of a bundle.
     #[inline]
     pub(crate) fn write(&self, body: &mut Vec<u8>) {
         varint::append_long(self.call, body);
         if let Some(terms) = self.terms {
             varint::write(terms.time_left.0.into(), |byte| body.push(byte));
-            varint::write(terms.sticky_key.into(), |byte| body.push(byte));
+            let affinity = u64::from(terms.sticky_key) << 1 | u64::from(terms.is_for_this_node);
+            varint::write(affinity, |byte| body.push(byte));
         }
         if self.headers.is_empty() {
             body.push(0);
@@ -68,9 +62,12 @@ fn take_entry<'a>(rest: &mut &'a [u8], has_terms: bool) -> Option<Entry<'a>> {
     let call = varint::take(rest)?;
     let mut terms = None;
     if has_terms {
+        let time_left = TimeLeft(varint::take(rest)?.try_into().ok()?);
+        let affinity = varint::take(rest)?;
         terms = Some(CallTerms {
-            time_left: TimeLeft(varint::take(rest)?.try_into().ok()?),
-            sticky_key: varint::take(rest)?.try_into().ok()?,
+            time_left,
+            sticky_key: (affinity >> 1).try_into().ok()?,
+            is_for_this_node: affinity & 1 == 1,
             is_urgent: false,
         });
     }
@@ -92,8 +89,7 @@ impl DataHead {
     pub(crate) fn bundles(&self, one: &DataHead) -> bool {
         match (self, one) {
             (
-                DataHead::Calls { role, wants_reply }
-                | DataHead::CallsWithTerms { role, wants_reply },
+                DataHead::Calls { role, wants_reply },
                 DataHead::Call {
                     role: its_role,
                     wants_reply: it_wants_reply,
@@ -108,18 +104,33 @@ impl DataHead {
     /// Whether this is the head of a bundle whose entries have terms.
     #[inline]
     pub(crate) fn has_terms(&self) -> bool {
-        matches!(self, DataHead::CallsWithTerms { .. })
+        matches!(self, DataHead::Calls { .. })
+    }
+
+    /// This call or answer as an entry of a bundle; `None` if it is neither, or is urgent.
+    #[inline]
+    pub(crate) fn as_entry<'a>(&'a self, payload: &'a [u8]) -> Option<Entry<'a>> {
+        let (call, headers, terms) = match self {
+            DataHead::Call {
+                call,
+                headers,
+                terms,
+                ..
+            } if !terms.is_urgent => (*call, headers, Some(*terms)),
+            DataHead::Answer { call, headers, .. } => (*call, headers, None),
+            _ => return None,
+        };
+        Some(Entry {
+            call,
+            terms,
+            headers: headers.encoded().as_bytes(),
+            payload,
+        })
     }
 
     /// The head of the bundle to which this call or answer belongs.
-    pub(crate) fn of_bundle(&self, reads_terms: bool) -> Option<DataHead> {
+    pub(crate) fn of_bundle(&self) -> Option<DataHead> {
         match self {
-            DataHead::Call {
-                role, wants_reply, ..
-            } if reads_terms => Some(DataHead::CallsWithTerms {
-                role: role.clone(),
-                wants_reply: *wants_reply,
-            }),
             DataHead::Call {
                 role, wants_reply, ..
             } => Some(DataHead::Calls {
@@ -152,9 +163,9 @@ mod tests {
         #[test]
         fn entries_round_trip_and_a_cut_is_noticed(
             all in vec((any::<u64>(), vec(any::<u8>(), 0..4), vec(any::<u8>(), 0..200)), 1..5),
-            terms in any::<Option<(u32, u32)>>(),
+            terms in any::<Option<(u32, u32, bool)>>(),
         ) {
-            let terms = terms.map(|(left, sticky_key)| CallTerms { time_left: TimeLeft(left), sticky_key, is_urgent: false });
+            let terms = terms.map(|(left, sticky_key, is_for_this_node)| CallTerms { time_left: TimeLeft(left), sticky_key, is_for_this_node, is_urgent: false });
             let written = all.iter().map(|(call, headers, payload)| Entry { call: *call, terms, headers, payload });
             let mut body = Vec::new();
             written.clone().for_each(|entry| entry.write(&mut body));

@@ -8,7 +8,7 @@ use crate::wire::packed::PackedContent;
 use crate::wire::relay::{RelayHead, Relayed, RouteStream};
 use crate::wire::{
     BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PACKED_TAG, PULL_TAG, RELAY_TAG,
-    ROUND_TAG, TRIM_TAG, control_tag, data_tag, decode_control, decode_data,
+    ROUND_TAG, TRIM_TAG, decode_control, decode_data, tag_of,
 };
 
 /// Describes a frame in its `Debug` form, for traces and diagrams; the text is not for parsing.
@@ -40,10 +40,10 @@ pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
 pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> bool {
     if stream_kind == StreamKind::Control {
         // A node that keeps pulling messages without getting any is not idle.
-        return matches!(control_tag(head), Some(PULL_TAG | GONE_TAG));
+        return matches!(tag_of(head), Some(PULL_TAG | GONE_TAG));
     }
     // Only relayed frames are decoded, because this is called for every frame.
-    match data_tag(head) {
+    match tag_of(head) {
         Some(RELAY_TAG | PACKED_TAG) => {}
         tag => return tag != Some(TRIM_TAG),
     }
@@ -64,10 +64,10 @@ pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> 
 /// The number of payload bytes for programs in a frame whose bytes are `head` followed by `body`, whether it is direct or relayed.
 #[must_use]
 pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usize {
-    if stream_kind == StreamKind::Control || data_tag(head) == Some(CHANGES_TAG) {
+    if stream_kind == StreamKind::Control || tag_of(head) == Some(CHANGES_TAG) {
         return 0;
     }
-    if !matches!(data_tag(head), Some(RELAY_TAG | PACKED_TAG)) {
+    if !matches!(tag_of(head), Some(RELAY_TAG | PACKED_TAG)) {
         return body.len();
     }
     let frame = relayed_data(head, body).and_then(|frame| decode_data(&frame));
@@ -80,10 +80,10 @@ pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usi
 /// An observer of a link can use this to count the copies of a multicast.
 #[must_use]
 pub fn packed_batch(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> Option<Bytes> {
-    if stream_kind == StreamKind::Control || data_tag(head) != Some(PACKED_TAG) {
+    if stream_kind == StreamKind::Control || tag_of(head) != Some(PACKED_TAG) {
         return None;
     }
-    relayed_data(head, body).filter(|frame| data_tag(frame) == Some(BATCH_TAG))
+    relayed_data(head, body).filter(|frame| tag_of(frame) == Some(BATCH_TAG))
 }
 
 /// The data or bulk frame inside a relayed frame.
@@ -111,7 +111,7 @@ pub fn messages_for(
     frame: &Bytes,
 ) -> Vec<(Origin, FlowId, (Seq, Seq))> {
     if stream_kind == StreamKind::Control
-        && control_tag(frame) == Some(ROUND_TAG)
+        && tag_of(frame) == Some(ROUND_TAG)
         && let Some(Control::Round(round)) = decode_control(frame)
     {
         let copies = round.copies.iter().map(|copy| frame.slice_ref(copy.frame));
@@ -129,7 +129,7 @@ fn batch_for(
     frame: &Bytes,
 ) -> Option<(Origin, FlowId, (Seq, Seq))> {
     if stream_kind == StreamKind::Control
-        || ![Some(BATCH_TAG), Some(RELAY_TAG)].contains(&data_tag(frame))
+        || ![Some(BATCH_TAG), Some(RELAY_TAG)].contains(&tag_of(frame))
     {
         return None;
     }
@@ -195,6 +195,8 @@ mod tests {
             count: 3,
             stability: 0,
             deps: Vec::new(),
+            headers: String::new(),
+            terms: None,
         });
         let over = encode_head(&DataHead::Relay(RelayHead {
             hops: [1, 2, 3].map(|one| NodeId::from_bytes([one; 32])).to_vec(),

@@ -5,8 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::relay::{ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
-    BATCH_TAG, CHANGES_TAG, CLOSED_TAG, DEST_SET_TAG, DIGEST_TAG, bounded_vec, control_tag,
-    data_tag,
+    BATCH_TAG, CHANGES_TAG, CLOSED_TAG, DEST_SET_TAG, DIGEST_TAG, bounded_vec, tag_of,
 };
 
 /// The head of a packed frame. A *distance* names an entry of the stream's table as it was before this frame; the newest is 0.
@@ -84,9 +83,9 @@ impl PackedHead {
 /// Whether a frame that begins with these bytes is of a kind that a multicast sends to all its holders alike.
 pub(crate) fn is_common(stream_kind: RouteStream, start: &[u8]) -> bool {
     match stream_kind {
-        RouteStream::Control => control_tag(start) == Some(DIGEST_TAG),
+        RouteStream::Control => tag_of(start) == Some(DIGEST_TAG),
         RouteStream::Data | RouteStream::Bulk => matches!(
-            data_tag(start),
+            tag_of(start),
             Some(DEST_SET_TAG | BATCH_TAG | CLOSED_TAG | CHANGES_TAG)
         ),
     }

@@ -8,7 +8,7 @@ use rolecast_membership::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::api::StreamKind;
-use crate::wire::{RELAY_TAG, VARINT_BYTES_MAX, bounded_vec, data_tag};
+use crate::wire::{RELAY_TAG, VARINT_BYTES_MAX, bounded_vec, tag_of};
 
 /// The head of a relayed frame: its route, its position on the route, and the kind of content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +152,7 @@ impl RelayHead {
         if stream != self.stream() {
             return Err("a relayed frame on the wrong stream");
         }
-        let nested = data_tag(body) == Some(RELAY_TAG);
+        let nested = tag_of(body) == Some(RELAY_TAG);
         match &self.what {
             Relayed::Frame(frame) if frame.stream_kind != RouteStream::Control && nested => {
                 Err("a relayed frame within a relayed frame")
@@ -176,11 +176,7 @@ impl RelayHead {
         let start = start.expect("the tag and the hop count are two varints");
         let end = end.expect("the fields after the hops fit `END_BYTES_MAX`");
         let head_bytes = start.len() + self.hops.len() * ID_BYTES + end.len();
-        let mut length = [0; VARINT_BYTES_MAX];
-        let length =
-            postcard::to_slice(&head_bytes, &mut length).expect("a length fits `VARINT_BYTES_MAX`");
-        let mut bytes = Vec::with_capacity(length.len() + head_bytes + inner.len());
-        bytes.extend_from_slice(length);
+        let mut bytes = Vec::with_capacity(head_bytes + inner.len());
         bytes.extend_from_slice(start);
         for hop in &self.hops {
             bytes.extend_from_slice(hop.as_bytes());
@@ -190,21 +186,22 @@ impl RelayHead {
         bytes.into()
     }
 
-    /// Decodes a head that has [`RELAY_TAG`], as the derived decoding would; `None` if it is malformed.
-    pub(super) fn decode(head: &[u8]) -> Option<Self> {
-        let ((_tag, count), rest) = postcard::take_from_bytes::<(u32, usize)>(head).ok()?;
+    /// Decodes the head of a frame that has [`RELAY_TAG`], as the derived decoding would, and returns it with the body; `None` if it is malformed.
+    pub(super) fn decode(frame: &[u8]) -> Option<(Self, &[u8])> {
+        let ((_tag, count), rest) = postcard::take_from_bytes::<(u32, usize)>(frame).ok()?;
         if count > ROUTE_MAX {
             return None;
         }
         let (ids, rest) = rest.split_at_checked(count * ID_BYTES)?;
-        let ((at, incarnation, what), _later_fields) = postcard::take_from_bytes(rest).ok()?;
+        let ((at, incarnation, what), body) = postcard::take_from_bytes(rest).ok()?;
         let hops = ids.as_chunks().0.iter().copied().map(NodeId::from_bytes);
-        Some(RelayHead {
+        let head = RelayHead {
             hops: hops.collect(),
             at,
             incarnation,
             what,
-        })
+        };
+        Some((head, body))
     }
 }
 
@@ -302,7 +299,7 @@ mod tests {
     #[test]
     fn relayed_frames_cannot_be_nested() {
         let inner = head(&[1, 2, 3], 1).encode(&[]);
-        assert_eq!(data_tag(&inner), Some(RELAY_TAG));
+        assert_eq!(tag_of(&inner), Some(RELAY_TAG));
         let frame = RouteFrame {
             stream_kind: RouteStream::Data,
             route: 1,

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use rolecast_membership::{Epoch, NodeId, Registration};
 
+use crate::api::headers::Headers;
 use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{FlowId, Refusal, StreamKind};
 use crate::wire::batch::{Batch, Note};
@@ -14,10 +15,14 @@ use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undeliv
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::packed::{PackedContent, PackedHead, PackedRoute, RouteName};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::terms::{BatchTerms, CallTerms, Policy, TimeLeft};
 use crate::wire::{
-    Acks, Control, DataHead, Dep, FlowAck, FlowKey, FrameCopy, Hello, Round, Skips, WireAnswer,
-    encode_control, encode_head,
+    Acks, BeforeStop, Control, DataHead, Dep, FlowAck, FlowKey, FrameCopy, Hello, Round, Skips,
+    WireAnswer, encode_control, encode_head,
 };
+
+/// An encoded request to the role `r`.
+const CALL: &[u8] = &[4, 1, 1, b'r', 1, 0, 0, 0, 0, 0];
 
 /// The node with this number.
 pub(crate) fn id(number: u8) -> NodeId {
@@ -147,6 +152,40 @@ pub(crate) fn dest_set() -> impl Strategy<Value = DataHead> {
     )
 }
 
+fn headers() -> impl Strategy<Value = Headers> {
+    let encoded = prop_oneof![3 => Just(""), 1 => Just("a:1\n")];
+    encoded.prop_map(|encoded| Headers::decode(encoded.as_bytes()).expect("they are well-formed"))
+}
+
+fn call_terms() -> impl Strategy<Value = CallTerms> {
+    any::<(u32, u32, bool, bool)>().prop_map(|(left, sticky_key, is_for_this_node, is_urgent)| {
+        CallTerms {
+            time_left: TimeLeft(left),
+            sticky_key,
+            is_for_this_node,
+            is_urgent,
+        }
+    })
+}
+
+fn batch_terms() -> impl Strategy<Value = Option<BatchTerms>> {
+    let slow = prop_oneof![
+        Just(Policy::Wait),
+        Just(Policy::KeepLast),
+        any::<u32>().prop_map(|after_ms| Policy::Evict { after_ms }),
+    ];
+    let key_hashes = proptest::collection::vec(any::<[u8; 8]>(), 0..4);
+    let terms = (slow, any::<(u32, bool)>(), key_hashes).prop_map(
+        |(slow, (left, wants_each), key_hashes)| BatchTerms {
+            slow,
+            time_left: TimeLeft(left),
+            wants_each,
+            key_hashes,
+        },
+    );
+    proptest::option::weighted(0.3, terms)
+}
+
 fn note() -> impl Strategy<Value = Note> {
     prop_oneof![
         any::<bool>().prop_map(|complete| Note::End { complete }),
@@ -200,7 +239,7 @@ fn relay() -> impl Strategy<Value = RelayHead> {
 pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
     let closed = |(first, open)| ClosedFlows::all_but(std::iter::once(first..first + open));
     prop_oneof![
-        20 => released_data_head(),
+        20 => common_data_head(),
         1 => (0..4u32, 0..4u32).prop_map(closed).prop_map(DataHead::Closed),
         1 => any::<bool>().prop_map(|is_awaited| DataHead::Changes { is_awaited }),
         1 => any::<bool>().prop_map(|wants_reply| DataHead::Calls {
@@ -208,9 +247,9 @@ pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
             wants_reply,
         }),
         1 => Just(DataHead::Answers(WireAnswer::Reply)),
-        1 => Just(DataHead::CallsWithTerms { role: role(), wants_reply: true }),
-        1 => number().prop_map(|call| DataHead::PartialAnswer { call, answer: WireAnswer::Reply }),
-        1 => (flow(), number(), 0..3_u32).prop_map(|(flow, first, count)| DataHead::Copy { role: role(), flow, first, count }),
+        1 => Just(DataHead::Blank),
+        1 => number().prop_map(|call| DataHead::PartialAnswer { call, answer: WireAnswer::Reply, headers: Headers::new() }),
+        1 => (flow(), number(), 0..3_u32).prop_map(|(flow, first, count)| DataHead::Copy { role: role(), flow, first, count, headers: String::new() }),
         1 => Just(DataHead::CopiesDropped { role: role() }),
         1 => (any::<bool>(), number()).prop_map(|(is_named, ago_ms)| DataHead::PassedOver { role: is_named.then(role), ago_ms }),
         1 => number().prop_map(|id| DataHead::Barrier { id }),
@@ -246,8 +285,8 @@ fn packed() -> impl Strategy<Value = PackedHead> {
     )
 }
 
-/// The head of a data frame, of a kind that every release knows.
-pub(super) fn released_data_head() -> impl Strategy<Value = DataHead> {
+/// The head of a data frame, of the kinds that most traffic consists of.
+fn common_data_head() -> impl Strategy<Value = DataHead> {
     let answer = prop_oneof![
         Just(WireAnswer::Taken),
         Just(WireAnswer::Reply),
@@ -260,21 +299,23 @@ pub(super) fn released_data_head() -> impl Strategy<Value = DataHead> {
         2 => (epoch(), epoch(), number(), number())
             .prop_map(|(from, to, first, generation)| DataHead::Resume { from, to, first, generation }),
         3 => dest_set(),
-        4 => (key(), 0u32..4, number(), 0u32..4, number(), deps)
-            .prop_map(|(key, version, first, count, stability, deps)| {
-                DataHead::Batch { key, version, first, count, stability, deps }
+        4 => (key(), 0u32..4, number(), 0u32..4, number(), deps, batch_terms())
+            .prop_map(|(key, version, first, count, stability, deps, terms)| {
+                DataHead::Batch { key, version, first, count, stability, deps, headers: String::new(), terms }
             }),
         1 => (number(), skipped)
             .prop_map(|(count, flows)| DataHead::Skipped { count, flows }),
-        1 => (number(), any::<bool>()).prop_map(|(call, wants_reply)| DataHead::Call {
+        1 => (number(), any::<bool>(), headers(), call_terms()).prop_map(|(call, wants_reply, headers, terms)| DataHead::Call {
             call,
             role: "r".parse().expect("a role"),
             wants_reply,
+            headers,
+            terms,
         }),
-        1 => (number(), answer).prop_map(|(call, answer)| DataHead::Answer { call, answer }),
+        1 => (number(), answer, headers()).prop_map(|(call, answer, headers)| DataHead::Answer { call, answer, headers }),
         1 => number().prop_map(|call| DataHead::Cancel { call }),
-        1 => (flow(), number(), any::<bool>()).prop_map(|(flow, registration, refused)| {
-            DataHead::Finished { flow, registration: Registration(registration), refused }
+        1 => (flow(), number(), any::<(bool, bool)>()).prop_map(|(flow, registration, (refused, is_skipped))| {
+            DataHead::Finished { flow, registration: Registration(registration), refused, is_skipped }
         }),
         1 => (flow(), number(), number()).prop_map(|(flow, registration, upto)| {
             DataHead::Rejoin { flow, registration: Registration(registration), upto }
@@ -331,13 +372,13 @@ fn forwarded_claims() -> impl Strategy<Value = Vec<ForwardedClaim>> {
 /// A frame on the control stream, except those of the membership layer.
 pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     prop_oneof![
-        10 => released_control().boxed(),
+        10 => common_control().boxed(),
         1 => (epoch(), number()).prop_map(|(from, call)| Control::Replying { from, call }),
         1 => (proptest::collection::vec(node(), 0..4), epoch(), epoch(), number()).prop_map(|(hops, from, to, number)| {
-            Control::Express(crate::wire::Express { hops, from, to, number, frame: &[5, 4, 1, 1, b'r', 1] })
+            Control::Express(crate::wire::Express { hops, from, to, number, frame: CALL })
         }),
         1 => (number(), epoch(), epoch(), proptest::collection::vec(number(), 0..4)).prop_map(|(id, from, to, numbers)| {
-            let copies = numbers.into_iter().map(|number| FrameCopy { number, frame: &[5, 4, 1, 1, b'r', 1] });
+            let copies = numbers.into_iter().map(|number| FrameCopy { number, frame: CALL });
             Control::Round(Round { id, from, to, copies: copies.collect() })
         }),
         1 => number().prop_map(|id| Control::RoundAck { id }),
@@ -349,17 +390,23 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     ]
 }
 
-/// The control frames that release 0.1.2 knows.
-pub(super) fn released_control() -> impl Strategy<Value = Control<'static>> {
+/// The control frames of flows and sessions.
+fn common_control() -> impl Strategy<Value = Control<'static>> {
     let flow_ack = || {
-        (flow(), number(), number(), number()).prop_map(|(flow, registration, upto, waiting)| {
-            FlowAck {
+        (
+            flow(),
+            number(),
+            number(),
+            number(),
+            prop::bool::weighted(0.1),
+        )
+            .prop_map(|(flow, registration, upto, waiting, is_final)| FlowAck {
                 flow,
                 registration: Registration(registration),
                 upto,
                 waiting,
-            }
-        })
+                is_final,
+            })
     };
     let pull = || {
         let parts = (key(), number(), number(), any::<bool>());
@@ -393,6 +440,8 @@ pub(super) fn released_control() -> impl Strategy<Value = Control<'static>> {
     let flows = proptest::collection::vec(flow_ack(), 0..3);
     let received = || (number(), number()).prop_map(<[u64; 2]>::from);
     let known = proptest::option::of((epoch(), received()));
+    let before = (epoch(), number()).prop_map(|(to, frames)| BeforeStop { to, frames });
+    let before = proptest::option::of(before);
     prop_oneof![
         2 => (epoch(), (number(), number()), known, number()).prop_map(|(epoch, bytes, known, routes_over)| {
             let (window_bytes, payload_bytes) = bytes;
@@ -404,7 +453,7 @@ pub(super) fn released_control() -> impl Strategy<Value = Control<'static>> {
         2 => proptest::collection::vec(digest, 0..3).prop_map(Control::Digest),
         1 => pull().prop_map(Control::Pull),
         1 => (epoch(), epoch()).prop_map(|(from, to)| Control::Idle { from, to }),
-        1 => epoch().prop_map(|epoch| Control::Stopping { epoch }),
+        1 => (epoch(), before).prop_map(|(epoch, before)| Control::Stopping { epoch, before }),
         1 => (pull(), why).prop_map(|(pull, why)| Control::Gone(Gone { pull, why })),
     ]
 }

@@ -1,4 +1,4 @@
-//! The fields that follow the headers in the head of a call or a batch. Nodes before revision 2 skip them.
+//! What the head of a call or a batch tells the receiver besides the headers.
 
 use std::hash::Hasher;
 use std::time::Duration;
@@ -8,38 +8,45 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::api::mode::SlowMembers;
-use crate::wire::serialize_bytes;
 
 /// What a holder is told about a call besides its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CallTerms {
     pub(crate) time_left: TimeLeft,
-    /// The hash of its sticky key; 0 if it has none, or else [`FOR_THIS_NODE`].
+    /// The hash of its sticky key; 0 if it has none.
     pub(crate) sticky_key: u32,
+    /// Whether it is a one-way message whose sender has named the node.
+    pub(crate) is_for_this_node: bool,
     /// Whether its answer should [overtake](crate::link::express) data.
     pub(crate) is_urgent: bool,
 }
 
 /// What a member is told about a batch besides its content.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BatchTerms<'a> {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BatchTerms {
     pub(crate) slow: Policy,
     /// Only for a request.
     pub(crate) time_left: TimeLeft,
     /// Whether the sender of a request wants each subscription's answer.
     pub(crate) wants_each: bool,
     /// With `KeepLast`, a [`key_hash`] for each message, up to the last one that has a key.
-    #[serde(borrow, serialize_with = "serialize_bytes")]
-    pub(crate) key_hashes: &'a [u8],
+    pub(crate) key_hashes: Vec<[u8; KEY_HASH_BYTES]>,
 }
 
 /// The milliseconds until a deadline, rounded up; 0 if there is none, or it is weeks away.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeLeft(pub(crate) u32);
 
-/// A flow's [`SlowMembers`]: 0 to wait, 1 to keep the last messages, or else 2 plus the milliseconds before an eviction.
+/// A flow's [`SlowMembers`], with a bounded delay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Policy(u32);
+pub(crate) enum Policy {
+    #[default]
+    Wait,
+    KeepLast,
+    Evict {
+        after_ms: u32,
+    },
+}
 
 impl TimeLeft {
     #[inline]
@@ -59,36 +66,27 @@ impl TimeLeft {
 impl From<SlowMembers> for Policy {
     #[inline]
     fn from(slow: SlowMembers) -> Self {
-        Policy(match slow {
-            SlowMembers::Wait => 0,
-            SlowMembers::KeepLast => 1,
-            SlowMembers::Evict { after } => {
-                u32::try_from(after.as_millis()).map_or(u32::MAX, |ms| ms.saturating_add(2))
-            }
-        })
-    }
-}
-
-impl From<Policy> for SlowMembers {
-    #[inline]
-    fn from(Policy(code): Policy) -> Self {
-        match code {
-            0 => SlowMembers::Wait,
-            1 => SlowMembers::KeepLast,
-            code => SlowMembers::Evict {
-                after: Duration::from_millis(u64::from(code - 2)),
+        match slow {
+            SlowMembers::Wait => Policy::Wait,
+            SlowMembers::KeepLast => Policy::KeepLast,
+            SlowMembers::Evict { after } => Policy::Evict {
+                after_ms: u32::try_from(after.as_millis()).unwrap_or(u32::MAX),
             },
         }
     }
 }
 
-/// Reads the terms behind a head's headers. A head without valid ones has the defaults.
-#[inline]
-pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(bytes: &'a [u8]) -> T {
-    if bytes.is_empty() {
-        return T::default();
+impl From<Policy> for SlowMembers {
+    #[inline]
+    fn from(policy: Policy) -> Self {
+        match policy {
+            Policy::Wait => SlowMembers::Wait,
+            Policy::KeepLast => SlowMembers::KeepLast,
+            Policy::Evict { after_ms } => SlowMembers::Evict {
+                after: Duration::from_millis(after_ms.into()),
+            },
+        }
     }
-    postcard::take_from_bytes(bytes).map_or_else(|_| T::default(), |(terms, _later)| terms)
 }
 
 /// Stands for a key at the receivers, which only compare keys.
@@ -103,11 +101,9 @@ pub(crate) fn key_hash(key: &[u8]) -> [u8; KEY_HASH_BYTES] {
 
 /// The [`CallTerms::sticky_key`] of a key.
 pub(crate) fn sticky_key(key: &[u8]) -> u32 {
-    (u64::from_le_bytes(key_hash(key)) as u32).clamp(1, FOR_THIS_NODE - 1)
+    (u64::from_le_bytes(key_hash(key)) as u32).max(1)
 }
 
-/// Takes the place of the sticky key in a one-way message whose sender has named the node.
-pub(crate) const FOR_THIS_NODE: u32 = u32::MAX;
 pub(crate) const KEY_HASH_BYTES: usize = 8;
 
 #[cfg(test)]

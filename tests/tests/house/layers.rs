@@ -17,7 +17,7 @@ const ENGINE: Layers = &[
         &["vec_map"],
     ],
     &[&["api", "wire"]],
-    &[&["flow"], &["group", "compat"]],
+    &[&["flow"], &["group"]],
     &[&["link", "context"]],
     &[&["sender"], &["receiver"], &["calls"]],
     &[&["ordering"]],

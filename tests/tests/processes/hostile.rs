@@ -145,8 +145,8 @@ async fn a_member_that_breaks_the_protocol_is_cut_off_and_the_mesh_goes_on() {
         // A hello that ends in the middle of its epoch.
         (StreamKind::Control, &[0, 0x80], "malformed control frame"),
         (StreamKind::Data, &[0xff; 64], "malformed data frame"),
-        // A head of five bytes: a session that resumes at a frame with the number 0.
-        (StreamKind::Data, &[5, 0, 1, 1, 0, 1], "impossible frame"),
+        // A session that resumes at a frame with the number 0.
+        (StreamKind::Data, &[0, 1, 1, 0, 1], "impossible frame"),
     ];
     for (stream_kind, bytes, why) in nonsense {
         let mut liar = Liar::new(&mesh);

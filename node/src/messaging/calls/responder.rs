@@ -168,7 +168,7 @@ impl Responder {
     /// The time until the request's deadline, for example as the timeout of a call that serves it.
     ///
     /// The sender gives up earlier by the time that the request spent on the network.
-    /// `None` if its timeout is longer than a month, or it runs release 0.1.3 or an earlier one.
+    /// `None` if its timeout is longer than a month.
     #[doc(alias = "deadline")]
     #[must_use]
     #[inline]

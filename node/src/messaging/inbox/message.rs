@@ -199,7 +199,7 @@ impl Message {
 
     header_getter!();
 
-    /// All headers. A node of release 0.1.1 sends none.
+    /// All headers.
     #[must_use]
     pub fn headers(&self) -> &Headers {
         self.source.headers(self.seq)

@@ -82,7 +82,7 @@ impl Node {
 
     /// Waits until this node and each member have the multicasts that the other one has sent so far.
     ///
-    /// Returns false if that is uncertain, because a member has failed, is silent, or is of an earlier release. Cancel safe.
+    /// Returns false if that is uncertain, because a member has failed or is silent. Cancel safe.
     pub(crate) async fn barrier(&self) -> bool {
         barrier(self.shared()).await
     }

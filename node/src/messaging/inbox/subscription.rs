@@ -128,7 +128,6 @@ impl StartSubscription<'_> {
     /// An observer is no holder: it gets no requests, and changes no receipt and no error.
     /// It sees what is [published](crate::Channel::publish) to nobody, but not a multicast that fails for lack of a holder.
     /// It [skips](Self::skip_when_behind) when it is 16 MiB behind. What a sender had in flight when it died is lost without a report.
-    /// Senders of release 0.1.3 or an earlier one send it nothing.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

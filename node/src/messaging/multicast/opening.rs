@@ -4,7 +4,7 @@
 //! After that flow has ended, the driver can open the next one when it finds messages in the outbox.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rolecast_protocol::{Engine, FlowId, OpenFlowError, SlowMembers};
 use tokio::sync::oneshot;
@@ -32,18 +32,12 @@ pub(crate) enum Stage {
 #[derive(Default)]
 pub(crate) struct Openings {
     deferred: AtomicUsize,
-    /// An old member can refuse a flow for good, which the sender has to be told.
-    pub(crate) has_old_members: AtomicBool,
 }
 
 impl Openings {
-    pub(crate) fn can_defer(&self) -> bool {
-        !self.has_old_members.load(Ordering::Acquire)
-    }
-
     /// Now and then a sender waits anyway, so that it cannot fill thousands of outboxes before the driver runs.
     fn defer(&self) -> bool {
-        self.can_defer() && self.deferred.fetch_add(1, Ordering::Relaxed) < DEFERRED_MAX
+        self.deferred.fetch_add(1, Ordering::Relaxed) < DEFERRED_MAX
     }
 }
 

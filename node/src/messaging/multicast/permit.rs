@@ -187,14 +187,14 @@ impl Channel {
                 _ if self.shared.join_state.delays_sends_to(&outbox.role.name) => {
                     return Err(TrySendError::NotReady { payload });
                 }
-                Stage::Idle if self.shared.openings.can_defer() => {}
+                Stage::Idle => {}
                 _ if outbox.role.holders() == Some(0) => {}
                 Stage::Blocked(OpenFlowError::Full { node, .. }) => {
                     let slowest = Some(node);
                     return Err(TrySendError::Full { slowest, payload });
                 }
                 Stage::Blocked(why) => return Err(not_sent(NotSent::from_opening(&why))),
-                Stage::Unchecked | Stage::Opening | Stage::Idle => {
+                Stage::Unchecked | Stage::Opening => {
                     open_soon(&self.shared, outbox).map_err(not_sent)?;
                     return Err(TrySendError::NotReady { payload });
                 }

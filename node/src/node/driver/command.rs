@@ -1,13 +1,10 @@
 //! The commands that handles send to the driver, and their dispatch.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{
-    Capability, Description, Epoch, NodeId, RecordError, Revocation, RoleName,
-};
+use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
 use rolecast_protocol::{
     CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, Renewal, ReplyTo,
     Target, Ticket,
@@ -55,11 +52,6 @@ pub(crate) enum Command {
     Announce { done: oneshot::Sender<()> },
     /// Report when this node and the members have each other's earlier multicasts, and whether that is certain.
     Barrier { done: oneshot::Sender<bool> },
-    /// List the other members that lack a capability.
-    Lacking {
-        capability: Capability,
-        done: oneshot::Sender<BTreeSet<NodeId>>,
-    },
     /// Publish whether the program behind this inbox is ready for calls.
     SetReady { inbox: InboxId, is_ready: bool },
     /// Say whether a subscription takes calls.
@@ -277,12 +269,6 @@ impl Driver {
             Command::FlushSubscriptions => self.engine.flush_subscriptions(self.now),
             Command::Announce { done } => self.announce(done),
             Command::Barrier { done } => self.await_barrier(done),
-            Command::Lacking { capability, done } => {
-                let others = self.engine.others();
-                let lacking = others.filter(|own| !capability.is_supported_by(&own.record));
-                // The caller may have gone.
-                let _ = done.send(lacking.map(|own| own.record.identity.id).collect());
-            }
             Command::SetReady { inbox, is_ready } => {
                 self.engine.set_ready(self.now, inbox, is_ready);
             }

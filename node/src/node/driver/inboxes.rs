@@ -284,7 +284,7 @@ impl Driver {
             Err(TakeUpError::Held) => Err(RegisterError::Held {
                 role: role.to_string(),
             }),
-            Err(TakeUpError::Record(refusal)) => Err(RegisterError::from_refusal(refusal)),
+            Err(TakeUpError::Record(error)) => Err(error.into()),
             Err(_) => Err(RegisterError::Closed(self.closing_reason())),
         };
         // When the call returns, this node must be listed among the holders.

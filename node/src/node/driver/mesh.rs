@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rolecast_membership::{
-    Epoch, Event, Liveness, Member, NodeId, OLD_ROLES_MAX, Record, RoleName, Time, Update,
-};
+use rolecast_membership::{Epoch, Event, Liveness, Member, NodeId, Record, RoleName, Time, Update};
 use rolecast_protocol::{Holder, Incarnation, Reach};
 use tokio::sync::oneshot;
 
@@ -42,6 +40,9 @@ pub(super) fn departed(event: &Event) -> Option<Departure> {
     Some(Departure { node, cause })
 }
 
+/// Of a member with more roles, [`MeshEvent::Updated`] reports no change of roles.
+const LISTED_ROLES_MAX: usize = 4_096;
+
 impl Driver {
     pub(super) fn on_membership(&mut self, event: Event) {
         if let Event::Joined(Record { identity, .. })
@@ -55,7 +56,6 @@ impl Driver {
         {
             self.note_restriction(identity.id);
             if !matches!(event, Event::Updated(_)) {
-                self.note_old_members(identity.id);
                 self.note_seeds();
             }
         }
@@ -108,7 +108,7 @@ impl Driver {
         // Listing all roles would make each change cost as much as there are roles.
         let is_listed = |record: &&Record| {
             record.identity.epoch == update.identity.epoch
-                && (update.head_before.is_some() || record.roles.len() <= OLD_ROLES_MAX)
+                && (update.head_before.is_some() || record.roles.len() <= LISTED_ROLES_MAX)
         };
         if let Some(record) = record.filter(is_listed) {
             self.notify_watchers(&MeshEvent::Updated(self.member_of(record.clone())));
@@ -123,20 +123,6 @@ impl Driver {
             if role != service {
                 self.notify_watchers(&MeshEvent::RoleTakenUp { node, role });
             }
-        }
-    }
-
-    /// This member has come or gone: notes whether any member is of an earlier release.
-    fn note_old_members(&self, node: NodeId) {
-        let is_old = |member: &Member| member.record.is_old();
-        let has_old_members = &self.shared.openings.has_old_members;
-        if self.engine.other(node).is_some_and(is_old) {
-            has_old_members.store(true, Ordering::Release);
-            if !self.engine.is_readable_by_old_nodes() {
-                tracing::warn!(%node, "a node of an earlier release has joined, and sees only the oldest roles of this node, which has more than that release allows: upgrade it");
-            }
-        } else if has_old_members.load(Ordering::Acquire) {
-            has_old_members.store(self.engine.others().any(is_old), Ordering::Release);
         }
     }
 

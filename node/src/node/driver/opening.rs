@@ -206,7 +206,7 @@ impl Driver {
 
 fn receiver_of(why: &OpenFlowError) -> Option<NodeId> {
     match *why {
-        OpenFlowError::Full { node, .. } | OpenFlowError::OldReceiver { node, .. } => Some(node),
+        OpenFlowError::Full { node, .. } => Some(node),
         _ => None,
     }
 }

@@ -33,16 +33,16 @@ pub(crate) fn initial(trust: &Trust, profile: Profile) -> Vitals {
         version: parts.map(|part| part.parse().expect("each part of the version is small")),
         certificate_expires_unix_s: trust.expires_unix_s(),
         certificate_warning_unix_s: trust.expiry_warning_unix_s(),
-        profile: Some(profile),
+        profile,
         ..Vitals::default()
     }
 }
 
 impl Driver {
     pub(super) fn change_vitals(&mut self, change: impl FnOnce(&mut Vitals)) {
-        if let Some(mut vitals) = self.engine.record().vitals() {
+        if let Some(mut vitals) = self.engine.record().vitals.as_deref().cloned() {
             change(&mut vitals);
-            self.engine.set_vitals(self.now, &vitals);
+            self.engine.set_vitals(self.now, vitals);
         }
     }
 

@@ -212,9 +212,11 @@ mod tests {
     use rolecast_membership::Epoch;
 
     use super::*;
+    use crate::api::headers::Headers;
     use crate::api::{FlowId, Refusal};
     use crate::link::stream::{Cargo, OutFrame};
     use crate::wire::strategies::id;
+    use crate::wire::terms::CallTerms;
     use crate::wire::{DataHead, WireAnswer, encode_head};
 
     const LONG: usize = 1 << 20;
@@ -224,11 +226,17 @@ mod tests {
             call,
             role: role.parse().expect("a role"),
             wants_reply: true,
+            headers: Headers::new(),
+            terms: CallTerms::default(),
         }
     }
 
     fn answer(call: u64, answer: WireAnswer) -> DataHead {
-        DataHead::Answer { call, answer }
+        DataHead::Answer {
+            call,
+            answer,
+            headers: Headers::new(),
+        }
     }
 
     /// A batch to the role `news`.
@@ -244,6 +252,8 @@ mod tests {
             count: 1,
             stability: 0,
             deps: Vec::new(),
+            headers: String::new(),
+            terms: None,
         }
     }
 
@@ -330,6 +340,7 @@ mod tests {
         let part = DataHead::PartialAnswer {
             call: 1,
             answer: WireAnswer::Reply,
+            headers: Headers::new(),
         };
         let frames = [
             (part, LONG),

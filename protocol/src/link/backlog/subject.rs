@@ -64,20 +64,18 @@ impl Classifier {
         frame: &OutFrame,
         role_of: &dyn Fn(FlowKey) -> Option<RoleName>,
     ) -> Option<Class> {
-        let head = decode_data(&frame.head).map_or(DataHead::Later, |(head, _)| head);
+        let (head, _) = decode_data(&frame.head).expect("a session has only well-formed frames");
         let bundled = bundle::entries(&frame.body, head.has_terms());
         let bundled = bundled.flatten().map(|entry| entry.call);
         let class = match head {
             DataHead::Changes { .. } => Class::of(Subject::Everything),
             DataHead::Call { call, role, .. } => Class::of_calls(&role, [call]),
-            DataHead::Calls { role, .. } | DataHead::CallsWithTerms { role, .. } => {
-                Class::of_calls(&role, bundled)
-            }
+            DataHead::Calls { role, .. } => Class::of_calls(&role, bundled),
             DataHead::Cancel { call } | DataHead::Watch { call } => {
                 let made = self.calls.get(&CallRef::Made(call));
                 Class::of(made.map_or(Subject::Everything, |(_, subject)| subject.clone()))
             }
-            DataHead::Answer { call, answer } => self.classify_answers(number, answer, [call]),
+            DataHead::Answer { call, answer, .. } => self.classify_answers(number, answer, [call]),
             DataHead::Answers(answer) => self.classify_answers(number, answer, bundled),
             DataHead::PartialAnswer { call, .. } => Class {
                 calls: vec![CallRef::PartlyAnswered(call)],
@@ -93,6 +91,7 @@ impl Classifier {
             DataHead::Copy { role, .. } => Class::of_flow(Some(role)),
             // These concern the peer's flows.
             DataHead::Finished { .. } | DataHead::Rejoin { .. } => return None,
+            DataHead::Blank => Class::of(Subject::Outcomes),
             _ => Class::of_flow(None),
         };
         for &call in &class.calls {

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rolecast_membership::{Capability, Epoch, NodeId, Registration, RoleName, Time};
+use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use super::{FLOWS_KEPT, FLOWS_PER_RECEIVER_MAX};
 use crate::api::error::OpenFlowError;
@@ -189,11 +189,8 @@ impl Sender {
         if self.by_role.len() < FLOWS_PER_RECEIVER_MAX {
             return Ok(Vec::new());
         }
-        for holder in holders {
-            self.closing.check_pinned(cx, holder.node)?;
-        }
         let delay = slow.eviction_delay();
-        self.check_shares(cx, now, role, delay, holders)?;
+        self.check_shares(now, role, delay, holders)?;
         self.check_tables(cx, now, holders)?;
         let shares = &mut self.closing.shares;
         let is_evicted = |holder: &Holder| shares.is_evicted(holder, delay);
@@ -206,21 +203,17 @@ impl Sender {
     /// Refuses a flow if one of its holders has used up its share, or evicts that holder if the flow has waited long enough.
     fn check_shares(
         &mut self,
-        cx: &Context,
         now: Time,
         role: &RoleName,
         delay: Option<Duration>,
         holders: &[Holder],
     ) -> Result<(), OpenFlowError> {
-        // A node that cannot be told of its loss is not evicted.
-        let is_overdue = |account: &Account, refusal: &Refusal| {
-            delay.is_some_and(|delay| now >= refusal.since + delay)
-                && !cx.group.lacks(account.node, Capability::PassedOverReports)
-        };
+        let is_overdue =
+            |refusal: &Refusal| delay.is_some_and(|delay| now >= refusal.since + delay);
         let shares = &self.closing.shares;
         let needs_decision = |account: &Account| {
             let refusal = shares.refusals.get(account);
-            refusal.is_none_or(|refusal| is_overdue(account, refusal))
+            refusal.is_none_or(is_overdue)
         };
         if !shares.is_counted || shares.blockers(holders, delay).iter().any(needs_decision) {
             self.count_flows();
@@ -235,7 +228,7 @@ impl Sender {
                 unread,
                 role: None,
             });
-            if is_overdue(&account, refusal) {
+            if is_overdue(refusal) {
                 refusal.role = None;
                 let waited = now.since(refusal.since).max(delay.unwrap_or_default());
                 shares
@@ -254,7 +247,7 @@ impl Sender {
 
     /// Refuses a flow for which this node or a holder has no room at all, and names the node that has most unread flows.
     ///
-    /// The shares cannot rule that out, because flows that were idle may become unread, and old receivers pin flows.
+    /// The shares cannot rule that out, because flows that were idle may become unread.
     fn check_tables(
         &mut self,
         cx: &Context,
