@@ -417,8 +417,9 @@ pub enum LargeEnd {
     Lagged,
 }
 
-/// Messages that were addressed to an inbox and will never arrive.
+/// Messages that were sent to the role of an inbox and will never arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Gap {
     /// Messages `first..=last` of this flow are lost to this inbox.
     Range {
@@ -435,6 +436,16 @@ pub enum Gap {
     DeclaredDown {
         /// The epoch that ended.
         epoch: Epoch,
+    },
+    /// A sender has sent to the role while it could not reach this node, as during a partition. The numbers of those messages are unknown.
+    PassedOver {
+        /// The sender.
+        origin: Origin,
+    },
+    /// A sender's messages were left out because this node had too many unread ones, in too many roles to list them.
+    Evicted {
+        /// The sender.
+        origin: Origin,
     },
 }
 
@@ -537,12 +548,14 @@ pub enum Event {
     Membership(Box<MembershipEvent>),
     /// The holders of a role, or the subscribers of a pattern, changed, as seen by this node.
     Holders(RoleName),
-    /// A node has sent messages without this inbox, which neither a gap nor a receipt accounts for.
+    /// A node has sent messages without this inbox, which no range of lost messages accounts for.
     PassedOver {
         /// The inbox.
         inbox: InboxId,
         /// The sender.
-        origin: NodeId,
+        origin: Origin,
+        /// Whether the inbox was too slow, as in [`Gap::Evicted`]. Otherwise it was out of reach, as in [`Gap::PassedOver`].
+        is_evicted: bool,
     },
     /// An inbox holds up its neighbours in a flow that does not wait for slow members, so it skips what does not fit until it has caught up.
     Stalled(InboxId),

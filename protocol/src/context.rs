@@ -264,8 +264,12 @@ impl Context {
         }
         for inbox in self.group.inboxes_for(&outlet.role) {
             if self.group.inboxes[&inbox].kind != InboxKind::Exclusive {
-                let origin = key.origin;
-                self.event(Event::PassedOver { inbox, origin });
+                let origin = key.origin();
+                self.event(Event::PassedOver {
+                    inbox,
+                    origin,
+                    is_evicted: false,
+                });
             }
         }
     }

@@ -333,8 +333,13 @@ pub(crate) enum DataHead {
     },
     /// The sender drops the copies for the receiver until it has room again, from one to this role on.
     CopiesDropped { role: RoleName },
-    /// The sender last sent to this role, or to any role, so long ago without knowing of the receiver.
-    PassedOver { role: Option<RoleName>, ago_ms: u64 },
+    /// The sender last sent to this role, or to any role, so long ago without the receiver.
+    PassedOver {
+        role: Option<RoleName>,
+        ago_ms: u64,
+        /// Whether the receiver had too many unread flows. Otherwise the sender did not know of it.
+        is_evicted: bool,
+    },
     /// The receiver has the sender's earlier multicasts, and answers once the sender has the receiver's. It replaces the previous frame of its kind.
     Barrier { id: u64 },
     /// Answers a `Barrier`.

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
-use rolecast_membership::{NodeId, RoleName};
+use rolecast_membership::RoleName;
 use rolecast_protocol::{Delivery, Filter, InboxId};
 use tokio::sync::oneshot;
 
@@ -114,8 +114,6 @@ pub struct Inbox {
     deferred: Option<DeferredAck>,
     /// The calls to the role, if this is the inbox of a subscription.
     calls: Option<Arc<WaitingCalls>>,
-    /// The node that the last gap concerns, if that has sent without this inbox.
-    passed_over_by: Option<NodeId>,
     /// False for a subscription that senders do not wait for.
     is_in_receipts: bool,
     reader: Arc<Reader>,
@@ -147,7 +145,6 @@ impl Inbox {
             defers_acks: false,
             deferred: None,
             calls: None,
-            passed_over_by: None,
             is_in_receipts: true,
             reader: Arc::default(),
         }

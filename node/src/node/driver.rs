@@ -545,7 +545,11 @@ impl Driver {
                 self.shared.take_replies_until(Time::ZERO);
                 self.calls.cancelled(to);
             }
-            Event::PassedOver { inbox, origin } => self.on_passed_over(inbox, origin),
+            Event::PassedOver {
+                inbox,
+                origin,
+                is_evicted,
+            } => self.on_passed_over(inbox, origin, is_evicted),
             Event::Stalled(inbox) => self.on_stalled(inbox),
             Event::Answerable(node) => self.on_answerable(node),
             // Every turn checks whether the node can stop.

@@ -61,10 +61,22 @@ impl<T> Queue<T> {
         self.push_unless(item, |_| false)
     }
 
-    /// Appends an item unless the last one that waits says the same.
-    pub(crate) fn push_once(&self, item: T, is_same: impl FnOnce(&T) -> bool) {
+    /// Appends an item unless one of the reports at the end of the queue says the same.
+    pub(crate) fn push_once(
+        &self,
+        item: T,
+        is_report: impl Fn(&T) -> bool,
+        is_same: impl FnMut(&T) -> bool,
+    ) {
         // The consumer may have gone.
-        let _ = self.push_unless(item, |state| state.items.back().is_some_and(is_same));
+        let _ = self.push_unless(item, |state| {
+            state
+                .items
+                .iter()
+                .rev()
+                .take_while(|last| is_report(last))
+                .any(is_same)
+        });
     }
 
     #[inline]

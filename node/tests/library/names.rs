@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use rolecast::{
-    Channel, Inbox, MeshEvent, MeshSecret, Node, NotSent, SendError, SlowReceivers, TrySendError,
+    Channel, Gap, Inbox, InboxItem, MeshEvent, MeshSecret, Node, NotSent, SendError, SlowReceivers,
+    TrySendError,
 };
 use rolecast_test_support::within;
 use tokio::time::{sleep, timeout};
@@ -235,6 +236,27 @@ async fn a_node_holds_more_roles_than_an_event_lists() {
         );
         let event = events.next().await.unwrap();
         assert!(matches!(&event, MeshEvent::RoleTakenUp { role, .. } if role.as_str() == "echo"));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_inbox_that_is_evicted_from_many_roles_is_not_told_that_it_was_declared_down() {
+    within(async {
+        let mesh = mesh(2).await;
+        let mut inbox = subscribe(&mesh[1], "user:*").await;
+        let after = Duration::from_millis(50);
+        for number in 0..NAMES {
+            let channel = user(&mesh[0], number).slow_receivers(SlowReceivers::Evict { after });
+            channel.multicast("mail").await.unwrap();
+        }
+        let gap = loop {
+            if let InboxItem::Gap(gap) = inbox.next().await.unwrap() {
+                break gap;
+            }
+        };
+        let is_evicted = matches!(gap, Gap::Evicted { origin } if origin.node == mesh[0].id());
+        assert!(is_evicted, "{gap:?}");
     })
     .await;
 }

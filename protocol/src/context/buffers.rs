@@ -237,7 +237,11 @@ impl Context {
         if buffer.bytes <= buffer.bytes_max / 2 {
             let holes = std::mem::take(&mut buffer.holes);
             for origin in holes.unlisted {
-                self.event(Event::PassedOver { inbox, origin });
+                self.event(Event::PassedOver {
+                    inbox,
+                    origin,
+                    is_evicted: true,
+                });
             }
             for (key, hole) in holes.by_flow {
                 self.report_hole(inbox, key, &hole);

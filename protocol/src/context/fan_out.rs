@@ -767,7 +767,7 @@ fn flow_of(delivery: &Delivery) -> Option<FlowKey> {
         | Delivery::Gap(Gap::Range { origin, flow, .. })
         | Delivery::Started(Started { origin, flow, .. })
         | Delivery::Lagged(Lagged { origin, flow, .. }) => (origin, flow),
-        Delivery::Call { .. } | Delivery::Gap(Gap::DeclaredDown { .. }) => return None,
+        Delivery::Call { .. } | Delivery::Gap(_) => return None,
     };
     Some(FlowKey {
         origin: origin.node,

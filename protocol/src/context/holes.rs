@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 
-use crate::api::LagReason;
+use crate::api::{LagReason, Origin};
 use crate::flow::kept::KeptLast;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
@@ -16,7 +16,7 @@ pub(super) struct Holes {
     /// A flow that has ended continues under a higher id, so an origin's older messages come first.
     pub(super) by_flow: BTreeMap<FlowKey, Hole>,
     /// The origins of the flows for which there was no room.
-    pub(super) unlisted: BTreeSet<NodeId>,
+    pub(super) unlisted: BTreeSet<Origin>,
     /// The size of the messages that all holes keep.
     kept_bytes: usize,
 }
@@ -36,7 +36,7 @@ impl Holes {
         if self.by_flow.len() < HOLES_MAX || self.by_flow.contains_key(&key) {
             self.widen(key, role, messages, reason);
         } else {
-            self.unlisted.insert(key.origin);
+            self.unlisted.insert(key.origin());
         }
     }
 
@@ -91,7 +91,7 @@ impl Holes {
         }
         self.by_flow.retain(|key, hole| {
             let is_empty = hole.kept.bytes() == 0;
-            self.unlisted.extend(is_empty.then_some(key.origin));
+            self.unlisted.extend(is_empty.then_some(key.origin()));
             !is_empty
         });
         self.kept_bytes = self.by_flow.values().map(|hole| hole.kept.bytes()).sum();
@@ -103,7 +103,7 @@ impl Holes {
             && let Some((key, hole)) = self.by_flow.pop_first()
         {
             self.kept_bytes -= hole.kept.bytes();
-            self.unlisted.insert(key.origin);
+            self.unlisted.insert(key.origin());
         }
     }
 }

@@ -226,9 +226,12 @@ impl Context {
     pub(crate) fn on_copies_dropped(&mut self, from: Origin, role: &RoleName) {
         // The report does not say which copies are missing, so any of the origin's payloads may lack a chunk.
         self.cut_copied(|key| key.origin() == from, LargeEnd::Lagged);
-        let origin = from.node;
         for inbox in self.group.own_observers(role) {
-            self.event(Event::PassedOver { inbox, origin });
+            self.event(Event::PassedOver {
+                inbox,
+                origin: from,
+                is_evicted: true,
+            });
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{INTERNAL_PREFIX, NodeId, Record, Registration, RoleName, Time};
 
-use crate::api::Event;
+use crate::api::{Event, Origin};
 use crate::engine::Engine;
 use crate::group::InboxKind;
 use crate::link::session::Recipient;
@@ -47,6 +47,8 @@ struct Absence {
     known: Registration,
     /// What the member is told, once it is back.
     missed: Option<Missed>,
+    /// What it is told besides, because flows were opened without it while it had too many unread ones.
+    evicted_from: Missed,
 }
 
 impl Absent {
@@ -92,7 +94,10 @@ impl Absent {
     fn begin(&mut self, now: Time, node: NodeId, known: Registration) -> &mut Absence {
         let before = self.members.remove(&node);
         let since = before.as_ref().map_or(now, |absence| absence.since);
-        let known = before.map_or(known, |absence| absence.known.min(known));
+        let known = before
+            .as_ref()
+            .map_or(known, |absence| absence.known.min(known));
+        let evicted_from = before.map_or_else(Vec::new, |absence| absence.evicted_from);
         if self.members.len() >= MEMBERS_MAX {
             let oldest = self.members.iter().min_by_key(|(_, absence)| absence.since);
             let oldest = *oldest.expect("a full table has an oldest member").0;
@@ -102,6 +107,7 @@ impl Absent {
             since,
             known,
             missed: None,
+            evicted_from,
         })
     }
 
@@ -167,13 +173,28 @@ impl Engine {
             let sends = report.sends.into_iter();
             if report.node == self.cx.me.id {
                 for (role, at) in sends {
-                    self.on_passed_over(report.node, Some(&role), now.since(at));
+                    self.on_passed_over(self.cx.origin(), Some(&role), now.since(at), true);
                 }
             } else if self.cx.group.live_epoch(report.node).is_some() {
                 let missed = sends.map(|(role, at)| (Some(role), at));
-                self.add_missed(now, report.node, missed.collect());
+                self.add_evicted_from(now, report.node, missed);
             }
         }
+    }
+
+    /// Tells a live member of further sends from which it was evicted.
+    fn add_evicted_from(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        sends: impl Iterator<Item = (Option<RoleName>, Time)>,
+    ) {
+        let before = self.absent.members.get_mut(&node);
+        let missed = before.and_then(|own| own.missed.take());
+        let absence = self.absent.begin(now, node, ALL_KNOWN);
+        absence.missed = Some(missed.unwrap_or_default());
+        absence.evicted_from = latest_of_each_role(absence.evicted_from.drain(..).chain(sends));
+        self.send_passed_over(now, node);
     }
 
     /// Tells a live member of further sends that it has missed.
@@ -342,25 +363,30 @@ impl Engine {
     }
 
     fn send_passed_over(&mut self, now: Time, node: NodeId) {
-        let missed = self
-            .absent
-            .members
-            .get(&node)
-            .and_then(|own| own.missed.as_ref());
-        let Some((missed, epoch)) = missed.zip(self.cx.group.live_epoch(node)) else {
+        let Some(Absence {
+            missed: Some(missed),
+            evicted_from,
+            ..
+        }) = self.absent.members.get(&node)
+        else {
             return;
         };
-        if missed.is_empty() {
+        let Some(epoch) = self.cx.group.live_epoch(node) else {
+            return;
+        };
+        let count = missed.len() + evicted_from.len();
+        if count == 0 {
             return self.forget_absence(node);
         }
         let to = Recipient { node, epoch };
-        for (index, (role, at)) in missed.iter().enumerate() {
+        for (index, (role, at)) in missed.iter().chain(evicted_from).enumerate() {
             let head = DataHead::PassedOver {
                 role: role.clone(),
                 ago_ms: now.since(*at).as_millis() as u64,
+                is_evicted: index >= missed.len(),
             };
             // The session keeps the order, so the last frame's acknowledgement shows that the member has them all.
-            let is_last = index + 1 == missed.len();
+            let is_last = index + 1 == count;
             let cargo = if is_last {
                 Cargo::PassedOver
             } else {
@@ -370,9 +396,16 @@ impl Engine {
         }
     }
 
-    /// A peer last sent to a role, or to any role, so long ago without knowing of this node.
+    /// A peer last sent to a role, or to any role, so long ago without this node.
     /// If `role` is the name of a role's observers, the report concerns only them.
-    pub(super) fn on_passed_over(&mut self, from: NodeId, role: Option<&RoleName>, ago: Duration) {
+    pub(super) fn on_passed_over(
+        &mut self,
+        origin: Origin,
+        role: Option<&RoleName>,
+        ago: Duration,
+        is_evicted: bool,
+    ) {
+        let from = origin.node;
         let now = self.cx.links.now;
         // A node that has just started is not expected to be known.
         let had_joined = now.since(self.absent.started).saturating_sub(JOINS_WITHIN)
@@ -403,8 +436,11 @@ impl Engine {
                 && may.send_to(role.unwrap_or(&name))
         };
         for inbox in Vec::from_iter(inboxes.into_iter().filter(is_concerned)) {
-            let origin = from;
-            self.cx.event(Event::PassedOver { inbox, origin });
+            self.cx.event(Event::PassedOver {
+                inbox,
+                origin,
+                is_evicted,
+            });
         }
     }
 }

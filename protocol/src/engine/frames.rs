@@ -464,8 +464,17 @@ impl Engine {
                 self.cx.on_copy(&role, key, first, batch);
             }
             DataHead::CopiesDropped { role } => self.cx.on_copies_dropped(from, &role),
-            DataHead::PassedOver { role, ago_ms } => {
-                self.on_passed_over(from.node, role.as_ref(), Duration::from_millis(ago_ms));
+            DataHead::PassedOver {
+                role,
+                ago_ms,
+                is_evicted,
+            } => {
+                self.on_passed_over(
+                    from,
+                    role.as_ref(),
+                    Duration::from_millis(ago_ms),
+                    is_evicted,
+                );
             }
             // `on_head` handles all other frames.
             _ => {}

@@ -383,6 +383,9 @@ fn notice_text(node: u8, delivery: Delivery) -> String {
                 origin.epoch, first.0, last.0
             )
         }
+        Delivery::Gap(Gap::PassedOver { .. } | Gap::Evicted { .. }) => {
+            unreachable!("these are events")
+        }
         Delivery::Gap(Gap::DeclaredDown { .. }) => format!("{node} was declared down"),
         _ => unreachable!("`show_delivery` shows those with a ticket"),
     }

@@ -189,7 +189,7 @@ async fn hear(mut inbox: Inbox, heard: Arc<Mutex<Heard>>) {
                 }
                 report(&Report::Heard { from, word });
             }
-            InboxItem::Gap(Gap::DeclaredDown { .. }) => {
+            InboxItem::Gap(Gap::DeclaredDown { .. } | Gap::PassedOver { .. }) => {
                 let mut heard = lock(&heard);
                 // The words of a former incarnation are not waited for.
                 heard.upto.clear();

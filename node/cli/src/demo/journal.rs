@@ -86,6 +86,10 @@ impl Journal {
                 origin.node.to_hex(),
                 format!("messages {} to {}", first.0, last.0),
             ),
+            Gap::PassedOver { origin } | Gap::Evicted { origin } => (
+                origin.node.to_hex(),
+                "messages that passed it over".to_owned(),
+            ),
             _ => (String::new(), "declared down while alive".to_owned()),
         };
         self.entry(role, &origin).gaps.push(what);

@@ -189,6 +189,17 @@ impl ArrivalLines {
                 self.text,
                 "this node was declared down while it was alive: what was in flight to it may be lost"
             ),
+            Gap::PassedOver { origin } => writeln!(
+                self.text,
+                "{NAME}{}{NAME:#}  sent messages while it could not reach this node",
+                origin.node
+            ),
+            Gap::Evicted { origin } => writeln!(
+                self.text,
+                "{NAME}{}{NAME:#}  sent messages without this node, which had too many unread ones",
+                origin.node
+            ),
+            _ => writeln!(self.text, "messages are lost"),
         };
         Ok(())
     }

@@ -124,7 +124,7 @@ class Gap(Event):
 
     role: str = ""
     why: str = ""
-    """`lost`, or `declared down`: then nobody knows which."""
+    """`lost`, `declared down`, `passed over` or `evicted`. Only `lost` has `first` and `last`."""
     origin: str | None = None
     epoch: int = 0
     first: int | None = None

@@ -119,7 +119,7 @@ class Watched<T> extends Promise<T> {
 
 /** An event that says that messages are missing. */
 export type Loss =
-  /** Messages from one sender are lost. If it was declared down, their numbers are unknown. */
+  /** Messages are lost. `why` is `lost`, `declared down`, `passed over` or `evicted`, and only `lost` has `first` and `last`. */
   | { event: "gap"; role: string; why: string; origin?: string; first?: number; last?: number }
   /** A sender left out messages because the node was slow, or because newer ones superseded them. */
   | {

@@ -149,7 +149,7 @@ pub(crate) enum NoticeKind {
     },
     /// Some messages are lost and will never arrive.
     Gap {
-        #[schemars(extend("enum" = ["lost", "declared down"]))]
+        #[schemars(extend("enum" = ["lost", "declared down", "passed over", "evicted"]))]
         why: &'static str,
         #[serde(skip_serializing_if = "Option::is_none")]
         origin: Option<Hex>,
@@ -299,26 +299,29 @@ impl NoticeKind {
 
 impl From<&Gap> for NoticeKind {
     fn from(gap: &Gap) -> Self {
-        match gap {
+        let (why, origin, epoch, range) = match *gap {
             Gap::Range {
                 origin,
                 first,
                 last,
                 ..
-            } => NoticeKind::Gap {
-                why: "lost",
-                origin: Some(Hex(origin.node)),
-                epoch: origin.epoch.0,
-                first: Some(first.0),
-                last: Some(last.0),
-            },
-            Gap::DeclaredDown { epoch } => NoticeKind::Gap {
-                why: "declared down",
-                origin: None,
-                epoch: epoch.0,
-                first: None,
-                last: None,
-            },
+            } => (
+                "lost",
+                Some(origin.node),
+                origin.epoch.0,
+                Some((first, last)),
+            ),
+            Gap::DeclaredDown { epoch } => ("declared down", None, epoch.0, None),
+            Gap::PassedOver { origin } => ("passed over", Some(origin.node), origin.epoch.0, None),
+            Gap::Evicted { origin } => ("evicted", Some(origin.node), origin.epoch.0, None),
+            _ => ("lost", None, 0, None),
+        };
+        NoticeKind::Gap {
+            why,
+            origin: origin.map(Hex),
+            epoch,
+            first: range.map(|(first, _)| first.0),
+            last: range.map(|(_, last)| last.0),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use rolecast_membership::{NodeId, RoleName, Time};
-use rolecast_protocol::{Delivery, FlowId, Headers, Origin, Refusal, ReplyTo, Seq, Ticket};
+use rolecast_protocol::{Delivery, FlowId, Gap, Headers, Origin, Refusal, ReplyTo, Seq, Ticket};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
 
@@ -34,8 +34,8 @@ pub(crate) enum Arrival {
     },
     /// The messages at these positions will not arrive.
     Missed(Range<u64>),
-    /// This node has sent messages without the inbox.
-    PassedOver(NodeId),
+    /// A node has sent messages without the inbox.
+    PassedOver(Gap),
     /// An arrival in the inbox of a pattern, with the role that it concerns.
     Match(RoleName, Box<Arrival>),
     /// A relay waits until it has taken all earlier arrivals.

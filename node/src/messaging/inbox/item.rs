@@ -49,9 +49,7 @@ pub enum InboxItem {
     /// If the program drops it, the sender's receipt counts it as acknowledged.
     /// Read it [in a task of its own](LargeMessage). To treat messages of all sizes alike, use [`Node::subscribe`](crate::Node::subscribe).
     Large(LargeMessage),
-    /// Messages that were addressed to this inbox and will never arrive.
-    ///
-    /// [`Gap::DeclaredDown`] also follows messages that a sender sent to the role while it could not reach this node.
+    /// Messages that were sent to the role of this inbox and will never arrive.
     Gap(Gap),
     /// A sender had sent messages to the role before this node held it; they were not addressed to this inbox.
     ///

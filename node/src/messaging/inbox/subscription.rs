@@ -208,6 +208,8 @@ pub enum Loss {
     #[error("the messages {} to {} of node {} were skipped, because this subscription was too slow", .0.first.0, .0.last.0, .0.origin.node)]
     Lagged(Lagged),
     /// A sender has sent messages to the role without this subscription: it could not reach this node, had no room for an observer, or had evicted it for unread messages in too many roles.
+    ///
+    /// An inbox tells the first cause from the others, as [`Gap::PassedOver`] and [`Gap::Evicted`].
     #[error("node {origin} sent messages that could not reach this subscription")]
     PassedOver {
         /// The sender.
@@ -355,10 +357,12 @@ impl Subscription {
                 }
                 Some(InboxItem::Large(large)) => return Poll::Ready(Some(self.take_whole(large))),
                 Some(InboxItem::Started(_)) => continue,
-                Some(InboxItem::Gap(gap)) => match self.inbox.passed_over_by.take() {
-                    Some(origin) => Loss::PassedOver { origin },
-                    None => Loss::Gap(gap),
-                },
+                Some(InboxItem::Gap(Gap::PassedOver { origin } | Gap::Evicted { origin })) => {
+                    Loss::PassedOver {
+                        origin: origin.node,
+                    }
+                }
+                Some(InboxItem::Gap(gap)) => Loss::Gap(gap),
                 Some(InboxItem::Lagged(lagged)) => Loss::Lagged(lagged),
                 Some(InboxItem::Missed(positions)) => Loss::Missed(positions),
             };
@@ -443,5 +447,6 @@ fn gap_text(gap: &Gap) -> String {
         Gap::DeclaredDown { .. } => {
             "this node was declared down, and the messages in flight to it are lost".to_owned()
         }
+        _ => "messages are lost".to_owned(),
     }
 }

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    BatchMessage, Delivery, Gap, Headers, LastTaken, Messages, Origin, Refusal, ReplyTo, Seq,
-    Ticket,
+    BatchMessage, Delivery, Headers, LastTaken, Messages, Origin, Refusal, ReplyTo, Seq, Ticket,
 };
 use rolecast_quorum::Ordered;
 
@@ -139,7 +138,9 @@ impl Inbox {
                 ..
             }) => (self.open_call(from, wants_reply, payload, headers, deadline, ticket))
                 .map(InboxItem::Message),
-            Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
+            Arrival::Delivery(Delivery::Gap(gap)) | Arrival::PassedOver(gap) => {
+                Some(InboxItem::Gap(gap))
+            }
             Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
             Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
             // The driver hands these over in another form.
@@ -161,11 +162,6 @@ impl Inbox {
             Arrival::Match(role, arrival) => {
                 self.matched = Some(role);
                 self.open(*arrival)
-            }
-            Arrival::PassedOver(origin) => {
-                self.passed_over_by = Some(origin);
-                let epoch = self.shared.epoch();
-                Some(InboxItem::Gap(Gap::DeclaredDown { epoch }))
             }
             Arrival::Returned(call) => Some(InboxItem::Message(call.into_message())),
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),

@@ -1,11 +1,14 @@
 //! From the engine into the inboxes of the application.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
-use rolecast_protocol::{Delivery, Filter, InboxId, LagReason, LastTaken, Subscribed, TakeUpError};
+use rolecast_membership::{INTERNAL_PREFIX, RoleName};
+use rolecast_protocol::{
+    Delivery, Filter, Gap, InboxId, LagReason, LastTaken, Origin, Subscribed, TakeUpError,
+};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -181,13 +184,20 @@ impl Driver {
         }
     }
 
-    pub(super) fn on_passed_over(&mut self, inbox: InboxId, origin: NodeId) {
+    pub(super) fn on_passed_over(&mut self, inbox: InboxId, origin: Origin, is_evicted: bool) {
         if let Some(queue) = self.inboxes.queues.get(&inbox) {
             self.counters.gaps.increment(1);
             let role = self.engine.role_of_inbox(inbox).map(RoleName::as_str);
-            tracing::warn!(role, %origin, "a sender has sent messages that could not reach an inbox");
-            let is_same = |last: &Arrival| matches!(last, Arrival::PassedOver(_));
-            queue.push_once(Arrival::PassedOver(origin), is_same);
+            tracing::warn!(role, origin = %origin.node, is_evicted, "a sender has sent messages that could not reach an inbox");
+            let gap = if is_evicted {
+                Gap::Evicted { origin }
+            } else {
+                Gap::PassedOver { origin }
+            };
+            // Reports in a row with one cause count as one, so that they cannot fill an inbox that is not read.
+            let is_same = |last: &Arrival| matches!(last, Arrival::PassedOver(last) if discriminant(last) == discriminant(&gap));
+            let is_report = |last: &Arrival| matches!(last, Arrival::PassedOver(_));
+            queue.push_once(Arrival::PassedOver(gap), is_report, is_same);
         }
     }
 

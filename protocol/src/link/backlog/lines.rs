@@ -323,6 +323,7 @@ mod tests {
         let report = DataHead::PassedOver {
             role: None,
             ago_ms: 1,
+            is_evicted: false,
         };
         check(
             &[

@@ -484,7 +484,7 @@ pub(crate) fn flow_of(delivery: &Delivery) -> Option<(Origin, FlowId)> {
         | Delivery::Started(Started { origin, flow, .. }) => Some((origin, flow)),
         Delivery::Unannounced { origin, large } => Some((origin, large)),
         Delivery::Lagged(lagged) => Some((lagged.origin, lagged.flow)),
-        Delivery::Call { .. } | Delivery::Gap(Gap::DeclaredDown { .. }) => None,
+        Delivery::Call { .. } | Delivery::Gap(_) => None,
     }
 }
 
@@ -512,9 +512,9 @@ fn items_of(delivery: &Delivery) -> Vec<Item> {
         Delivery::Lagged(lag) => Item::Lost(lag.first.0..=lag.last.0, Some(lag.reason)),
         Delivery::Started(started) => Item::Started(*started),
         // Without `Unannounced`, chunks stay unread and the flow never settles, which the reference model reports.
-        Delivery::Unannounced { .. }
-        | Delivery::Call { .. }
-        | Delivery::Gap(Gap::DeclaredDown { .. }) => return Vec::new(),
+        Delivery::Unannounced { .. } | Delivery::Call { .. } | Delivery::Gap(_) => {
+            return Vec::new();
+        }
     }]
 }
 

@@ -20,8 +20,8 @@ struct State {
     announced: BTreeMap<(RoleName, Origin, Seq), Vec<FlowId>>,
     /// The positions at which earlier registrations of a role had large payloads, which may still be read.
     former: BTreeSet<(RoleName, Origin, Seq)>,
-    /// How often each inbox was told that a sender had passed it over, and has not said so. Reports in a row come out as one gap.
-    passed_over: BTreeMap<RoleName, usize>,
+    /// How often each inbox was told that a sender had passed it over, and has not said so, by whether it was evicted. Reports in a row come out as one gap.
+    passed_over: BTreeMap<(RoleName, bool), usize>,
     /// The program has taken something that was broadcast.
     heard_broadcasts: bool,
     /// The node stops, so requests that its program has not taken go to other holders.
@@ -50,7 +50,7 @@ impl Journal {
     pub(crate) fn open(&self, role: &RoleName) {
         let state = &mut *self.state();
         state.roles.insert(role.clone(), VecDeque::new());
-        state.passed_over.remove(role);
+        state.passed_over.retain(|(of, _), _| of != role);
         let State {
             announced, former, ..
         } = state;
@@ -59,8 +59,12 @@ impl Journal {
         state.larges.retain(|(of, ..), _| of != role);
     }
 
-    pub(crate) fn pass_over(&self, role: &RoleName) {
-        *self.state().passed_over.entry(role.clone()).or_default() += 1;
+    pub(crate) fn pass_over(&self, role: &RoleName, is_evicted: bool) {
+        *self
+            .state()
+            .passed_over
+            .entry((role.clone(), is_evicted))
+            .or_default() += 1;
     }
 
     /// The node stops.
@@ -134,10 +138,9 @@ impl Journal {
     /// What was broadcast before the program asked for it never comes out, nor do requests that a node refused because it stops.
     pub(crate) fn take(&self, role: &RoleName, taken: &Entry) -> Result<(), Option<Entry>> {
         let mut state = self.state();
-        let is_listed = |entries: &VecDeque<Entry>| entries.contains(taken);
-        if matches!(taken, Entry::Gap(Gap::DeclaredDown { .. }))
-            && !state.roles.get(role).is_some_and(is_listed)
-            && let Some(count @ 1..) = state.passed_over.get_mut(role)
+        let is_evicted = matches!(taken, Entry::Gap(Gap::Evicted { .. }));
+        if (is_evicted || matches!(taken, Entry::Gap(Gap::PassedOver { .. })))
+            && let Some(count @ 1..) = state.passed_over.get_mut(&(role.clone(), is_evicted))
         {
             *count -= 1;
             return Ok(());

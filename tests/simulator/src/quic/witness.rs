@@ -509,10 +509,12 @@ impl ProcessWitness {
             let now = self.watch.now();
             self.watch.count(|statistics| statistics.note_down(now));
         }
-        if let Event::PassedOver { inbox, .. } = event
+        if let Event::PassedOver {
+            inbox, is_evicted, ..
+        } = event
             && let Some(role) = self.inboxes.get(inbox)
         {
-            self.journal.pass_over(role);
+            self.journal.pass_over(role, *is_evicted);
         }
         self.drained |= matches!(event, Event::Drained);
         let mut event = event.clone();

@@ -174,6 +174,7 @@ impl Reached {
         self.note(match gap {
             Gap::Range { .. } => Probe::GapOfDeadOrigin,
             Gap::DeclaredDown { .. } => Probe::GapOfRenewal,
+            _ => unreachable!("the engine delivers no other gap"),
         });
     }
 

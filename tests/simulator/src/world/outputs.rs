@@ -279,6 +279,7 @@ impl World<'_> {
                         self.gap_of_scoped(now, process, inbox, gap)?;
                         inbox
                     }
+                    _ => unreachable!("the engine delivers no other gap"),
                 };
                 (item, Observation::Gapped { inbox, gap })
             }
@@ -501,6 +502,7 @@ fn number_of(delivery: &Delivery) -> u64 {
         Delivery::Unannounced { large, .. } => 1 << 33 ^ u64::from(large.0),
         Delivery::Gap(Gap::Range { first, last, .. }) => first.0 << 20 ^ last.0,
         Delivery::Gap(Gap::DeclaredDown { epoch }) => epoch.0,
+        Delivery::Gap(_) => unreachable!("the engine delivers no other gap"),
         Delivery::Lagged(Lagged { first, last, .. }) => 1 << 35 ^ first.0 << 20 ^ last.0,
         Delivery::Started(Started { flow, first, .. }) => {
             1 << 36 ^ u64::from(flow.0) << 20 ^ first.0

@@ -98,7 +98,10 @@ fn a_subscriber_hears_of_a_publish_that_its_sender_dropped_while_it_was_cut_off(
         let told = timeout(secs(60), subscription.next()).await.unwrap();
         assert_eq!(told.unwrap().unwrap_err(), Loss::PassedOver { origin });
         let told = timeout(secs(60), inbox.next()).await.unwrap();
-        assert!(matches!(told, Some(InboxItem::Gap(_))), "{told:?}");
+        assert!(
+            matches!(told, Some(InboxItem::Gap(rolecast::Gap::PassedOver { origin: from })) if from.node == origin),
+            "{told:?}"
+        );
         let told = timeout(secs(10), other.next()).await;
         assert!(told.is_err(), "{told:?}");
     });

@@ -419,6 +419,7 @@ fn lost(gap: &Gap) -> String {
         Gap::DeclaredDown { epoch } => {
             format!("is told that what was in flight to epoch {epoch} is lost")
         }
+        _ => unreachable!("the engine delivers no other gap"),
     }
 }
 

@@ -130,6 +130,7 @@ impl ProcessWitness {
                 }
                 inbox
             }
+            _ => unreachable!("the engine delivers no other gap"),
         }
     }
 }

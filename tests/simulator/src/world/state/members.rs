@@ -54,9 +54,9 @@ impl Members {
                 self.passed_over.remove(&(process.id, *inbox));
             }
             Observation::Sent(sending) => self.note_passed_over(mesh, process, sending),
-            Observation::Told(Event::PassedOver { inbox, origin }) => {
+            Observation::Told(Event::PassedOver { inbox, origin, .. }) => {
                 if let Some(senders) = self.passed_over.get_mut(&(process.id, *inbox)) {
-                    senders.retain(|sender| mesh.process(*sender).node != *origin);
+                    senders.retain(|sender| mesh.process(*sender).node != origin.node);
                 }
             }
             Observation::Told(Event::Announced(version)) => {

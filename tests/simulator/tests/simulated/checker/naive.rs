@@ -67,6 +67,7 @@ impl<'a> History<'a> {
                     first,
                     last,
                 } => self.gives_up(process, *inbox, origin, flow, first.0, last.0),
+                _ => unreachable!("the engine delivers no other gap"),
             },
             Observation::Begun { inbox, started } => self.begins(process, *inbox, *started),
             Observation::Calls(calling) => self.calls_again(process, calling.call),

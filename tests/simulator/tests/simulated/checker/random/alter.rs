@@ -368,6 +368,7 @@ fn change_delivery(observation: &mut Observation, stream: &mut Stream) {
                 _ => last.0 = near(last.0, stream),
             },
             Gap::DeclaredDown { epoch } => epoch.0 = near(epoch.0, stream),
+            _ => unreachable!("the engine delivers no other gap"),
         },
         Observation::Begun { inbox, started } => match stream.index(3) {
             0 => *inbox = other_inbox(*inbox, stream),
