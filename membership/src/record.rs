@@ -116,6 +116,7 @@ const SERVICE: &str = "*service";
 
 /// Why a text is not a role name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum RoleNameError {
     /// The name has no characters.
     #[error("a role name cannot be empty")]
@@ -387,6 +388,7 @@ impl Record {
 
 /// Which limit a record passes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum RecordError {
     /// A scoped role, which a node holds because of where it is.
     #[error("a scoped role cannot be taken up: take up the role itself, and say where the node is")]

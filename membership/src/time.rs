@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// How patient failure detection is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Profile {
     /// Nodes in one data centre: a crash is known in seconds.
     #[default]

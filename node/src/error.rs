@@ -365,6 +365,7 @@ fn refusal_text(refusal: Refusal) -> &'static str {
         Refusal::NotHolder => "it does not hold the role",
         Refusal::Busy => "its inbox is full",
         Refusal::Dropped => "its program dropped the message without a reply",
+        _ => "it has refused the message",
     }
 }
 

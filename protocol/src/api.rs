@@ -469,6 +469,7 @@ pub enum Target {
 
 /// How one holder is chosen among many.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Pick {
     /// Each holder in turn.
     #[default]
@@ -532,6 +533,7 @@ pub enum Answer {
 
 /// Why a holder refused a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
 pub enum Refusal {
     /// The node does not hold the role.
     NotHolder,
@@ -780,6 +782,7 @@ pub struct Lagged {
 
 /// Why messages were skipped for a slow inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum LagReason {
     /// The sender evicted the inbox and continued without it.
     Evicted,

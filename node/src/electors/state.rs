@@ -59,7 +59,7 @@ impl Electors {
         let electors = Electors {
             timing: match profile {
                 Profile::Wan => Timing::FAR,
-                Profile::Lan | Profile::Local | Profile::Fast => Timing::NEAR,
+                _ => Timing::NEAR,
             },
             local: LocalElector::default(),
             agent,

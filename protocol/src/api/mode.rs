@@ -17,6 +17,7 @@ use std::time::Duration;
     serde::Serialize,
     serde::Deserialize,
 )]
+#[non_exhaustive]
 pub enum Dissemination {
     /// Receivers retain messages, exchange digests of what they have, and fetch what they miss: agreement, at O(n) payloads.
     /// If the sender dies in the middle, all survivors have a message two round trips and ten milliseconds after the first of them got it.
@@ -84,6 +85,7 @@ impl fmt::Display for Dissemination {
     serde::Serialize,
     serde::Deserialize,
 )]
+#[non_exhaustive]
 pub enum Order {
     /// In order of arrival: a message does not wait for an earlier one that is missing.
     Unordered,

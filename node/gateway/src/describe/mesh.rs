@@ -423,6 +423,7 @@ impl From<&MemberInfo> for Member {
                 Profile::Wan => "wan",
                 Profile::Local => "local",
                 Profile::Fast => "fast",
+                _ => "other",
             }),
             loses_packets_to: member.loses_packets_to.map(Hex),
             short_of_memory: member.short_of_memory.clone(),

@@ -92,6 +92,7 @@ impl Steady {
         let detected = match scenario.profile {
             Profile::Local | Profile::Fast => Duration::from_secs(10),
             Profile::Lan | Profile::Wan => Duration::from_secs(20),
+            _ => unreachable!("the simulator knows every profile"),
         };
         // A process that starts has to find out for itself which links are dead.
         let mut faults = scenario.plan.faults.iter();

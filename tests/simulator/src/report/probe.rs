@@ -183,6 +183,7 @@ impl Reached {
         self.note(match lagged.reason {
             LagReason::Evicted => Probe::Lagged,
             LagReason::Superseded => Probe::Superseded,
+            _ => unreachable!("the simulator knows every reason for a lag"),
         });
     }
 

@@ -70,6 +70,7 @@ impl Scenario {
         let known_us = match self.profile {
             Profile::Local | Profile::Fast => KNOWN_US.0,
             Profile::Lan | Profile::Wan => KNOWN_US.1,
+            _ => unreachable!("the simulator knows every profile"),
         };
         let workload = calls(&mut stream, nodes, at_us + after_us + known_us);
         let limits = Limits {

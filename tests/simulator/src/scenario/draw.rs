@@ -257,6 +257,7 @@ fn bound_us(profile: Profile) -> u64 {
     match profile {
         Profile::Local | Profile::Fast => 60_000_000,
         Profile::Lan | Profile::Wan => 120_000_000,
+        _ => unreachable!("the simulator knows every profile"),
     }
 }
 

@@ -45,6 +45,7 @@ impl ProfileData {
             Profile::Lan => ProfileData::Lan,
             Profile::Wan => ProfileData::Wan,
             Profile::Fast => ProfileData::Fast,
+            _ => unreachable!("the simulator knows every profile"),
         };
         Serialize::serialize(&data, serializer)
     }

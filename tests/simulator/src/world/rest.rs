@@ -186,6 +186,7 @@ impl World<'_> {
             Profile::Fast => Duration::from_millis(200),
             Profile::Lan => Duration::from_secs(1),
             Profile::Wan => Duration::from_secs(3),
+            _ => unreachable!("the simulator knows every profile"),
         };
         // Each node probes and is probed, and links are looked at twice a second.
         let awake = 2 * (limits.link_idle + LOOKED_AT).as_micros() / probes.as_micros();

@@ -409,6 +409,7 @@ fn probe_period(mesh: &Mesh<'_>) -> Duration {
         Profile::Local => 500,
         Profile::Lan => 1_000,
         Profile::Wan => 3_000,
+        _ => unreachable!("the simulator knows every profile"),
     })
 }
 

@@ -74,6 +74,7 @@ impl<'a> History<'a> {
                     let why = match lagged.reason {
                         LagReason::Evicted => Why::GivenUp,
                         LagReason::Superseded => Why::Superseded,
+                        _ => unreachable!("the simulator knows every reason for a lag"),
                     };
                     let positions = lagged.first.0..=lagged.last.0;
                     (*inbox, lagged.origin, lagged.flow, positions, why)

@@ -305,6 +305,7 @@ impl<'a> History<'a> {
                         .iter()
                         .all(|&seq| self.was_evicted(&seat, origin, flow, seq))
             }
+            _ => unreachable!("the simulator knows every reason for a lag"),
         };
         let mut broken = if_broken(impossible || !justified, SLOW);
         let ordered = self.is_ordered(origin, flow);

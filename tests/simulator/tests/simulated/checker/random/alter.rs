@@ -387,6 +387,7 @@ fn change_delivery(observation: &mut Observation, stream: &mut Stream) {
                 lagged.reason = match lagged.reason {
                     LagReason::Evicted => LagReason::Superseded,
                     LagReason::Superseded => LagReason::Evicted,
+                    _ => unreachable!("the simulator knows every reason for a lag"),
                 }
             }
         },
