@@ -69,7 +69,6 @@
 //! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_internal_messages_sent_total`, `rolecast_internal_messages_delivered_total`, `rolecast_internal_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_skips_total`, `rolecast_kept_results_lost_total`, `rolecast_kept_sends_failed_total`, `rolecast_schedule_skips_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links`, `rolecast_members` and, with a credential, `rolecast_credential_expiry_seconds`.
 //! A recorder has to be installed before the node starts.
 
-mod compat;
 mod electors;
 mod error;
 mod jobs;

@@ -118,9 +118,9 @@ pub enum NotSent {
         "total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast"
     )]
     NotOrdered,
-    /// The electors have ordered messages for 16,384 other roles, and cannot forget any while one of them may be of release 0.1.2 or earlier.
+    /// The electors have ordered messages for 16,384 other roles, and have not yet forgotten the idle ones among them.
     #[error(
-        "the electors have a total order for 16,384 roles, and forget idle ones only when all electors run 0.1.3 or later: start or upgrade the others"
+        "the electors have a total order for 16,384 roles, and have not yet forgotten the idle ones: try again"
     )]
     TooManyOrderedRoles,
     /// The electors serve as many processes as they can.

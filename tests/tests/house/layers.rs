@@ -27,7 +27,7 @@ const ENGINE: Layers = &[
 
 /// The layers of `node/src`.
 const LIBRARY: Layers = &[
-    &[&["compat"], &["error"], &["runtime"]],
+    &[&["error"], &["runtime"]],
     &[&["node", "messaging"]],
     &[&["electors"]],
     &[&["jobs"]],

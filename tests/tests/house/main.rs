@@ -1,7 +1,6 @@
 //! The rules of the house that no compiler checks: who may depend on whom, what the pure crates link, and that what is written about it is so.
 
 mod cancel_safety;
-mod compat;
 mod layers;
 mod links;
 mod releases;
