@@ -53,12 +53,3 @@ pub use record::{
 };
 pub use simulation::schedule::{Due, Schedule};
 pub use time::{Profile, Time};
-
-/// A part of the protocol that every member has.
-#[derive(Clone, Copy, Debug)]
-pub enum Capability {
-    /// Tickets have a time.
-    TimedTickets,
-    /// A keeper tells a traceback from the reason that it follows.
-    Tracebacks,
-}

@@ -17,7 +17,6 @@
 //! | `crew.rs` | a node's workers of one queue, and the choice of one for a job |
 //! | `worker.rs` | a worker, and its jobs until the program takes them |
 //! | `job.rs` | a job that the program has taken, until it ends |
-//! | `traceback.rs` | whether a failure's traceback goes with its reason |
 //! | `reporting.rs` | a worker's reports to the dispatcher |
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
@@ -29,13 +28,11 @@
 //! | `result.rs` | results and errors |
 //! | `info.rs` | the state of queues |
 //! | `timing.rs` | the histograms of how long jobs wait and run |
-//! | `compat/` | what only earlier releases need: older encodings of a job, and kept attempts without leases |
 
 mod announcing;
 mod attempt;
 mod backlog;
 mod capacity;
-mod compat;
 mod crew;
 mod detached;
 mod dispatching;
@@ -50,7 +47,6 @@ mod result;
 mod submit;
 mod ticket;
 mod timing;
-mod traceback;
 mod worker;
 
 use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PREFIX};
@@ -63,15 +59,15 @@ pub(crate) use backlog::{Backlog, BacklogKey, Backlogs, GrantedSlot, Slot};
 pub(crate) use info::jobs_in_memory;
 pub use info::{KeptQueueInfo, QueueInfo, WorkerInfo};
 pub use job::Job;
+pub(crate) use job::failure_text;
 pub use keyed::{KeyedJob, Part, Parts};
 pub(crate) use leases::{INTERRUPTED, Lease};
-pub(crate) use packet::FoundAttempt;
+pub(crate) use packet::KeptAttempt;
 pub use packet::KeptJob;
 pub use result::{JobError, JobResult};
 pub use submit::{Queue, Submit};
 pub use ticket::{Ticket, TicketState};
 pub use timing::label_jobs_by_queue;
-pub(crate) use traceback::failure_text;
 pub(crate) use worker::Gate;
 pub use worker::{StartWorker, Worker};
 

@@ -29,13 +29,11 @@
 //! | `meter.rs` | how long it waits for its disk |
 //! | `directory.rs` | its files |
 //! | `delivering.rs` | the leader's task for one consumer |
-//! | `compat.rs`, `delivering/compat.rs` | what only the keepers and the workers of earlier releases need |
 
 mod admission;
 mod backup;
 mod batching;
 mod client;
-mod compat;
 mod consumer;
 mod delivering;
 mod directory;
@@ -115,17 +113,13 @@ impl Keepers {
     }
 }
 
-/// The role of one seat's keeper or, without a seat, the role that all keepers hold.
-fn keeper_role(seat: Option<u8>) -> RoleName {
-    let name = match seat {
-        Some(seat) => format!("{KEEPER_PREFIX}{seat}"),
-        None => format!("{KEEPER_PREFIX}any"),
-    };
-    RoleName::new(&name).expect("the prefix with a number or `any` is a valid role name")
+/// The role that every keeper holds.
+fn keeper_role() -> RoleName {
+    RoleName::new(&format!("{KEEPER_PREFIX}any")).expect("this is a valid role name")
 }
 
-fn keeper_channel(core: &Core, seat: Option<u8>) -> Channel {
-    core.channel(Ok(keeper_role(seat)))
+fn keeper_channel(core: &Core) -> Channel {
+    core.channel(Ok(keeper_role()))
 }
 
 fn ticket_id(queue: &RoleName, position: u64, stored_ms: Option<u64>) -> String {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
-use rolecast_kept::Format;
 use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
 use rolecast_protocol::{Config, Engine, Limits};
 use rolecast_transport::{BindError, NodeKey, Transport, TransportConfig};
@@ -379,16 +378,9 @@ fn store_config(
             "only an elector keeps messages: make this node one, such as 1/1 on a single machine",
         ));
     };
-    let Some(format_max) = Format::from_setting(builder.store_format) else {
-        return Err(unusable_store(
-            path,
-            "a store can stay on format 2 for release 0.1.3 or on format 3 for release 0.1.4, or have format 4",
-        ));
-    };
     Ok(rolecast_kept::Config {
         seat,
         seats: size.seats,
-        format_max,
         bytes_max: builder.store_bytes_max,
         ids_max: rolecast_kept::ids_max(builder.store_bytes_max, builder.memory.limit()),
         turn_work: rolecast_kept::TURN_WORK,

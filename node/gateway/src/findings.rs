@@ -427,7 +427,6 @@ fn findings_of(survey: &Survey) -> Vec<Finding> {
         claims::retired_keepers,
         claims::spare_seats,
         claims::stale_settings,
-        seats::held_back_format,
         seats::evicted_ids,
         seats::full_disks,
         seats::slow_disks,

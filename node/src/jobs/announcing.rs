@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_membership::BACKLOG_PREFIX;
-use rolecast_queue::{JobInfo, JobKey, LISTED_RETRIES_MAX, or_default};
+use rolecast_queue::{JobInfo, JobKey, LISTED_RETRIES_MAX};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -31,7 +31,6 @@ pub(super) struct BacklogSummary {
     /// Several clients may wait for one keyed job.
     pub(super) keys: BTreeSet<JobKey>,
     /// The first of the jobs in back-off.
-    #[serde(deserialize_with = "or_default")]
     pub(super) retries: Vec<JobInfo>,
 }
 

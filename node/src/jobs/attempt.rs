@@ -2,23 +2,18 @@
 //!
 //! Plain, detached and kept jobs all travel this way.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Refusal;
-use rolecast_queue::{
-    AttemptId, ConsumerId, Direction, Fence, LeaseTerms, Outcome, Restriction, WorkerId,
-};
-use tokio::time::Instant;
+use rolecast_queue::{AttemptId, Fence, Outcome, Restriction};
+use tokio::time::{Instant, sleep};
 
 use super::backlog::{Backlog, Slot};
 use super::capacity::PacketPermit;
-use super::compat::{Form, strip_leaving};
-use super::packet::{
-    Address, JobHeader, KeptJob, Leasing, Marks, Retries, WorkerRequest, outcome_in, pack,
-};
+use super::packet::{Address, JobHeader, KeptAttempt, Retries, WorkerRequest, outcome_in, pack};
 use super::timing::Wait;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
@@ -33,7 +28,9 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 /// The copy of a longer payload counts against the node's memory while its attempt runs.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 /// The timeout of a leader's short requests to a worker.
-pub(super) const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
+const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
+/// The pause before a leader announces itself again to a worker that has not answered.
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(200);
 /// The failure reason of a job that the program dropped.
 pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
 
@@ -46,7 +43,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) number: u32,
     pub(crate) priority: u8,
     pub(crate) restriction: &'a Restriction,
-    pub(crate) holder: Holder<'a>,
+    pub(crate) holder: Holder,
     pub(crate) payload: &'a [u8],
     /// The program's headers, which travel as those of the request.
     pub(crate) headers: &'a Headers,
@@ -59,7 +56,7 @@ pub(crate) struct Attempt<'a> {
 }
 
 /// Who holds a job's lifecycle while the attempt runs.
-pub(crate) enum Holder<'a> {
+pub(crate) enum Holder {
     /// This client, which waits for the result.
     Client,
     /// None: the attempt counts as done when the worker has taken it, and is the last one.
@@ -68,15 +65,9 @@ pub(crate) enum Holder<'a> {
     Worker(Box<Retries>),
     /// The keepers, whose leader is this node.
     Keepers {
-        origin: NodeId,
-        job: &'a KeptJob,
-        attempt: AttemptId,
-        fence: Fence,
-        lease: Option<(&'a ConsumerId, &'a LeaseTerms)>,
+        attempt: Box<KeptAttempt>,
         /// Whether the slot may go to the next message without a grant.
         may_reuse_slot: bool,
-        /// Set to the worker if it waits for [`KeptWorker::confirm`].
-        leaving: &'a OnceLock<NodeId>,
     },
 }
 
@@ -88,7 +79,18 @@ impl Attempt<'_> {
             Holder::Keepers { may_reuse_slot, .. } => may_reuse_slot,
             Holder::Nobody | Holder::Worker(_) => false,
         };
+        let _packet = if self.payload.len() > UNCOUNTED_BYTES_MAX {
+            Some(Box::pin(self.reserve_packet()).await)
+        } else {
+            None
+        };
         let header = JobHeader {
+            address: Address {
+                worker: self.slot.worker.number,
+                is_suspect: self.restriction.is_suspect,
+                is_isolated: self.restriction.is_isolated,
+                begins_within_ms: self.begins_within_ms(),
+            },
             attempt: self.number,
             priority: self.priority,
             is_awaited: matches!(self.holder, Holder::Client | Holder::Keepers { .. }),
@@ -96,17 +98,12 @@ impl Attempt<'_> {
             reserves_slot: may_reuse_slot
                 && (!self.slot.is_granted || self.slot.may_be_used_again()),
         };
-        let _packet = if self.payload.len() > UNCOUNTED_BYTES_MAX {
-            Some(Box::pin(self.reserve_packet()).await)
-        } else {
-            None
-        };
         let mut wait = Wait {
             timing: &self.backlog.waits,
             is_kept: matches!(self.holder, Holder::Keepers { .. }),
             time: self.waited,
         };
-        let outcome = self.conclude(self.send(header).await);
+        let outcome = self.conclude(self.request(&self.pack(header)).await);
         wait.time.take_if(|_| matches!(outcome, Outcome::Returned));
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
@@ -130,102 +127,29 @@ impl Attempt<'_> {
         capacity.count_packet(self.payload.len())
     }
 
-    fn conclude(&self, mut reply: Result<Bytes, SendError>) -> Outcome {
-        if let Holder::Keepers { leaving, .. } = self.holder
-            && strip_leaving(&mut reply)
-        {
-            leaving.get_or_init(|| self.slot.worker.node);
-        }
-        // A worker with leases drops a request only if it reports the attempt by itself, or is
-        // closing. Neither means that the job has failed.
-        if self.is_leased()
-            && reply
-                .as_ref()
-                .is_err_and(|error| is_dropped(error) || error.is_timeout())
-        {
-            return Outcome::Lost;
-        }
-        outcome_of(reply)
+    fn begins_within_ms(&self) -> Option<u32> {
+        let left = self.begin_by?.saturating_duration_since(Instant::now());
+        left.as_millis().try_into().ok()
     }
 
-    pub(super) fn is_leased(&self) -> bool {
-        matches!(self.holder, Holder::Keepers { lease: Some(_), .. })
-    }
-
-    /// Sends the job in the latest form that the worker knows.
-    async fn send(&self, header: JobHeader) -> Result<Bytes, SendError> {
-        let mut form = self.first_form();
-        loop {
-            let reply = self.request(&self.pack(header, form)).await;
-            // A worker with leases knows every form,
-            // and may have begun a job whose request it drops.
-            if !reply.as_ref().is_err_and(is_dropped) || self.is_leased() {
-                return reply;
-            }
-            match self.fall_back(form) {
-                Some(older) => form = older,
-                None => return reply,
-            }
+    fn conclude(&self, reply: Result<Bytes, SendError>) -> Outcome {
+        let is_kept = matches!(self.holder, Holder::Keepers { .. });
+        match reply {
+            Ok(reply) => outcome_in(reply),
+            // A worker drops the request of a kept attempt only if it reports the attempt by
+            // itself, or is closing. Neither means that the job has failed.
+            Err(error) if is_kept && (is_dropped(&error) || error.is_timeout()) => Outcome::Lost,
+            Err(error) => outcome_of(&error),
         }
     }
 
-    fn pack(&self, header: JobHeader, form: Form) -> Bytes {
-        let mut marks = Marks {
-            is_suspect: self.restriction.is_suspect,
-            ..Marks::default()
-        };
+    fn pack(&self, header: JobHeader) -> Bytes {
         let request = match &self.holder {
-            _ if form == Form::Plain => WorkerRequest::Job(header),
             Holder::Client | Holder::Nobody => WorkerRequest::Job(header),
             Holder::Worker(retries) => WorkerRequest::Detached(header, retries.clone()),
-            Holder::Keepers {
-                origin,
-                job,
-                attempt,
-                fence,
-                lease,
-                ..
-            } => {
-                marks.attempt = lease.is_none().then_some(*attempt);
-                marks.lease = lease.map(|(consumer, &terms)| {
-                    Box::new(Leasing {
-                        consumer: consumer.name.clone(),
-                        terms,
-                    })
-                });
-                marks.group.clone_from(&job.group);
-                WorkerRequest::Kept(header, *origin, Box::new(KeptJob::clone(job)), *fence)
-            }
+            Holder::Keepers { attempt, .. } => WorkerRequest::Kept(header, attempt.clone()),
         };
-        let marks = match marks.lease.take() {
-            Some(lease) => WorkerRequest::Leased(marks, lease),
-            None => WorkerRequest::Marked(marks),
-        };
-        match (self.address(), form) {
-            (Some(address), Form::Marked) => pack(&(address, marks, &request), self.payload),
-            (Some(address), Form::Unmarked) => pack(&(address, &request), self.payload),
-            (None, Form::Marked) => pack(&(marks, &request), self.payload),
-            _ => pack(&request, self.payload),
-        }
-    }
-
-    /// `None` if the worker or the dispatcher knows no numbers.
-    fn address(&self) -> Option<WorkerRequest> {
-        let worker = Some(self.slot.worker.number).filter(|number| *number != WorkerId::ANY)?;
-        let left = self
-            .begin_by
-            .map(|at| at.saturating_duration_since(Instant::now()));
-        let mut address = Address {
-            worker,
-            may_share: !self.restriction.is_isolated,
-            begins_within_ms: left.and_then(|left| left.as_millis().try_into().ok()),
-            ..Address::default()
-        };
-        if let Holder::Worker(retries) = &self.holder {
-            let mut failed = retries.failed_workers.clone();
-            address.failed.carry(Direction::Out, failed.iter_mut());
-        }
-        Some(WorkerRequest::Addressed(address))
+        pack(&request, self.payload)
     }
 
     /// Sends one request, which the worker handles in `Crew::receive`.
@@ -245,7 +169,7 @@ impl Attempt<'_> {
     }
 }
 
-/// A worker's node, to which the keepers' leader sends requests about attempts that have already begun.
+/// A worker's node, to which the keepers' leader sends the requests that carry no job.
 #[derive(Clone)]
 pub(crate) struct KeptWorker {
     pub(crate) workers: Channel,
@@ -254,31 +178,40 @@ pub(crate) struct KeptWorker {
 }
 
 impl KeptWorker {
-    /// Tells the worker to stop an attempt. A worker that cannot be reached stops by itself, or is told after the next census.
-    pub(crate) async fn cancel(&self, attempt: AttemptId) {
-        drop(
-            self.ask(&WorkerRequest::Cancel(self.fence, attempt), ANSWERED_WITHIN)
-                .await,
-        );
+    /// Gives the worker this leader's fence, and repeats that until the worker has it.
+    pub(crate) async fn announce_leader(self) {
+        let request = WorkerRequest::Leader(self.fence);
+        // A worker that knows a later leader drops the request.
+        while self
+            .ask(&request)
+            .await
+            .is_err_and(|error| !is_dropped(&error))
+        {
+            sleep(ANNOUNCEMENT_PAUSE).await;
+        }
     }
 
-    pub(super) async fn ask(
-        &self,
-        request: &WorkerRequest,
-        timeout: Duration,
-    ) -> Result<Bytes, SendError> {
+    /// Tells the worker to stop an attempt. A worker that cannot be reached learns that from its next renewal.
+    pub(crate) async fn cancel(&self, attempt: AttemptId) {
+        drop(self.ask(&WorkerRequest::Cancel(self.fence, attempt)).await);
+    }
+
+    async fn ask(&self, request: &WorkerRequest) -> Result<Bytes, SendError> {
         let request = self.workers.request(encode(request)).to(self.node);
-        Ok(request.timeout(timeout).await?.payload)
+        Ok(request.timeout(ANSWERED_WITHIN).await?.payload)
     }
 }
 
-pub(super) fn outcome_of(reply: Result<Bytes, SendError>) -> Outcome {
-    match reply {
-        Ok(reply) => outcome_in(reply),
-        Err(error) if !error.may_have_arrived() => Outcome::Returned,
-        Err(error) if is_dropped(&error) => Outcome::Failed(DROPPED.to_owned()),
-        Err(error) if error.is_timeout() => Outcome::Interrupted { is_counted: false },
-        Err(_) => Outcome::Lost,
+/// What the failure of an attempt's request means for the attempt.
+fn outcome_of(error: &SendError) -> Outcome {
+    if !error.may_have_arrived() {
+        Outcome::Returned
+    } else if is_dropped(error) {
+        Outcome::Failed(DROPPED.to_owned())
+    } else if error.is_timeout() {
+        Outcome::Interrupted { is_counted: false }
+    } else {
+        Outcome::Lost
     }
 }
 

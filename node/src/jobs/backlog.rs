@@ -24,7 +24,6 @@ use tokio::time::Instant;
 use super::announcing::{Announcement, BacklogSummary};
 use super::attempt::jitter;
 use super::capacity::Capacity;
-use super::compat::LegacyWorkers;
 use super::crew::Crews;
 use super::dispatching::{dispatcher_channel, request_grants, request_renewal};
 use super::info::SeenTotals;
@@ -92,7 +91,6 @@ impl Backlogs {
             state: Mutex::default(),
             changed: Notify::new(),
             announcement: Announcement::default(),
-            legacy_workers: LegacyWorkers::default(),
             waits: Timing::of_waits(core.id(), queue),
         });
         backlogs.insert(queue.clone(), Arc::downgrade(&backlog));
@@ -108,8 +106,8 @@ pub(crate) struct Slot {
     pub(super) is_granted: bool,
     /// The slot may be reused until this time.
     until: Instant,
-    /// Whether it is for a suspect or for another job; `None` if the dispatcher does not tell them apart.
-    is_for_suspect: Option<bool>,
+    /// Whether it is for a suspect, or for another job.
+    is_for_suspect: bool,
     /// Whether its worker may have other suspects, so that an isolated one must not take it.
     is_shared: bool,
 }
@@ -154,7 +152,6 @@ pub(crate) struct Backlog {
     state: Mutex<BacklogState>,
     changed: Notify,
     pub(super) announcement: Announcement,
-    pub(super) legacy_workers: LegacyWorkers,
     pub(super) waits: Timing,
 }
 
@@ -391,7 +388,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                             if backlog.grant(slot) {
                                 continue;
                             }
-                            if slot.is_for_suspect == Some(true) {
+                            if slot.is_for_suspect {
                                 returned_by_suspects.push(slot.worker);
                             } else {
                                 returned.push(slot.worker);
@@ -499,15 +496,14 @@ impl Backlog {
             is_for_suspect,
             is_shared,
         };
-        let is_for_suspect = grants.for_suspects.as_ref().map(|_| false);
         let plain = grants
             .workers
             .into_iter()
-            .map(|worker| slot(worker, is_for_suspect, false));
-        let for_suspects = grants.for_suspects.into_iter().flatten().enumerate();
+            .map(|worker| slot(worker, false, false));
+        let for_suspects = grants.for_suspects.into_iter().enumerate();
         let shared = usize::from(grants.sharing);
         let slots: Vec<Slot> = plain
-            .chain(for_suspects.map(|(index, worker)| slot(worker, Some(true), index < shared)))
+            .chain(for_suspects.map(|(index, worker)| slot(worker, true, index < shared)))
             .collect();
         if !slots.is_empty() {
             self.state().alternatives = grants.alternatives;
@@ -547,7 +543,7 @@ impl Backlog {
             worker: slot.worker,
             is_granted: false,
             until,
-            is_for_suspect: slot.is_for_suspect.map(|_| false),
+            is_for_suspect: false,
             is_shared: false,
         };
         if state.waiting == 0 {
@@ -576,7 +572,7 @@ impl Backlog {
 
     /// Gives a slot to the next job, or keeps it for reuse until it expires.
     pub(crate) fn offer(&self, slot: Slot) {
-        if !self.grant(slot) && slot.may_be_used_again() && slot.is_for_suspect != Some(true) {
+        if !self.grant(slot) && slot.may_be_used_again() && !slot.is_for_suspect {
             self.state().free.push(slot);
         }
     }
@@ -724,15 +720,14 @@ impl BacklogState {
     fn take_next(&mut self, slot: Slot) -> Option<(BacklogKey, Waiter)> {
         // Mostly no job has a restriction, and then the first one takes any ordinary slot.
         if self.subqueues.len() == 1
-            && slot.is_for_suspect != Some(true)
+            && !slot.is_for_suspect
             && let Some(subqueue) = self.subqueues.get_mut(&Restriction::default())
         {
             return subqueue.pop_first().inspect(|_| self.waiting -= 1);
         }
         let may_take = |head: &Head<'_>| {
             let avoids = |workers: &FailedWorkers| workers.avoids(slot.worker, &self.alternatives);
-            slot.is_for_suspect
-                .is_none_or(|is| is == head.restriction.is_suspect)
+            slot.is_for_suspect == head.restriction.is_suspect
                 && !(slot.is_shared && head.restriction.is_isolated)
                 && !head.avoided.is_some_and(avoids)
         };

@@ -1,6 +1,6 @@
 //! The workers of one queue in one node.
 //!
-//! They share the queue's role, the campaign for its dispatcher, and the tables of keyed jobs and kept attempts.
+//! They share the queue's role, the campaign for its dispatcher, the table of keyed jobs, and the fence of the keepers' leader.
 //! One task reads the role's inbox, and hands each job to the worker for which it was granted.
 
 use std::collections::BTreeMap;
@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, Right, RoleName};
 use rolecast_protocol::InboxId;
-use rolecast_queue::{ConsumerId, Direction, Fence, JobInfo, WorkerId};
+use rolecast_queue::{ConsumerId, JobInfo, WorkerId};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
-use super::compat::UnleasedAttempts;
 use super::dispatching::dispatch;
 use super::fencing::Fencing;
 use super::job::Content;
 use super::keyed::KeyedJobs;
-use super::packet::{JobReply, Marks, WorkerRequest, send_reply, take_address, unpack};
+use super::packet::{JobReply, KeptAttempt, WorkerRequest, send_reply, unpack};
 use super::worker::{Client, ReadyJob, WorkerState};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
@@ -39,7 +38,6 @@ pub(super) struct Crew {
     queue: RoleName,
     pub(super) keyed: KeyedJobs,
     fencing: Fencing,
-    pub(super) unleased: UnleasedAttempts,
     workers: Mutex<BTreeMap<u16, Arc<WorkerState>>>,
     /// The first worker to get its turn here registers the role.
     starting: Semaphore,
@@ -64,7 +62,6 @@ impl Crews {
                 queue: queue.clone(),
                 keyed: KeyedJobs::new(core.limits()),
                 fencing: Fencing::default(),
-                unleased: UnleasedAttempts::new(),
                 workers: Mutex::default(),
                 starting: Semaphore::new(1),
                 inbox: OnceLock::new(),
@@ -155,32 +152,11 @@ impl Crew {
     fn receive(&self, message: Message, now: Instant) -> Option<()> {
         let from = message.origin();
         let headers = message.headers().clone();
-        let (mut packet, responder) = message.into_parts();
+        let (packet, responder) = message.into_parts();
         let responder = responder?;
-        let mut address = take_address(&mut packet)?;
-        let (marks, (mut request, payload)) = match unpack(packet)? {
-            (WorkerRequest::Marked(marks), rest) => (marks, unpack(rest)?),
-            (WorkerRequest::Leased(marks, lease), rest) => (
-                Marks {
-                    lease: Some(lease),
-                    ..marks
-                },
-                unpack(rest)?,
-            ),
-            unmarked => (Marks::default(), unmarked),
-        };
+        let (mut request, payload) = unpack(packet)?;
         self.authorize(from, &mut request)?;
-        let mut is_suspect = marks.is_suspect;
-        match &mut request {
-            WorkerRequest::Detached(_, retries) => {
-                (address.failed).carry(Direction::In, retries.failed_workers.iter_mut());
-            }
-            WorkerRequest::Join(join) => {
-                is_suspect = join.is_suspect;
-                join.may_have_ended = address.may_have_ended;
-            }
-            _ => {}
-        }
+        let address = request.address();
         let Some(worker) = self.choose(address.worker, now) else {
             responder.hand_back();
             return None;
@@ -192,22 +168,22 @@ impl Crew {
             // The clients of a keyed job would have to send their parts again.
             has_lost_worker: !matches!(request, WorkerRequest::Join(_))
                 && ![WorkerId::ANY, worker.id.number].contains(&address.worker),
-            is_suspect,
-            is_isolated: is_suspect && !address.may_share,
+            is_suspect: address.is_suspect,
+            is_isolated: address.is_suspect && address.is_isolated,
             begins_within: address
                 .begins_within_ms
                 .map(|ms| Duration::from_millis(ms.into())),
         };
-        worker.handle(from, request, marks, content, responder, now);
+        worker.handle(from, request, content, responder, now);
         Some(())
     }
 
     /// `None` if a node may not make a request. A guest speaks in no other node's name.
     fn authorize(&self, from: NodeId, request: &mut WorkerRequest) -> Option<()> {
-        use WorkerRequest::{Adopt, Cancel, Census, Detached, Follow, Kept};
+        use WorkerRequest::{Adopt, Cancel, Detached, Kept, Leader};
         let is_guest = || self.core.rights_of(from).is_guest();
         match request {
-            Kept(..) | Census(_) | Follow(..) | Cancel(..) if is_guest() => return None,
+            Kept(..) | Leader(_) | Cancel(..) if is_guest() => return None,
             Adopt { .. } if !self.may_hand_off(from) => {
                 self.core
                     .log_refusal(from, Right::Hold, self.queue.as_str());
@@ -235,14 +211,6 @@ impl Crew {
             return Some(Arc::clone(worker));
         }
         self.all().into_iter().max_by_key(|worker| worker.rank(now))
-    }
-
-    /// The slots that are free at all its workers, for a dispatcher that takes a node for one worker.
-    pub(super) fn free(&self, now: Instant) -> u32 {
-        let workers = self.all().into_iter();
-        workers
-            .map(|worker| worker.unreserved(now))
-            .fold(0, u32::saturating_add)
     }
 
     /// A worker that has not stopped.
@@ -273,41 +241,27 @@ impl WorkerState {
     /// Takes a kept attempt of so many bytes; returns the responder if it must not begin.
     fn begin_kept(
         self: &Arc<Self>,
-        leader: Fence,
-        role: &RoleName,
-        marks: Marks,
+        attempt: &KeptAttempt,
         bytes: usize,
         responder: Responder,
     ) -> Result<Client, Responder> {
-        match (marks.lease, marks.attempt) {
-            (Some(lease), _) if self.crew.fencing.is_cancelled(lease.terms.attempt) => {
-                Err(responder)
-            }
-            (Some(lease), _) => {
-                let consumer = ConsumerId {
-                    role: role.clone(),
-                    name: lease.consumer,
-                };
-                self.core
-                    .leases()
-                    .begin(self, consumer, lease.terms, bytes, responder)
-                    .map(Client::Leased)
-            }
-            (None, Some(id)) if self.crew.fencing.is_cancelled(id) => Err(responder),
-            (None, Some(id)) => self
-                .crew
-                .unleased
-                .begin(leader, id, responder)
-                .map(|()| Client::Unleased(id)),
-            (None, None) => Ok(Client::Single(responder, None)),
+        let fencing = &self.crew.fencing;
+        if !fencing.accept_leader(attempt.fence) || fencing.is_cancelled(attempt.terms.attempt) {
+            return Err(responder);
         }
+        let consumer = ConsumerId {
+            role: attempt.job.role.clone(),
+            name: attempt.consumer.clone(),
+        };
+        let leases = self.core.leases();
+        let lease = leases.begin(self, consumer, attempt.terms, bytes, responder)?;
+        Ok(Client::Leased(lease))
     }
 
     fn handle(
         self: &Arc<Self>,
         from: NodeId,
         request: WorkerRequest,
-        mut marks: Marks,
         mut content: Content,
         responder: Responder,
         now: Instant,
@@ -325,16 +279,11 @@ impl WorkerState {
             WorkerRequest::Job(header) => {
                 admit(header, content, from, Client::Single(responder, None));
             }
-            WorkerRequest::Kept(header, from, mut kept, fence) => {
-                kept.group = marks.group.take();
-                let client = if self.crew.fencing.accept_leader(fence) {
-                    self.begin_kept(fence, &kept.role, marks, content.payload.len(), responder)
-                } else {
-                    Err(responder)
-                };
-                content.kept = Some(kept);
+            WorkerRequest::Kept(header, attempt) => {
+                let client = self.begin_kept(&attempt, content.payload.len(), responder);
+                content.kept = Some(Box::new(attempt.job));
                 match client {
-                    Ok(client) => admit(header, content, from, client),
+                    Ok(client) => admit(header, content, attempt.origin, client),
                     Err(responder) => {
                         // The dispatcher counts a grant as in flight
                         // until its job arrives, even if refused.
@@ -344,15 +293,11 @@ impl WorkerState {
                     }
                 }
             }
-            WorkerRequest::Census(fence) if self.crew.fencing.accept_leader(fence) => {
-                // The leader may have gone.
-                let _ = responder.send_reply(encode(&self.crew.unleased.census(fence)));
-            }
-            WorkerRequest::Follow(fence, id) if self.crew.fencing.accept_leader(fence) => {
-                self.crew.unleased.follow(fence, id, responder);
+            WorkerRequest::Leader(fence) if self.crew.fencing.accept_leader(fence) => {
+                send_reply(responder, &JobReply::Done);
             }
             WorkerRequest::Cancel(fence, id) if self.crew.fencing.accept_leader(fence) => {
-                if !self.core.leases().cancel(&self.queue, id) && !self.crew.unleased.cancel(id) {
+                if !self.core.leases().cancel(&self.queue, id) {
                     self.crew.fencing.cancel_early(id);
                 }
                 send_reply(responder, &JobReply::Done);
@@ -374,21 +319,13 @@ impl WorkerState {
                 );
             }
             WorkerRequest::Join(header) => self.join(from, header, content, responder, now),
-            WorkerRequest::Chunk(header) => {
-                self.receive_chunk(from, header, None, content.payload, responder);
-            }
-            WorkerRequest::NamedChunk(header, name) => {
-                self.receive_chunk(from, header, Some(name), content.payload, responder);
+            WorkerRequest::Chunk(header, name) => {
+                self.receive_chunk(from, header, name, content.payload, responder);
             }
             WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
             WorkerRequest::List => drop(responder.send_reply(encode(&self.crew.running_jobs()))),
-            // A prefix out of its place, or a request of a former leader.
-            WorkerRequest::Marked(_)
-            | WorkerRequest::Leased(..)
-            | WorkerRequest::Addressed(_)
-            | WorkerRequest::Census(_)
-            | WorkerRequest::Follow(..)
-            | WorkerRequest::Cancel(..) => {}
+            // These come from a former leader.
+            WorkerRequest::Leader(_) | WorkerRequest::Cancel(..) => {}
         }
     }
 }

@@ -14,7 +14,9 @@ use super::attempt::{Attempt, Holder, is_dropped};
 use super::backlog::Paused;
 use super::capacity::JobPermit;
 use super::job::Content;
-use super::packet::{JobHeader, JobReply, Retries, WorkerRequest, pack, send_reply, unpack};
+use super::packet::{
+    Address, JobHeader, JobReply, Retries, WorkerRequest, pack, send_reply, unpack,
+};
 use super::worker::{Client, ReadyJob, WorkerState};
 use crate::Responder;
 use crate::runtime::clock::deadline_in;
@@ -175,6 +177,7 @@ impl Detached {
     async fn hand_off(&self, worker: &WorkerState, due: Instant) -> bool {
         let header = WorkerRequest::Adopt {
             header: JobHeader {
+                address: Address::default(),
                 attempt: self.lifecycle.attempt(),
                 priority: self.priority,
                 is_awaited: false,

@@ -11,8 +11,8 @@ use std::time::Duration;
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, Right, RoleName};
 use rolecast_protocol::{Gap, Pick};
 use rolecast_queue::{
-    Demand, Direction, DispatchQuery, DispatchReply, Dispatcher, Grants, LONG_POLL_TIMEOUT,
-    Predecessors, QueryId,
+    Demand, DispatchQuery, DispatchReply, Dispatcher, Grants, LONG_POLL_TIMEOUT, Predecessors,
+    QueryId,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -66,9 +66,8 @@ pub(super) async fn request_renewal(dispatcher: &Channel) -> Option<Duration> {
 pub(super) async fn query_as_client(
     dispatcher: &Channel,
     backlog: &Arc<Backlog>,
-    mut query: DispatchQuery,
+    query: DispatchQuery,
 ) -> Option<DispatchReply> {
-    query.carry_numbers(Direction::Out);
     let core = &dispatcher.core();
     let queue = &backlog.queue;
     let wants_worker = !matches!(&query, DispatchQuery::Demand(demand) if demand.heads.is_empty());
@@ -100,11 +99,7 @@ async fn decode_reply(
     reply: Result<Reply, SendError>,
 ) -> Option<DispatchReply> {
     match reply {
-        Ok(reply) => {
-            let mut reply: DispatchReply = decode(&reply.payload)?;
-            reply.carry_numbers(Direction::In);
-            Some(reply)
-        }
+        Ok(reply) => decode(&reply.payload),
         Err(error) => {
             if !error.may_have_arrived() {
                 // The queue has no worker yet, or is between two dispatchers.
@@ -181,10 +176,9 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
             let epoch = message.epoch();
             // A malformed query is refused when its responder is dropped.
             if let (payload, Some(responder)) = message.into_parts()
-                && let Some(mut query) = decode::<DispatchQuery>(&payload)
+                && let Some(query) = decode::<DispatchQuery>(&payload)
                 && is_allowed(core, queue, from, &query)
             {
-                query.carry_numbers(Direction::In);
                 if matches!(query, DispatchQuery::Demand(_)) {
                     dispatcher.note_epoch(from, epoch);
                 }
@@ -196,8 +190,7 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
         while let Some(node) = dispatcher.poll_probe() {
             core.probe(node);
         }
-        while let Some((id, mut reply)) = dispatcher.poll_reply() {
-            reply.carry_numbers(Direction::Out);
+        while let Some((id, reply)) = dispatcher.poll_reply() {
             if let Some(responder) = responders.remove(&id) {
                 // A client or worker without an answer asks again.
                 let _ = responder.send_reply(encode(&reply));

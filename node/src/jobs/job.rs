@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{AttemptId, LEASES, Outcome, split_traceback, truncate};
+use rolecast_queue::{LEASES, Outcome, split_traceback, truncate, with_traceback};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -15,7 +15,6 @@ use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
 use super::leases::{INTERRUPTED, Lease};
 use super::packet::{HEADER_BYTES_MAX, JobHeader, KeptJob, REASON_BYTES_MAX, reply_of};
-use super::traceback::failure_text;
 use super::worker::WorkerState;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard, header_getter};
@@ -54,7 +53,7 @@ pub struct Job {
     from: NodeId,
     worker: Arc<WorkerState>,
     assembly: Option<Arc<Assembly>>,
-    kept_attempt: Option<KeptAttempt>,
+    lease: Option<Arc<Lease>>,
     reply_to: Arc<SharedReplyTo>,
     limit: Option<TimeLimit>,
     taken_at: Instant,
@@ -65,12 +64,6 @@ pub struct Job {
     /// Delays shutdown for a job that no client awaits, since it has no open request to do so.
     _unfinished: Option<ShutdownGuard>,
     _busy: Busy,
-}
-
-/// An attempt that outlives the leader that has sent it.
-enum KeptAttempt {
-    Leased(Arc<Lease>),
-    Unleased(AttemptId),
 }
 
 impl Job {
@@ -86,9 +79,8 @@ impl Job {
             ReplyTo::Keyed(assembly) => Some(Arc::clone(assembly)),
             _ => None,
         };
-        let kept_attempt = match &reply_to {
-            ReplyTo::Unleased(id) => Some(KeptAttempt::Unleased(*id)),
-            ReplyTo::Leased(lease) => Some(KeptAttempt::Leased(Arc::clone(lease))),
+        let lease = match &reply_to {
+            ReplyTo::Leased(lease) => Some(Arc::clone(lease)),
             _ => None,
         };
         let reply_to = Arc::new(SharedReplyTo(Mutex::new(Some(reply_to))));
@@ -104,7 +96,7 @@ impl Job {
             worker,
             number,
             assembly,
-            kept_attempt,
+            lease,
             reply_to,
             taken_at: Instant::now(),
             has_ended: false,
@@ -211,8 +203,7 @@ impl Job {
     /// # Errors
     /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
     pub async fn failed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
-        let text = reason.to_string();
-        let reason = failure_text(&self.worker.core, text, self.lease().is_some()).await;
+        let reason = failure_text(&reason.to_string(), self.lease.is_some());
         self.end(Outcome::Failed(reason)).await
     }
 
@@ -222,8 +213,7 @@ impl Job {
     /// # Errors
     /// As for [`failed`](Self::failed).
     pub async fn reject(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
-        let text = reason.to_string();
-        let reason = failure_text(&self.worker.core, text, self.lease().is_some()).await;
+        let reason = failure_text(&reason.to_string(), self.lease.is_some());
         self.end(Outcome::Rejected(reason)).await
     }
 
@@ -258,7 +248,7 @@ impl Job {
     /// # }
     /// ```
     pub fn give_back(self) {
-        let outcome = if self.kept_attempt.is_some() {
+        let outcome = if self.lease.is_some() {
             Outcome::Interrupted { is_counted: false }
         } else {
             Outcome::Returned
@@ -285,7 +275,7 @@ impl Job {
 
     /// For a gateway that stops: leaves a job with a lease to its client, which continues through another node.
     pub(crate) async fn detach(mut self) {
-        if let Some(KeptAttempt::Leased(lease)) = &self.kept_attempt {
+        if let Some(lease) = &self.lease {
             lease.detach().await;
             if self.take_reply_to().is_some() {
                 self.worker.record_outcome(&Outcome::Lost, false);
@@ -317,10 +307,7 @@ impl Job {
     }
 
     fn lease(&self) -> Option<&Lease> {
-        match &self.kept_attempt {
-            Some(KeptAttempt::Leased(lease)) => Some(lease),
-            _ => None,
-        }
+        self.lease.as_deref()
     }
 
     fn requeue(mut self, outcome: Outcome) {
@@ -444,17 +431,8 @@ impl Job {
         if let Some(assembly) = &self.assembly {
             return assembly.lost().await;
         }
-        match &self.kept_attempt {
-            Some(KeptAttempt::Leased(lease)) => return lease.cancelled().await,
-            Some(KeptAttempt::Unleased(id)) => {
-                return self
-                    .worker
-                    .crew
-                    .unleased
-                    .cancelled(&self.worker.core, *id)
-                    .await;
-            }
-            None => {}
+        if let Some(lease) = &self.lease {
+            return lease.cancelled().await;
         }
         if !self.header.is_awaited {
             return std::future::pending().await;
@@ -499,6 +477,14 @@ fn reply(
     responder.reply(reply_of(outcome))
 }
 
+/// The text for the outcome of a failure, whose reason a traceback may follow. Only a job that `is_kept` can record the traceback.
+pub(crate) fn failure_text(text: &str, is_kept: bool) -> String {
+    match split_traceback(text) {
+        (reason, Some(traceback)) if is_kept => with_traceback(reason, traceback),
+        (reason, _) => truncate(reason.to_owned(), REASON_BYTES_MAX),
+    }
+}
+
 /// Records the outcome of a job, and sends it to the waiting clients.
 async fn deliver(
     worker: &Arc<WorkerState>,
@@ -516,16 +502,6 @@ async fn deliver(
         ReplyTo::Leased(lease) => {
             worker.record_outcome(&outcome, reserves_slot);
             lease.deliver(outcome).await
-        }
-        ReplyTo::Unleased(id) => {
-            worker.record_outcome(&outcome, reserves_slot);
-            let unsent = worker.crew.unleased.end(id, &outcome);
-            let is_leaving = *worker.is_stopped.borrow() && outcome != Outcome::Returned;
-            worker
-                .crew
-                .unleased
-                .deliver(&worker.core, unsent, is_leaving)
-                .await
         }
         other => {
             deliver_now(worker, other, outcome);
@@ -589,7 +565,6 @@ impl WorkerState {
         match reply_to {
             // Its client may have gone.
             ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
-            ReplyTo::Unleased(id) => self.crew.unleased.end(id, &outcome).send(),
             ReplyTo::Leased(lease) => lease.deliver_now(outcome),
             ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
             ReplyTo::Detached(job) => job.end_attempt(self, outcome),
@@ -607,8 +582,6 @@ pub(super) enum ReplyTo {
     Client(Responder),
     /// All clients that send parts of the job, or ask for its result.
     Keyed(Arc<Assembly>),
-    /// The leader of the keepers that follows this attempt by then.
-    Unleased(AttemptId),
     /// Whichever keeper leads, until it is stored.
     Leased(Arc<Lease>),
 }

@@ -26,7 +26,6 @@ use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{
     BackOff, Decision, DispatchQuery, DispatchReply, JobKey, JobPhase, JobStatus, KEY_BYTES_MAX,
     Lifecycle, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId, WorkerId,
-    WorkerNumbers,
 };
 use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
@@ -35,7 +34,7 @@ use tokio::time::Instant;
 use super::attempt::jitter;
 use super::backlog::Paused;
 use super::dispatching::{dispatcher_channel, query_as_client};
-use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName};
+use super::packet::{Address, Join, LONG_HEADER_BYTES_MAX, PartName};
 use super::result::{JobError, JobResult};
 use super::submit::{Queue, closed};
 use super::ticket::ShownLifecycle;
@@ -749,7 +748,6 @@ impl KeyedJob {
                 .unwrap_or_default(),
             is_suspect: restriction.is_suspect,
             may_share: !restriction.is_isolated,
-            numbers: WorkerNumbers::default(),
         });
         let name = self.name()?;
         let backlog = core.backlogs().of(core, name);
@@ -805,10 +803,13 @@ impl KeyedJob {
             begins,
             has_sent: false,
             failures: lifecycle.attempt() - 1,
-            is_suspect: lifecycle.restriction().is_suspect,
             is_conditional: self.is_conditional,
-            worker: worker.number,
-            may_share: !lifecycle.restriction().is_isolated,
+            address: Address {
+                worker: worker.number,
+                is_suspect: lifecycle.restriction().is_suspect,
+                is_isolated: lifecycle.restriction().is_isolated,
+                begins_within_ms: None,
+            },
             may_have_ended: state.may_have_ended,
         };
         let workers = workers_channel(core, self.name()?);

@@ -1,12 +1,9 @@
 //! The messages between client and worker: a short header, followed by the program's bytes.
-//!
-//! A worker of an earlier release drops a request whose variant it does not know, so the client falls back to one that it does.
 
 use bytes::{Buf as _, Bytes};
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
-    AttemptId, BackOff, FailedWorkers, Fence, JobKey, LeaseTerms, Outcome, RunId, WorkerNumbers,
-    or_default, truncate,
+    AttemptId, BackOff, FailedWorkers, Fence, JobKey, LeaseTerms, Outcome, RunId, truncate,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -20,14 +17,6 @@ pub(super) const HEADER_BYTES_MAX: usize = 64;
 pub(super) const LONG_HEADER_BYTES_MAX: usize = 512;
 /// A header of up to this length is encoded on the stack.
 const USUAL_HEADER_BYTES_MAX: usize = 224;
-/// The first byte of [`WorkerRequest::Addressed`].
-const ADDRESSED: u8 = 13;
-/// Follows [`JobReply::Failed`] if the job must not be retried.
-const REJECTED: &[u8] = &[1];
-/// Follows [`JobReply::Failed`] if the program has died. To a legacy client that is an ordinary failure.
-const CRASHED: &[u8] = &[2];
-/// Follows [`JobReply::Again`] if the run counts as no attempt, because the program never had all its parts.
-const UNCOUNTED: &[u8] = &[1];
 /// A failure reason is truncated to this many bytes.
 pub(super) const REASON_BYTES_MAX: usize = 4_096;
 
@@ -38,8 +27,8 @@ pub(super) enum WorkerRequest {
     Job(JobHeader),
     /// A client joins a keyed job. The answer is a [`JobReply`].
     Join(Join),
-    /// A chunk of a part; its bytes follow. The answer is a [`ChunkReply`].
-    Chunk(ChunkHeader),
+    /// A chunk of a part; its bytes follow. The first chunk of a named part has that name. The answer is a [`ChunkReply`].
+    Chunk(ChunkHeader, Option<PartName>),
     /// As `Job`, from a client that does not wait for the result: the worker is responsible for retries.
     Detached(JobHeader, Box<Retries>),
     /// A stopping worker hands off a detached job, which is due after a pause; its payload follows. The answer is a [`JobReply`].
@@ -48,55 +37,42 @@ pub(super) enum WorkerRequest {
         retries: Box<Retries>,
         pause_ms: u64,
     },
-    /// As `Chunk`, for the first chunk of a part that has a name.
-    NamedChunk(ChunkHeader, PartName),
     /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
-    /// As `Job`, for a kept message of this sender, with the fence of the leading keeper.
-    Kept(JobHeader, NodeId, Box<KeptJob>, Fence),
-    /// Precedes a `Job`, `Detached` or `Kept`, which says nothing else about these.
-    Marked(Marks),
-    /// A leader asks for the kept attempts that the worker has, or has had lately. The answer is a list of [`FoundAttempt`]s.
-    Census(Fence),
-    /// A leader adopts one of those. The answer is the attempt's [`JobReply`].
-    Follow(Fence, AttemptId),
+    /// As `Job`, for an attempt of a kept message.
+    Kept(JobHeader, Box<KeptAttempt>),
+    /// A keeper has become the leader, so the attempts of former leaders are refused from here on. The answer is empty.
+    Leader(Fence),
     /// A leader cancels a kept attempt. The answer is empty.
     Cancel(Fence, AttemptId),
     /// Asks for the running jobs that are not kept. The answer is a list of [`JobInfo`](rolecast_queue::JobInfo)s.
     List,
-    /// Precedes a job, with or without its marks, if its worker has a number.
-    Addressed(Address),
-    /// As `Marked`, for a `Kept` with a lease.
-    Leased(Marks, Box<Leasing>),
 }
 
-/// What the workers of release 0.1.3 do not know about a job.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+impl WorkerRequest {
+    /// The worker that a request is for. Any worker of the node takes one that names none.
+    pub(super) fn address(&self) -> Address {
+        match self {
+            WorkerRequest::Job(header)
+            | WorkerRequest::Detached(header, _)
+            | WorkerRequest::Kept(header, _) => header.address,
+            WorkerRequest::Join(join) => join.address,
+            _ => Address::default(),
+        }
+    }
+}
+
+/// The worker for which a job was granted, and on what terms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Address {
-    /// The [number](rolecast_queue::WorkerId::number) of the worker for which it was granted.
+    /// The worker's [number](rolecast_queue::WorkerId::number).
     pub(super) worker: u16,
-    /// Whether it is a suspect that is not [isolated](rolecast_queue::Restriction::is_isolated).
-    pub(super) may_share: bool,
-    /// How soon it has to be begun or given back, if its client has a deadline for that.
-    pub(super) begins_within_ms: Option<u32>,
-    /// For the [`Retries`] of a detached job.
-    pub(super) failed: WorkerNumbers,
-    /// See [`Join::may_have_ended`].
-    pub(super) may_have_ended: bool,
-}
-
-/// What the workers of release 0.1.2 do not know about a job.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Marks {
     /// See [`Restriction::is_suspect`](rolecast_queue::Restriction::is_suspect).
     pub(super) is_suspect: bool,
-    /// Set if it is a kept attempt that outlives its request, so that another leader can adopt it.
-    pub(super) attempt: Option<AttemptId>,
-    /// The group of a kept message.
-    pub(super) group: Option<String>,
-    /// Travels in [`WorkerRequest::Leased`].
-    #[serde(skip)]
-    pub(super) lease: Option<Box<Leasing>>,
+    /// See [`Restriction::is_isolated`](rolecast_queue::Restriction::is_isolated).
+    pub(super) is_isolated: bool,
+    /// How soon the job has to be begun or given back, if its client has a deadline for that.
+    pub(super) begins_within_ms: Option<u32>,
 }
 
 /// Where a job lies on disk; see [`Job::kept`](super::Job::kept).
@@ -112,23 +88,20 @@ pub struct KeptJob {
     /// Its key, if it has one.
     pub key: Option<String>,
     /// Its [group](crate::KeptMulticast::group), if it has one.
-    // It travels in the marks, which a legacy worker does not get.
-    #[serde(skip)]
     pub group: Option<String>,
 }
 
-/// The lease of a kept attempt, with the name of its consumer.
+/// What a worker has to know about an attempt of a kept message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Leasing {
-    pub(super) consumer: String,
-    pub(super) terms: LeaseTerms,
-}
-
-/// A kept attempt that a worker knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FoundAttempt {
-    pub(crate) id: AttemptId,
-    pub(crate) is_running: bool,
+pub(crate) struct KeptAttempt {
+    /// The node that has sent the message.
+    pub(crate) origin: NodeId,
+    pub(crate) job: KeptJob,
+    /// The name of the consumer.
+    pub(crate) consumer: String,
+    pub(crate) terms: LeaseTerms,
+    /// The fence of the leading keeper.
+    pub(crate) fence: Fence,
 }
 
 /// The retry policy and state of a detached job.
@@ -165,6 +138,7 @@ pub(super) struct PartName {
 /// Precedes the payload of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JobHeader {
+    pub(super) address: Address,
     /// The number of the attempt, from 1.
     pub(super) attempt: u32,
     pub(super) priority: u8,
@@ -183,21 +157,24 @@ pub(super) enum JobReply {
     Done,
     /// The job failed, with the worker's reason.
     Failed(String),
+    /// The job failed, and must not be retried.
+    Rejected(String),
+    /// The worker's program has died.
+    Crashed(String),
     /// The worker did not start the job; or a keyed job is about to end, and the client asks again.
     Busy,
-    /// The worker has lost the keyed job, or has ended it without some of this client's parts.
-    Again,
+    /// The worker has lost the keyed job, or has ended it without some of this client's parts. The run counts as an attempt only if the program had all its parts.
+    Again { is_counted: bool },
     /// The keyed job ended while this client was disconnected.
     Over,
     /// The keyed job is nearly complete. The client confirms its [conditional](Join::is_conditional) parts by joining again.
     Confirm,
-    /// Precedes the reply for a kept attempt. Its worker is about to leave, and stays until a leader [follows](WorkerRequest::Follow) the attempt.
-    Leaving,
 }
 
 /// A client's request to join a keyed job. It stays pending until the job ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Join {
+    pub(super) address: Address,
     pub(super) key: JobKey,
     pub(super) run: RunId,
     /// Identifies this client's parts in that run.
@@ -210,39 +187,11 @@ pub(super) struct Join {
     /// Whether this worker may already have data from this client; if so, the run must be the same.
     pub(super) has_sent: bool,
     /// How many attempts of this client have failed.
-    #[serde(deserialize_with = "or_default")]
     pub(super) failures: u32,
     /// Whether the client's parts count only while it waits for the result.
-    #[serde(deserialize_with = "or_default")]
     pub(super) is_conditional: bool,
-    /// As in [`Marks`].
-    #[serde(deserialize_with = "or_default")]
-    pub(super) is_suspect: bool,
-    /// Travels in an [`Address`]: an older worker would take a further field for the job's payload.
-    #[serde(skip)]
-    pub(super) worker: u16,
-    /// Travels in an [`Address`]: an older worker would take a further field for the job's payload.
-    #[serde(skip)]
-    pub(super) may_share: bool,
-    /// Whether the client has lost a run that may have ended, in which case no other client sends its parts again. It travels in an [`Address`] too.
-    #[serde(skip)]
+    /// Whether the client has lost a run that may have ended, in which case no other client sends its parts again.
     pub(super) may_have_ended: bool,
-}
-
-impl Join {
-    pub(super) fn into_packet(self) -> Bytes {
-        let address = Address {
-            worker: self.worker,
-            may_share: self.may_share,
-            may_have_ended: self.may_have_ended,
-            ..Address::default()
-        };
-        let join = pack(&WorkerRequest::Join(self), &[]);
-        if address.worker == rolecast_queue::WorkerId::ANY {
-            return join;
-        }
-        pack(&WorkerRequest::Addressed(address), &join)
-    }
 }
 
 /// Precedes a chunk of a part.
@@ -291,17 +240,6 @@ pub(super) fn unpack<T: DeserializeOwned>(mut packet: Bytes) -> Option<(T, Bytes
     Some((header, packet))
 }
 
-/// Takes the [`Address`] off a request, or gives it the default one; `None` if it is malformed.
-pub(super) fn take_address(packet: &mut Bytes) -> Option<Address> {
-    // Nearly every job has one, and decoding it as a `WorkerRequest` costs twice as much.
-    let Some((&ADDRESSED, encoded)) = packet.split_first() else {
-        return Some(Address::default());
-    };
-    let (address, rest) = postcard::take_from_bytes(encoded).ok()?;
-    packet.advance(packet.len() - rest.len());
-    Some(address)
-}
-
 /// Sends a reply without a payload, and does not wait.
 pub(super) fn send_reply(responder: Responder, end: &JobReply) {
     // The client may have gone.
@@ -310,39 +248,32 @@ pub(super) fn send_reply(responder: Responder, end: &JobReply) {
 
 /// The reply that tells a client how its attempt has ended.
 pub(super) fn reply_of(outcome: &Outcome) -> Bytes {
-    let failed = |reason: &String| JobReply::Failed(reason.clone());
-    match outcome {
-        Outcome::Done(result) => pack(&JobReply::Done, result),
-        Outcome::Failed(reason) => pack(&failed(reason), &[]),
-        Outcome::Rejected(reason) => pack(&failed(reason), REJECTED),
-        Outcome::Crashed(reason) => pack(&failed(reason), CRASHED),
-        Outcome::Lost => pack(&JobReply::Over, &[]),
-        Outcome::Interrupted { is_counted: true } => pack(&JobReply::Again, &[]),
-        Outcome::Interrupted { is_counted: false } => pack(&JobReply::Again, UNCOUNTED),
-        Outcome::Returned => pack(&JobReply::Busy, &[]),
-    }
+    let reply = match outcome {
+        Outcome::Done(result) => return pack(&JobReply::Done, result),
+        Outcome::Failed(reason) => JobReply::Failed(reason.clone()),
+        Outcome::Rejected(reason) => JobReply::Rejected(reason.clone()),
+        Outcome::Crashed(reason) => JobReply::Crashed(reason.clone()),
+        Outcome::Lost => JobReply::Over,
+        &Outcome::Interrupted { is_counted } => JobReply::Again { is_counted },
+        Outcome::Returned => JobReply::Busy,
+    };
+    pack(&reply, &[])
 }
 
 /// Undoes [`reply_of`].
 pub(super) fn outcome_in(reply: Bytes) -> Outcome {
-    match unpack(reply) {
-        Some((JobReply::Done, result)) => Outcome::Done(result),
-        Some((JobReply::Failed(reason), rest)) => {
-            let reason = truncate(reason, REASON_BYTES_MAX);
-            match &rest[..] {
-                REJECTED => Outcome::Rejected(reason),
-                CRASHED => Outcome::Crashed(reason),
-                _ => Outcome::Failed(reason),
-            }
-        }
-        Some((JobReply::Over, _)) => Outcome::Lost,
-        Some((JobReply::Again, rest)) => Outcome::Interrupted {
-            is_counted: rest != UNCOUNTED,
-        },
-        Some((JobReply::Busy | JobReply::Confirm, _)) => Outcome::Returned,
-        Some((JobReply::Leaving, _)) | None => {
-            Outcome::Failed("the worker's answer is malformed".to_owned())
-        }
+    let Some((reply, result)) = unpack(reply) else {
+        return Outcome::Failed("the worker's answer is malformed".to_owned());
+    };
+    let bounded = |reason| truncate(reason, REASON_BYTES_MAX);
+    match reply {
+        JobReply::Done => Outcome::Done(result),
+        JobReply::Failed(reason) => Outcome::Failed(bounded(reason)),
+        JobReply::Rejected(reason) => Outcome::Rejected(bounded(reason)),
+        JobReply::Crashed(reason) => Outcome::Crashed(bounded(reason)),
+        JobReply::Over => Outcome::Lost,
+        JobReply::Again { is_counted } => Outcome::Interrupted { is_counted },
+        JobReply::Busy | JobReply::Confirm => Outcome::Returned,
     }
 }
 
@@ -353,6 +284,11 @@ mod tests {
     #[test]
     fn a_header_and_its_payload_round_trip() {
         let header = JobHeader {
+            address: Address {
+                worker: u16::MAX,
+                begins_within_ms: Some(u32::MAX),
+                ..Address::default()
+            },
             attempt: u32::MAX,
             priority: u8::MAX,
             is_awaited: true,
@@ -364,20 +300,6 @@ mod tests {
         assert!(packet.len() <= HEADER_BYTES_MAX + 5);
         assert_eq!(unpack(packet), Some((header, Bytes::from_static(b"photo"))));
         assert_eq!(unpack::<JobReply>(Bytes::from_static(&[9])), None);
-    }
-
-    #[test]
-    fn an_address_is_taken_off_a_request_only_if_it_has_one() {
-        let address = Address {
-            worker: 300,
-            ..Address::default()
-        };
-        let list = pack(&WorkerRequest::List, b"rest");
-        let mut packet = pack(&WorkerRequest::Addressed(address.clone()), &list);
-        assert_eq!(take_address(&mut packet.slice(..2)), None);
-        assert_eq!(take_address(&mut packet), Some(address));
-        assert_eq!(take_address(&mut packet), Some(Address::default()));
-        assert_eq!(packet, list);
     }
 
     #[test]

@@ -92,12 +92,7 @@ impl Reporter {
 
     pub(super) fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
         match reply {
-            Some(DispatchReply::ReportAck {
-                lost,
-                has_demand,
-                knows_numbers,
-            }) => {
-                worker.lock().has_legacy_dispatcher = !knows_numbers;
+            Some(DispatchReply::ReportAck { lost, has_demand }) => {
                 worker.lose(&lost);
                 self.has_demand = has_demand;
             }

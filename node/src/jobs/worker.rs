@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_queue::{
-    AttemptId, JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerId, WorkerReport,
+    JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerId, WorkerReport,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -289,8 +289,6 @@ pub(super) struct Inner {
     polling: Polling,
     /// Woken when a job is ready, or the worker stops.
     program: Option<Waker>,
-    /// Whether the dispatcher takes a node for one worker, and does not know which are away.
-    pub(super) has_legacy_dispatcher: bool,
     is_stopped: bool,
     is_gated: bool,
     /// The expiry times of slots that are reserved for the next job of the same client.
@@ -325,8 +323,7 @@ pub(super) enum Client {
     /// One client, with the job's lifecycle if this worker is responsible for retries.
     Single(Responder, Option<Box<Detached>>),
     Keyed(Arc<Assembly>),
-    /// A leader of the keepers, whose successor may adopt the attempt.
-    Unleased(AttemptId),
+    /// The keepers.
     Leased(Arc<Lease>),
 }
 
@@ -430,7 +427,6 @@ async fn run(member: Member) {
         }
         let now = Instant::now();
         worker.requeue_unclaimed(now);
-        worker.crew.unleased.forget_old(now);
         let (report, details) = worker.report(now);
         if std::mem::replace(&mut reporter.details, details) != details {
             reporter.last_sent = None;
@@ -640,7 +636,7 @@ impl WorkerState {
     }
 
     /// The free slots that are not reserved for a client.
-    pub(super) fn unreserved(&self, now: Instant) -> u32 {
+    fn unreserved(&self, now: Instant) -> u32 {
         let mut inner = self.lock();
         while inner.reserved.front().is_some_and(|until| *until <= now) {
             inner.reserved.pop_front();
@@ -670,20 +666,11 @@ impl WorkerState {
     }
 
     fn report(&self, now: Instant) -> (WorkerReport, ReportDetails) {
-        let free = if self.lock().has_legacy_dispatcher {
-            self.crew.free(now)
-        } else {
-            self.unreserved(now)
-        };
+        let free = self.unreserved(now);
         let mut inner = self.lock();
         inner.details.is_away = inner.attention(now) == Attention::Away;
-        let per_second = |interval: Duration| {
-            let rate = 1_000_000_000_u128.div_ceil(interval.as_nanos().max(1));
-            u32::try_from(rate).unwrap_or(u32::MAX)
-        };
         let report = WorkerReport {
             free,
-            rate: inner.details.interval.map(per_second),
             ..inner.report.clone()
         };
         let waiting = inner.waiting.iter().filter(|job| job.content.is_suspect);
@@ -692,7 +679,7 @@ impl WorkerState {
             ..inner.suspects
         };
         let details = ReportDetails {
-            suspects: Some(suspects),
+            suspects,
             is_draining: inner.is_stopped || inner.is_gated,
             is_isolating: inner.isolated > 0
                 || inner.waiting.iter().any(|job| job.content.is_isolated),
@@ -739,7 +726,6 @@ impl From<Client> for ReplyTo {
         match client {
             Client::Single(responder, _) => ReplyTo::Client(responder),
             Client::Keyed(assembly) => ReplyTo::Keyed(assembly),
-            Client::Unleased(id) => ReplyTo::Unleased(id),
             Client::Leased(lease) => ReplyTo::Leased(lease),
         }
     }
@@ -794,7 +780,7 @@ impl Inner {
     fn attention(&self, now: Instant) -> Attention {
         match self.polling {
             _ if self.grace_ends_at().is_none_or(|at| now < at) => Attention::Waiting,
-            Polling::Asked { .. } if !self.has_legacy_dispatcher => Attention::Away,
+            Polling::Asked { .. } => Attention::Away,
             _ => Attention::Busy,
         }
     }

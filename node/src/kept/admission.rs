@@ -8,7 +8,7 @@ use rolecast_kept::{
 };
 use rolecast_membership::RoleName;
 
-use super::{KeptError, KeptStart, client, compat};
+use super::{KeptError, KeptStart, client};
 use crate::jobs::Gate;
 use crate::node::layer::Core;
 
@@ -84,7 +84,6 @@ impl Admission {
             Ok(Reply::NoConsumer) => self.era,
             Ok(Reply::Wait) => None,
             Ok(_) => return Err(KeptError::unexpected()),
-            Err(KeptError::NeedsUpgrade) => Some(compat::admit_without_check_in(self).await?),
             Err(error) => return Err(error),
         };
         // The era is recorded only afterwards, so the next check-in repeats a tuning that fails.
@@ -187,11 +186,9 @@ impl Admission {
     pub(super) async fn subscribe(&self) -> Result<(), KeptError> {
         let consumer = self.consumer.clone();
         let settings = self.settings.clone();
-        let query = Query::SubscribeFrom(consumer, settings, self.start.into());
-        match client::change(&self.core, &query, self.timeout).await {
-            Err(KeptError::NeedsUpgrade) => compat::subscribe_without_start(self).await,
-            changed => changed.map(drop),
-        }
+        let query = Query::Subscribe(consumer, settings, self.start.into());
+        client::change(&self.core, &query, self.timeout).await?;
+        Ok(())
     }
 
     /// Keeps checking in, and lets the worker take jobs while it is admitted. It ends with the worker.

@@ -22,7 +22,6 @@ use tokio::time::Instant;
 
 use super::KeptError;
 use super::client::{Attempts, PAUSE, is_transient};
-use super::compat;
 use crate::error::NotSent;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -59,17 +58,10 @@ pub(super) struct Placed {
     pub(super) replaced: u64,
 }
 
-/// The options that all messages of a batch share.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct BatchOptions {
-    pub(super) store: StoreOptions,
-    pub(super) frees_ids: bool,
-}
-
 struct Outgoing {
     role: RoleName,
     message: Message,
-    options: BatchOptions,
+    options: StoreOptions,
     began: Instant,
     timeout: Timeout,
     deadline: Instant,
@@ -94,7 +86,7 @@ pub(super) async fn store(
     core: &Core,
     role: RoleName,
     message: Message,
-    options: BatchOptions,
+    options: StoreOptions,
     timeout: Timeout,
 ) -> Result<Placed, KeptError> {
     let unsent = &core.keepers().unsent;
@@ -239,7 +231,7 @@ impl Batcher {
             let needs_next_batch = |first: &Outgoing| {
                 bytes > BatchBuilder::BYTES_MAX
                     || first.options != next.options
-                    || next.options.store.reschedules && first.role != next.role
+                    || next.options.reschedules && first.role != next.role
             };
             if batch.first().is_some_and(needs_next_batch) {
                 self.waiting.push_front(next);
@@ -262,7 +254,6 @@ impl Batcher {
         let mut attempts = Attempts::new();
         let mut query = Bytes::new();
         let mut full_until = None;
-        attempts.needs_upgrade = batch.iter().any(Outgoing::needs_upgrade);
         let mut error = backlog_error();
         loop {
             if !attempts.is_unknown {
@@ -290,10 +281,12 @@ impl Batcher {
             } else {
                 attempts.next(&self.core, &query, deadline).await
             };
-            error = match reply.map(Reply::split_annotations) {
-                Ok((Reply::Stored(outcomes), added)) => return self.answer(batch, outcomes, added),
-                Ok((Reply::FullWithRepeats(known), added)) => {
-                    let times = added.map(|added| added.stored_ms);
+            error = match reply {
+                Ok(Reply::Stored(outcomes, added)) => {
+                    return self.answer(batch, outcomes, padded(added));
+                }
+                Ok(Reply::FullWithRepeats(known, added)) => {
+                    let times = padded(added).map(|added| added.stored_ms);
                     answer_repeats(&mut batch, known.into_iter().zip(times));
                     KeptError::Full
                 }
@@ -389,29 +382,12 @@ impl Batcher {
             builder.push(&outgoing.role, &outgoing.message);
         }
         self.number += 1;
-        let special = batch.iter().find(|outgoing| outgoing.needs_upgrade());
-        let options = special.map(|outgoing| outgoing.options);
-        let sender = self.sender;
-        let number = self.number;
-        let batch = builder.finish();
-        encode(&match options {
-            Some(options) if options.frees_ids => Query::StoreFreeingIds {
-                sender,
-                number,
-                batch,
-                options: options.store,
-            },
-            Some(options) => Query::StoreWith {
-                sender,
-                number,
-                batch,
-                options: options.store,
-            },
-            None => Query::Store {
-                sender,
-                number,
-                batch,
-            },
+        encode(&Query::Store {
+            sender: self.sender,
+            number: self.number,
+            batch: builder.finish(),
+            // All messages of a batch have the same options.
+            options: batch.first().map(|first| first.options).unwrap_or_default(),
         })
     }
 
@@ -504,10 +480,6 @@ impl Outgoing {
         }
     }
 
-    fn needs_upgrade(&self) -> bool {
-        self.options.frees_ids || compat::needs_store_with(&self.message, self.options.store)
-    }
-
     fn is_awaited(&self) -> bool {
         self.done.is_some()
     }
@@ -521,6 +493,13 @@ fn expire_total_timeouts<'a>(messages: impl Iterator<Item = &'a mut Outgoing>, e
     for message in messages.filter(|message| matches!(message.timeout, Timeout::Total(_))) {
         message.fail_if_overdue(overdue_at, error);
     }
+}
+
+/// The annotations of a reply, and blank ones for all further messages.
+fn padded(annotations: Vec<Annotation>) -> impl Iterator<Item = Annotation> {
+    annotations
+        .into_iter()
+        .chain(std::iter::repeat(Annotation::default()))
 }
 
 /// Answers the senders of the messages that were stored before. `known` has the position and the time of each.

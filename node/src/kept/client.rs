@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_kept::{ConsumerId, DEFAULT_CONSUMER, Query, Reply, Trouble};
-use rolecast_membership::{INTERNAL_PREFIX, Right, RoleName, RoleNameError};
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, Right, RoleName, RoleNameError};
 use tokio::time::Instant;
 
-use super::finding::{Address, KnownLeader};
+use super::finding::KnownLeader;
 use super::{KeptError, keeper_channel};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::encode;
 use crate::runtime::timeout::Timeout;
+use crate::runtime::{decode, encode};
 
 /// The timeout of a query's first try. It doubles after each try without a reply, to allow for slow links and disks.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_500);
@@ -30,8 +30,6 @@ pub(super) struct Attempts {
     pub(super) is_unknown: bool,
     /// How long a keeper may delay its reply, as in a long poll.
     pub(super) wait: Duration,
-    /// Whether the keepers of earlier releases refuse the query, because they do not know it.
-    pub(super) needs_upgrade: bool,
     /// Whether a short query overtakes queued data.
     pub(super) is_urgent: bool,
     /// Whether a try outlasts its timeout and the deadline while a long query or reply is on its way.
@@ -99,8 +97,7 @@ pub(super) async fn change(
     let mut attempts = Attempts::new();
     let reply = attempts.until(core, query, deadline_in(timeout)).await;
     reply.map_err(|error| {
-        // Upgrades are never undone, so after `NeedsUpgrade` no earlier try can have taken effect.
-        if attempts.is_unknown && error != KeptError::NeedsUpgrade {
+        if attempts.is_unknown {
             error.into_unknown()
         } else {
             error
@@ -114,7 +111,6 @@ impl Attempts {
             unanswered: 0,
             is_unknown: false,
             wait: Duration::ZERO,
-            needs_upgrade: false,
             is_urgent: false,
             awaits_transfer: false,
             overtime: Duration::ZERO,
@@ -129,7 +125,6 @@ impl Attempts {
         query: &Query,
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
-        self.needs_upgrade = query.may_need_upgrade();
         let query = encode(query);
         loop {
             match self.next(core, &query, deadline).await {
@@ -149,7 +144,7 @@ impl Attempts {
         deadline: Instant,
     ) -> Result<Reply, KeptError> {
         let leader = self.leader.as_deref().unwrap_or(&core.keepers().leader);
-        let address = leader.find(core, deadline).await?;
+        let node = leader.find(core, deadline).await?;
         let within = ANSWERED_WITHIN * (1 << self.unanswered.min(DOUBLINGS_MAX));
         let delay = leader.delay();
         let within = deadline.min(deadline_in(
@@ -162,15 +157,13 @@ impl Attempts {
         } else {
             Timeout::Total(left)
         };
-        let reply = request(core, address, query.clone(), timeout, self.is_urgent).await;
+        let reply = request(core, node, query.clone(), timeout, self.is_urgent).await;
         self.overtime = within.elapsed();
         if !delay.is_zero() && Instant::now() < late_at {
             leader.on_quick_answer();
         }
         let error = match reply {
             Ok(Reply::Elsewhere(_)) => KeptError::unavailable(Trouble::Electing),
-            // This node has already checked its rights, so a refusal means that the keeper does not know the query.
-            Ok(Reply::Refused) if self.needs_upgrade => return Err(KeptError::NeedsUpgrade),
             Ok(reply) => match into_result(reply) {
                 Err(error) if is_transient(&error) => error,
                 answered => return answered,
@@ -181,7 +174,7 @@ impl Attempts {
             self.unanswered += 1;
             self.is_unknown = true;
         }
-        leader.forget(address);
+        leader.forget(node);
         Err(error)
     }
 }
@@ -199,7 +192,6 @@ pub(super) fn into_result(reply: Reply) -> Result<Reply, KeptError> {
             reason: "the keepers' leader has changed".to_owned(),
         },
         Reply::Full => KeptError::Full,
-        Reply::NeedsUpgrade => KeptError::NeedsUpgrade,
         Reply::Refused => KeptError::invalid("the keepers do not allow this process to do that"),
         Reply::Limit(limit) => KeptError::Limit {
             reason: limit.to_string(),
@@ -211,30 +203,29 @@ pub(super) fn into_result(reply: Reply) -> Result<Reply, KeptError> {
 /// Sends a query to one keeper.
 pub(super) async fn ask(
     core: &Core,
-    address: Address,
+    node: NodeId,
     query: Bytes,
     deadline: Instant,
 ) -> Result<Reply, KeptError> {
     let left = deadline.saturating_duration_since(Instant::now());
-    request(core, address, query, Timeout::Total(left), false).await
+    request(core, node, query, Timeout::Total(left), false).await
 }
 
 async fn request(
     core: &Core,
-    address: Address,
+    node: NodeId,
     query: Bytes,
     timeout: Timeout,
     is_urgent: bool,
 ) -> Result<Reply, KeptError> {
-    let node = address.node;
-    match keeper_channel(core, address.seat)
+    match keeper_channel(core)
         .request(query)
         .to(node)
         .urgent(is_urgent)
         .within(timeout)
         .await
     {
-        Ok(reply) => Reply::decode(&reply.payload).ok_or_else(KeptError::unexpected),
+        Ok(reply) => decode(&reply.payload).ok_or_else(KeptError::unexpected),
         Err(SendError::NotSent(error @ (NotSent::Closed(_) | NotSent::TooLarge { .. }))) => {
             Err(error.into())
         }

@@ -5,11 +5,9 @@
 //!
 //! A commit costs as much CPU time as dozens of messages. So while the workers have plenty to do, the task defers its reports, and many attempts end and begin in one commit.
 
-mod compat;
-
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order, Properties, SCHEDULED_FOR_HEADER};
@@ -19,11 +17,11 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::compat::{Censuses, terms_for};
 use super::message_id;
 use super::thread::{Input, Inputs};
 use crate::jobs::{
-    Attempt, Backlog, BacklogKey, GrantedSlot, Holder, KeptWorker, Slot, workers_channel,
+    Attempt, Backlog, BacklogKey, GrantedSlot, Holder, KeptAttempt, KeptWorker, Slot,
+    workers_channel,
 };
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -49,8 +47,9 @@ struct DeliveryTask {
     inputs: Inputs,
     fence: Fence,
     channel: Channel,
-    workers: BTreeSet<NodeId>,
-    censuses: Censuses,
+    /// The nodes with workers, each with the task that gives it this leader's fence.
+    workers: BTreeMap<NodeId, AbortHandle>,
+    announcements: JoinSet<()>,
     /// One open request for each attempt that is at a worker.
     requests: JoinSet<AttemptEnd>,
     /// What the keeper has not been told yet.
@@ -94,8 +93,6 @@ struct Offer {
 enum OfferStage {
     /// The message waits for a slot.
     Queued(BacklogKey),
-    /// The message has a slot, and waits for [`Order::Proceed`]. Only [`compat`] uses this stage.
-    Recording(Box<Slot>),
     Sent {
         request: AbortHandle,
         /// If the worker returns the message, whether it goes back to the keeper instead of to another worker.
@@ -107,8 +104,6 @@ enum OfferStage {
 struct AttemptEnd {
     attempt: AttemptId,
     outcome: Outcome,
-    /// The worker, if it has no lease and waits for a confirmation; see [`compat`].
-    leaving: Option<NodeId>,
 }
 
 /// Serves a consumer until [`Order::Retire`]. If `orders` closes instead, the leader is stopping, and the task first reports the state of its attempts.
@@ -135,8 +130,8 @@ pub(super) async fn run(
         inputs,
         fence,
         channel,
-        workers: BTreeSet::new(),
-        censuses: Censuses::default(),
+        workers: BTreeMap::new(),
+        announcements: JoinSet::new(),
         requests: JoinSet::new(),
         events: Vec::new(),
         slot_sender,
@@ -177,7 +172,7 @@ pub(super) async fn run(
                 Some(order) => task.carry_out(order),
                 None => return task.stop().await,
             },
-            Some(found) = task.censuses.next() => task.events.extend(found),
+            Some(_) = task.announcements.join_next() => {}
             Some(first) = task.requests.join_next() => {
                 task.on_requests_ended(first.ok());
                 task.use_slots(None);
@@ -205,9 +200,6 @@ impl DeliveryTask {
                     .core
                     .spawn(async move { worker.cancel(attempt).await });
             }
-            Order::Proceed(position) => self.send_recorded(position),
-            Order::Follow(attempt, worker) => self.follow_unleased(attempt, worker),
-            Order::Confirm(attempt, worker) => self.confirm_unleased(attempt, worker),
             Order::Serve(_) | Order::Retire => {}
         }
     }
@@ -221,15 +213,16 @@ impl DeliveryTask {
     }
 
     fn on_worker_change(&mut self, change: HolderChange) {
-        match change {
+        let former = match change {
             HolderChange::Came(node) => {
-                self.workers.insert(node);
-                self.censuses.start(self.worker(node));
+                let announcement = self.worker(node).announce_leader();
+                self.workers
+                    .insert(node, self.announcements.spawn(announcement))
             }
-            HolderChange::Went(node) => {
-                self.workers.remove(&node);
-                self.censuses.abort(node);
-            }
+            HolderChange::Went(node) => self.workers.remove(&node),
+        };
+        if let Some(announcement) = former {
+            announcement.abort();
         }
         self.report_workers();
     }
@@ -255,8 +248,10 @@ impl DeliveryTask {
     }
 
     fn report_workers(&self) {
-        self.inputs
-            .send(Input::Workers(self.id.clone(), self.workers.clone()));
+        self.inputs.send(Input::Workers(
+            self.id.clone(),
+            self.workers.keys().copied().collect(),
+        ));
     }
 
     /// Tells the keeper how many messages are wanted, if that has changed by much.
@@ -360,13 +355,8 @@ impl DeliveryTask {
             return self.retract(position);
         }
         let delivery = &offer.delivery;
-        if terms_for(delivery, &slot).is_some() {
-            self.events
-                .push((delivery.attempt, AttemptEvent::Leased(slot.worker)));
-        } else if let Some(stage) = compat::assign(delivery, slot, &mut self.events) {
-            offer.stage = stage;
-            return;
-        }
+        self.events
+            .push((delivery.attempt, AttemptEvent::Assigned(slot.worker)));
         let request = send(
             Arc::clone(&self.context),
             Arc::clone(delivery),
@@ -402,9 +392,6 @@ impl DeliveryTask {
             }
         }
         self.note_end(attempt, end.outcome);
-        if let Some(worker) = end.leaving {
-            self.events.push((attempt, AttemptEvent::Leaving(worker)));
-        }
     }
 
     fn note_end(&mut self, attempt: AttemptId, outcome: Outcome) {
@@ -473,7 +460,6 @@ impl Offer {
     fn withdraw(self, backlog: &Backlog) {
         match self.stage {
             OfferStage::Queued(key) => backlog.remove(&self.delivery.restriction, key),
-            OfferStage::Recording(slot) => backlog.offer(*slot),
             OfferStage::Sent { request, .. } => request.abort(),
         }
     }
@@ -498,7 +484,6 @@ async fn send(
         key: (!properties.key.is_empty()).then(|| properties.key.to_owned()),
         group: properties.group().map(str::to_owned),
     };
-    let leaving = OnceLock::new();
     let outcome = Attempt {
         core: &context.core,
         backlog: &context.backlog,
@@ -508,13 +493,14 @@ async fn send(
         restriction: &delivery.restriction,
         begin_by: None,
         holder: Holder::Keepers {
-            origin: properties.origin,
-            job: &job,
-            attempt: *attempt,
-            fence: delivery.fence,
-            lease: terms_for(&delivery, &slot).map(|terms| (&context.consumer, terms)),
+            attempt: Box::new(KeptAttempt {
+                origin: properties.origin,
+                job,
+                consumer: context.consumer.name.clone(),
+                terms: delivery.terms,
+                fence: delivery.fence,
+            }),
             may_reuse_slot,
-            leaving: &leaving,
         },
         payload,
         headers: &headers_for_worker(&properties),
@@ -527,7 +513,6 @@ async fn send(
     AttemptEnd {
         attempt: *attempt,
         outcome,
-        leaving: leaving.into_inner(),
     }
 }
 

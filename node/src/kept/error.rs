@@ -43,11 +43,6 @@ pub enum KeptError {
         /// The role.
         role: RoleName,
     },
-    /// Nothing was done: some keeper runs a release that lacks this feature.
-    #[error(
-        "the keepers cannot do that yet: upgrade all of them, remove `store-format`, and let all run at the same time"
-    )]
-    NeedsUpgrade,
     /// A [backup](crate::Node::backup_store) could not be written.
     #[error("{reason}")]
     Backup {

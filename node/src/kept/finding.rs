@@ -4,18 +4,16 @@
 //! So while the keepers are down, a message is known not to be stored.
 //! A node keeps using the same store while any keeper has it, or while another store's leader remembers it as a rival.
 
-use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_kept::{Affiliation, KeeperStatus, Participation, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
-use rolecast_quorum::SEATS_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::client::ask;
-use super::{KeptError, compat, keeper_channel};
+use super::{KeptError, keeper_channel};
 use crate::error::NotSent;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -29,19 +27,10 @@ const DELAY_MAX: Duration = Duration::from_secs(40);
 const SILENT: &str = "no keeper answers";
 const GONE: &str = "the store that this node has used is gone, and the mesh has another one: start the keepers of the former, or restart this node to use the other";
 
-/// How a keeper is reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Address {
-    pub(super) node: NodeId,
-    /// Set for a keeper of an earlier release, which is reached through the role of this seat.
-    pub(super) seat: Option<u8>,
-}
-
 /// One keeper's answer to a query for its status.
 pub(super) struct Probe {
-    pub(super) address: Address,
-    /// The keeper's seat; 0 if it has not answered and holds no seat's role.
-    pub(super) seat: u8,
+    pub(super) node: NodeId,
+    /// `None` if the keeper has not answered.
     pub(super) status: Option<KeeperStatus>,
 }
 
@@ -55,7 +44,7 @@ pub(super) struct KnownLeader {
 
 #[derive(Clone, Copy, Default)]
 struct Known {
-    address: Option<Address>,
+    node: Option<NodeId>,
     /// The id of the last store that this node has used.
     store: Option<u64>,
     /// How much later than usual the leader may answer, because the disks are slow.
@@ -69,17 +58,17 @@ impl KnownLeader {
         leader
     }
 
-    pub(super) async fn find(&self, core: &Core, deadline: Instant) -> Result<Address, KeptError> {
-        let known = || self.known().address;
-        if let Some(address) = known() {
-            return Ok(address);
+    pub(super) async fn find(&self, core: &Core, deadline: Instant) -> Result<NodeId, KeptError> {
+        let known = || self.known().node;
+        if let Some(node) = known() {
+            return Ok(node);
         }
         let began = Instant::now();
         let find = async {
             let mut failure = self.search.lock().await;
             // Another query may have searched while this one waited for the lock.
-            if let Some(address) = known() {
-                return Ok(address);
+            if let Some(node) = known() {
+                return Ok(node);
             }
             if let Some((_, error)) = failure.as_ref().filter(|(at, _)| *at > began) {
                 return Err(error.clone());
@@ -88,11 +77,11 @@ impl KnownLeader {
             match search(core, own).await {
                 Ok(leader) => {
                     *self.known() = Known {
-                        address: Some(leader.address),
+                        node: Some(leader.node),
                         store: leader.store().or(own),
                         delay: leader.delay(),
                     };
-                    Ok(leader.address)
+                    Ok(leader.node)
                 }
                 Err(error) => {
                     *failure = Some((Instant::now(), error.clone()));
@@ -123,8 +112,8 @@ impl KnownLeader {
     }
 
     /// Stops using a keeper, unless another query has found the next leader already.
-    pub(super) fn forget(&self, address: Address) {
-        self.known().address.take_if(|known| *known == address);
+    pub(super) fn forget(&self, node: NodeId) {
+        self.known().node.take_if(|known| *known == node);
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -136,6 +125,11 @@ impl KnownLeader {
 impl Probe {
     pub(super) fn affiliation(&self) -> Option<Affiliation> {
         self.status.as_ref()?.affiliation
+    }
+
+    /// The keeper's seat, if it has answered.
+    pub(super) fn seat(&self) -> Option<u8> {
+        Some(self.status.as_ref()?.seat)
     }
 
     fn store(&self) -> Option<u64> {
@@ -180,9 +174,7 @@ async fn search(core: &Core, own: Option<u64>) -> Result<Probe, KeptError> {
                 && probe
                     .affiliation()
                     .is_none_or(|affiliation| affiliation.rival.is_none());
-            if probe.is_leader()
-                && (is_own || is_alone && (own.is_none() || probe.store().is_none()))
-            {
+            if probe.is_leader() && (is_own || is_alone && own.is_none()) {
                 return Ok(probe);
             }
             answers.push(probe);
@@ -201,9 +193,7 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
         answers.retain(is_own);
     } else if answers.iter().any(Probe::has_held_messages) {
         // Ignore the keepers of an empty store, which will give way to the store with messages.
-        let is_mixed = answers.iter().any(compat::may_share_store_with_old_keepers);
-        answers
-            .retain(|probe| probe.has_held_messages() || is_mixed && probe.affiliation().is_none());
+        answers.retain(Probe::has_held_messages);
     }
     let leaders = answers.iter().filter(|probe| probe.is_leader());
     let mut rivals = leaders.filter_map(|leader| leader.affiliation()?.rival);
@@ -241,39 +231,20 @@ fn choose(mut answers: Vec<Probe>, own: Option<u64>) -> Result<Probe, Trouble> {
     Err(worst.unwrap_or_else(|| Trouble::Stopped(SILENT.to_owned())))
 }
 
-/// The address of each keeper, and the seat whose role it holds, or 0.
-pub(super) async fn keepers_in_mesh(core: &Core) -> Vec<(Address, u8)> {
-    let mut keepers = BTreeMap::new();
-    // A keeper registers the shared role before its seat's role. Reading them in reverse order never mistakes it for an earlier release.
-    for role in (1..=SEATS_MAX).map(Some).chain([None]) {
-        for node in keeper_channel(core, role).callable().await {
-            let address = Address { node, seat: role };
-            let known = keepers.entry(node).or_insert((address, role.unwrap_or(0)));
-            // The role of all keepers comes last, so its address wins, and the seat stays.
-            known.0 = address;
-        }
-    }
-    keepers.into_values().collect()
-}
-
 /// Asks every keeper for its status; returns the answers to come, and their number.
 async fn probe_all(core: &Core) -> Result<(FutureSet<Probe>, usize), KeptError> {
-    let keepers = keepers_in_mesh(core).await;
+    let keepers = keeper_channel(core).callable().await;
     let count = keepers.len();
     let mut probes = FutureSet::new();
-    for (address, seat) in keepers {
+    for node in keepers {
         let core = core.clone();
         probes.push(async move {
             let within = deadline_in(STATUS_WITHIN + core.electors().timing.slack);
-            let status = match ask(&core, address, encode(&Query::Status), within).await {
+            let status = match ask(&core, node, encode(&Query::Status), within).await {
                 Ok(Reply::Status(status)) => Some(status),
                 _ => None,
             };
-            Probe {
-                address,
-                seat: status.as_ref().map_or(seat, |status| status.seat),
-                status,
-            }
+            Probe { node, status }
         });
     }
     match count {

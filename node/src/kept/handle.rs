@@ -541,8 +541,6 @@ impl Purge {
     }
 
     /// Only dead letters. It spares one for which another consumer still waits, or whose job has a result.
-    ///
-    /// Keepers of release 0.1.4 or earlier refuse it with [`KeptError::NeedsUpgrade`].
     pub fn dead(mut self) -> Self {
         self.is_dead_only = true;
         self
@@ -628,7 +626,7 @@ impl IntoFuture for Purge {
             let (mut selection, scope) = self.checked()?;
             let mut total = 0_u64;
             while !selection.positions.is_empty() {
-                let query = purge_query(selection.clone(), scope);
+                let query = Query::Purge(selection.clone(), scope);
                 let reply = client::change(&self.kept.core, &query, DEFAULT_TIMEOUT).await?;
                 let Reply::Purged(count, rest) = reply else {
                     return Err(KeptError::unexpected());
@@ -638,23 +636,6 @@ impl IntoFuture for Purge {
             }
             Ok(total)
         })
-    }
-}
-
-fn purge_query(selection: PurgeSelection, scope: PurgeScope) -> Query {
-    match scope {
-        PurgeScope::All => Query::Purge {
-            role: selection.role,
-            positions: selection.positions,
-            older_ms: selection.older_ms,
-            conditions: selection.conditions,
-        },
-        PurgeScope::Finished => Query::PurgeFinished {
-            role: selection.role,
-            positions: selection.positions,
-            older_ms: selection.older_ms,
-        },
-        PurgeScope::Dead => Query::PurgeDead(selection),
     }
 }
 

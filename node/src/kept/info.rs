@@ -9,11 +9,13 @@ use rolecast_kept::{
 };
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Filter;
+use rolecast_quorum::SEATS_MAX;
 
 use super::client::{self, PAUSE, ask, into_result, is_transient};
 use super::finding::{Probe, collect_probes};
 use super::{Kept, KeptError};
 use crate::Node;
+use crate::electors::size::claimants;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
@@ -112,17 +114,15 @@ pub struct KeeperInfo {
     pub is_ready: bool,
     /// What it does for its store.
     pub standing: KeeperStanding,
-    /// The id of the store in its directory; `None` if that is empty, or the keeper is silent or of release 0.1.3 or earlier.
+    /// The id of the store in its directory; `None` if that is empty, or the keeper is silent.
     pub store: Option<u64>,
     /// Whether that store has ever held a message.
     pub has_held_messages: bool,
-    /// The store format of its directory, if the keeper reports it.
+    /// The store format of its directory, if the keeper answers and has opened that.
     pub format: Option<u8>,
-    /// Whether it [keeps the store](crate::NodeBuilder::store_format) from changing to the latest format.
-    pub holds_format_back: bool,
     /// For the leader, the size of the last batch that it has refused, while the store still has no room for that batch.
     pub refused_bytes: Option<u64>,
-    /// How many syncs it has made since it started. Releases up to 0.1.3 report 0 for this and for the fields below.
+    /// How many syncs it has made since it started.
     pub syncs: u64,
     /// The total time of those syncs.
     pub synced: Duration,
@@ -132,7 +132,7 @@ pub struct KeeperInfo {
     pub disk_wait: Option<Duration>,
     /// How often it has seen the leader change since it started.
     pub leader_changes: u64,
-    /// How many messages have expired unprocessed since its store got format 4. A message counts once for each consumer that had not finished it, or once if there was none.
+    /// How many messages have expired unprocessed in its store. A message counts once for each consumer that had not finished it, or once if there was none.
     pub expired: u64,
     /// The age of the last [id](crate::KeptMulticast::id) that its store has forgotten to make room, if that was within the last day.
     pub evicted_id_age: Option<Duration>,
@@ -170,8 +170,6 @@ pub struct StoreRecovery {
     pub has_gaps: bool,
     /// The age of the copy's last entry, if what was confirmed since then may be lost.
     pub lost_since: Option<Duration>,
-    /// Whether the store works, and was resized since its last recovery. Release 0.1.3 needed a recovery after a resize.
-    pub follows_resize: bool,
 }
 
 impl Kept {
@@ -218,8 +216,15 @@ impl Node {
     pub async fn keepers(&self) -> Vec<KeeperInfo> {
         let core = self.core();
         let probes = collect_probes(&core).await.unwrap_or_default();
-        let probes = probes.into_iter().filter(|probe| probe.seat > 0);
-        let mut all = Vec::from_iter(probes.map(KeeperInfo::new));
+        let mut all = Vec::new();
+        for Probe { node, status } in probes {
+            all.extend(match status {
+                Some(status) => Some(KeeperInfo::of(node, status)),
+                None => claimed_seat(&core, node)
+                    .await
+                    .map(|seat| KeeperInfo::silent(node, seat)),
+            });
+        }
         name_lost_leaders(&mut all);
         let used = core.keepers().leader.store();
         all.sort_by_key(|keeper| {
@@ -305,6 +310,16 @@ impl Node {
     }
 }
 
+/// The seat that a node's elector claims, which is that of its keeper too.
+async fn claimed_seat(core: &Core, node: NodeId) -> Option<u8> {
+    for seat in 1..=SEATS_MAX {
+        if claimants(core, seat).await.contains(&node) {
+            return Some(seat);
+        }
+    }
+    None
+}
+
 /// A keeper that hears no leader cannot tell an election from a cut link. The answer of a working leader can.
 fn name_lost_leaders(keepers: &mut [KeeperInfo]) {
     let electing = Some(Trouble::Electing.to_string());
@@ -372,8 +387,8 @@ async fn try_recover(core: &Core, is_dry_run: bool) -> Result<Recovery, KeptErro
     if rivals.any(|rival| rival.is_present) {
         return Err(KeptError::unavailable(Trouble::two_stores()));
     }
-    for Probe { address, .. } in answering {
-        match into_result(ask(core, address, query.clone(), deadline_in(RECOVERED_WITHIN)).await?) {
+    for Probe { node, .. } in answering {
+        match into_result(ask(core, node, query.clone(), deadline_in(RECOVERED_WITHIN)).await?) {
             Ok(Reply::Recovery(recovery)) => return Ok(recovery),
             Ok(_) => {}
             Err(refusal) => error = refusal,
@@ -437,10 +452,8 @@ impl KeeperInfo {
     /// A disk whose [recent syncs](Self::recent_sync) take this long is slow.
     pub const SLOW_SYNC: Duration = Health::SLOW_SYNC;
 
-    fn new(probe: Probe) -> Self {
-        let Probe { seat, status, .. } = probe;
-        let node = probe.address.node;
-        let silent = || KeeperInfo {
+    fn silent(node: NodeId, seat: u8) -> Self {
+        KeeperInfo {
             seat,
             seats: 0,
             node,
@@ -456,7 +469,6 @@ impl KeeperInfo {
             store: None,
             has_held_messages: false,
             format: None,
-            holds_format_back: false,
             refused_bytes: None,
             syncs: 0,
             synced: Duration::ZERO,
@@ -466,8 +478,7 @@ impl KeeperInfo {
             expired: 0,
             evicted_id_age: None,
             others: Vec::new(),
-        };
-        status.map_or_else(silent, |status| KeeperInfo::of(node, status))
+        }
     }
 
     fn of(node: NodeId, status: KeeperStatus) -> Self {
@@ -484,15 +495,14 @@ impl KeeperInfo {
             store: affiliation.and_then(|own| own.store),
             has_held_messages: affiliation.is_some_and(|own| own.has_held_messages),
             format: affiliation.map(|own| own.format.number()),
-            holds_format_back: affiliation.is_some_and(|own| !own.format_max.is_latest()),
             refused_bytes: status.health.refused_bytes,
             syncs: status.health.syncs,
             synced: status.health.synced,
             recent_sync: status.health.recent_sync,
             disk_wait: status.health.disk_wait,
             leader_changes: status.health.leader_changes,
-            expired: status.losses.map_or(0, |losses| losses.expired),
-            evicted_id_age: status.losses.and_then(|losses| losses.evicted_id_age),
+            expired: status.losses.expired,
+            evicted_id_age: status.losses.evicted_id_age,
             others: Vec::new(),
             seat: status.seat,
             seats: status.seats,
@@ -522,7 +532,6 @@ impl StoreRecovery {
             unreadable: recovery.unreadable,
             has_gaps: recovery.has_gaps,
             lost_since: recovery.lost_since_ms.map(Duration::from_millis),
-            follows_resize: recovery.follows_resize,
         }
     }
 }
@@ -544,7 +553,7 @@ mod tests {
             commit_index: 0,
             affiliation: None,
             health: Health::default(),
-            losses: None,
+            losses: rolecast_kept::Losses::default(),
         };
         KeeperInfo::of("00".repeat(32).parse().unwrap(), status)
     }

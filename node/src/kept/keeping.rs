@@ -1,23 +1,21 @@
 //! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and starts a task for each consumer.
 //!
 //! A leader's entries travel as a request, and the follower's next packet as the reply. As two unicasts, each would cost a further datagram for its confirmation.
-//! The reply is empty if another such request comes first. All other packets, and all for keepers of earlier releases, are unicasts.
+//! The reply is empty if another such request comes first. All other packets are unicasts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_kept::{ConsumerId, KeeperStatus, Order, Query, Release, Reply, Trouble};
+use rolecast_kept::{ConsumerId, KeeperStatus, Order, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
-use rolecast_quorum::SEATS_MAX;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::delivering;
-use super::finding::keepers_in_mesh;
 use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
-use super::{compat, keeper_channel, keeper_role};
+use super::{keeper_channel, keeper_role};
 use crate::node::layer::{Core, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
@@ -56,7 +54,7 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
         };
         let mut task = KeeperTask {
             seat,
-            seat_inbox: None,
+            channel: keeper_channel(&core),
             peers: BTreeMap::new(),
             core,
             inputs,
@@ -67,7 +65,6 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             delivery_tasks: JoinSet::new(),
             status_query: encode(&Query::Status),
             is_hang_logged: false,
-            has_earlier_members: None,
         };
         task.run(stopping(task.core.clone(), &mut shutdown_guard))
             .await;
@@ -80,8 +77,7 @@ struct KeeperTask {
     inputs: Inputs,
     events: mpsc::UnboundedReceiver<Event>,
     seat: u8,
-    /// The inbox of the seat's role, while this keeper holds it for earlier releases; see [`compat`].
-    seat_inbox: Option<Inbox>,
+    channel: Channel,
     /// The keeper at each other node.
     peers: BTreeMap<NodeId, Peer>,
     in_flight: FutureSet<SentPacket>,
@@ -91,13 +87,10 @@ struct KeeperTask {
     delivery_tasks: JoinSet<()>,
     status_query: Bytes,
     is_hang_logged: bool,
-    /// What the keeper was last told.
-    has_earlier_members: Option<bool>,
 }
 
+#[derive(Default)]
 struct Peer {
-    channel: Channel,
-    release: Release,
     /// The peer's open request. The next packet for that peer is sent as the reply.
     responder: Option<Responder>,
 }
@@ -112,40 +105,26 @@ struct SentPacket {
 
 impl KeeperTask {
     async fn run(&mut self, stops: impl Future<Output = ()>) -> Option<()> {
-        let mut inbox = self.hold(None).await?;
-        // As futures of this task, all of these would be polled for every packet.
+        let mut inbox = self.hold().await?;
+        // As a future of this task, this would be polled for every packet.
         let mut changes = JoinSet::new();
-        for seat in (1..=SEATS_MAX).map(Some).chain([None]) {
-            changes.spawn(next_change(
-                keeper_channel(&self.core, seat).holder_changes().ok()?,
-            ));
-        }
+        changes.spawn(next_change(self.channel.holder_changes().ok()?));
         self.find_peers().await;
-        let mut review = std::pin::pin!(sleep(compat::RELEASES_REVIEWED_EVERY));
         let mut own_seat = self.core.electors().watch_own_seat();
         // The seat may have changed since the thread was started with it.
         own_seat.mark_changed();
         let mut stops = std::pin::pin!(stops);
         let mut items = Vec::new();
-        let mut seat_items = Vec::new();
         loop {
             tokio::select! {
                 biased;
-                () = &mut stops => {
-                    // Drop the seat's role first. With only that role, this keeper would look like an earlier release.
-                    self.seat_inbox = None;
-                    return None;
-                }
+                () = &mut stops => return None,
                 Some(changed) = changes.join_next() => {
                     changes.spawn(next_change(changed.ok()??));
                     self.find_peers().await;
                 }
-                () = &mut review => {
-                    review.as_mut().reset(deadline_in(compat::RELEASES_REVIEWED_EVERY));
-                    self.review_releases().await;
-                }
                 _ = own_seat.changed() => self.inputs.send(Input::Seat(*own_seat.borrow_and_update())),
-                event = self.events.recv() => self.on_event(event?).await?,
+                event = self.events.recv() => self.on_event(event?),
                 // Replies commit entries, so a flood of queries must not keep them waiting.
                 arrived = self.in_flight.next() => self.on_arrived(arrived),
                 count = inbox.next_many(&mut items, ITEMS_MAX) => {
@@ -153,18 +132,14 @@ impl KeeperTask {
                     self.log_hang();
                     items.drain(..).for_each(|item| self.on_item(item));
                 }
-                count = next_many(self.seat_inbox.as_mut(), &mut seat_items) => {
-                    (count > 0).then_some(())?;
-                    seat_items.drain(..).for_each(|item| self.on_item(item));
-                }
                 Some(_) = self.delivery_tasks.join_next() => {}
             }
         }
     }
 
-    async fn hold(&mut self, seat: Option<u8>) -> Option<Inbox> {
+    async fn hold(&mut self) -> Option<Inbox> {
         loop {
-            match self.core.hold(keeper_role(seat), 0).await {
+            match self.core.hold(keeper_role(), 0).await {
                 Ok(inbox) => return Some(inbox),
                 // The earlier registration is about to end.
                 Err(crate::RegisterError::Held { .. }) => {
@@ -176,34 +151,10 @@ impl KeeperTask {
     }
 
     async fn find_peers(&mut self) {
-        let mut nodes = BTreeMap::new();
-        self.peers.clear();
-        let keepers = keepers_in_mesh(&self.core).await;
-        let earlier = self.review_releases().await;
-        for (address, _) in keepers {
-            let node = address.node;
-            if node != self.core.id() && self.core.rights_of(node).is_all() {
-                let release = compat::release_at(address, &earlier);
-                nodes.insert(node, release);
-                let peer = Peer {
-                    channel: keeper_channel(&self.core, address.seat),
-                    release,
-                    responder: None,
-                };
-                self.peers.insert(node, peer);
-            }
-        }
-        self.inputs.send(Input::Nodes(nodes));
-    }
-
-    /// Tells the keeper whether any members run earlier releases, and returns those.
-    async fn review_releases(&mut self) -> BTreeSet<NodeId> {
-        let earlier = compat::earlier_members(&self.core).await;
-        let has_any = !earlier.is_empty();
-        if self.has_earlier_members.replace(has_any) != Some(has_any) {
-            self.inputs.send(Input::EarlierMembers(has_any));
-        }
-        earlier
+        let mut nodes = self.channel.callable().await;
+        nodes.retain(|node| *node != self.core.id() && self.core.rights_of(*node).is_all());
+        self.peers = nodes.iter().map(|node| (*node, Peer::default())).collect();
+        self.inputs.send(Input::Nodes(nodes.into_iter().collect()));
     }
 
     fn on_item(&mut self, item: InboxItem) {
@@ -264,12 +215,10 @@ impl KeeperTask {
         }
     }
 
-    /// Handles an event from the thread. Returns `None` if the node is closed.
-    async fn on_event(&mut self, event: Event) -> Option<()> {
+    /// Handles an event from the thread.
+    fn on_event(&mut self, event: Event) {
         match event {
             Event::Packet(node, packet) => self.send(node, packet),
-            Event::StandsForSeat(true) => self.seat_inbox = Some(self.hold(Some(self.seat)).await?),
-            Event::StandsForSeat(false) => self.seat_inbox = None,
             Event::Consumer(id, Order::Serve(fence)) => {
                 let (sender, orders) = mpsc::unbounded_channel();
                 let inputs = self.inputs.clone();
@@ -298,7 +247,6 @@ impl KeeperTask {
                 self.orders.clear();
             }
         }
-        Some(())
     }
 
     fn send(&mut self, node: NodeId, packet: Packet) {
@@ -310,8 +258,7 @@ impl KeeperTask {
             let _ = responder.send_reply(packet.bytes);
             return;
         }
-        let is_request = packet.has_append && compat::takes_packets_as_requests(peer.release);
-        let channel = peer.channel.clone();
+        let channel = self.channel.clone();
         let in_flight = self.in_flight_bytes.entry(node).or_default();
         if *in_flight >= IN_FLIGHT_BYTES_MAX {
             return;
@@ -321,7 +268,7 @@ impl KeeperTask {
         *in_flight += cost;
         self.in_flight.push(async move {
             // The protocol repeats lost messages.
-            let reply = if is_request {
+            let reply = if packet.has_append {
                 let request = channel.request(packet.bytes).header(PACKET_HEADER, "1");
                 let reply = request.to(node).timeout(PACKET_WITHIN).await;
                 reply.map(|reply| reply.payload).unwrap_or_default()
@@ -399,12 +346,4 @@ async fn stopping(core: Core, shutdown_guard: &mut Option<ShutdownGuard>) {
 async fn next_change(mut holders: HolderChanges) -> Option<HolderChanges> {
     holders.next().await?;
     Some(holders)
-}
-
-/// Waits for ever while there is no inbox. Cancel safe.
-async fn next_many(inbox: Option<&mut Inbox>, items: &mut Vec<InboxItem>) -> usize {
-    match inbox {
-        Some(inbox) => inbox.next_many(items, ITEMS_MAX).await,
-        None => std::future::pending().await,
-    }
 }

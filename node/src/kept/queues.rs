@@ -91,7 +91,7 @@ impl Queue {
     /// The jobs that are running, retrying or scheduled, in this order, each with its last error.
     ///
     /// It lists up to 1,000 kept jobs, 1,000 running jobs of each worker, and 100 retrying jobs of each client.
-    /// A worker has no last error for a running job that is not kept, and nodes of earlier releases list nothing.
+    /// A worker has no last error for a running job that is not kept.
     /// Cancel safe.
     ///
     /// # Errors
@@ -133,7 +133,6 @@ impl Queue {
 /// Queries the leader with at most one retry, so that listing queues does not wait for keepers that are down.
 async fn ask_once(core: &Core, query: &Query) -> Result<Reply, KeptError> {
     let mut attempts = Attempts::new();
-    attempts.needs_upgrade = query.may_need_upgrade();
     let query = encode(query);
     let deadline = deadline_in(ANSWERED_WITHIN + core.electors().timing.slack);
     match attempts.next(core, &query, deadline).await {
@@ -208,7 +207,7 @@ async fn kept_jobs(core: &Core, queue: &RoleName) -> Result<Vec<JobInfo>, KeptEr
     match ask_once(core, &Query::Jobs(consumer)).await {
         Ok(Reply::Jobs(jobs)) => Ok(jobs),
         Ok(_) => Err(KeptError::unexpected()),
-        Err(KeptError::NoKeepers | KeptError::NeedsUpgrade) => Ok(Vec::new()),
+        Err(KeptError::NoKeepers) => Ok(Vec::new()),
         Err(KeptError::Unknown { reason }) => Err(KeptError::Unavailable { reason }),
         Err(error) => Err(error),
     }

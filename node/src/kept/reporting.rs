@@ -261,7 +261,6 @@ impl Node {
                 terms,
             })),
             Ok(_) => Err(KeptError::unexpected()),
-            Err(KeptError::NeedsUpgrade) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -297,7 +296,7 @@ impl ForeignAttempt {
             // One byte too many makes the keepers drop the result, instead of storing a part of it.
             Some(Outcome::Done(result)) => result.truncate(crate::KEPT_BYTES_MAX + 1),
             Some(Outcome::Failed(text) | Outcome::Rejected(text)) => {
-                *text = failure_text(&self.core, std::mem::take(text), true).await;
+                *text = failure_text(text, true);
             }
             // The job may have begun. Only the node that delivered it could rule that out.
             Some(outcome @ Outcome::Interrupted { .. }) if self.terms.runs_once => {

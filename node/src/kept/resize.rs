@@ -7,7 +7,7 @@ use std::fmt;
 use std::future::IntoFuture;
 use std::time::Duration;
 
-use rolecast_kept::{Affiliation, Capability, KeeperStatus, Participation, Query, Reply, Trouble};
+use rolecast_kept::{Affiliation, KeeperStatus, Participation, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 use tokio::time::Instant;
@@ -79,7 +79,7 @@ impl Node {
             if let Some(seats) = seats.filter(|seats| *seats < seat) {
                 return Err(ReadmitError::NoSuchSeat { seat, seats });
             }
-            claimants.retain(|probe| probe.seat == seat);
+            claimants.retain(|probe| probe.seat() == Some(seat));
             let is_working = |probe: &Probe| {
                 probe
                     .status
@@ -92,13 +92,13 @@ impl Node {
                 (Some(member), _) => {
                     return Err(ReadmitError::SeatTaken {
                         seat,
-                        node: member.address.node,
+                        node: member.node,
                     });
                 }
                 (None, [_, _, ..]) => return Err(ReadmitError::Ambiguous { seat }),
                 (None, []) => ReadmitError::NotRetired { seat },
                 (None, [probe]) => match readmit(&core, probe).await {
-                    Ok(()) => return Ok(probe.address.node),
+                    Ok(()) => return Ok(probe.node),
                     Err(error) => error.into(),
                 },
             };
@@ -289,7 +289,7 @@ impl Survey {
             claims.extend(nodes.into_iter().map(|node| (seat, node)));
         }
         let mut keepers = keepers.unwrap_or_default();
-        keepers.sort_by_key(|probe| probe.seat);
+        keepers.sort_by_key(Probe::seat);
         Survey {
             electors,
             claims,
@@ -308,10 +308,12 @@ impl Survey {
         self.check_keepers(seats)?;
         // No node is asked to change before all have said that they could remember the number.
         self.ask_all(core, seats, SizeQuery::Check).await?;
-        for (probe, status, affiliation) in self.statuses().filter(|(own, ..)| own.seat <= seats) {
+        for (probe, status, affiliation) in self.statuses().filter(|(_, own, _)| own.seat <= seats)
+        {
             if affiliation.participation == Participation::Retired {
                 let readmitted = readmit(core, probe).await;
-                readmitted.map_err(|error| format!("keeper {} is retired: {error}", probe.seat))?;
+                readmitted
+                    .map_err(|error| format!("keeper {} is retired: {error}", status.seat))?;
             }
             let has_copy = matches!(
                 affiliation.participation,
@@ -322,12 +324,12 @@ impl Survey {
             {
                 return Err(format!(
                     "keeper {} cannot copy the store: {why}",
-                    probe.seat
+                    status.seat
                 ));
             }
             if !has_copy || status.missing > 0 && affiliation.members != Some(seats) {
                 return Ok(Some(ResizeStep::Copying {
-                    seat: probe.seat,
+                    seat: status.seat,
                     missing: status.missing,
                 }));
             }
@@ -343,7 +345,9 @@ impl Survey {
         if self.electors.iter().filter(votes).count() < group.len() {
             return Ok(Some(ResizeStep::Electors));
         }
-        let mut remaining = self.statuses().filter(|(probe, ..)| probe.seat <= seats);
+        let mut remaining = self
+            .statuses()
+            .filter(|(_, status, _)| status.seat <= seats);
         let are_members = remaining.all(|(_, status, affiliation)| {
             status.trouble.is_none() && affiliation.members == Some(seats)
         });
@@ -362,7 +366,7 @@ impl Survey {
             let ElectorInfo { seat, node, .. } = *elector;
             if !self.claims.contains(&(seat, node)) {
                 return Err(format!(
-                    "elector {seat} is of release 0.1.3 or earlier: upgrade node {node} first"
+                    "elector {seat} is starting or stopping: wait for node {node}"
                 ));
             }
             if let Some(other) = elector.waiting.first().filter(|_| seat <= seats) {
@@ -399,26 +403,21 @@ impl Survey {
         let Some((_, _, leader)) = statuses.find(|(_, status, _)| status.is_leader) else {
             return Err("no keeper leads: `rolecast kept` says why".to_owned());
         };
-        for (probe, _, affiliation) in self.statuses() {
-            let seat = probe.seat;
-            if !affiliation.format_max.has(Capability::Members) {
-                return Err(format!(
-                    "keeper {seat} keeps the store on format 2, which cannot be resized while it works: restart it without `--store-format`"
-                ));
-            }
+        for (_, status, affiliation) in self.statuses() {
+            let seat = status.seat;
             if affiliation.has_held_messages && affiliation.store != leader.store {
                 return Err(format!(
                     "keeper {seat} has the directory of another store: see `rolecast doctor`"
                 ));
             }
         }
-        let answers = |seat: &u8| self.statuses().any(|(probe, ..)| probe.seat == *seat);
+        let answers = |seat: &u8| self.statuses().any(|(_, status, _)| status.seat == *seat);
         match (1..=seats).find(|seat| !answers(seat)) {
             Some(seat) => Err(format!(
                 "no keeper answers in seat {seat}: start its node with `--store DIR`"
             )),
             None if leader.members.is_none() => Err(
-                "the store changes to format 3 once all its keepers work, and can be resized then"
+                "the store can be resized once all its keepers have worked at the same time"
                     .to_owned(),
             ),
             None => Ok(()),
@@ -445,7 +444,7 @@ impl Survey {
         Ok(())
     }
 
-    /// The keepers of this release that answer.
+    /// The keepers that answer, and whose stores are open.
     fn statuses(&self) -> impl Iterator<Item = (&Probe, &KeeperStatus, Affiliation)> {
         self.keepers.iter().filter_map(|probe| {
             let status = probe.status.as_ref()?;
@@ -472,7 +471,7 @@ fn is_retired(probe: &Probe) -> bool {
 
 async fn readmit(core: &Core, probe: &Probe) -> Result<(), KeptError> {
     let query = encode(&Query::Readmit);
-    let reply = ask(core, probe.address, query, deadline_in(READMITTED_WITHIN)).await?;
+    let reply = ask(core, probe.node, query, deadline_in(READMITTED_WITHIN)).await?;
     match into_result(reply)? {
         Reply::Count(_) => Ok(()),
         _ => Err(KeptError::unexpected()),

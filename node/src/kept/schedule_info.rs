@@ -78,8 +78,7 @@ pub struct ScheduledJob {
 }
 
 impl ScheduleInfo {
-    /// `stored_ms` is the time for the ticket of its last job.
-    pub(super) fn new(status: ScheduleStatus, stored_ms: Option<u64>) -> Self {
+    pub(super) fn new(status: ScheduleStatus) -> Self {
         let spec = status.spec;
         let stored = Headers::decode(spec.headers.as_bytes()).unwrap_or_default();
         let mut headers = Headers::new();
@@ -116,10 +115,10 @@ impl ScheduleInfo {
             next: status.next_ms.into_iter().map(time_at).collect(),
             runs: status.runs,
             skips: status.skips,
-            last: status.last.map(|(run, status)| ScheduledJob {
+            last: status.last.map(|(run, job)| ScheduledJob {
                 time: time_at(run.time_ms),
-                ticket: ticket_id(&run.queue, run.position, stored_ms),
-                status,
+                ticket: ticket_id(&run.queue, run.position, status.last_stored_ms),
+                status: job,
             }),
             trouble: status.trouble,
             warning,

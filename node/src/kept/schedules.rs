@@ -350,9 +350,12 @@ impl Schedule {
         // The nonce stays the same while the query is repeated, so the call gives one job.
         let nonce = self.core.unique_number() ^ sender_id(self.core.id(), self.core.epoch());
         match self.change(ScheduleChange::RunNow(nonce)).await? {
-            (ScheduleReply::Submitted(queue, position), stored_ms) => {
-                Ok(KeptTicket::at(&self.core, queue, position, stored_ms))
-            }
+            ScheduleReply::Submitted(job) => Ok(KeptTicket::at(
+                &self.core,
+                job.queue,
+                job.position,
+                job.stored_ms,
+            )),
             _ => Err(KeptError::unexpected()),
         }
     }
@@ -380,7 +383,7 @@ impl Schedule {
 
     async fn update(&self, change: ScheduleChange) -> Result<ScheduleUpdate, KeptError> {
         let is_setting = matches!(change, ScheduleChange::Set(_));
-        let (reply, stored_ms) = self.change(change).await?;
+        let reply = self.change(change).await?;
         let (status, is_changed, former_queue) = match reply {
             ScheduleReply::Changed(status) => (status, true, None),
             ScheduleReply::Unchanged(status) => (status, false, None),
@@ -393,7 +396,7 @@ impl Schedule {
             }
             _ => return Err(KeptError::unexpected()),
         };
-        let schedule = ScheduleInfo::new(*status, stored_ms);
+        let schedule = ScheduleInfo::new(*status);
         if let Some(warning) = schedule.warning.as_ref().filter(|_| is_setting) {
             tracing::warn!(schedule = self.name, "{warning}");
         }
@@ -405,10 +408,7 @@ impl Schedule {
     }
 
     /// Sends a change to the keepers, and turns a refusal into an error. The reply comes with the time for the ticket that it names.
-    async fn change(
-        &self,
-        change: ScheduleChange,
-    ) -> Result<(ScheduleReply, Option<u64>), KeptError> {
+    async fn change(&self, change: ScheduleChange) -> Result<ScheduleReply, KeptError> {
         let name = self.name.clone();
         check_schedule_name(&name).map_err(KeptError::invalid)?;
         let query = Query::Schedule(ScheduleRequest {
@@ -417,18 +417,17 @@ impl Schedule {
             only_for: self.only_for.clone(),
         });
         let reply = client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
-        let (Reply::Schedule(reply), mut annotations) = reply.split_annotations() else {
+        let Reply::Schedule(reply) = reply else {
             return Err(KeptError::unexpected());
         };
-        let stored_ms = annotations.next().and_then(|first| first.stored_ms);
         Err(match reply {
             ScheduleReply::Missing => KeptError::NoSchedule { name },
             ScheduleReply::Foreign => KeptError::ForeignSchedule { name },
-            ScheduleReply::Unfinished(queue, position) => KeptError::Overlap {
-                ticket: ticket_id(&queue, position, stored_ms),
+            ScheduleReply::Unfinished(job) => KeptError::Overlap {
+                ticket: ticket_id(&job.queue, job.position, job.stored_ms),
             },
             ScheduleReply::Invalid(reason) => KeptError::Invalid { reason },
-            done => return Ok((done, stored_ms)),
+            done => return Ok(done),
         })
     }
 }
@@ -446,14 +445,9 @@ async fn select(
     core: &Core,
     selection: ScheduleSelection,
 ) -> Result<(Vec<ScheduleInfo>, bool), KeptError> {
-    match client::read(core, &Query::Schedules(selection))
-        .await?
-        .split_annotations()
-    {
-        (Reply::Schedules(page, has_more), annotations) => {
-            let page = page.into_iter().zip(annotations);
-            let page = page.map(|(status, added)| ScheduleInfo::new(status, added.stored_ms));
-            Ok((page.collect(), has_more))
+    match client::read(core, &Query::Schedules(selection)).await? {
+        Reply::Schedules(page, has_more) => {
+            Ok((page.into_iter().map(ScheduleInfo::new).collect(), has_more))
         }
         _ => Err(KeptError::unexpected()),
     }

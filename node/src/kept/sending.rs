@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rolecast_kept::{GROUP_HEADER, Kind, Message, Properties, StoreOptions, TIMEOUT_HEADER};
 use rolecast_membership::{RoleName, RoleNameError};
 
-use super::batching::{BatchOptions, Placed, store};
+use super::batching::{Placed, store};
 use super::client::checked_role;
 use super::consumer::millis;
 use super::options::{JobOptions, KeepOptions, Spelling};
@@ -393,11 +393,9 @@ impl MessageDraft {
     async fn store(self, core: &Core, role: RoleName, kind: Kind) -> Result<Placed, KeptError> {
         let message = self.encode(core, kind)?;
         let timeout = self.timeout;
-        let options = BatchOptions {
-            store: StoreOptions {
-                replaces: self.options.replaces,
-                reschedules: self.options.reschedules,
-            },
+        let options = StoreOptions {
+            replaces: self.options.replaces,
+            reschedules: self.options.reschedules,
             frees_ids: self.frees_id,
         };
         // The message has its own copy of the payload, and storing it may take long.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
     ANCHOR_FILE, AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Health, Keeper,
-    KeeperStatus, Now, OpenError, Order, Output, Participation, Query, QueryId, Release, Reply,
+    KeeperStatus, Losses, Now, OpenError, Order, Output, Participation, Query, QueryId, Reply,
     TICK, Trouble, is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
@@ -30,8 +30,8 @@ use crate::Responder;
 use crate::electors::{KeeperNeeds, OwnSeat, Seating};
 use crate::error::StartError;
 use crate::node::layer::{Core, check_directory};
-use crate::runtime::decode;
 use crate::runtime::memory::{Charge, Share};
+use crate::runtime::{decode, encode};
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
 const WAITING_BYTES_MAX: usize = 64 << 20;
@@ -78,17 +78,13 @@ pub(super) enum Input {
     Attempts(ConsumerId, Vec<(AttemptId, AttemptEvent)>),
     Seat(OwnSeat),
     /// The other nodes that have a keeper.
-    Nodes(BTreeMap<NodeId, Release>),
-    /// Whether the mesh has members of earlier releases.
-    EarlierMembers(bool),
+    Nodes(BTreeSet<NodeId>),
     Stop,
 }
 
 /// A message from the thread to the keeper's task.
 pub(super) enum Event {
     Packet(NodeId, Packet),
-    /// Whether the keeper should hold the role of its seat.
-    StandsForSeat(bool),
     Consumer(ConsumerId, Order),
     /// A role has messages and no consumer, and a daemon starts its program on demand.
     Unclaimed(RoleName),
@@ -313,9 +309,7 @@ pub(super) fn spawn(
         responders: BTreeMap::new(),
         queries: 0,
         seat: *core.electors().watch_own_seat().borrow(),
-        nodes: BTreeMap::new(),
-        has_earlier_members: true,
-        stands_for_seat: false,
+        nodes: BTreeSet::new(),
         is_stopping: false,
         is_deleted: false,
         failure: None,
@@ -361,9 +355,7 @@ struct KeeperThread {
     responders: BTreeMap<QueryId, Responder>,
     queries: u64,
     seat: OwnSeat,
-    nodes: BTreeMap<NodeId, Release>,
-    has_earlier_members: bool,
-    stands_for_seat: bool,
+    nodes: BTreeSet<NodeId>,
     is_stopping: bool,
     is_deleted: bool,
     /// Why there is no keeper.
@@ -454,7 +446,6 @@ impl KeeperThread {
             keeper.set_seats(self.seat.seats);
             keeper.set_seated(self.seat.seating == Seating::Seated);
             keeper.set_nodes(&self.nodes);
-            keeper.set_earlier_nodes(self.has_earlier_members);
             if self.seat.is_leaving {
                 keeper.announce_leaving();
             }
@@ -517,9 +508,7 @@ impl KeeperThread {
             keeper.handle_syncs(now, syncs);
         }
         self.carry_out();
-        // Until the keeper may hold its seat's role, publish on every turn,
-        // so that it gets the role at once.
-        if self.now().time.since(self.published_at) >= TICK / 4 || !self.stands_for_seat {
+        if self.now().time.since(self.published_at) >= TICK / 4 {
             self.publish();
         }
     }
@@ -536,7 +525,6 @@ impl KeeperThread {
         match &input {
             Input::Seat(seat) => self.seat = *seat,
             Input::Nodes(nodes) => self.nodes.clone_from(nodes),
-            Input::EarlierMembers(has_any) => self.has_earlier_members = *has_any,
             _ => {}
         }
         let has_looked_for_mesh = self.has_looked_for_mesh();
@@ -577,7 +565,7 @@ impl KeeperThread {
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
             Input::Window(consumer, count) => keeper.set_window(&consumer, count),
             Input::Attempts(consumer, events) => keeper.handle_attempt_events(&consumer, events),
-            Input::Seat(_) | Input::Nodes(_) | Input::EarlierMembers(_) => self.describe_mesh(),
+            Input::Seat(_) | Input::Nodes(_) => self.describe_mesh(),
             Input::Stop => keeper.hand_over()?,
         }
         Ok(())
@@ -699,7 +687,7 @@ impl KeeperThread {
                 commit_index: 0,
                 affiliation: None,
                 health: Health::default(),
-                losses: None,
+                losses: Losses::default(),
             },
         }
     }
@@ -727,28 +715,20 @@ impl KeeperThread {
             is_retired: participation == Some(Participation::Retired),
             delays_shutdown: keeper.is_some_and(Keeper::is_needed_to_shrink),
         });
-        let is_seated = self.seat.seating == Seating::Seated;
-        let stands =
-            self.has_looked_for_mesh() && keeper.map_or(is_seated, Keeper::stands_for_its_seat);
-        if std::mem::replace(&mut self.stands_for_seat, stands) != stands {
-            // The task ends only with its node.
-            let _ = self.events.send(Event::StandsForSeat(stands));
-        }
         *self.core.keepers().own() = Some(status);
     }
 }
 
 pub(super) fn send_reply(responder: Responder, reply: &Reply) {
     // A client that gets no answer repeats its query.
-    let _ = responder.send_reply(reply.encode());
+    let _ = responder.send_reply(encode(reply));
 }
 
 /// The right that a node lacks for a query about one role, for the log; the keeper refuses the query itself.
 fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Right, &'a RoleName)> {
     use rolecast_kept::{CheckIn, ConsumerId, PurgeSelection, Query, Reports};
     match query {
-        Query::Subscribe(ConsumerId { role, .. }, _)
-        | Query::SubscribeFrom(ConsumerId { role, .. }, ..)
+        Query::Subscribe(ConsumerId { role, .. }, ..)
         | Query::CheckIn(CheckIn {
             consumer: ConsumerId { role, .. },
             ..
@@ -757,14 +737,12 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         | Query::Forget(ConsumerId { role, .. })
         | Query::Tune(ConsumerId { role, .. }, _)
         | Query::RetryNow(ConsumerId { role, .. })
-        | Query::PurgeFinished { role, .. }
-        | Query::PurgeDead(PurgeSelection { role, .. })
+        | Query::Purge(PurgeSelection { role, .. }, _)
         | Query::PlanPurge(PurgeSelection { role, .. }, _)
         | Query::Report(Reports {
             consumer: ConsumerId { role, .. },
             ..
         })
-        | Query::Purge { role, .. }
         | Query::Revive { role, .. }
         | Query::Jobs(ConsumerId { role, .. })
         | Query::FindJobs(ConsumerId { role, .. }, _)
@@ -777,8 +755,6 @@ fn missing_right<'a>(query: &'a rolecast_kept::Query, may: &May) -> Option<(Righ
         Query::Status
         | Query::Roles { .. }
         | Query::Store { .. }
-        | Query::StoreWith { .. }
-        | Query::StoreFreeingIds { .. }
         | Query::Limit(..)
         | Query::Backup(_)
         | Query::Attempt { .. }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rolecast_kept::{Kind, Message, Outcome, Query, Reply, Ticket};
+use rolecast_kept::{Kind, Message, Outcome, PurgeScope, PurgeSelection, Query, Reply, Ticket};
 use rolecast_membership::RoleName;
 use rolecast_queue::{JobPhase, JobStatus};
 
@@ -53,7 +53,7 @@ impl KeptReceipt {
 
     /// How many stored messages this one has [replaced](crate::KeptMulticast::replace).
     ///
-    /// It is 0 if the keepers have not said: those of release 0.1.4 never do, and none does after its first reply was lost.
+    /// It is 0 if the keepers' first reply was lost.
     #[must_use]
     pub fn replaced(&self) -> u64 {
         self.placed.replaced
@@ -167,7 +167,6 @@ impl KeptTicket {
     /// Where the job is in its lifecycle, and why its last attempt has failed.
     ///
     /// The keepers know how a job has ended, and whether it has had an attempt, until a day after its time to live.
-    /// Keepers of release 0.1.2 report every unfinished job as waiting.
     /// Cancel safe.
     ///
     /// # Errors
@@ -178,7 +177,6 @@ impl KeptTicket {
             Ok(Reply::Job(status)) => Ok(status),
             Ok(Reply::Outcome(outcome)) => status_of(outcome),
             Ok(_) => Err(KeptError::unexpected()),
-            Err(KeptError::NeedsUpgrade) => status_of(self.outcome().await?),
             Err(error) => Err(error),
         }
     }
@@ -256,12 +254,13 @@ impl KeptTicket {
         {
             return Ok(false);
         }
-        let query = Query::Purge {
+        let selection = PurgeSelection {
             role,
             positions: position..position.saturating_add(1),
             older_ms: 0,
             conditions: Vec::new(),
         };
+        let query = Query::Purge(selection, PurgeScope::All);
         client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
         if !matches!(before, Outcome::Waiting | Outcome::Dead { .. }) {
             return Ok(false);

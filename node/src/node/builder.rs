@@ -57,7 +57,6 @@ pub struct NodeBuilder {
     pub(crate) elector: Option<(u8, u8)>,
     pub(crate) store: Option<PathBuf>,
     pub(crate) store_bytes_max: u64,
-    pub(crate) store_format: Option<u8>,
     /// The socket of the daemon to attach to.
     pub(crate) daemon_socket: Option<PathBuf>,
     /// The node to which this one keeps its one link.
@@ -101,7 +100,6 @@ impl NodeBuilder {
             elector: None,
             store: None,
             store_bytes_max: DEFAULT_STORE_MAX,
-            store_format: None,
             daemon_socket: None,
             daemon: None,
             has_direct_links: true,
@@ -322,18 +320,6 @@ impl NodeBuilder {
     pub fn store_max(self, bytes: u64) -> Self {
         NodeBuilder {
             store_bytes_max: bytes,
-            ..self
-        }
-    }
-
-    /// Keeps the [store](Self::store) from changing to a later format than this, so that its keepers can be rolled back.
-    ///
-    /// Release 0.1.3 reads format 2, and release 0.1.4 format 3. One keeper with this setting holds back all of them.
-    /// Format 2 does not record its members, so it can be [resized](crate::Node::resize_electors) only with a stop, and does not retire a replaced keeper.
-    /// The node refuses to start if its store has a later format already.
-    pub fn store_format(self, format: u8) -> Self {
-        NodeBuilder {
-            store_format: Some(format),
             ..self
         }
     }

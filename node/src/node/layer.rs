@@ -348,15 +348,6 @@ impl Core {
             .unwrap_or_else(|_| Err(self.closed_reason().into()))
     }
 
-    /// The members that lack a capability, which none does.
-    #[expect(clippy::unused_self, reason = "the callers ask their node")]
-    pub(crate) fn members_without(
-        &self,
-        _: rolecast_membership::Capability,
-    ) -> std::future::Ready<Option<BTreeSet<NodeId>>> {
-        std::future::ready(Some(BTreeSet::new()))
-    }
-
     /// Gives up the role of an inbox that the program may still have.
     pub(crate) fn unregister(&self, inbox: InboxId) {
         // A closed node holds nothing.

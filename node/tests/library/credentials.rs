@@ -497,7 +497,7 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
         let store = tempfile::tempdir().unwrap();
         let keeper = keepers(&secret, &[store.path()]).await.remove(0);
         let guest = guest(&shop(&secret, DAY), &keeper).await;
-        guest.wait_for("rolecast:keeper:1", 1).await.unwrap();
+        guest.wait_for("rolecast:keeper:any", 1).await.unwrap();
         let ask = async |seat: &str, query: Vec<u8>| {
             guest
                 .channel(seat)
@@ -544,7 +544,7 @@ async fn the_electors_and_the_keepers_hold_a_guest_to_its_rights_and_its_own_nam
         }
         for (name, is_refused) in [("shop:a", false), ("orders:new", true)] {
             let query = postcard::to_stdvec(&rolecast_kept::Query::Read(role(name), 0)).unwrap();
-            let reply = postcard::from_bytes(&ask("rolecast:keeper:1", query).await.unwrap());
+            let reply = postcard::from_bytes(&ask("rolecast:keeper:any", query).await.unwrap());
             assert_eq!(
                 reply == Ok(rolecast_kept::Reply::Refused),
                 is_refused,

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use rolecast::{KeptError, MeshSecret, Node, NotSent, RegisterError, SendError};
-use rolecast_kept::{ConsumerId, Query, Reply};
+use rolecast_kept::{ConsumerId, PurgeScope, PurgeSelection, Query, Reply, Start};
 use rolecast_membership::{May, RoleName};
 use rolecast_test_support::within;
 use rolecast_transport::Authority;
@@ -158,16 +158,19 @@ async fn the_keepers_hold_a_process_to_its_roles() {
         };
         for query in [
             Query::Read(role.clone(), 0),
-            Query::Subscribe(consumer, settings),
-            Query::Purge {
-                role,
-                positions: 0..9,
-                older_ms: 0,
-                conditions: Vec::new(),
-            },
+            Query::Subscribe(consumer, settings, Start::New),
+            Query::Purge(
+                PurgeSelection {
+                    role,
+                    positions: 0..9,
+                    older_ms: 0,
+                    conditions: Vec::new(),
+                },
+                PurgeScope::All,
+            ),
             Query::Recover { is_dry_run: false },
         ] {
-            let keeper = honest.channel("rolecast:keeper:1");
+            let keeper = honest.channel("rolecast:keeper:any");
             let reply = keeper
                 .request(postcard::to_stdvec(&query).unwrap())
                 .timeout(day);

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use rolecast_quorum::{LogIndex, Terms};
 use serde::{Deserialize, Serialize};
 
-use crate::compat::Format;
 use crate::disk::Disk;
 use crate::keeper::transfer::missing_after;
 use crate::peer::{FetchReply, FetchRequest};
@@ -104,11 +103,10 @@ impl Backup {
         }
     }
 
-    /// What to ask the leader next, and in which format. It may be repeated.
+    /// What to ask the leader next. It may be repeated.
     #[must_use]
     pub fn query(&self) -> Query {
-        let want = postcard::to_stdvec(&(&self.want, Format::backup_trailer()))
-            .expect("writing to a Vec cannot fail");
+        let want = postcard::to_stdvec(&self.want).expect("writing to a Vec cannot fail");
         Query::Backup(want.into())
     }
 
@@ -118,6 +116,9 @@ impl Backup {
     /// The backup cannot go on, and has to be dropped.
     pub fn handle_reply(&mut self, reply: &Bytes) -> Result<BackupProgress, BackupError> {
         let served: Served = postcard::from_bytes(reply).map_err(io::Error::other)?;
+        if !served.part.has_only_known_entries() {
+            return Err(io::Error::from(io::ErrorKind::InvalidData).into());
+        }
         let (mut store, membership) = match (self.copy.take(), self.disk.take()) {
             (Some((store, own)), _) if own.group == served.group => (store, own),
             (None, Some(disk)) => {

@@ -17,6 +17,8 @@ use crate::state::schedules::Step;
 pub(crate) type Conditions = Vec<(String, String)>;
 
 /// How a consumer gets its messages. A field that is `None` keeps its previous value, or its default.
+///
+/// The fields are a format on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerSettings {
     /// The conditions on headers, as names and values.
@@ -47,6 +49,8 @@ impl ConsumerSettings {
 }
 
 /// Further settings of a consumer. A field that is `None` keeps its previous value, or its default.
+///
+/// The fields are a format on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tuning {
     /// The length of a lease.
@@ -109,7 +113,7 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// Set in `wall_ms` while the wall clocks show an earlier time than they once did. It puts the stamp far ahead, so the next leader adds no time, whatever its release.
+    /// Set in `wall_ms` while the wall clocks show an earlier time than they once did. It puts the stamp far ahead, so the next leader adds no time.
     pub(crate) const DOUBTFUL: u64 = 1 << 62;
 
     pub(crate) fn is_doubtful(self) -> bool {
@@ -129,10 +133,11 @@ pub(crate) enum Command {
         sender: u64,
         number: u64,
     },
+    /// Creates a consumer, or changes its settings. Only logs of earlier releases have this instead of `Configure`.
     Subscribe(ConsumerId, ConsumerSettings),
-    /// Counts an attempt of each message, before any worker sees it. Only formats without leases use this instead of `Open`.
+    /// Counts an attempt of each message, before any worker sees it. Only formats 1 and 2 have this instead of `Open`.
     Begin(ConsumerId, Vec<u64>),
-    /// Ends attempts. The entry's body has their results, one after the other.
+    /// Ends messages that have no open attempt. The entry's body has their results, one after the other.
     Settle(ConsumerId, Vec<Settled>),
     /// Removes what has outlived its time to live.
     Expire,
@@ -146,7 +151,7 @@ pub(crate) enum Command {
         positions: Range<u64>,
     },
     Forget(ConsumerId),
-    /// Begins format 2. The variants below occur only after it.
+    /// Begins format 2. Only logs of earlier releases have this.
     Upgrade,
     /// Stores a batch like `Store`, and each message removes the earlier messages with its key.
     Replace {
@@ -181,9 +186,9 @@ pub(crate) enum Command {
         /// The positions of the jobs that the leader knows to be running.
         running: Vec<u64>,
     },
-    /// Records the workers of attempts, before they get them.
+    /// Named the workers of attempts without a lease, and has no effect. Only logs of earlier releases have this.
     Assign(ConsumerId, Vec<(u64, NodeId)>),
-    /// The last entry of a configuration, which names the next one. It begins format 3.
+    /// The last entry of a configuration, which names the next one. It begins format 3 in the logs of earlier releases.
     Reconfigure(Members),
     /// Begins an attempt of each message, which stays in the state until `Close` ends it. A consumer keeps the first key that it gets.
     Open(ConsumerId, Key, Vec<u64>),
@@ -198,7 +203,7 @@ pub(crate) enum Command {
     PurgeFinished(RoleName, Vec<Range<u64>>),
     /// Changes schedules. The entry's body is a batch with their jobs.
     Recur(Vec<Step>),
-    /// Sets how many ids the store remembers. It begins format 4, and the variants below occur only after it.
+    /// Sets how many ids the store remembers. It begins format 4, so a leader proposes it first in a store of any earlier format.
     LimitIds(u64),
     /// Stores a batch in which the id of each job is free as soon as that job has ended.
     StoreFreeingIds {
@@ -235,7 +240,7 @@ pub(crate) enum Next {
     Done {
         result_bytes: u32,
     },
-    /// The attempt has failed, and the message is due again after a pause. Only format 1 uses this instead of `Failed`.
+    /// The attempt has failed, and the message is due again after a pause. Only format 1 has this instead of `Failed`.
     Retry {
         pause_ms: u64,
     },
@@ -278,3 +283,11 @@ pub(crate) fn decode(entry: &[u8]) -> Option<(Stamp, Command, &[u8])> {
     let ((stamp, command), body) = postcard::take_from_bytes(entry).ok()?;
     Some((stamp, command, body))
 }
+
+/// Whether this release can apply an entry. No other entry may enter a log, because skipping it would make the keepers' states differ.
+pub(crate) fn is_known(entry: &[u8]) -> bool {
+    decode(entry).is_some()
+}
+
+#[cfg(test)]
+mod tests;

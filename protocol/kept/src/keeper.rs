@@ -14,7 +14,6 @@ mod admission;
 pub(crate) mod attempts;
 mod bootstrap;
 mod clock;
-pub(crate) mod compat;
 mod contact;
 mod early_start;
 mod ending;
@@ -59,8 +58,7 @@ use self::peers::Peers;
 use self::transfer::Transfers;
 use crate::budget::Budget;
 use crate::canary::planted;
-use crate::command::ConsumerId;
-use crate::compat::Format;
+use crate::command::{self, ConsumerId};
 use crate::disk::Disk;
 use crate::peer::{Body, Envelope, Relay};
 use crate::query::{Affiliation, Expiry, Health, KeeperStatus, Query, Reply, Trouble};
@@ -89,8 +87,6 @@ pub struct Config {
     pub seat: u8,
     /// The number of seats that the keeper's node asks for, at most seven.
     pub seats: u8,
-    /// The latest format to which the keeper lets the store change.
-    pub format_max: Format,
     /// The limit for the size of the keeper's files.
     pub bytes_max: u64,
     /// How many ids the store remembers while this keeper leads; see [`ids_max`](crate::ids_max).
@@ -134,22 +130,16 @@ pub enum Output {
 /// What the driver has to do for one consumer. The driver reports the results with [`Keeper::handle_attempt_events`].
 #[derive(Debug)]
 pub enum Order {
-    /// Watch for the consumer's workers, ask each one for its attempts, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
+    /// Watch for the consumer's workers, give each one this fence, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
     Serve(Fence),
     /// Offer these messages to the consumer's workers.
     Deliver(Vec<Delivery>),
-    /// Send the [recorded](Delivery::is_recorded) attempt of the message at this position to its worker.
-    Proceed(u64),
-    /// Wait for the outcome of an attempt that a former leader has sent to this worker.
-    Follow(AttemptId, NodeId),
     /// Return the message at this position, unless a worker has it.
     Retract(u64),
     /// Drop the message at this position, and stop waiting for its worker's reply. The worker reports the outcome to the leader itself.
     Detach(u64),
     /// Tell this worker to stop an attempt.
     Cancel(AttemptId, NodeId),
-    /// Tell this [leaving](AttemptEvent::Leaving) worker that the outcome of an attempt is stored, or is not needed.
-    Confirm(AttemptId, NodeId),
     /// Drop the consumer's attempts, and stop watching its workers: the consumer was removed, or this keeper has stopped leading.
     Retire,
 }
@@ -174,7 +164,6 @@ pub struct Keeper {
     /// Whether the elector on this node holds the keeper's seat.
     is_seated: bool,
     is_leaving: bool,
-    has_earlier_nodes: bool,
     latest: Option<LatestConfiguration>,
     /// The id of the last rival store that the keeper has met.
     rival: Option<u64>,
@@ -211,9 +200,6 @@ impl Keeper {
     pub fn open(now: Now, config: Config, disk: Box<dyn Disk>) -> Result<Self, OpenError> {
         let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
         let mut store = Store::open(disk, config.bytes_max, rng.random(), now.wall_ms)?;
-        if !config.format_max.includes(store.format()) {
-            return Err(OpenError::Upgraded(store.format()));
-        }
         store.budget = Budget::new(config.turn_work);
         let mut keeper = Keeper {
             config,
@@ -225,7 +211,6 @@ impl Keeper {
             peers: Peers::default(),
             is_seated: false,
             is_leaving: false,
-            has_earlier_nodes: false,
             latest: None,
             rival: None,
             has_seen_messages: false,
@@ -251,10 +236,7 @@ impl Keeper {
 
     /// Fails if [`open`](Self::open) would refuse the store on a disk, or a single keeper could not find its log there. It writes nothing, so a keeper may be using the store.
     pub fn check(config: &Config, disk: &mut dyn Disk) -> Result<(), OpenError> {
-        match Store::inspect(disk, config.seats == 1)? {
-            Some(format) if !config.format_max.includes(format) => Err(OpenError::Upgraded(format)),
-            _ => Ok(()),
-        }
+        Store::inspect(disk, config.seats == 1)
     }
 
     /// What is wrong with the store, until the other keepers or a recovery have replaced it.
@@ -287,7 +269,6 @@ impl Keeper {
                 store: self.store.membership().map(|own| own.group.id),
                 has_held_messages: self.store.state.has_held_messages(),
                 format: self.store.format(),
-                format_max: self.config.format_max,
                 members,
                 participation: self.participation(),
                 rival: self.rival(),
@@ -353,10 +334,8 @@ impl Keeper {
                 self.take_over(configuration, term);
                 Ok(())
             }
-            (body, _) => match body.report() {
-                Some(report) => self.on_report(from, &report),
-                None => Ok(()),
-            },
+            (Body::Report(report), _) => self.on_report(from, &report),
+            _ => Ok(()),
         }
     }
 
@@ -642,12 +621,9 @@ impl Keeper {
         let Some(suffix) = message.entries() else {
             return Ok(true);
         };
-        // Drop a message that contains an `Entry::Reconfigure`: keepers propose only commands, and the store can write nothing else.
-        if suffix
-            .entries
-            .iter()
-            .any(|entry| command_of(entry).is_none())
-        {
+        // Keepers propose only commands, and the store can apply nothing else.
+        let is_known = |entry| command_of(entry).is_some_and(|entry| command::is_known(entry));
+        if !suffix.entries.iter().all(is_known) {
             return Ok(false);
         }
         let own_index = self.store.marks().commit_index;
@@ -781,7 +757,6 @@ impl Keeper {
             config: self.config,
             is_repair_exhausted: is_exhausted,
             is_leaving: self.is_leaving,
-            has_earlier_nodes: self.has_earlier_nodes,
         })
     }
 
@@ -790,8 +765,8 @@ impl Keeper {
         let group = self.store.membership()?.group;
         let holders = self.other_seats();
         let holders = holders.filter_map(|seat| Some((seat, self.peers.holder(seat)?)));
-        let followers = holders.filter(|(_, (peer, report))| {
-            report.is_voter_of(group) && report.marks.terms.log_term == term && peer.can_take_over()
+        let followers = holders.filter(|(_, (_, report))| {
+            report.is_voter_of(group) && report.marks.terms.log_term == term
         });
         let (seat, _) = followers.max_by_key(|(_, (peer, report))| {
             (

@@ -37,7 +37,7 @@
 //! | `keeper/leases.rs` | how long those attempts last |
 //! | `keeper/peers.rs`, `keeper/contact.rs` | which peer holds each seat, and the reports that keepers exchange |
 //! | `keeper/joining.rs` | when a keeper may vote: members, newcomers and retired ones |
-//! | `keeper/reconfiguring.rs` | how the leader changes the members and the format |
+//! | `keeper/reconfiguring.rs` | how the leader changes the members |
 //! | `keeper/bootstrap.rs` | how an era begins, at a first start or with a recovery |
 //! | `keeper/stores.rs` | what happens when two stores meet |
 //! | `keeper/transfer.rs` | catch-up: fetching entries, snapshots and single messages from a peer |
@@ -46,7 +46,7 @@
 //! | `command.rs` | the entries of the log |
 //! | `state.rs`, `state/` | the replicated state machine: an index of the messages, and each consumer's progress |
 //! | `store.rs`, `store/` | the log and its checkpoints in files, and how space is reused |
-//! | `compat.rs` | the store formats, and what only earlier releases and their logs need |
+//! | `format.rs` | the store's formats, and how the entries of each are applied |
 //! | `disk.rs` | what the store needs of a directory |
 //! | `simulated.rs`, `simulated/` | for simulators: such a directory in memory, with faults, and a cluster of keepers in virtual time |
 
@@ -54,8 +54,8 @@ mod backup;
 mod budget;
 pub mod canary;
 mod command;
-mod compat;
 mod disk;
+mod format;
 mod keeper;
 mod lease;
 mod message;
@@ -72,10 +72,9 @@ mod timetable;
 pub use backup::{Backup, BackupError, BackupProgress};
 pub use budget::TURN_WORK;
 pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Tuning};
-pub use compat::{Capability, Format};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
+pub use format::Format;
 pub use keeper::attempts::{AttemptEvent, Delivery};
-pub use keeper::compat::Release;
 pub use keeper::pace::Syncs;
 pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
 pub use lease::{
@@ -94,8 +93,8 @@ pub use query::{
     Trouble,
 };
 pub use schedule::{
-    Run, SCHEDULE_BYTES_MAX, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleChange, ScheduleReply,
-    ScheduleRequest, ScheduleSelection, ScheduleSkips, ScheduleSpec, ScheduleStatus,
+    JobTicket, Run, SCHEDULE_BYTES_MAX, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleChange,
+    ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleSkips, ScheduleSpec, ScheduleStatus,
     ScheduleTrouble, check_schedule_name,
 };
 pub use state::{ID_WINDOW, IDS_MIN, ids_max};

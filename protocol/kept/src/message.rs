@@ -15,7 +15,7 @@ use siphasher::sip::SipHasher13;
 pub const PAYLOAD_BYTES_MAX: usize = rolecast_queue::KEPT_BYTES_MAX;
 /// The longest id, key or group.
 pub const NAME_BYTES_MAX: usize = 256;
-/// The header that carries a message's group. [`Properties`] cannot grow, since clients of release 0.1.2 read them.
+/// The header that carries a message's group. [`Properties`] cannot grow, since they are a format on disk.
 pub const GROUP_HEADER: &str = "rolecast-group";
 /// The header that carries a job's timeout: the milliseconds within which it has to be done, from when it is due.
 pub const TIMEOUT_HEADER: &str = "rolecast-timeout-ms";

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rolecast_quorum::{LogIndex, StateMachine, Term, Terms};
 use serde::{Deserialize, Serialize};
 
-use crate::compat::Format;
+use crate::command;
 use crate::message::Message;
 use crate::state::SlotId;
 use crate::state::members::{DirectoryId, Members};
@@ -15,7 +15,7 @@ use crate::store::{Group, Marks};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Envelope {
     pub(crate) seat: u8,
-    /// A random number that the sender draws whenever it begins to compare its store with the others; see [`incarnation_of`](crate::compat::incarnation_of).
+    /// A random number that the sender draws whenever it begins to compare its store with the others.
     pub(crate) incarnation: u64,
     /// The receiver's incarnation, as far as the sender knows. A message for another incarnation is ignored.
     pub(crate) to: Option<u64>,
@@ -27,7 +27,7 @@ pub struct Envelope {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Body {
-    /// Sent with every tick to the keepers of earlier releases.
+    /// Sent with every tick.
     Report(Box<Report>),
     /// The sender knows another process in the receiver's seat, so the receiver has to compare again.
     Fenced,
@@ -48,15 +48,6 @@ pub(crate) enum Body {
         configuration: u64,
         term: Term,
     },
-    /// The report that is sent with every tick to the keepers of release 0.1.4.
-    DetailedReport(Box<Report>, Box<Details>),
-    /// The report that is sent with every tick to the keepers of the current release. It has the formats as numbers, so that later ones need no further variant.
-    ReportWithFormats {
-        report: Box<Report>,
-        details: Box<Details>,
-        format: u8,
-        format_max: u8,
-    },
 }
 
 impl Envelope {
@@ -67,32 +58,6 @@ impl Envelope {
             self.body,
             Body::Replica(_, rolecast_quorum::Message::Append { .. })
         )
-    }
-}
-
-impl Body {
-    pub(crate) fn report(&self) -> Option<Report> {
-        match self {
-            Body::Report(report) => Some(**report),
-            Body::DetailedReport(report, details) => Some(Report {
-                details: Some(**details),
-                ..**report
-            }),
-            Body::ReportWithFormats {
-                report,
-                details,
-                format,
-                format_max,
-            } => Some(Report {
-                details: Some(Details {
-                    format: Format::up_to(*format),
-                    format_max: Format::up_to(*format_max),
-                    ..**details
-                }),
-                ..**report
-            }),
-            _ => None,
-        }
     }
 }
 
@@ -121,6 +86,7 @@ impl StateMachine for Relay {
 
 /// The state that a keeper reports to its peers with every tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(crate) struct Report {
     /// The number of seats that the keeper's node asks for.
     pub(crate) seats: u8,
@@ -128,23 +94,9 @@ pub(crate) struct Report {
     pub(crate) group: Option<Group>,
     pub(crate) marks: Marks,
     pub(crate) wall_ms: u64,
-    /// `None` for a keeper of an earlier release.
-    #[serde(skip)]
-    pub(crate) details: Option<Details>,
-}
-
-/// What a keeper adds to its report for those of its own release.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
-pub(crate) struct Details {
     pub(crate) directory: DirectoryId,
     /// The last configuration that the keeper has committed.
     pub(crate) members: Option<Members>,
-    /// The format of the keeper's directory. Release 0.1.4 does not report it.
-    #[serde(skip)]
-    pub(crate) format: Format,
-    /// The latest format to which the keeper lets a store change.
-    pub(crate) format_max: Format,
     pub(crate) has_held_messages: bool,
     /// Whether the keeper's node's elector has the seat.
     pub(crate) is_seated: bool,
@@ -207,6 +159,19 @@ pub(crate) enum FetchReply {
     Nothing,
 }
 
+impl FetchReply {
+    /// Whether this release can apply all the entries in it.
+    pub(crate) fn has_only_known_entries(&self) -> bool {
+        let (entries, tail) = match self {
+            FetchReply::Entries(entries) => (entries, &[][..]),
+            FetchReply::Rest { entries, tail, .. } => (entries, &tail[..]),
+            _ => return true,
+        };
+        let mut all = entries.iter().chain(tail);
+        all.all(|entry| command::is_known(entry))
+    }
+}
+
 impl Report {
     /// Whether the keeper's directory has ever taken part in an election, or holds anything.
     pub(crate) fn is_used(&self) -> bool {
@@ -225,34 +190,5 @@ impl Report {
 
     pub(crate) fn is_intact(&self) -> bool {
         !matches!(self.directory_state, DirectoryState::Damaged { .. })
-    }
-
-    /// Whether the keeper's elector has the seat. A keeper of an earlier release reports only while that is so.
-    pub(crate) fn is_seated(&self) -> bool {
-        self.details.is_none_or(|details| details.is_seated)
-    }
-
-    pub(crate) fn directory(&self) -> Option<DirectoryId> {
-        Some(self.details?.directory)
-    }
-
-    pub(crate) fn members(&self) -> Option<Members> {
-        self.details?.members
-    }
-
-    pub(crate) fn has_held_messages(&self) -> bool {
-        self.details.is_some_and(|own| own.has_held_messages)
-    }
-
-    pub(crate) fn is_voting(&self) -> bool {
-        self.details.is_some_and(|details| details.is_voting)
-    }
-
-    pub(crate) fn has_majority(&self) -> bool {
-        self.details.is_some_and(|details| details.has_majority)
-    }
-
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.details.is_some_and(|details| details.is_leaving)
     }
 }

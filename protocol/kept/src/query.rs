@@ -6,18 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
-use rolecast_queue::{JobInfo, JobStatus, or_default};
+use rolecast_queue::{JobInfo, JobStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ConsumerId, ConsumerSettings, Tuning};
-use crate::compat::Format;
+use crate::format::Format;
 use crate::lease::{LeaseTerms, Reports, Verdict};
 use crate::message::Message;
 use crate::schedule::{ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleStatus};
 
 /// A client's query. Only the leader answers, except where a variant says otherwise.
-///
-/// Only append variants: a keeper replies with [`Reply::Refused`] to one that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// Any keeper replies with [`Reply::Status`].
@@ -32,22 +30,15 @@ pub enum Query {
         number: u64,
         /// See [`BatchBuilder`](crate::BatchBuilder).
         batch: Bytes,
+        /// What its messages do to earlier ones.
+        options: StoreOptions,
     },
-    /// Creates a consumer, or changes its settings; the reply is [`Reply::Count`].
-    Subscribe(ConsumerId, ConsumerSettings),
+    /// Creates a consumer with this start, or changes its settings; the reply is [`Reply::Count`].
+    Subscribe(ConsumerId, ConsumerSettings, Start),
     /// Removes a consumer; [`Reply::Count`] is 1 if it existed.
     Forget(ConsumerId),
     /// Removes messages from the beginning of a range of positions; the reply is [`Reply::Purged`].
-    Purge {
-        /// The role.
-        role: RoleName,
-        /// The positions that are left to look at.
-        positions: Range<u64>,
-        /// Only messages that were stored at least this long ago.
-        older_ms: u64,
-        /// Only messages whose headers meet these conditions.
-        conditions: Vec<(String, String)>,
-    },
+    Purge(PurgeSelection, PurgeScope),
     /// Requeues dead letters; [`Reply::Count`] says how many.
     Revive {
         /// The role.
@@ -74,7 +65,6 @@ pub enum Query {
         /// How long the reply may wait for a message that is not finished.
         wait_ms: u32,
         /// The time in the job's ticket. If another job has the position, the outcome is unknown.
-        #[serde(deserialize_with = "or_default")]
         stored_ms: Option<u64>,
     },
     /// One role, or the roles after a name; the reply is [`Reply::Roles`].
@@ -89,19 +79,6 @@ pub enum Query {
         /// Whether to change nothing.
         is_dry_run: bool,
     },
-    /// Stores a batch that has options, or a message with a group; the reply is [`Reply::Stored`].
-    StoreWith {
-        /// See [`sender_id`](crate::sender_id).
-        sender: u64,
-        /// The number of the batch, in one sequence with those of `Store`.
-        number: u64,
-        /// See [`BatchBuilder`](crate::BatchBuilder).
-        batch: Bytes,
-        /// What its messages do to earlier ones.
-        options: StoreOptions,
-    },
-    /// Creates a consumer with this start, or changes its settings; the reply is [`Reply::Count`].
-    SubscribeFrom(ConsumerId, ConsumerSettings, Start),
     /// A worker starts, or is still there; the reply is [`Reply::Admitted`], [`Reply::Wait`], or [`Reply::NoConsumer`] if its consumer was forgotten.
     CheckIn(CheckIn),
     /// Makes stored messages wait for a consumer again; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
@@ -111,11 +88,7 @@ pub enum Query {
     /// The next step of a [`Backup`](crate::Backup); the reply is [`Reply::Backup`].
     Backup(Bytes),
     /// Where the job at a position is in its lifecycle; the reply is [`Reply::Job`], or [`Reply::Outcome`] if it has ended. The last field is the time in the job's ticket.
-    Job(
-        RoleName,
-        u64,
-        #[serde(deserialize_with = "or_default")] Option<u64>,
-    ),
+    Job(RoleName, u64, Option<u64>),
     /// A consumer's messages that are running, retrying or scheduled; the reply is [`Reply::Jobs`].
     Jobs(ConsumerId),
     /// Makes the keeper that is asked start over as a newcomer, if it is retired; [`Reply::Count`] is 1 if it was.
@@ -133,32 +106,10 @@ pub enum Query {
     Tune(ConsumerId, Tuning),
     /// Ends the back-off of a consumer's messages; the reply is [`Reply::Count`] or [`Reply::NoConsumer`].
     RetryNow(ConsumerId),
-    /// Removes results, and messages that all consumers have finished; the reply is [`Reply::Purged`].
-    PurgeFinished {
-        /// The role.
-        role: RoleName,
-        /// The positions that are left to look at.
-        positions: Range<u64>,
-        /// Only those that were stored at least this long ago.
-        older_ms: u64,
-    },
     /// Changes a schedule; the reply is [`Reply::Schedule`].
     Schedule(ScheduleRequest),
     /// Lists schedules; the reply is [`Reply::Schedules`].
     Schedules(ScheduleSelection),
-    /// Stores a batch of jobs whose ids are free as soon as they have ended; the reply is [`Reply::Stored`].
-    StoreFreeingIds {
-        /// See [`sender_id`](crate::sender_id).
-        sender: u64,
-        /// The number of the batch, in one sequence with those of `Store`.
-        number: u64,
-        /// See [`BatchBuilder`](crate::BatchBuilder).
-        batch: Bytes,
-        /// What its jobs do to earlier ones.
-        options: StoreOptions,
-    },
-    /// Removes the dead letters that nothing else needs, with the same entry of the log as `Purge`; the reply is [`Reply::Purged`].
-    PurgeDead(PurgeSelection),
     /// Counts what the next step of a purge would remove; the reply is [`Reply::PurgePlan`].
     PlanPurge(PurgeSelection, PurgeScope),
     /// Searches a consumer's jobs; the reply is [`Reply::FoundJobs`].
@@ -221,6 +172,8 @@ pub struct StoreOptions {
     pub replaces: bool,
     /// Whether each job replaces the job with the same id, unless that job is running, done or dead.
     pub reschedules: bool,
+    /// Whether the id of each job is free as soon as that job has ended.
+    pub frees_ids: bool,
 }
 
 /// The first message of a consumer.
@@ -253,7 +206,7 @@ pub struct CheckIn {
     pub has_local_rival: bool,
 }
 
-/// A keeper's reply; see [`Reply::encode`].
+/// A keeper's reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Nothing was done: the keeper in this seat may be able to answer.
@@ -270,8 +223,8 @@ pub enum Reply {
     Limit(Limit),
     /// A keeper's own state.
     Status(KeeperStatus),
-    /// What became of the messages of a batch, in order.
-    Stored(Vec<Stored>),
+    /// What became of the messages of a batch, in order, and their annotations.
+    Stored(Vec<Stored>, Vec<Annotation>),
     /// How many things have changed.
     Count(u64),
     /// How many messages were removed, and the positions that are left to look at.
@@ -286,10 +239,8 @@ pub enum Reply {
     Roles(Vec<RoleStatus>, bool),
     /// What a recovery has done, or would do.
     Recovery(Recovery),
-    /// The store is full, but some messages of the batch are duplicates. This has the position of each original, in the batch's order.
-    FullWithRepeats(Vec<Option<u64>>),
-    /// Nothing was done: the query needs a later format than the store has.
-    NeedsUpgrade,
+    /// The store is full, but some messages of the batch are duplicates. This has the position of each original, in the batch's order, and their annotations.
+    FullWithRepeats(Vec<Option<u64>>, Vec<Annotation>),
     /// The worker may take jobs. This is the store's era.
     Admitted(u64),
     /// The worker has to wait for those with another filter to go. Its messages stay stored.
@@ -314,24 +265,9 @@ pub enum Reply {
     PurgePlan(PurgePlan, Range<u64>),
     /// Jobs by position. A page may be empty although another one follows.
     FoundJobs(Page<JobInfo>),
-    /// A reply with an annotation for each message or schedule in it. The annotations travel in a supplement.
-    #[serde(skip)]
-    Annotated(Box<Reply>, Vec<Annotation>),
 }
 
-impl Reply {
-    /// The reply itself, and an endless list of its annotations.
-    pub fn split_annotations(self) -> (Reply, impl Iterator<Item = Annotation>) {
-        let (reply, annotations) = match self {
-            Reply::Annotated(reply, annotations) => (*reply, annotations),
-            reply => (reply, Vec::new()),
-        };
-        let blanks = std::iter::repeat(Annotation::default());
-        (reply, annotations.into_iter().chain(blanks))
-    }
-}
-
-/// What a leader adds about a message or a schedule in its reply.
+/// What a leader adds about a message of a batch. A list of these is empty if the batch has no jobs and replaces nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Annotation {
     /// The time for the [ticket](crate::Ticket) of the job.
@@ -341,6 +277,8 @@ pub struct Annotation {
 }
 
 /// What became of one message of a batch, or of several in a row.
+///
+/// Variants and fields are a format on disk: only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stored {
     /// The messages have these positions.
@@ -353,7 +291,7 @@ pub enum Stored {
     Evicting(Range<u64>),
 }
 
-/// A table that is full.
+/// A table that is full. The variants are a format on disk: only append to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Limit {
     /// See the text.
@@ -411,8 +349,7 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why that one failed.
     pub reason: String,
-    /// Where it failed, if its worker has said so. It travels in the supplement of the reply.
-    #[serde(skip)]
+    /// Where it failed, if its worker has said so.
     pub traceback: Option<String>,
 }
 
@@ -457,11 +394,9 @@ pub struct RoleStatus {
     pub keys: u64,
     /// The consumers, by name.
     pub consumers: Vec<ConsumerStatus>,
-    /// Its limit for `bytes`. It travels in the supplement of the reply.
-    #[serde(skip)]
+    /// Its limit for `bytes`.
     pub bytes_max: Option<u64>,
-    /// The longest time for which a waiting message has been due. It travels in the supplement too.
-    #[serde(skip)]
+    /// The longest time for which a waiting message has been due.
     pub overdue_ms: u64,
 }
 
@@ -478,20 +413,15 @@ pub struct ConsumerStatus {
     pub oldest_ms: Option<u64>,
     /// Its settings.
     pub settings: ConsumerSettings,
-    /// How many messages expired before this consumer finished them. The count is sent in the supplement that follows the reply.
-    #[serde(skip)]
+    /// How many messages expired before this consumer finished them.
     pub expired: u64,
-    /// How many unfinished messages are in each phase. This travels in the supplement too.
-    #[serde(skip)]
+    /// How many unfinished messages are in each phase.
     pub jobs: JobCounts,
-    /// How many messages its filter has left out. It travels in the supplement too.
-    #[serde(skip)]
+    /// How many messages its filter has left out.
     pub discarded: u64,
-    /// Its further settings. They travel in the supplement too.
-    #[serde(skip)]
+    /// Its further settings.
     pub tuning: Tuning,
-    /// The longest time for which a waiting message has been due. It travels in the supplement too.
-    #[serde(skip)]
+    /// The longest time for which a waiting message has been due.
     pub overdue_ms: u64,
 }
 
@@ -540,19 +470,16 @@ pub struct KeeperStatus {
     pub missing: u64,
     /// The index of the last entry that it has applied.
     pub commit_index: u64,
-    /// `None` for a keeper of an earlier release. It travels in the supplement of the reply.
-    #[serde(skip)]
+    /// `None` while its store is not open.
     pub affiliation: Option<Affiliation>,
-    /// All zero for a keeper of an earlier release. It travels in the supplement too.
-    #[serde(skip)]
+    /// How well it works.
     pub health: Health,
-    /// `None` for a keeper of an earlier release, and before format 4. It travels in the supplement too.
-    #[serde(skip)]
-    pub losses: Option<Losses>,
+    /// What its store has given up.
+    pub losses: Losses,
 }
 
 /// What a store has given up, as one keeper knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Losses {
     /// How many messages have expired unprocessed. A message counts once for each consumer that had not finished it.
     pub expired: u64,
@@ -601,8 +528,6 @@ pub struct Affiliation {
     pub has_held_messages: bool,
     /// The format of its directory.
     pub format: Format,
-    /// The latest format to which the keeper lets a store change.
-    pub format_max: Format,
     /// The number of members in its log, if that names any.
     pub members: Option<u8>,
     /// What the keeper does for that store.
@@ -723,7 +648,4 @@ pub struct Recovery {
     pub has_gaps: bool,
     /// The age of the copy's last entry, if later entries may have been confirmed.
     pub lost_since_ms: Option<u64>,
-    /// Whether the store works, and its number of seats has changed since the last recovery, or is about to. It travels in the supplement of the reply.
-    #[serde(skip)]
-    pub follows_resize: bool,
 }

@@ -71,18 +71,29 @@ pub enum ScheduleReply {
     Moved(Box<ScheduleStatus>, RoleName),
     /// The schedule was already as asked.
     Unchanged(Box<ScheduleStatus>),
-    /// The further job has this queue and position.
-    Submitted(RoleName, u64),
+    /// The further job has this ticket.
+    Submitted(JobTicket),
     /// The schedule is gone.
     Removed,
     /// Nothing was done: there is no such schedule.
     Missing,
     /// Nothing was done: it belongs to a queue to which the client may not send.
     Foreign,
-    /// Nothing was done: its job in this queue and at this position is unfinished.
-    Unfinished(RoleName, u64),
+    /// Nothing was done: its job with this ticket is unfinished.
+    Unfinished(JobTicket),
     /// Nothing was done, for this reason.
     Invalid(String),
+}
+
+/// The parts of a job's [ticket](crate::Ticket).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobTicket {
+    /// The job's queue.
+    pub queue: RoleName,
+    /// Its position there.
+    pub position: u64,
+    /// When it was stored, unless the store has forgotten that.
+    pub stored_ms: Option<u64>,
 }
 
 /// Which schedules a client wants to see, among those of the queues to which it may send.
@@ -115,6 +126,8 @@ pub struct ScheduleStatus {
     pub skips: ScheduleSkips,
     /// Its last job, with the status unless the store has forgotten that.
     pub last: Option<(Run, Option<JobStatus>)>,
+    /// The time for the ticket of that job.
+    pub last_stored_ms: Option<u64>,
     /// What an operator should look into.
     pub trouble: Option<ScheduleTrouble>,
 }

@@ -18,10 +18,9 @@
 //! | `members.rs` | the directories that hold the store |
 //! | `pieces.rs` | the state in pieces, for checkpoints and for other keepers |
 //! | `salvage.rs` | entries that follow a loss |
-//! | `compat.rs` | how the entries of earlier formats are applied |
+//! | `replay.rs` | how the entries of earlier formats are applied |
 
 pub(crate) mod attempts;
-mod compat;
 pub(crate) mod consumer;
 mod ends;
 mod ids;
@@ -33,6 +32,7 @@ pub(crate) mod progress;
 pub(crate) mod ranges;
 mod records;
 mod repeats;
+mod replay;
 pub(crate) mod role;
 mod salvage;
 pub(crate) mod schedules;
@@ -61,7 +61,7 @@ use self::slots::Slot;
 use crate::command::{
     self, Command, Conditions, ConsumerId, ConsumerSettings, Next, Stamp, is_same_filter,
 };
-use crate::compat::{Capability, Format};
+use crate::format::{Format, Rule};
 use crate::query::{Expiry, Limit, Stored};
 
 const ROLES_MAX: usize = 10_000;
@@ -80,10 +80,8 @@ pub(crate) struct State {
     pub(crate) head: Head,
     pub(crate) format: Format,
     pub(crate) era: Era,
-    /// `None` before format 3, and from a recovery until all seats have caught up.
+    /// `None` from a bootstrap, a recovery or a format before 3, until all seats have caught up.
     pub(crate) members: Option<Members>,
-    /// Whether the number of seats has changed since the last recovery.
-    pub(crate) was_resized: bool,
     pub(crate) roles: BTreeMap<RoleName, Role>,
     pub(crate) schedules: Schedules,
     pub(crate) records: Records,
@@ -172,14 +170,13 @@ impl State {
     pub(crate) fn apply(&mut self, entry: &[u8], address: u64) -> Effect {
         let offset = self.head.log_bytes;
         self.head.log_bytes = offset.saturating_add(entry.len() as u64);
-        let Some((stamp, command, body)) = command::decode(entry) else {
-            return Effect::Count(0);
-        };
+        let (stamp, command, body) =
+            command::decode(entry).expect("only known entries enter the log");
         let leaders = &mut self.head.leaders;
         if leaders.last().is_none_or(|(_, last)| *last != stamp.leader) {
             leaders.drain(..leaders.len().saturating_sub(LEADERS_MAX - 1));
             leaders.push((offset, stamp.leader));
-            if self.format.has(Capability::Records) {
+            if self.format.has(Rule::Records) {
                 self.records.add_gap(self.head.stamp.now_ms, stamp.now_ms);
             }
         }
@@ -203,7 +200,7 @@ impl State {
         for role in self
             .roles
             .values_mut()
-            .filter(|_| self.format.has(Capability::Leases))
+            .filter(|_| self.format.has(Rule::Leases))
         {
             for name in Vec::from_iter(role.consumers.keys().cloned()) {
                 role.doubt_attempts(&name, self.era.first_position, self.head.stamp);
@@ -244,8 +241,8 @@ impl State {
                 reserves_filter,
             } => return self.configure(&consumer, settings, first_position, reserves_filter),
             Command::Reserve(id, conditions) => return self.reserve(&id, conditions),
-            Command::Begin(..) | Command::Assign(..) => {
-                self.change_unleased_attempts(command);
+            Command::Begin(id, positions) => {
+                self.begin_without_leases(&id, &positions);
                 0
             }
             Command::Settle(..) | Command::Open(..) | Command::Grant(..) | Command::Close(..) => {
@@ -286,14 +283,13 @@ impl State {
                     .map(|role| role.bytes_max = bytes_max);
                 return done.map_or_else(Effect::Limit, |()| Effect::Count(1));
             }
-            Command::Upgrade => 0,
+            Command::Upgrade | Command::Assign(..) => 0,
             Command::LimitIds(ids_max) => {
                 self.records.ids_max = ids_max;
                 0
             }
             Command::Reconfigure(members) => {
-                let former = self.members.replace(members);
-                self.was_resized |= former.is_some_and(|own| own.seats() != members.seats());
+                self.members = Some(members);
                 0
             }
             Command::Renew { nonce, wall_ms } => {
@@ -355,7 +351,7 @@ impl State {
         };
         let former = consumer.conditions().to_vec();
         let mut settings = consumer.settings.updated(newer);
-        if format.has(Capability::ConsumerDetails) {
+        if format.has(Rule::ConsumerDetails) {
             // Setting `conditions` distinguishes this consumer from one that only a job has created.
             consumer.unreserve(settings.conditions.get_or_insert_default());
         }
@@ -368,7 +364,7 @@ impl State {
         }
         // A restore may have forgotten the consumer, with all its attempts, however late its worker returns.
         if is_new
-            && format.has(Capability::Leases)
+            && format.has(Rule::Leases)
             && self.era.first_position > 0
             && let Some(role) = self.roles.get_mut(&id.role)
         {
@@ -425,7 +421,7 @@ impl State {
         if self.roles.len() >= ROLES_MAX && !self.roles.contains_key(name) {
             let last = &mut self.head.last_forgotten;
             self.roles.retain(|_, role| {
-                let is_forgotten = if self.format.has(Capability::IdleQueueEviction) {
+                let is_forgotten = if self.format.has(Rule::IdleQueueEviction) {
                     role.is_idle_queue()
                 } else {
                     role.is_empty()
@@ -497,10 +493,10 @@ impl State {
                     let own = consumer
                         .as_ref()
                         .and_then(|name| role.consumers.get_mut(name));
-                    if let Some(own) = own.filter(|_| self.format.has(Capability::ExpiryCounts)) {
+                    if let Some(own) = own.filter(|_| self.format.has(Rule::ExpiryCounts)) {
                         own.expired = own.expired.saturating_add(count);
                     }
-                    if self.format.has(Capability::Records) {
+                    if self.format.has(Rule::Records) {
                         self.records.expired = self.records.expired.saturating_add(count);
                     }
                     expiries.push(Expiry {
@@ -602,13 +598,10 @@ impl State {
     /// Begins an era after a recovery. The store may have lost entries, and with them positions and consumers.
     pub(crate) fn begin_era(&mut self, nonce: u64, wall_ms: u64) {
         self.skip_positions(wall_ms);
-        if self.format.has(Capability::Eras) {
-            self.era.nonce = nonce;
-            self.era.first_position = self.head.last_forgotten.saturating_add(1);
-        }
+        self.era.nonce = nonce;
+        self.era.first_position = self.head.last_forgotten.saturating_add(1);
         self.begin_hold();
         self.schedules.on_recovery(wall_ms);
-        self.was_resized = false;
     }
 
     /// Makes all roles continue above the positions that lost entries may have given out: at the wall clock's microseconds.

@@ -44,8 +44,8 @@ use self::journal::{Journal, kind};
 use self::messages::Unreadable;
 use crate::budget::Budget;
 use crate::command;
-use crate::compat::Format;
 use crate::disk::is_damage;
+use crate::format::Format;
 use crate::state::members::{DirectoryId, first_terms, step_of};
 use crate::state::{Effect, State};
 
@@ -63,9 +63,9 @@ pub enum OpenError {
     /// The store has a format that this release does not know.
     #[error("it was written by a later release")]
     LaterFormat,
-    /// The store is beyond the format at which its keeper is to stay.
-    #[error("it has format {} already, and cannot go back: remove `--store-format`", .0.number())]
-    Upgraded(Format),
+    /// An intact record of the log is none that this release knows.
+    #[error("its log has a record that this release cannot read")]
+    UnknownRecord,
     /// The anchor is damaged. Only a [check](crate::Keeper::check) returns this: a keeper opens such a store, and waits for a recovery.
     #[error(
         "its file `store` is damaged, so after a start it needs `rolecast kept recover` or a backup"
@@ -340,16 +340,16 @@ impl Store {
         Ok(())
     }
 
-    /// Names a later format in the anchor before the log needs it: an earlier release would skip the entries that it does not know.
+    /// Names a later format in the anchor before the log needs it, so that an earlier release refuses the directory.
     fn raise_format(&mut self) -> io::Result<()> {
-        if self.anchor.format.is_latest() {
+        if self.anchor.format == Format::LATEST {
             return Ok(());
         }
         let mut format = self.state.format;
         for (_, command, _) in self.tail().filter_map(|entry| command::decode(entry)) {
             format.raise_to(command.format());
         }
-        if !self.anchor.format.includes(format) {
+        if self.anchor.format < format {
             self.anchor.format = format;
             self.write_anchor()?;
         }

@@ -14,7 +14,7 @@ pub struct Ticket<'a> {
     pub queue: &'a str,
     /// The job's position in its queue.
     pub position: u64,
-    /// When the job was stored, by the store's clock. The tickets of release 0.1.4 and earlier have no time.
+    /// When the job was stored, by the store's clock. A ticket that was issued before format 4 has no time.
     pub stored_ms: Option<u64>,
 }
 

@@ -240,14 +240,8 @@ impl Dispatcher {
                 // so that `has_demand` counts only what is left.
                 self.assign_jobs(now);
                 let has_demand = self.has_jobs();
-                self.replies.push_back((
-                    id,
-                    DispatchReply::ReportAck {
-                        lost,
-                        has_demand,
-                        knows_numbers: true,
-                    },
-                ));
+                self.replies
+                    .push_back((id, DispatchReply::ReportAck { lost, has_demand }));
             }
             DispatchQuery::Status => {
                 let status = self.status(now);
@@ -348,11 +342,9 @@ impl Dispatcher {
         }
     }
 
-    /// Takes back a grant for which its client had no job. A legacy client names only the node.
-    fn on_returned(&mut self, returned: WorkerId, was_for_suspect: bool) {
-        let granted = self.workers_of(returned.node);
-        let granted = granted.filter(|(id, _)| returned.covers(**id));
-        let Some((&id, worker)) = granted.max_by_key(|(_, worker)| worker.in_flight()) else {
+    /// Takes back a grant for which its client had no job.
+    fn on_returned(&mut self, id: WorkerId, was_for_suspect: bool) {
+        let Some(worker) = self.workers.get(&id) else {
             return;
         };
         // Only a grant that is still in flight is refunded, so a client cannot raise the rate.
@@ -421,30 +413,20 @@ impl Dispatcher {
         now: Time,
         from: NodeId,
         mut report: WorkerReport,
-        mut details: ReportDetails,
+        details: ReportDetails,
     ) {
         self.unreported_workers.remove(&from);
         if report.last_failure.len() > FAILURE_BYTES_MAX {
             "a long text".clone_into(&mut report.last_failure);
         }
-        details.interval = details.interval.or(report.interval_from_rate());
         let id = WorkerId {
             node: from,
             number: details.number,
         };
-        // The node may have restarted, as another release too.
-        let is_replaced = |(other, known): &(&WorkerId, &WorkerEntry)| {
-            (**other == id
-                && id.number != WorkerId::ANY
-                && known.details.incarnation != details.incarnation)
-                || (other.number == WorkerId::ANY) != (id.number == WorkerId::ANY)
-        };
-        let known = self.workers.get_key_value(&id);
-        let replaced = known
-            .or_else(|| self.workers_of(from).next())
-            .filter(is_replaced);
-        if let Some((&replaced, _)) = replaced {
-            self.remove_worker(replaced);
+        // Another worker may have had this number, or the node may have restarted.
+        let known = self.workers.get(&id);
+        if known.is_some_and(|known| known.details.incarnation != details.incarnation) {
+            self.remove_worker(id);
         }
         let is_first = !self.workers.contains_key(&id);
         let interval = self.workers.entry(id).or_default().details.interval;
@@ -585,14 +567,11 @@ impl Dispatcher {
                 MatchedJob::Single { client, index } => {
                     self.take_head(client, index);
                     let grants = granted.entry(client).or_default();
-                    // Even an empty list tells the client that
-                    // this dispatcher tells suspects apart.
-                    let for_suspects = grants.for_suspects.get_or_insert_default();
                     if restriction.is_isolated {
-                        for_suspects.push(worker);
+                        grants.for_suspects.push(worker);
                     } else if restriction.is_suspect {
                         // `sharing` counts from the front of the list.
-                        for_suspects.insert(0, worker);
+                        grants.for_suspects.insert(0, worker);
                         grants.sharing += 1;
                     } else {
                         grants.workers.push(worker);
@@ -615,10 +594,7 @@ impl Dispatcher {
                 && let Some(id) = client.pending_query.take()
             {
                 client.number += 1;
-                let workers = grants
-                    .workers
-                    .iter()
-                    .chain(grants.for_suspects.iter().flatten());
+                let workers = grants.workers.iter().chain(&grants.for_suspects);
                 let workers = Vec::from_iter(workers.copied());
                 client.waiting = client.waiting.saturating_sub(workers.len() as u64);
                 client.unacked.push_back(UnackedGrants {

@@ -13,7 +13,6 @@
 //! A **keyed job** is one to which many clients send parts; `keys.rs` says how they all find the same worker.
 
 pub mod canary;
-mod compat;
 mod dispatcher;
 mod keys;
 mod lease;
@@ -25,7 +24,6 @@ mod totals;
 mod traceback;
 mod worker_id;
 
-pub use compat::{Direction, WorkerNumbers, or_default};
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
 pub use lease::{
     ConsumerId, DEFAULT_CONSUMER, DEFAULT_LEASE, HELD_BYTES_MAX, KEPT_BYTES_MAX, LEASES,

@@ -325,7 +325,7 @@ impl Lifecycle {
         JobStatus {
             phase: self.phase,
             attempt: self.failures.saturating_add(has_worker.into()),
-            worker: self.worker.filter(|_| has_worker).map(NodeId::from),
+            worker: self.worker.filter(|_| has_worker).map(|worker| worker.node),
             due_in: None,
             last_error: self.last_failure().map(Failure::to_string),
         }

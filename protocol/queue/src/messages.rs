@@ -1,7 +1,4 @@
 //! The queries that clients and workers send to the dispatcher of a queue, and its replies.
-//!
-//! Release 0.1.1 skips what follows the last field that it knows.
-//! So a field that was added later ends its message, and is read with [`or_default`].
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +6,6 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::compat::{WorkerNumbers, or_default};
 use crate::lifecycle::JobStatus;
 use crate::retry::FailedWorkers;
 use crate::worker_id::WorkerId;
@@ -70,13 +66,14 @@ pub struct Fence {
 }
 
 /// Identifies one attempt of a kept message at one consumer, within an era.
+// The fields are a format on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AttemptId {
     /// The message's position.
     pub position: u64,
     /// The number of the attempt, from 1.
     pub number: u32,
-    /// When it began, by the store's clock. From format 3 on, it is later for each attempt of a message.
+    /// When it began, by the store's clock. It is later for each attempt of a message.
     pub begun_ms: u64,
 }
 
@@ -129,15 +126,12 @@ pub enum DispatchQuery {
         has_ended: bool,
     },
     /// A worker reports its state.
-    Report(
-        WorkerReport,
-        #[serde(deserialize_with = "or_default")] ReportDetails,
-    ),
+    Report(WorkerReport, ReportDetails),
     /// Asks for the state of the queue.
     Status,
-    /// Asks for the jobs that pause between two attempts. A legacy dispatcher drops it.
+    /// Asks for the jobs that pause between two attempts.
     Retries,
-    /// A client asks whether it may go on reusing its slots. A legacy dispatcher drops it.
+    /// A client asks whether it may go on reusing its slots.
     Renew,
 }
 
@@ -155,26 +149,17 @@ pub struct Demand {
     /// Granted workers for which the client had no job left.
     pub returned: Vec<WorkerId>,
     /// For each of the heads, the workers that it avoids; empty if none avoids any.
-    #[serde(deserialize_with = "or_default")]
     pub avoids: Vec<FailedWorkers>,
     /// How many jobs pause before their next attempt.
-    #[serde(deserialize_with = "or_default")]
     pub retrying: u64,
     /// The indexes of the heads that are [suspects](crate::Restriction::is_suspect), in order.
-    #[serde(deserialize_with = "or_default")]
     pub suspects: Vec<u16>,
     /// Workers that were granted for a suspect, of which the client had none left.
-    #[serde(deserialize_with = "or_default")]
     pub returned_by_suspects: Vec<WorkerId>,
     /// The first of the jobs that pause; `None` if the client has listed them a moment ago.
-    #[serde(deserialize_with = "or_default")]
     pub retries: Option<Vec<JobInfo>>,
     /// Those of the `suspects` that are not [isolated](crate::Restriction::is_isolated).
-    #[serde(deserialize_with = "or_default")]
     pub sharing: Vec<u16>,
-    /// See [`DispatchQuery::carry_numbers`].
-    #[serde(deserialize_with = "or_default")]
-    pub numbers: WorkerNumbers,
 }
 
 /// One of the jobs at the front of a client's backlog.
@@ -198,17 +183,11 @@ pub struct Locate {
     /// Whether the client wants to know if that run has ended nevertheless.
     pub asks_if_ended: bool,
     /// The workers that the job avoids.
-    #[serde(deserialize_with = "or_default")]
     pub avoids: FailedWorkers,
     /// Whether the job is a [suspect](crate::Restriction::is_suspect).
-    #[serde(deserialize_with = "or_default")]
     pub is_suspect: bool,
     /// Whether that suspect is not [isolated](crate::Restriction::is_isolated).
-    #[serde(deserialize_with = "or_default")]
     pub may_share: bool,
-    /// See [`DispatchQuery::carry_numbers`].
-    #[serde(deserialize_with = "or_default")]
-    pub numbers: WorkerNumbers,
 }
 
 /// The state of a worker. It reports every change, and each report replaces the one before.
@@ -220,8 +199,6 @@ pub struct WorkerReport {
     pub running: u32,
     /// How many jobs, granted by any dispatcher, have arrived since the worker started, including those that it refused.
     pub arrived: u64,
-    /// The queue's rate limit in jobs per second, if any; rounded up, for legacy dispatchers.
-    pub rate: Option<u32>,
     /// How many jobs the worker has completed.
     pub done: u64,
     /// How many attempts have failed.
@@ -232,30 +209,24 @@ pub struct WorkerReport {
     pub keys: Option<Vec<(JobKey, RunId)>>,
 }
 
-/// Further fields of a [`WorkerReport`], which cannot grow because a [`QueueStatus`] encodes reports back to back.
+/// The part of a worker's state that only the dispatcher needs. A worker reports each change of it at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportDetails {
     /// Distinguishes this worker from all others that its node has had.
     pub incarnation: u64,
     /// The minimum time between the starts of two jobs of the queue, if this worker limits the rate.
     pub interval: Option<Duration>,
-    /// `None` from a legacy worker, which cannot tell suspects from other jobs.
-    #[serde(deserialize_with = "or_default")]
-    pub suspects: Option<Suspects>,
+    /// Its counts of suspects.
+    pub suspects: Suspects,
     /// Whether it takes no further jobs, even when those that it has are done.
-    #[serde(deserialize_with = "or_default")]
     pub is_draining: bool,
     /// Its [number](WorkerId::number).
-    #[serde(deserialize_with = "or_default")]
     pub number: u16,
     /// Whether one of its suspects is [isolated](crate::Restriction::is_isolated).
-    #[serde(deserialize_with = "or_default")]
     pub is_isolating: bool,
     /// Whether its program has asked for a job and then turned to something else, so that other workers should come first.
-    #[serde(deserialize_with = "or_default")]
     pub is_away: bool,
     /// Whether this is its last report.
-    #[serde(deserialize_with = "or_default")]
     pub has_left: bool,
 }
 
@@ -279,9 +250,6 @@ pub enum DispatchReply {
         lost: Vec<(JobKey, RunId)>,
         /// Whether clients wait for a worker.
         has_demand: bool,
-        /// False from a legacy dispatcher, which takes a node for one worker.
-        #[serde(deserialize_with = "or_default")]
-        knows_numbers: bool,
     },
     /// Where a keyed job is.
     Located(Location),
@@ -305,7 +273,6 @@ pub enum Location {
         /// The current run.
         run: RunId,
         /// The worker's [number](WorkerId::number).
-        #[serde(deserialize_with = "or_default")]
         number: u16,
     },
     /// The run had ended before its worker was lost.
@@ -334,18 +301,12 @@ pub struct Grants {
     pub workers: Vec<WorkerId>,
     /// For this many milliseconds, the client may send its next job to a worker that has finished one, because no other client waits.
     pub reuse_ms: u32,
-    /// Enough of the workers that take jobs for [`FailedWorkers::avoids`]. A legacy dispatcher names none, so no worker is avoided.
-    #[serde(deserialize_with = "or_default")]
+    /// Enough of the workers that take jobs for [`FailedWorkers::avoids`].
     pub alternatives: Vec<WorkerId>,
-    /// As `workers`, for [suspects](crate::Restriction::is_suspect); `None` from a legacy dispatcher, whose slots any job may take.
-    #[serde(deserialize_with = "or_default")]
-    pub for_suspects: Option<Vec<WorkerId>>,
+    /// As `workers`, for [suspects](crate::Restriction::is_suspect).
+    pub for_suspects: Vec<WorkerId>,
     /// How many at the front of `for_suspects` are not for an [isolated](crate::Restriction::is_isolated) one.
-    #[serde(deserialize_with = "or_default")]
     pub sharing: u16,
-    /// See [`DispatchReply::carry_numbers`].
-    #[serde(deserialize_with = "or_default")]
-    pub numbers: WorkerNumbers,
 }
 
 /// The state of a queue.
@@ -362,10 +323,8 @@ pub struct QueueStatus {
     /// All workers.
     pub workers: Vec<WorkerStatus>,
     /// How many jobs pause before their next attempt.
-    #[serde(deserialize_with = "or_default")]
     pub retrying: u64,
     /// The counts of all workers, and of the last ones that have gone.
-    #[serde(deserialize_with = "or_default")]
     pub worker_counts: Vec<WorkerCounts>,
 }
 

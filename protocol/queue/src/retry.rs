@@ -18,6 +18,7 @@ pub(crate) const ALTERNATIVES_MAX: usize = FAILED_AT_MAX + 1;
 const PAUSE_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Exponential back-off with jitter.
+// The fields are a format on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackOff {
     first: Duration,
@@ -122,11 +123,6 @@ impl FailedWorkers {
         self.0.last().is_some_and(|last| {
             last.covers(worker) && alternatives.iter().any(|other| !last.covers(*other))
         })
-    }
-
-    /// The workers, for [`WorkerNumbers::carry`](crate::WorkerNumbers::carry).
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut WorkerId> {
-        self.0.iter_mut()
     }
 
     fn contains(&self, worker: WorkerId) -> bool {

@@ -25,7 +25,7 @@ impl Totals {
     /// Adds what the workers have ended since they were last seen. A worker may be missing from some statuses, and a status may be stale.
     pub fn observe(&mut self, status: &QueueStatus) {
         self.statuses += 1;
-        for counts in status.counts_by_worker() {
+        for counts in status.worker_counts.iter().copied() {
             let done = 0;
             let failed = 0;
             let unseen = (

@@ -1,13 +1,10 @@
 //! The identity of a worker, of which a node has any number for a queue.
-//!
-//! Only the node of a [`WorkerId`] is serialised; `compat.rs` carries its number.
 
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// One worker of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(from = "NodeId", into = "NodeId")]
 pub struct WorkerId {
     /// Its node.
     pub node: NodeId,
@@ -16,7 +13,7 @@ pub struct WorkerId {
 }
 
 impl WorkerId {
-    /// Stands for every worker of a node, because the worker, the client or the dispatcher knows no numbers.
+    /// Stands for every worker of a node, where only the node is known: in its roles, in a lease, and in its list of keyed jobs.
     pub const ANY: u16 = 0;
 
     /// Whether this is `other`, or stands for it.
@@ -36,11 +33,5 @@ impl From<NodeId> for WorkerId {
     fn from(node: NodeId) -> Self {
         let number = WorkerId::ANY;
         WorkerId { node, number }
-    }
-}
-
-impl From<WorkerId> for NodeId {
-    fn from(worker: WorkerId) -> Self {
-        worker.node
     }
 }

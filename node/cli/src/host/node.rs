@@ -520,7 +520,7 @@ A configuration file, whose paths are relative to its directory:
 
 Other keys of the node:
   site, host, service, instance, labels, state-dir, profile, links-max,
-  memory-max, elector, store, store-max, store-format, http, http-token-file,
+  memory-max, elector, store, store-max, http, http-token-file,
   http-tokens, http-cert, http-key, http-public-url, http-allow-origin
   credential, or ca, cert and key: alternatives to secret-file
   attach: the socket where local processes join without a seed or secret

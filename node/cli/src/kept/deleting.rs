@@ -80,15 +80,11 @@ pub(super) async fn purge(
 ) -> Result<(), Failure> {
     let role = &args.role;
     let purge = args.purge(node, filter);
-    let plan = match purge.plan().await {
-        Ok(plan) => Some(plan),
-        // Keepers of release 0.1.4 can purge, but not count.
-        Err(KeptError::NeedsUpgrade) if !args.dry_run => None,
-        Err(error) => return Err(failure(error)),
-    };
-    let count = match plan {
-        Some(plan) if args.dry_run => plan.messages,
-        _ => purge.await.map_err(purge_failure)?,
+    let plan = purge.plan().await.map_err(failure)?;
+    let count = if args.dry_run {
+        plan.messages
+    } else {
+        purge.await.map_err(purge_failure)?
     };
     let (event, verb) = if args.dry_run {
         ("purge-plan", "would purge")
@@ -98,12 +94,12 @@ pub(super) async fn purge(
     if output.is_json() {
         return output.object(&json!({
             "event": event, "role": role.as_str(), "messages": count, "mesh": mesh,
-            "unfinished": plan.map(|plan| plan.unfinished), "dead": plan.map(|plan| plan.dead),
-            "results": plan.map(|plan| plan.results),
+            "unfinished": plan.unfinished, "dead": plan.dead,
+            "results": plan.results,
         }));
     }
     output.line(format_args!("{verb} {} of {role}", messages(count)))?;
-    let contents = plan.map(contents_of).unwrap_or_default();
+    let contents = contents_of(plan);
     output.note(format_args!("in the mesh of {mesh}{contents}"));
     if args.wants_all_dead_letters()
         && !args.dry_run
@@ -120,10 +116,7 @@ pub(super) async fn purge(
 
 fn purge_failure(error: KeptError) -> Failure {
     match error {
-        KeptError::NotSent(_)
-        | KeptError::Invalid { .. }
-        | KeptError::NoKeepers
-        | KeptError::NeedsUpgrade => failure(error),
+        KeptError::NotSent(_) | KeptError::Invalid { .. } | KeptError::NoKeepers => failure(error),
         // A purge has several steps, and the earlier ones stay done.
         _ => Failure::failed(format!("{}; some messages may be purged", failure(error))),
     }

@@ -58,7 +58,7 @@ pub(crate) async fn find_keepers(
 ) -> Result<(), Failure> {
     let has_keeper = |members: &[MemberInfo]| {
         let mut roles = members.iter().flat_map(|member| &member.roles);
-        roles.any(|role| role.as_str().starts_with(KEEPER_ROLES))
+        roles.any(|role| role.as_str() == KEEPER_ROLE)
     };
     let mut view = View::of(node);
     let others = tokio::select! {
@@ -100,5 +100,5 @@ pub(crate) fn not_stored(failure: Failure) -> Failure {
     }
 }
 
-/// What the roles of keepers begin with; their seats follow.
-const KEEPER_ROLES: &str = "rolecast:keeper:";
+/// The role that every keeper holds.
+const KEEPER_ROLE: &str = "rolecast:keeper:any";

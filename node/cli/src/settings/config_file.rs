@@ -24,7 +24,7 @@ use crate::settings::elector_number::ElectorNumber;
 use crate::settings::http::HttpOptions;
 use crate::settings::memory_limit;
 use crate::settings::node_options::MeshProfile;
-use crate::settings::store_options::{StoreOptions, parse_format};
+use crate::settings::store_options::StoreOptions;
 use crate::settings::trust::{CertificateFiles, TrustFiles};
 use crate::terminal::failure::Failure;
 
@@ -108,8 +108,6 @@ pub(crate) struct ConfigFile {
     pub(crate) state_dir: Option<PathBuf>,
     #[serde(deserialize_with = "text")]
     pub(crate) store: Option<PathBuf>,
-    #[serde(deserialize_with = "store_format")]
-    pub(crate) store_format: Option<u8>,
     #[serde(deserialize_with = "store_max")]
     pub(crate) store_max: Option<u64>,
 }
@@ -199,7 +197,6 @@ impl ConfigFile {
         StoreOptions {
             dir: self.store.clone(),
             bytes_max: self.store_max,
-            format: self.store_format,
         }
     }
 
@@ -270,10 +267,6 @@ fn profile<'de, D: Deserializer<'de>>(from: D) -> Result<Option<MeshProfile>, D:
     expecting(from, "\"lan\", \"wan\", \"local\" or \"fast\"")
 }
 
-fn store_format<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
-    parsed(from, "a number, such as 2", parse_format)
-}
-
 fn store_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     parsed(from, "a size, such as \"10G\"", parse_bytes)
 }
@@ -320,7 +313,6 @@ mod tests {
             memory-max = "1G"
             elector = "2/3"
             store = "store"
-            store-format = 2
             store-max = "10G"
             roles = ["db:master"]
             http = "127.0.0.1:7480"

@@ -17,9 +17,6 @@ pub(crate) struct StoreOptions {
     /// The maximum size of the store, such as 500M, 1.5G or 10GB (G and GiB count in 1,024s, GB in 1,000s). A full store refuses new messages, and consumers keep working [default: 4G]
     #[arg(long = "store-max", value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) bytes_max: Option<u64>,
-    /// Keep the store from changing to a later format, so that the keepers can be rolled back. Release 0.1.3 reads format 2, and 0.1.4 format 3 [default: 4]
-    #[arg(long = "store-format", value_name = "N", value_parser = parse_format)]
-    pub(crate) format: Option<u8>,
 }
 
 impl StoreOptions {
@@ -28,7 +25,6 @@ impl StoreOptions {
         StoreOptions {
             dir: self.dir.or(file.dir),
             bytes_max: self.bytes_max.or(file.bytes_max),
-            format: self.format.or(file.format),
         }
     }
 
@@ -40,9 +36,6 @@ impl StoreOptions {
             (None, Some(_)) => Err(Failure::usage(
                 "--store-max limits a store, and there is none: add --store DIR (`store` in the configuration file)",
             )),
-            (None, _) if self.format.is_some() => Err(Failure::usage(
-                "--store-format concerns a store, and there is none: add --store DIR (`store` in the configuration file)",
-            )),
             _ => Ok(()),
         }
     }
@@ -51,21 +44,8 @@ impl StoreOptions {
         let Some(dir) = self.dir else {
             return builder;
         };
-        let builder = builder
+        builder
             .store(dir)
-            .store_max(self.bytes_max.unwrap_or(DEFAULT_STORE_MAX));
-        match self.format {
-            Some(format) => builder.store_format(format),
-            None => builder,
-        }
-    }
-}
-
-pub(crate) fn parse_format(text: &str) -> Result<u8, String> {
-    match text.parse() {
-        Ok(format @ 2..=4) => Ok(format),
-        _ => {
-            Err("a store can stay on format 2 for release 0.1.3 or on format 3 for release 0.1.4, or have format 4".to_owned())
-        }
+            .store_max(self.bytes_max.unwrap_or(DEFAULT_STORE_MAX))
     }
 }

@@ -25,7 +25,7 @@ enum Mistake {
 }
 
 /// Each with a word of its error.
-const MISTAKES: [(Mistake, &str); 14] = [
+const MISTAKES: [(Mistake, &str); 13] = [
     (
         Mistake::File("tokens.toml", "[shop]\nsend = 'orders:*'"),
         "tokens.toml",
@@ -37,7 +37,6 @@ const MISTAKES: [(Mistake, &str); 14] = [
         "a.pem",
     ),
     (Mistake::Line("store-max = 10"), "at least 4 MiB"),
-    (Mistake::Line("store-format = 2"), "format 4 already"),
     (Mistake::Line("advertise = '0.0.0.0:7400'"), "0.0.0.0"),
     (Mistake::Edit("'store'", "'admin.token'"), "not a directory"),
     (Mistake::Edit("'host.sock'", "'admin.token'"), "socket"),

@@ -429,24 +429,6 @@ fn keepers_are_added_replaced_readmitted_and_removed_while_the_store_works() {
 }
 
 #[test]
-fn a_store_stays_on_format_2_while_the_flag_is_set() {
-    let store = Store::in_place(Place::new(), "--elector 1/1 --store-format 2");
-    store.ok("send orders shoes --keep 1h", "");
-    assert_eq!(store.events("kept", "keeper")[0]["format"], 2);
-    assert!(store.run("doctor", "").stdout.contains("store-format"));
-    let store = store.restart();
-    eventually("the upgrade", || {
-        store.events("kept", "keeper")[0]["format"] == 4
-    });
-    drop(store.keeper);
-    let line = "node --elector 1/1 --store store --store-format 2 --secret-file mesh.secret";
-    let refused = store
-        .place
-        .run(&words(&format!("{line} --listen 127.0.0.1:0")));
-    refused.assert_error(2, &["format 4"]);
-}
-
-#[test]
 fn a_working_store_is_recovered_only_on_request_and_then_skips_positions() {
     let store = Store::new();
     let position = || store.events("send a x --keep 1h", "receipt")[0]["position"].as_u64();
@@ -725,7 +707,6 @@ fn flags_that_cannot_work_are_refused_before_anything_starts() {
             "node --elector 1/1 --store-max 1G --secret-file mesh.secret",
             "--store DIR",
         ),
-        ("node --store-format 1", "format 2"),
         ("send a x --id 1", "--keep"),
         ("send a x --keep 1h --anycast", "cannot be used with"),
         ("send a:* x --keep 1h", "one role"),

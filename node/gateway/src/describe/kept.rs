@@ -175,8 +175,6 @@ pub(crate) struct Keeper {
     pub(crate) store: Option<String>,
     /// The format of its directory.
     pub(crate) format: Option<u8>,
-    /// Whether it keeps the store from changing to the latest format.
-    pub(crate) holds_format_back: bool,
     /// On the leader of a full store: the size of the last refused batch of messages, until there is room for that size.
     pub(crate) refused_bytes: Option<u64>,
     /// The mean duration of the keeper's last few fsyncs.
@@ -335,7 +333,6 @@ impl From<&KeeperInfo> for Keeper {
             },
             store: keeper.store.map(store_id),
             format: keeper.format,
-            holds_format_back: keeper.holds_format_back,
             refused_bytes: keeper.refused_bytes,
             evicted_id_age_ms: keeper.evicted_id_age.map(ms),
             sync_ms: ms(keeper.recent_sync),

@@ -155,42 +155,6 @@ pub(super) fn absent_keepers(survey: &Survey) -> Vec<Finding> {
     found
 }
 
-pub(super) fn held_back_format(survey: &Survey) -> Vec<Finding> {
-    let holding = survey
-        .keepers
-        .iter()
-        .filter(|keeper| keeper.holds_format_back);
-    let seats = Vec::from_iter(holding.clone().map(|keeper| keeper.seat.to_string()));
-    if seats.is_empty() {
-        return Vec::new();
-    }
-    let (format, lack, remedy) = if holding.clone().any(|keeper| keeper.format >= Some(3)) {
-        (
-            3,
-            "remembers only 100,000 ids, and its tickets do not tell jobs apart after a restore",
-            "Once you need no way back to release 0.1.4, upgrade those nodes or remove `store-format`, and restart them one at a time.",
-        )
-    } else {
-        (
-            2,
-            "does not retire replaced keepers",
-            "Once you need no way back to release 0.1.3, remove `store-format` and restart those nodes one at a time.",
-        )
-    };
-    let problem = format!(
-        "The store stays on format {format}, because {} in {} {}. That format {lack}.",
-        if format == 3 {
-            "release 0.1.4 runs or `store-format` is set"
-        } else {
-            "`store-format` is set"
-        },
-        if seats.len() == 1 { "seat" } else { "seats" },
-        seats.join(", ")
-    );
-    let finding = Finding::warning("format-held-back", problem, remedy);
-    vec![finding.at(holding.map(|keeper| keeper.node.0))]
-}
-
 pub(super) fn evicted_ids(survey: &Survey) -> Vec<Finding> {
     let leader = answering(survey).find(|keeper| keeper.state == "leads");
     let describe = |age_ms| {

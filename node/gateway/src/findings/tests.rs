@@ -94,7 +94,6 @@ fn healthy() -> Survey {
         standing: "member",
         store: Some("aa".to_owned()),
         format: Some(3),
-        holds_format_back: false,
         refused_bytes: None,
         evicted_id_age_ms: None,
         sync_ms: 499,
@@ -234,15 +233,6 @@ fn nodes_that_should_not_be_there() {
             mesh.electors.push(spare);
         },
         &["Warning: Node 0303030303 claims seat 5, and the electors' last seat is 3."],
-    );
-    check(
-        |mesh| {
-            mesh.keepers[2].holds_format_back = true;
-            mesh.keepers[2].format = Some(2);
-        },
-        &[
-            "Warning: The store stays on format 2, because `store-format` is set in seat 3. That format does not retire replaced keepers.",
-        ],
     );
     check(
         |mesh| mesh.stale_settings = vec![(1, 1)],

@@ -347,7 +347,6 @@ impl From<KeptError> for Problem {
             KeptError::Unavailable { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
             KeptError::Full => (StatusCode::INSUFFICIENT_STORAGE, "full"),
             KeptError::RoleFull { .. } => (StatusCode::INSUFFICIENT_STORAGE, "role-full"),
-            KeptError::NeedsUpgrade => (StatusCode::SERVICE_UNAVAILABLE, "needs-upgrade"),
             KeptError::Limit { .. } => (StatusCode::INSUFFICIENT_STORAGE, "limit"),
             KeptError::Unknown { .. } => (StatusCode::GATEWAY_TIMEOUT, "no-answer"),
             KeptError::Expired => (StatusCode::GATEWAY_TIMEOUT, "expired"),

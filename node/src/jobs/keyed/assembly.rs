@@ -289,7 +289,7 @@ impl Assembly {
         }
         let refusal = match () {
             () if state.is_ending => Some(JobReply::Busy),
-            () if !is_known && header.has_sent => Some(JobReply::Again),
+            () if !is_known && header.has_sent => Some(JobReply::Again { is_counted: true }),
             () if !is_known && state.participants.len() >= PARTICIPANTS_MAX => Some(JobReply::Busy),
             () => None,
         };
@@ -306,7 +306,7 @@ impl Assembly {
         if participant.presence == Presence::Broken {
             drop(guard);
             // The program knows that a part was cut short, and all of them have to come again.
-            send_reply(responder, &JobReply::Again);
+            send_reply(responder, &JobReply::Again { is_counted: true });
             return None;
         }
         let cancelled = responder.on_cancel();

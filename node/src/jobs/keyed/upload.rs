@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
 use crate::error::{NotSent, SendError};
-use crate::jobs::attempt::{is_dropped, wait_for_worker};
+use crate::jobs::attempt::wait_for_worker;
 use crate::jobs::packet::{
     ChunkHeader, ChunkReply, JobReply, Join, PartName, WorkerRequest, outcome_in, pack, unpack,
 };
@@ -78,7 +78,7 @@ impl Upload {
             run,
             submission,
             is_conditional,
-            worker: worker_number,
+            address,
             ..
         } = header;
         core.spawn(await_outcome(
@@ -94,7 +94,7 @@ impl Upload {
             core: core.clone(),
             workers,
             worker,
-            worker_number,
+            worker_number: address.worker,
             run,
             submission,
             next: 0,
@@ -190,15 +190,12 @@ impl Upload {
     async fn send_chunk(
         &mut self,
         header: ChunkHeader,
-        mut name: Option<&PartName>,
+        name: Option<&PartName>,
         chunk: &Bytes,
     ) -> bool {
         self.next += 1;
         let mut pause = PAUSE;
-        let mut packet = match name {
-            Some(name) => pack(&WorkerRequest::NamedChunk(header, name.clone()), chunk),
-            None => pack(&WorkerRequest::Chunk(header), chunk),
-        };
+        let packet = pack(&WorkerRequest::Chunk(header, name.cloned()), chunk);
         let mut end = self.end.clone();
         // If the node is closed, the job ends without having begun.
         let _ = self.join_sent.wait_for(|join_sent| *join_sent).await;
@@ -209,10 +206,6 @@ impl Upload {
                 reply = request.timeout(Duration::MAX) => reply,
                 _ = end.wait_for(Option::is_some) => return false,
             };
-            // A legacy worker drops named chunks. A current worker already has the chunk, and treats the resent one as a duplicate.
-            if reply.as_ref().is_err_and(is_dropped) && name.take().is_some() {
-                packet = pack(&WorkerRequest::Chunk(header), chunk);
-            }
             if reply
                 .as_ref()
                 .is_ok_and(|reply| next_bytes_max_in(reply).is_some())
@@ -292,7 +285,7 @@ async fn await_outcome(
                 ..header.clone()
             };
             let request = workers
-                .request(join.into_packet())
+                .request(pack(&WorkerRequest::Join(join), &[]))
                 .headers(&headers)
                 .to(worker);
             let mut request = request.timeout(Duration::MAX).into_future();

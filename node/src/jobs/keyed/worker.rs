@@ -111,6 +111,7 @@ impl WorkerState {
                 self.forget(&earlier);
             }
             let header = JobHeader {
+                address: header.address,
                 attempt: header.failures.saturating_add(1),
                 priority: header.priority,
                 is_awaited: true,

@@ -4,7 +4,7 @@
 //! A consumer has one filter. A worker that asks for a different filter waits until the workers of the current filter have left.
 //! Meanwhile its own filter is *in reserve*: the messages that match it stay stored.
 //!
-//! The driver says which nodes have a worker, since the workers of earlier releases do not check in.
+//! The driver says which nodes have a worker, since a worker that stops does not check out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,8 +35,6 @@ pub(super) struct Roster {
     check_ins: BTreeMap<NodeId, LastCheckIn>,
     /// The last filter that was proposed, with the index of its entry.
     proposed: Option<(LogIndex, Conditions)>,
-    /// Whether a client of release 0.1.2 has overridden the filter (`compat.rs`). The other workers restore their filter once that client has left.
-    pub(super) is_overridden: bool,
 }
 
 /// A worker's last check-in.
@@ -57,15 +55,6 @@ enum Admission {
 impl Roster {
     pub(super) fn has_check_ins(&self) -> bool {
         !self.check_ins.is_empty()
-    }
-
-    /// Whether a worker has recently checked in with this filter.
-    pub(super) fn is_requested(&self, filter: &[(String, String)]) -> bool {
-        let mut requested = self
-            .check_ins
-            .values()
-            .filter_map(|check_in| check_in.conditions.as_deref());
-        requested.any(|conditions| is_same_filter(conditions, filter))
     }
 
     /// Whether the consumer is known to have no worker.
@@ -154,7 +143,6 @@ impl Leader<'_> {
         start: Start,
     ) -> io::Result<Option<Reply>> {
         let proposal = self.configuration(id, &consumer, &settings, Reply::Count(1));
-        self.end_filter_override(&consumer, &settings);
         let command = Command::Configure {
             first_position: self.position_of(&consumer.role, start),
             consumer,
@@ -215,13 +203,10 @@ impl Leader<'_> {
         let wanted = query.settings.conditions.as_deref();
         let other_filter =
             current.filter(|own| wanted.is_some_and(|new| !is_same_filter(own, new)));
-        let roster = self.state.rosters.get(&query.consumer);
-        let is_overridden = other_filter.is_some() && roster.is_some_and(|own| own.is_overridden);
-        let is_entering = is_new || is_overridden;
         let mut check_in = LastCheckIn {
             at_ms: self.now_ms(),
             conditions: query.settings.conditions.clone(),
-            admission: if is_entering {
+            admission: if is_new {
                 Admission::Entering
             } else {
                 Admission::Working
@@ -253,7 +238,7 @@ impl Leader<'_> {
     }
 
     /// The filter that a consumer has once all that was proposed is committed; `None` if it does not exist.
-    pub(super) fn current_filter(&self, consumer: &ConsumerId) -> Option<Conditions> {
+    fn current_filter(&self, consumer: &ConsumerId) -> Option<Conditions> {
         match self.proposed_filter(consumer) {
             Some(conditions) => Some(conditions.clone()),
             None => Some(self.store.state.consumer(consumer)?.1.conditions().to_vec()),
@@ -288,15 +273,10 @@ impl Leader<'_> {
             first_position,
             reserves_filter,
         };
-        let refusal = if former.is_some() && self.may_hold_untracked_discards() {
-            self.configure_and_rewind(&consumer, &command, proposal)?
-        } else {
-            self.change(&command, proposal)?
-        };
+        let refusal = self.change(&command, proposal)?;
         if refusal.is_none() {
             let roster = self.state.rosters.entry(consumer).or_default();
             roster.proposed = Some((self.replica.last_index(), conditions.unwrap_or_default()));
-            roster.is_overridden &= former.is_none();
         }
         Ok(refusal)
     }
@@ -331,7 +311,7 @@ impl Leader<'_> {
         self.change(&command, Proposal::Reply(id, Reply::Wait))
     }
 
-    pub(super) fn configuration(
+    fn configuration(
         &self,
         id: QueryId,
         consumer: &ConsumerId,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use rand::RngExt as _;
-use rolecast_membership::{NodeId, RoleName};
+use rolecast_membership::RoleName;
 use rolecast_queue::{AttemptId, Fence, Outcome, Restriction, WorkerId};
 use rolecast_quorum::SEATS_MAX;
 
@@ -23,7 +23,6 @@ use super::scheduler::{Fetched, Scheduler, Stage, Turn};
 use super::{Order, Output};
 use crate::budget::Allowance;
 use crate::command::{Command, ConsumerId};
-use crate::compat::Capability;
 use crate::lease::LeaseTerms;
 use crate::message::Message;
 use crate::state::role::Removed;
@@ -39,10 +38,8 @@ pub struct Delivery {
     pub attempt: AttemptId,
     /// Whether a failure makes the message a dead letter.
     pub is_last: bool,
-    /// The attempt's lease; `None` if the store's format has no leases.
-    pub terms: Option<LeaseTerms>,
-    /// Whether a worker without leases has to be in the log first. The driver reports [`AttemptEvent::Assigned`] once, and waits for [`Order::Proceed`].
-    pub is_recorded: bool,
+    /// The attempt's lease.
+    pub terms: LeaseTerms,
     /// The workers that may take the message.
     pub restriction: Restriction,
     /// How long the message has left to live.
@@ -58,23 +55,12 @@ pub struct Delivery {
 /// What the driver reports about an attempt.
 #[derive(Clone, Debug)]
 pub enum AttemptEvent {
-    /// The attempt is being sent to this worker, with its lease.
-    Leased(WorkerId),
-    /// The attempt is being sent to this worker, without a lease.
+    /// The attempt is being sent to this worker.
     Assigned(WorkerId),
     /// The assigned worker has not begun the attempt, and the driver looks for another worker.
     Unassigned,
     /// The attempt is over.
     Ended(Outcome),
-    /// The attempt has ended at this worker, which leaves as soon as it gets [`Order::Confirm`], and cannot tell a later leader.
-    Leaving(NodeId),
-    /// This worker says that it has the attempt, or has had it lately.
-    Found {
-        /// The worker.
-        worker: NodeId,
-        /// Whether its program is still at work.
-        is_running: bool,
-    },
 }
 
 impl Leader<'_> {
@@ -118,8 +104,7 @@ impl Leader<'_> {
                 if !std::mem::replace(&mut scheduler.is_queued, true) {
                     leader.state.selecting.push_back(id.clone());
                 }
-                leader.propose_holders(&id, scheduler)?;
-                leader.propose_assignments(&id, scheduler)
+                leader.propose_holders(&id, scheduler)
             })
             .transpose()?;
         }
@@ -192,12 +177,10 @@ impl Leader<'_> {
             .get_mut(position)
             .filter(|own| own.stage == Stage::Beginning)?;
         let open = consumer.attempts.open.get(&position);
-        let progress = consumer
-            .progress
-            .get(&position)
-            .filter(|_| open.is_some() || consumer.is_before_leases(state.format));
         // The message may have gone, or the consumer been paused, since the attempt was proposed.
-        let Some((progress, slot)) = progress
+        let terms = open.and_then(|open| self.terms_of(consumer, open.id));
+        let Some(((terms, progress), slot)) = terms
+            .zip(consumer.progress.get(&position))
             .zip(role.messages.get(position))
             .filter(|_| !consumer.is_paused())
         else {
@@ -212,24 +195,20 @@ impl Leader<'_> {
             self.state.changed.insert(turn.id.role.clone());
             return None;
         };
-        let attempt = open.map_or(progress.attempt_at(position), |open| open.id);
+        let attempt = terms.attempt;
         let policy = policy_of(role, consumer, position, selected.kind);
         selected.stage = Stage::Offered(attempt);
         // If an earlier attempt has had no outcome, the message may have killed a leader.
-        selected.is_recorded = state.format.has(Capability::RecordedAttempts)
-            && progress.attempts > progress.failures.saturating_add(1);
-        let terms = open
-            .and_then(|open| self.terms_of(consumer, open.id))
-            .map(|terms| LeaseTerms {
-                runs_once: policy.attempts == 1,
-                is_recorded: policy.attempts == 1 || selected.is_recorded,
-                ..terms
-            });
-        selected.needs_claim = terms.is_some_and(|terms| terms.needs_claim());
+        let is_suspect = progress.attempts > progress.failures.saturating_add(1);
+        let terms = LeaseTerms {
+            runs_once: policy.attempts == 1,
+            is_recorded: policy.attempts == 1 || is_suspect,
+            ..terms
+        };
+        selected.needs_claim = terms.needs_claim();
         Some(Delivery {
             attempt,
             terms,
-            is_recorded: selected.is_recorded,
             is_last: progress.failures.saturating_add(1) >= policy.attempts,
             restriction: selected.subqueue.clone().unwrap_or_default().restriction,
             left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
@@ -257,7 +236,6 @@ impl Leader<'_> {
         self.with_scheduler(id, |leader, turn, scheduler| {
             for &position in positions {
                 scheduler.release(turn, &leader.store.state, position);
-                leader.confirm_to_leaving_worker(id, scheduler, position);
             }
         });
         self.state.changed.insert(id.role.clone());
@@ -272,15 +250,6 @@ impl Leader<'_> {
             });
         }
         self.state.changed.insert(role.clone());
-    }
-
-    /// Marks the attempts in flight from a position on to run again. Known outcomes are proposed first, so that they precede the rewind in the log.
-    pub(super) fn mark_rewound(&mut self, id: &ConsumerId, position: u64) -> io::Result<()> {
-        self.with_scheduler(id, |leader, _, scheduler| {
-            scheduler.rewind(position);
-            leader.propose_ends(id, scheduler)
-        })
-        .unwrap_or(Ok(()))
     }
 
     /// Retracts the attempts that no worker has begun. They were selected under the consumer's former settings, or before earlier messages were requeued.
@@ -465,15 +434,8 @@ impl Leader<'_> {
         let due = [self.state.due_ms, scheduler.due_ms()];
         self.state.due_ms = due.into_iter().flatten().min();
         let positions: Vec<u64> = selection.fetched.iter().map(|one| one.position).collect();
-        let command = if self.store.state.format.has(Capability::Leases) {
-            Command::Open(
-                id.clone(),
-                key.unwrap_or_else(|| self.rng.random()),
-                positions.clone(),
-            )
-        } else {
-            Command::Begin(id.clone(), positions.clone())
-        };
+        let key = key.unwrap_or_else(|| self.rng.random());
+        let command = Command::Open(id.clone(), key, positions.clone());
         let proposal = Proposal::Begin(id.clone(), selection.fetched);
         if !positions.is_empty() && !self.propose(&command, &[], proposal)? {
             // The next tick tries again.
@@ -517,10 +479,6 @@ impl Leader<'_> {
             own.stage.attempt() == Some(attempt) && own.lease.is_none_or(|lease| lease.is_followed)
         });
         match (event, selected) {
-            (AttemptEvent::Found { worker, is_running }, _) => {
-                self.on_found(turn, scheduler, attempt, worker, is_running);
-            }
-            (AttemptEvent::Leaving(worker), _) => self.on_leaving(turn, scheduler, attempt, worker),
             (_, None) => {}
             // The program may outlive the request, so the lease decides when the attempt ends.
             (AttemptEvent::Ended(Outcome::Lost), Some(selected)) if selected.lease.is_some() => {
@@ -535,19 +493,12 @@ impl Leader<'_> {
                 selected.stage = Stage::Offered(attempt);
                 selected.lease = None;
             }
-            (
-                ref event @ (AttemptEvent::Leased(worker) | AttemptEvent::Assigned(worker)),
-                Some(selected),
-            ) => {
+            (AttemptEvent::Assigned(worker), Some(selected)) => {
                 selected.stage = Stage::Running(attempt, worker);
                 if selected.is_cancelled {
                     self.order(turn.id, Order::Cancel(attempt, worker.node));
                 }
-                if matches!(event, AttemptEvent::Leased(_)) {
-                    selected.lease = Some(Lease::followed(turn.now_ms));
-                } else if selected.is_recorded {
-                    scheduler.unleased.on_assigned(attempt, worker.node);
-                }
+                selected.lease = Some(Lease::followed(turn.now_ms));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! How an era begins: with empty directories, or from the best copy when an operator recovers a store.
 //!
-//! Until its log names members, the keepers of an era are those whose electors have the seats. A store that stays in format 2 never gets further.
+//! Until its log names members, the keepers of an era are those whose electors have the seats.
 //! An empty directory may then have replaced one that has voted, so it votes only after all other seats have reported.
 
 use std::cmp::Reverse;
@@ -164,7 +164,6 @@ impl Keeper {
             has_gaps: !own.is_intact(),
             lost_since_ms: (!is_complete)
                 .then(|| self.now.wall_ms.saturating_sub(stamp.trusted_wall_ms())),
-            follows_resize: false,
         };
         if !is_dry_run {
             let groups = seat_reports.used_groups();
@@ -177,16 +176,12 @@ impl Keeper {
                 nonce: self.rng.random(),
                 seats: self.config.seats,
             };
-            let others = (1..=self.config.seats).filter(|other| *other != seat);
-            // The era has no members until its leader has named them.
-            let format = self.peers.common_format(others).without_members();
             self.restart_comparison();
             let membership = Membership {
                 group,
                 seat: Some(seat),
             };
-            self.store
-                .bootstrap_era(membership, format, self.now.wall_ms)?;
+            self.store.bootstrap_era(membership, self.now.wall_ms)?;
         }
         Ok(Reply::Recovery(recovery))
     }
@@ -214,7 +209,7 @@ impl Keeper {
                     .reachable()
                     .map(|(_, own)| own)
                     .chain([self.report()]);
-                reports.any(|own| (own.group, own.members()) == (Some(group), Some(members)))
+                reports.any(|own| (own.group, own.members) == (Some(group), Some(members)))
                     && is_majority(&self.reachable_members(group, &members), members.seats())
             }
             _ => seat_reports.best_group().is_some_and(|group| {

@@ -2,22 +2,21 @@
 //!
 //! Every keeper of a mesh reports to every other with each tick, whatever their stores.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 
 use rolecast_membership::NodeId;
 use rolecast_quorum::SEATS_MAX;
 
-use super::compat::Release;
 use super::peers::Peer;
 use super::{Keeper, Output, Phase};
-use crate::peer::{Body, Details, DirectoryState, Envelope, Report};
+use crate::peer::{Body, DirectoryState, Envelope, Report};
 use crate::query::Participation;
 use crate::state::members::step_of;
 
 impl Keeper {
     /// Reports the other nodes of the mesh that have a keeper.
-    pub fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) {
+    pub fn set_nodes(&mut self, nodes: &BTreeSet<NodeId>) {
         for node in self.peers.set_nodes(nodes) {
             self.report_to(node);
         }
@@ -42,7 +41,7 @@ impl Keeper {
         let Some(&peer) = self.peers.get(from) else {
             return false;
         };
-        if !self.is_compatible_with(&peer, incarnation) || !(1..=SEATS_MAX).contains(&seat) {
+        if !(1..=SEATS_MAX).contains(&seat) {
             return false;
         }
         let is_for_this = envelope.to == Some(self.incarnation);
@@ -54,13 +53,13 @@ impl Keeper {
         }
         let is_known = (peer.seat, peer.incarnation) == (seat, Some(incarnation));
         // Only a report can introduce a process.
-        let Some(report) = envelope.body.report() else {
+        let Body::Report(report) = &envelope.body else {
             return is_known && is_for_this;
         };
         // Only members fence, because only they have counted the votes of the seat's holder.
         if self.participation() == Participation::Member
             && !envelope.is_comparing
-            && self.peers.is_contested(from, seat, incarnation, &report)
+            && self.peers.is_contested(from, seat, incarnation, report)
         {
             let fenced = Envelope {
                 to: Some(incarnation),
@@ -75,13 +74,13 @@ impl Keeper {
                 seat,
                 incarnation: Some(incarnation),
                 gone_ticks: peer.gone_ticks,
-                ..Peer::new(peer.release)
+                ..Peer::default()
             };
             self.report_to(from);
         }
         if seat != self.config.seat {
             self.peers
-                .assign_seat_if_eligible(from, seat, incarnation, &report);
+                .assign_seat_if_eligible(from, seat, incarnation, report);
         }
         // A report that does not name this incarnation may be old,
         // so it only introduces its sender.
@@ -103,9 +102,9 @@ impl Keeper {
                 self.follow_later_members(from, report);
             }
         }
-        let step = |report: &Report| step_of(report.members());
-        let has_begun_to_vote = report.is_voting()
-            && before.is_none_or(|before| !before.is_voting() || step(&before) != step(report));
+        let step = |report: &Report| step_of(report.members);
+        let has_begun_to_vote = report.is_voting
+            && before.is_none_or(|before| !before.is_voting || step(&before) != step(report));
         if let Some(mut leader) = self.leader() {
             if has_begun_to_vote {
                 // The peer dropped all entries while it was not voting, so the leader contacts it at once.
@@ -118,11 +117,11 @@ impl Keeper {
 
     /// Whether this keeper claims its seat. If two keepers run from copies of one directory, only the one whose elector has the seat does.
     pub(super) fn is_claiming(&self) -> bool {
-        let own = (self.config.seat, Some(self.store.directory()));
+        let own = (self.config.seat, self.store.directory());
         let mut reachable = self.peers.reachable();
         self.is_seated
             || self.latest_members().is_some()
-                && !reachable.any(|(seat, report)| (seat, report.directory()) == own)
+                && !reachable.any(|(seat, report)| (seat, report.directory) == own)
     }
 
     pub(super) fn report(&self) -> Report {
@@ -140,11 +139,14 @@ impl Keeper {
             (None, _) => DirectoryState::Learner,
         };
         let is_voting = matches!(self.phase, Phase::Voting(_));
-        let details = Details {
+        Report {
+            seats,
+            directory_state,
+            group: membership.map(|own| own.group),
+            marks: self.store.marks(),
+            wall_ms: self.now.wall_ms,
             directory: self.store.directory(),
             members: members.filter(|_| self.damage().is_none()),
-            format: self.store.format(),
-            format_max: self.config.format_max,
             has_held_messages: self.store.state.has_held_messages(),
             is_seated: self.is_seated,
             is_claiming: self.is_claiming(),
@@ -156,14 +158,6 @@ impl Keeper {
                 && (self.store.size().missing == 0 || self.is_repair_exhausted()),
             is_leaving: self.is_leaving,
             longest_turn_ms: self.longest_turn().as_millis() as u16,
-        };
-        Report {
-            seats,
-            directory_state,
-            group: membership.map(|own| own.group),
-            marks: self.store.marks(),
-            wall_ms: self.now.wall_ms,
-            details: Some(details),
         }
     }
 
@@ -174,21 +168,7 @@ impl Keeper {
     }
 
     fn report_to(&mut self, node: NodeId) {
-        let report = Box::new(self.report());
-        let release = self.peers.get(node).map(|peer| peer.release);
-        match (release, report.details) {
-            (Some(Release::Current), Some(details)) => {
-                let body = Body::ReportWithFormats {
-                    report,
-                    details: Box::new(details.as_known_to_0_1_4()),
-                    format: details.format.number(),
-                    format_max: details.format_max.number(),
-                };
-                self.send(node, body);
-            }
-            (Some(release), _) => self.report_to_earlier_release(node, release, report),
-            (None, _) => {}
-        }
+        self.send(node, Body::Report(Box::new(self.report())));
     }
 
     /// Sends a message after the next sync.

@@ -8,9 +8,8 @@ use std::io;
 use bytes::Bytes;
 
 use super::leading::{Leader, Proposal};
-use super::scheduler::{Fetched, Stage};
+use super::scheduler::Fetched;
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER};
-use crate::compat::Capability;
 use crate::message::{self, Message};
 use crate::state::Hold;
 use crate::state::attempts::Key;
@@ -40,14 +39,9 @@ impl Leader<'_> {
         let scheduler = self.state.schedulers.get(&id)?;
         let position = role.next_position;
         // Any other entry might take the position, or change what the consumer gets.
-        let is_about_attempts = |proposal: &Proposal| {
-            matches!(
-                proposal,
-                Proposal::Begin(..) | Proposal::Assign(..) | Proposal::Settle(..)
-            )
-        };
+        let is_about_attempts =
+            |proposal: &Proposal| matches!(proposal, Proposal::Begin(..) | Proposal::Settle(..));
         let is_ready = is_plain
-            && state.format.has(Capability::Leases)
             && state.era.hold == Hold::Over
             && consumer.filter.is_empty()
             && consumer.settings.is_in_order != Some(true)
@@ -74,7 +68,7 @@ impl Leader<'_> {
         } = job;
         let position = fetched.position;
         self.with_scheduler(&consumer, |leader, turn, scheduler| {
-            scheduler.admit(turn, &leader.store.state, &fetched, Stage::Beginning);
+            scheduler.admit(turn, &leader.store.state, &fetched);
             let command = Command::Open(consumer.clone(), key, vec![position]);
             if !leader.propose(
                 &command,

@@ -14,7 +14,6 @@ use super::Order;
 use super::leading::{Leader, Proposal, message_id};
 use super::scheduler::{End, Scheduler, Stage, Turn};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
-use crate::compat::Capability;
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
 use crate::state::consumer::{Consumer, NO_REASON};
 use crate::state::role::Role;
@@ -33,7 +32,6 @@ impl Leader<'_> {
         position: u64,
         outcome: Outcome,
     ) {
-        scheduler.unleased.on_ended(position);
         let selected = scheduler
             .get_mut(position)
             .expect("a message stays selected until its attempt has ended");
@@ -63,7 +61,7 @@ impl Leader<'_> {
             .filter(|id| consumer.attempts.get(*id).is_some());
         let is_returned = outcome == Outcome::Returned;
         // The log has no attempt to close, and no number to take back.
-        if attempt.is_none() && !is_returned && (selected.is_rewound || is_uncounted) {
+        if attempt.is_none() && !is_returned {
             return scheduler.release(turn, state, position);
         }
         let (next, result) = self.decide(turn, scheduler, position, outcome);
@@ -134,8 +132,7 @@ impl Leader<'_> {
         };
         let traced = |reason: String, has_room: bool| {
             let text = (traceback.as_ref()).map(|traceback| with_traceback(&reason, traceback));
-            let is_allowed = has_room && state.format.has(Capability::Tracebacks);
-            text.filter(|text| is_allowed && room > text.len())
+            text.filter(|text| has_room && room > text.len())
                 .unwrap_or(reason)
         };
         let next = match decision {
@@ -155,14 +152,14 @@ impl Leader<'_> {
             Decision::Retry(pause) => {
                 scheduler.restrict(position, lifecycle.restriction().clone());
                 let pause_ms = pause.as_millis() as u64;
-                state.format.recordable(Next::Failed {
+                Next::Failed {
                     pause_ms,
                     reason: traced(
                         reason("", LISTED_ERROR_BYTES_MAX),
                         consumer.has_room_for_last_tracebacks(),
                     ),
                     is_suspect: lifecycle.restriction().is_suspect,
-                })
+                }
             }
             Decision::Requeue if is_returned => Next::Returned,
             Decision::Requeue => Next::Requeued,

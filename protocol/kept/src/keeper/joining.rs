@@ -15,7 +15,6 @@ use rolecast_quorum::{LogIndex, Term};
 
 use super::{Keeper, Phase};
 use crate::canary::planted;
-use crate::compat::incarnation_of;
 use crate::disk::SetAside;
 use crate::peer::{DirectoryState, Report};
 use crate::query::{Participation, Reply, Trouble};
@@ -25,7 +24,6 @@ use crate::store::{Group, Membership};
 /// How long a keeper waits for a seat before a majority is enough.
 const ABSENT_TICKS: u16 = 40;
 
-const HELD_BACK: &str = "the store has a later format already, and this keeper is to stay on an earlier one: remove `--store-format`";
 const SEAT_TAKEN: &str =
     "another keeper has this seat: stop one of them, or correct its `--elector`";
 pub(super) const UNSEATED: &str = "waiting for this node's elector to get its seat";
@@ -62,7 +60,7 @@ impl Keeper {
         // The replica is gone, so this makes a leader resign.
         self.drain_replica();
         // Only reports that name this incarnation count, so none is older than the comparison.
-        self.incarnation = incarnation_of(self.rng.random());
+        self.incarnation = self.rng.random::<u32>().into();
         self.peers.forget_reports();
         self.transfers.cancel();
         self.tick_at = self.now.time;
@@ -117,9 +115,7 @@ impl Keeper {
         if planted!(RetiredKeeperReturns) && !self.is_named_in(members) {
             return self.copy_as_newcomer(group, members);
         }
-        if self.is_held_back_from(group) {
-            Ok(self.stand_by(Trouble::stopped(HELD_BACK)))
-        } else if !self.is_named_in(members) && self.has_voted_for_its_seat() {
+        if !self.is_named_in(members) && self.has_voted_for_its_seat() {
             self.set_participation(Participation::Retired);
             if self.is_own_seat_requested(group, members) && self.readmit()? == Reply::Count(1) {
                 return Ok(None);
@@ -135,9 +131,9 @@ impl Keeper {
 
     fn rejoin_as_member(&mut self, group: Group, members: &Members) -> Option<Trouble> {
         let own = self.report();
-        if own.group != Some(group) || step_of(own.members()) < members.step {
+        if own.group != Some(group) || step_of(own.members) < members.step {
             let has_it =
-                |report: &Report| (report.group, report.members()) == (Some(group), Some(*members));
+                |report: &Report| (report.group, report.members) == (Some(group), Some(*members));
             let source = self
                 .peers
                 .reachable_with_nodes()
@@ -231,7 +227,7 @@ impl Keeper {
             return Some(Trouble::CatchingUp);
         }
         // Only a keeper that is not a member has to fetch missing messages first: a member did so before it was admitted.
-        let is_new = own.directory_state != DirectoryState::Voter && own.members().is_none();
+        let is_new = own.directory_state != DirectoryState::Voter && own.members.is_none();
         if is_new && self.store.state.size().missing > 0 && !self.is_repair_exhausted() {
             self.repair();
             return Some(Trouble::CatchingUp);
@@ -254,7 +250,7 @@ impl Keeper {
             return;
         }
         let reports =
-            reports.filter(|report| (report.group, report.members()) == (own.group, own.members()));
+            reports.filter(|report| (report.group, report.members) == (own.group, own.members));
         let terms = reports.map(|report| report.marks.terms.term);
         let possible = terms.filter(|term| self.is_valid_term(*term));
         self.store.terms.term = possible.fold(self.store.terms.term, Term::max);
@@ -270,7 +266,7 @@ impl Keeper {
             return Ok(Reply::Count(0));
         };
         let mut complete = self.reachable_members(group, &members);
-        complete.retain(|voter| voter.report.details.is_some_and(|own| own.has_caught_up));
+        complete.retain(|voter| voter.report.has_caught_up);
         Ok(if self.participation() != Participation::Retired {
             Reply::Count(0)
         } else if self.is_own_seat_held_by_peer() {
@@ -299,7 +295,7 @@ impl Keeper {
         let known = reports.filter_map(|report| {
             Some(LatestConfiguration {
                 group: report.group?,
-                members: report.members(),
+                members: report.members,
             })
         });
         // A keeper moves to another era only while it compares.
@@ -322,13 +318,13 @@ impl Keeper {
     /// Stops voting in a configuration that a peer knows to be closed.
     pub(super) fn follow_later_members(&mut self, from: NodeId, report: &Report) {
         let group = self.store.membership().map(|own| own.group);
-        let (Some(group), Some(members)) = (group, report.members()) else {
+        let (Some(group), Some(members)) = (group, report.members) else {
             return;
         };
         if report.group != Some(group) || members.step <= self.store.step() {
             return;
         }
-        if !self.is_named_in(&members) || self.is_held_back_from(group) {
+        if !self.is_named_in(&members) {
             self.restart_comparison();
         } else if !self.transfers.is_fetching() {
             self.phase = Phase::Behind;
@@ -343,7 +339,7 @@ impl Keeper {
     pub(super) fn has_peer_with_later_members(&self) -> bool {
         let group = self.store.membership().map(|own| own.group);
         let mut reports = self.peers.reachable().map(|(_, report)| report);
-        reports.any(|own| own.group == group && step_of(own.members()) > self.store.step())
+        reports.any(|own| own.group == group && step_of(own.members) > self.store.step())
     }
 
     /// Whether a recovery has replaced this keeper's group with that of a peer.
@@ -372,14 +368,13 @@ impl Keeper {
     }
 
     /// Whether a reachable peer has the intact directory that is the member for this keeper's seat.
-    pub(super) fn is_own_seat_held_by_peer(&self) -> bool {
+    fn is_own_seat_held_by_peer(&self) -> bool {
         let seat = self.config.seat;
         let member = self.latest_members().and_then(|own| own.in_seat(seat));
         let mut reachable = self.peers.reachable();
-        member.is_some()
-            && reachable.any(|(own, report)| {
-                (own, report.directory()) == (seat, member) && report.is_intact()
-            })
+        reachable.any(|(own, report)| {
+            own == seat && Some(report.directory) == member && report.is_intact()
+        })
     }
 
     /// The reachable members with intact directories, including this keeper.
@@ -472,7 +467,7 @@ pub(super) fn is_majority(voters: &[Voter], seats: u8) -> bool {
 pub(super) fn has_majority_entered(voters: &[Voter], members: &Members) -> bool {
     let entered = voters
         .iter()
-        .filter(|own| own.report.members() == Some(*members));
+        .filter(|own| own.report.members == Some(*members));
     entered.count() > usize::from(members.seats()) / 2
 }
 

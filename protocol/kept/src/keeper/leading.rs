@@ -1,6 +1,6 @@
 //! The leader: it turns queries into entries, and replies when those are committed.
 //!
-//! The leader serves only once it has applied all that earlier leaders may have committed.
+//! The leader serves only once it has applied all that earlier leaders may have committed, and the store has the latest format.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher as _;
@@ -11,7 +11,6 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rand::rngs::ChaCha8Rng;
 use rolecast_membership::{May, NodeId, RoleName, Time};
-use rolecast_queue::AttemptId;
 use rolecast_quorum::{Entry, LogIndex, Replica, Term};
 use siphasher::sip::SipHasher13;
 
@@ -26,12 +25,10 @@ use super::space::Refusal;
 use super::transfer::missing_after;
 use super::{Config, Now, Order, Output, QueryId, store_log};
 use crate::command::{self, Command, ConsumerId, DEFAULT_CONSUMER};
-use crate::compat::Capability;
+use crate::format::Format;
 use crate::message;
 use crate::peer::{Relay, Report};
-use crate::query::{
-    PurgeScope, PurgeSelection, Query, Recovery, Reply, Start, StoreOptions, Trouble,
-};
+use crate::query::{Query, Recovery, Reply, Start, StoreOptions, Trouble};
 use crate::state::role::Table;
 use crate::state::{Effect, Hold, SlotId};
 use crate::store::{INDEX_BYTES, Store};
@@ -47,8 +44,8 @@ pub(super) struct LeaderState {
     ready_at: LogIndex,
     /// The store's clock; `None` until `ready_at` is committed.
     pub(super) clock: Option<Clock>,
-    /// Whether a change of the format waits for its commit. No query is served meanwhile, so each one is judged by the format of its entry.
-    pub(super) is_upgrading: bool,
+    /// Whether the store has an earlier format. No query is served meanwhile.
+    is_upgrading: bool,
     /// Whether a [`Command::Reconfigure`] waits for its commit. Nothing may be appended after that entry.
     pub(super) is_closing: bool,
     /// Whether the next configuration removes the leader's seat. If so, the leader begins no attempts.
@@ -88,7 +85,7 @@ pub(super) enum Proposal {
     /// Messages were requeued, and come before the messages that are already offered to workers.
     Revive(QueryId, RoleName),
     /// A consumer's messages from a position on are pending again, and come before those that are already offered.
-    Rewind(QueryId, ConsumerId, u64),
+    Rewind(QueryId, ConsumerId),
     Purge {
         id: QueryId,
         role: RoleName,
@@ -106,13 +103,11 @@ pub(super) enum Proposal {
     Forget(QueryId, ConsumerId),
     GiveUp(QueryId, RoleName, Recovery),
     Renew(QueryId, Recovery),
-    Upgrade,
     Reconfigure,
     Housekeeping,
     /// An entry after which nothing has to be done.
     Preliminary,
     Begin(ConsumerId, Vec<Fetched>),
-    Assign(ConsumerId, Vec<AttemptId>),
     Settle(ConsumerId, Vec<u64>),
     Recur(Pending),
 }
@@ -123,7 +118,6 @@ struct Batch {
     number: u64,
     bytes: Bytes,
     options: StoreOptions,
-    frees_ids: bool,
 }
 
 /// A leader, with the parts of its keeper that it works on.
@@ -138,7 +132,6 @@ pub(super) struct Leader<'a> {
     pub(super) config: Config,
     pub(super) is_repair_exhausted: bool,
     pub(super) is_leaving: bool,
-    pub(super) has_earlier_nodes: bool,
 }
 
 impl LeaderState {
@@ -174,7 +167,7 @@ impl LeaderState {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        let clock = self.clock?;
+        let clock = self.clock.filter(|_| !self.is_upgrading)?;
         // Work is left, and a time in the past asks for another turn at once.
         let has_work =
             !self.changed.is_empty() || !self.selecting.is_empty() || self.reads.has_work;
@@ -234,43 +227,22 @@ impl Leader<'_> {
         may: &May,
         query: Query,
     ) -> io::Result<()> {
-        let options = match query {
-            Query::StoreWith { options, .. } | Query::StoreFreeingIds { options, .. } => options,
-            _ => StoreOptions::default(),
-        };
-        let frees_ids = matches!(query, Query::StoreFreeingIds { .. });
         let reply = match query {
-            _ if !self.store.state.format.includes(query.format()) => Some(Reply::NeedsUpgrade),
             Query::Store {
                 sender,
                 number,
                 batch: bytes,
-            }
-            | Query::StoreWith {
-                sender,
-                number,
-                batch: bytes,
-                ..
-            }
-            | Query::StoreFreeingIds {
-                sender,
-                number,
-                batch: bytes,
-                ..
+                options,
             } => {
                 let batch = Batch {
                     sender,
                     number,
                     bytes,
                     options,
-                    frees_ids,
                 };
                 self.store_batch(id, from, &batch)?
             }
-            Query::Subscribe(consumer, settings) => {
-                self.subscribe_without_start(id, consumer, settings)?
-            }
-            Query::SubscribeFrom(consumer, settings, start) => {
+            Query::Subscribe(consumer, settings, start) => {
                 self.subscribe(id, consumer, settings, start)?
             }
             Query::Report(reports) => self.on_reports(id, from, reports),
@@ -307,34 +279,7 @@ impl Leader<'_> {
                 };
                 self.change(&command, proposal)?
             }
-            Query::Purge {
-                role,
-                positions,
-                older_ms,
-                conditions,
-            } => {
-                let selection = PurgeSelection {
-                    role,
-                    positions,
-                    older_ms,
-                    conditions,
-                };
-                self.purge(id, &selection, PurgeScope::All)?
-            }
-            Query::PurgeFinished {
-                role,
-                positions,
-                older_ms,
-            } => {
-                let selection = PurgeSelection {
-                    role,
-                    positions,
-                    older_ms,
-                    conditions: Vec::new(),
-                };
-                self.purge(id, &selection, PurgeScope::Finished)?
-            }
-            Query::PurgeDead(selection) => self.purge(id, &selection, PurgeScope::Dead)?,
+            Query::Purge(selection, scope) => self.purge(id, &selection, scope)?,
             Query::Recover { is_dry_run } => self.recover(id, is_dry_run)?,
             Query::Schedule(request) => self.state.recurring.add(id, from, may, request),
             read => self.state.reads.add(id, may, read),
@@ -354,13 +299,11 @@ impl Leader<'_> {
         let number = batch.number;
         let sender = self.bound_sender(from, batch.sender);
         let state = &self.store.state;
-        let repeated = state
-            .repeated(sender, number)
-            .or_else(|| state.repeated_before_upgrade(batch.sender, number));
-        if let Some(repeated) = repeated {
-            return Ok(Some(
-                self.with_times_of_jobs(reply_to(repeated), &batch.bytes),
-            ));
+        if let Some(repeated) = state.repeated(sender, number) {
+            return Ok(Some(match repeated {
+                Effect::Stored { outcomes, .. } => self.reply_to_batch(outcomes, &[], &batch.bytes),
+                effect => reply_to(effect),
+            }));
         }
         let mut roles = BTreeSet::new();
         let mut has_jobs = false;
@@ -383,7 +326,7 @@ impl Leader<'_> {
                 .collect();
             return Ok(Some(
                 if !batch.options.reschedules && known.iter().any(Option::is_some) {
-                    self.with_times_of_jobs(Reply::FullWithRepeats(known), &batch.bytes)
+                    self.reply_with_repeats(known, &batch.bytes)
                 } else {
                     Reply::Full
                 },
@@ -392,12 +335,13 @@ impl Leader<'_> {
         let StoreOptions {
             replaces,
             reschedules,
+            frees_ids,
         } = batch.options;
         if reschedules && !self.withhold_among(&batch.bytes) {
             return Ok(Some(Reply::Unavailable(Trouble::Busy)));
         }
         let command = match reschedules.then(|| self.running_among(&batch.bytes)) {
-            running if batch.frees_ids => Command::StoreFreeingIds {
+            running if frees_ids => Command::StoreFreeingIds {
                 sender,
                 number,
                 replaces,
@@ -414,8 +358,7 @@ impl Leader<'_> {
         };
         let jobs = has_jobs.then(|| batch.bytes.clone());
         let proposal = Proposal::Store { id, roles, jobs };
-        let ready =
-            (batch.options == StoreOptions::default()).then(|| self.ready_job(&batch.bytes));
+        let ready = (!replaces && !reschedules).then(|| self.ready_job(&batch.bytes));
         let is_taken = self.propose(&command, &batch.bytes, proposal)?;
         if let Some(job) = ready.flatten().filter(|_| is_taken) {
             self.begin_with_storing(job)?;
@@ -456,11 +399,8 @@ impl Leader<'_> {
 
     /// The id under which a sender's batches are deduplicated. It depends on the node that sent the query, so no node can use up another node's batch numbers.
     ///
-    /// Only keepers know the hash key. Without the capability, the next leader might use the claimed id, and would store a retried batch twice.
+    /// Only keepers know the hash key.
     fn bound_sender(&self, from: NodeId, claimed: u64) -> u64 {
-        if !self.store.state.format.has(Capability::BoundSenders) {
-            return claimed;
-        }
         let key = self.store.membership().map_or(0, |own| own.group.id);
         let mut hasher = SipHasher13::new_with_keys(key, 0);
         hasher.write(from.as_bytes());
@@ -487,8 +427,12 @@ impl Leader<'_> {
             return Ok(Some(Reply::NoConsumer));
         }
         let position = self.position_of(&consumer.role, start);
-        self.mark_rewound(&consumer, position)?;
-        let proposal = Proposal::Rewind(id, consumer.clone(), position);
+        // The outcomes that are known have to precede the rewind in the log.
+        self.with_scheduler(&consumer, |leader, _, scheduler| {
+            leader.propose_ends(&consumer, scheduler)
+        })
+        .transpose()?;
+        let proposal = Proposal::Rewind(id, consumer.clone());
         self.change(&Command::Rewind(consumer, position), proposal)
     }
 
@@ -533,16 +477,12 @@ impl Leader<'_> {
             unreadable: size.missing,
             has_gaps: false,
             lost_since_ms: None,
-            follows_resize: self.store.state.was_resized || self.seats() != self.config.seats,
         };
         let ids = missing_after(&self.store.state, None);
         if is_dry_run {
             return Ok(Some(Reply::Recovery(recovery)));
         }
         let Some(role) = ids.first().map(|id| id.role.clone()) else {
-            if !self.store.state.format.has(Capability::Eras) {
-                return Ok(Some(Reply::Recovery(recovery)));
-            }
             let command = Command::Renew {
                 nonce: self.rng.random(),
                 wall_ms: self.now.wall_ms,
@@ -584,6 +524,9 @@ impl Leader<'_> {
     }
 
     pub(super) fn tick(&mut self) -> io::Result<()> {
+        if self.state.is_upgrading {
+            return self.propose_housekeeping();
+        }
         if !self.state.is_ready() {
             return Ok(());
         }
@@ -620,7 +563,7 @@ impl Leader<'_> {
         changed.extend(reads.awaited_roles().cloned());
     }
 
-    /// Proposes an entry that ends the hold, expires messages, records the time or changes the limit for ids, if one is due.
+    /// Proposes an entry that raises the format, ends the hold, expires messages, records the time or changes the limit for ids, if one is due.
     fn propose_housekeeping(&mut self) -> io::Result<()> {
         if self.state.is_housekeeping_pending {
             return Ok(());
@@ -630,16 +573,16 @@ impl Leader<'_> {
             Hold::Over | Hold::Beginning => false,
             Hold::Until(until_ms) => until_ms <= now_ms || self.does_hold_block_sends(),
         };
-        let command = if is_hold_over {
+        let command = if self.state.is_upgrading {
+            Command::LimitIds(self.config.ids_max)
+        } else if is_hold_over {
             Command::EndHold
         } else if self.store.state.look_for_expired(now_ms)
             || self.store.state.era.hold == Hold::Beginning
             || self.needs_stamp()
         {
             Command::Expire
-        } else if self.store.state.format.has(Capability::Records)
-            && self.store.state.records.ids_max != self.config.ids_max
-        {
+        } else if self.store.state.records.ids_max != self.config.ids_max {
             Command::LimitIds(self.config.ids_max)
         } else {
             return Ok(());
@@ -662,6 +605,7 @@ impl Leader<'_> {
                 return Ok(());
             }
             self.start_clock();
+            self.state.is_upgrading = self.store.state.format < Format::LATEST;
             let roles = self.store.state.roles.keys();
             self.state.changed.extend(roles.cloned());
             self.tick()?;
@@ -670,6 +614,9 @@ impl Leader<'_> {
             if let Some(proposal) = self.state.proposals.remove(&index) {
                 self.on_committed(index, proposal, effect)?;
             }
+        }
+        if self.state.is_upgrading {
+            return Ok(());
         }
         self.run_schedules()?;
         let now_ms = self.now_ms();
@@ -721,9 +668,7 @@ impl Leader<'_> {
                 self.rebuild_index(&role);
                 (id, reply_to(effect))
             }
-            (Proposal::Rewind(id, consumer, position), effect) => {
-                // Further attempts may have begun since the entry was proposed.
-                self.mark_rewound(&consumer, position)?;
+            (Proposal::Rewind(id, consumer), effect) => {
                 self.retract_all(&consumer);
                 self.rebuild_index(&consumer.role);
                 (id, reply_to(effect))
@@ -769,15 +714,11 @@ impl Leader<'_> {
                 }
                 (id, Reply::Recovery(recovery))
             }
-            (Proposal::Upgrade, _) => {
-                self.state.is_upgrading = false;
-                return self.reconfigure();
-            }
             (Proposal::Reconfigure, _) => {
                 self.state.is_closing = false;
                 self.state.is_removed = false;
                 self.note_busy_roles();
-                return self.propose_upgrade();
+                return Ok(());
             }
             (Proposal::Recur(pending), effect) => {
                 let outcomes = match effect {
@@ -803,10 +744,6 @@ impl Leader<'_> {
                 self.on_begun(&consumer, fetched);
                 return Ok(());
             }
-            (Proposal::Assign(consumer, attempts), _) => {
-                self.on_recorded(&consumer, &attempts);
-                return Ok(());
-            }
             (Proposal::Settle(consumer, positions), _) => {
                 self.on_settled(&consumer, &positions);
                 return Ok(());
@@ -818,6 +755,9 @@ impl Leader<'_> {
 
     fn on_housekeeping_committed(&mut self, effect: Effect) -> io::Result<()> {
         self.state.is_housekeeping_pending = false;
+        if std::mem::take(&mut self.state.is_upgrading) {
+            return self.tick();
+        }
         self.note_busy_roles();
         let Effect::Expired {
             expiries,
@@ -845,7 +785,7 @@ pub(super) fn message_id(role: &RoleName, position: u64) -> SlotId {
 
 fn reply_to(effect: Effect) -> Reply {
     match effect {
-        Effect::Stored { outcomes, .. } => Reply::Stored(outcomes),
+        Effect::Stored { outcomes, .. } => Reply::Stored(outcomes, Vec::new()),
         Effect::Outdated => Reply::Unknown,
         Effect::Count(count) => Reply::Count(count),
         Effect::Expired { .. } => Reply::Count(0),

@@ -340,18 +340,9 @@ impl Leader<'_> {
 
     /// Ends an attempt whose lease has run out. It counts as a failure only if its worker is known.
     fn expire_attempt(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, attempt: AttemptId) {
-        let (_, consumer) = self
-            .store
-            .state
-            .consumer(turn.id)
-            .expect("a consumer exists throughout its turn");
         let selected = scheduler
             .get_mut(attempt.position)
             .expect("a message stays selected until its attempt has ended");
-        // A worker without leases may be known only from the log.
-        if let Some(&worker) = consumer.assignments.get(&attempt.position) {
-            selected.stage = Stage::Running(attempt, worker.into());
-        }
         let outcome = if selected.stage.is_running() {
             Outcome::Lost
         } else {

@@ -2,14 +2,13 @@
 //!
 //! Several keepers may claim one seat: its member, a retired keeper, a spare, or a keeper of another store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 use rolecast_quorum::SEATS_MAX;
 
 use super::TICK;
-use super::compat::Release;
 use crate::peer::Report;
 use crate::state::members::{DirectoryId, Members};
 
@@ -19,9 +18,8 @@ const SILENT_TICKS: u16 = 6;
 const GONE_TICKS: u8 = 2;
 
 /// The keeper at another node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Peer {
-    pub(super) release: Release,
     /// The seat that the peer claims; 0 until its first report.
     pub(super) seat: u8,
     pub(super) incarnation: Option<u64>,
@@ -38,7 +36,7 @@ pub(super) struct Peer {
 struct Holder {
     node: NodeId,
     incarnation: u64,
-    directory: Option<DirectoryId>,
+    directory: DirectoryId,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,36 +60,22 @@ pub(super) struct Peers {
     members: Option<Members>,
 }
 
-impl Peer {
-    pub(super) fn new(release: Release) -> Self {
-        Peer {
-            release,
-            seat: 0,
-            incarnation: None,
-            report: None,
-            silent_ticks: 0,
-            log_bytes_max: 0,
-            gone_ticks: None,
-        }
-    }
-}
-
 /// Nodes.
 impl Peers {
     /// Updates the set of nodes that have a keeper, and returns the nodes that were added.
-    pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, Release>) -> Vec<NodeId> {
+    pub(super) fn set_nodes(&mut self, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
         // A node that has gone stays for `GONE_TICKS`.
-        // One whose release has changed is dropped, and added as unknown below.
-        self.nodes.retain(|node, peer| {
-            let release = nodes.get(node);
-            peer.gone_ticks = peer.gone_ticks.or(Some(0)).filter(|_| release.is_none());
-            release.is_none_or(|release| *release == peer.release)
-        });
+        for (node, peer) in &mut self.nodes {
+            peer.gone_ticks = peer
+                .gone_ticks
+                .or(Some(0))
+                .filter(|_| !nodes.contains(node));
+        }
         let mut added = Vec::new();
-        for (&node, &release) in nodes {
+        for &node in nodes {
             self.nodes.entry(node).or_insert_with(|| {
                 added.push(node);
-                Peer::new(release)
+                Peer::default()
             });
         }
         added
@@ -170,8 +154,7 @@ impl Peers {
             let seat = &mut self.seats[usize::from(seat)];
             seat.silent_ticks = 0;
             seat.wall_clock = Some((report.wall_ms, now));
-            let turn_ms = report.details.map_or(0, |own| own.longest_turn_ms);
-            seat.longest_turn = Duration::from_millis(turn_ms.into());
+            seat.longest_turn = Duration::from_millis(report.longest_turn_ms.into());
         }
         before
     }
@@ -187,7 +170,8 @@ impl Peers {
         if let Some(members) = members {
             for (number, seat) in (0..).zip(&mut self.seats) {
                 let member = members.in_seat(number);
-                seat.holder.take_if(|holder| holder.directory != member);
+                seat.holder
+                    .take_if(|holder| Some(holder.directory) != member);
                 seat.wall_clock.take_if(|_| member.is_none());
             }
         }
@@ -203,13 +187,9 @@ impl Peers {
 
     /// Whether the keeper with this report may hold the seat that it claims.
     fn is_eligible(&self, seat: u8, report: &Report) -> bool {
-        match (self.members, report.details) {
-            (None, _) => report.is_seated(),
-            (Some(members), Some(details)) => {
-                details.is_claiming && members.in_seat(seat) == Some(details.directory)
-            }
-            // A keeper of an earlier release names no directory, so it cannot be a member.
-            (Some(_), None) => false,
+        match self.members {
+            None => report.is_seated,
+            Some(members) => report.is_claiming && members.in_seat(seat) == Some(report.directory),
         }
     }
 
@@ -238,7 +218,7 @@ impl Peers {
             self.seats[usize::from(seat)].holder = Some(Holder {
                 node,
                 incarnation,
-                directory: report.directory(),
+                directory: report.directory,
             });
         }
     }
@@ -267,7 +247,7 @@ impl Peers {
     /// The keeper whose elector has a seat.
     pub(super) fn seated_in(&self, seat: u8) -> Option<(NodeId, Report)> {
         let reachable = self.reachable_with_nodes();
-        let seated = reachable.filter(|(_, own, report)| *own == seat && report.is_seated());
+        let seated = reachable.filter(|(_, own, report)| *own == seat && report.is_seated);
         let best = seated.max_by_key(|(node, ..)| self.node_in(seat) == Some(*node));
         best.map(|(node, _, report)| (node, report))
     }

@@ -68,7 +68,7 @@ impl Leader<'_> {
             .values()
             .any(|proposal| match proposal {
                 Proposal::Revive(_, role) => role == name,
-                Proposal::Rewind(_, consumer, _) | Proposal::Configure { consumer, .. } => {
+                Proposal::Rewind(_, consumer) | Proposal::Configure { consumer, .. } => {
                     consumer.role == *name
                 }
                 _ => false,

@@ -128,9 +128,7 @@ impl Leader<'_> {
             let (_, read) = (reads.unconfirmed.pop_front()).expect("the first query is confirmed");
             let id = read.id;
             self.store.budget.spend(read.work());
-            let reply = self
-                .answer(read)
-                .map(|reply| self.with_times_of_runs(reply));
+            let reply = self.answer(read);
             self.outputs
                 .extend(reply.map(|reply| Output::Reply(id, reply)));
         }
@@ -283,7 +281,7 @@ impl Leader<'_> {
             let ticket = Ticket {
                 queue: id.role.as_str(),
                 position,
-                stored_ms: self.ticket_time(&id.role, position),
+                stored_ms: self.store.state.stored_ms(&id.role, position),
             };
             job.ticket = Some(ticket.to_string());
             let slot = message_id(&id.role, position);

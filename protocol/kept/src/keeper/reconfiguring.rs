@@ -1,4 +1,4 @@
-//! How the leader changes the format and the members of its store.
+//! How the leader changes the members of its store.
 //!
 //! The leader replaces an unreachable member with a newcomer that has caught up, and adds or removes seats when the members agree on their number.
 //! A leader that remains a member leads the next configuration too, so the attempts that are under way notice nothing.
@@ -11,7 +11,6 @@ use super::joining::{LatestConfiguration, has_majority_entered};
 use super::leading::{Leader, Proposal};
 use super::{Keeper, Phase};
 use crate::command::Command;
-use crate::compat::Capability;
 use crate::peer::Report;
 use crate::state::members::{DirectoryId, Members, first_terms};
 
@@ -81,14 +80,14 @@ impl Keeper {
 }
 
 impl Leader<'_> {
-    /// Proposes the next members or the next format, if that is due.
+    /// Proposes the next members, if that is due.
     pub(super) fn reconfigure(&mut self) -> io::Result<()> {
         if !self.state.is_ready() {
             return Ok(());
         }
         let Some(directories) = self.next_directories() else {
             self.state.is_removed = false;
-            return self.propose_upgrade();
+            return Ok(());
         };
         self.state.is_removed = directories.len() < usize::from(self.config.seat);
         // A leader that removes its own seat first takes back the attempts that no worker has.
@@ -106,9 +105,7 @@ impl Leader<'_> {
     fn next_directories(&self) -> Option<Vec<DirectoryId>> {
         let Some(members) = self.store.state.members else {
             let voters = (1..=self.seats()).map(|seat| self.up_to_date_member(seat));
-            return voters
-                .collect::<Option<_>>()
-                .filter(|_| self.common_format().has(Capability::Members));
+            return voters.collect();
         };
         let resized = self
             .agreed_seats()
@@ -149,26 +146,24 @@ impl Leader<'_> {
             return None;
         }
         let reachable = self.peers.reachable();
-        let newcomers = reachable.filter(|(own, report)| *own == seat && !report.is_voting());
+        let newcomers = reachable.filter(|(own, report)| *own == seat && !report.is_voting);
         let ready =
-            newcomers.filter_map(|(_, own)| Some((own.is_seated(), self.directory_of_copy(&own)?)));
+            newcomers.filter_map(|(_, own)| Some((own.is_seated, self.directory_of_copy(&own)?)));
         // Of several newcomers, the one whose elector has the seat wins.
         ready.max().map(|(_, directory)| directory)
     }
 
     /// The directory of a keeper that has caught up with this configuration.
     fn directory_of_copy(&self, report: &Report) -> Option<DirectoryId> {
-        let details = report.details?;
         let is_current = report.group == self.store.membership().map(|own| own.group)
-            && details.members == self.store.state.members
-            && details.format_max.includes(self.store.state.format);
-        (is_current && details.has_caught_up).then_some(details.directory)
+            && report.members == self.store.state.members;
+        (is_current && report.has_caught_up).then_some(report.directory)
     }
 
     /// The number of seats that all reachable members ask for, except for those that are leaving a seat beyond it. The electors have the same rule.
     fn agreed_seats(&self) -> Option<u8> {
         let others = self.peers.holders();
-        let others = others.map(|(seat, report)| (seat, report.seats, report.is_leaving()));
+        let others = others.map(|(seat, report)| (seat, report.seats, report.is_leaving));
         let mut all = Vec::from_iter(others);
         all.push((self.config.seat, self.config.seats, self.is_leaving));
         let fewest = all.iter().map(|(_, seats, _)| *seats).min()?;

@@ -228,13 +228,12 @@ impl Leader<'_> {
                 }
                 PendingReply::Job(queue, index) => match outcomes.get(index) {
                     Some(Stored::At(at) | Stored::Evicting(at)) => {
-                        Reply::Schedule(ScheduleReply::Submitted(queue, at.start))
+                        Reply::Schedule(ScheduleReply::Submitted(self.ticket(&queue, at.start)))
                     }
                     Some(Stored::Refused(limit)) => Reply::Limit(*limit),
                     Some(Stored::Duplicate(_)) | None => Reply::Unknown,
                 },
             };
-            let reply = self.with_times_of_runs(reply);
             self.outputs.push_back(Output::Reply(id, reply));
         }
     }
@@ -397,11 +396,11 @@ impl Leader<'_> {
         // The id makes a repeated request find the job of the first.
         let id = format!("{name}-{nonce:016x}");
         if let Some(position) = state.position_of_id(&spec.queue, &id) {
-            let reply = ScheduleReply::Submitted(spec.queue.clone(), position);
+            let reply = ScheduleReply::Submitted(self.ticket(&spec.queue, position));
             return Ok(Err(Reply::Schedule(reply)));
         }
         if let Some(last) = state.blocking_job(schedule) {
-            let reply = ScheduleReply::Unfinished(last.queue.clone(), last.position);
+            let reply = ScheduleReply::Unfinished(self.ticket(&last.queue, last.position));
             return Ok(Err(Reply::Schedule(reply)));
         }
         // Scheduled times are whole seconds, and the job's header shows no more than that.

@@ -39,9 +39,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
                     .lease_ms
                     .is_none_or(|ms| LEASES.contains(&Duration::from_millis(ms)))
         }
-        Query::Store { batch, .. }
-        | Query::StoreWith { batch, .. }
-        | Query::StoreFreeingIds { batch, .. } => {
+        Query::Store { batch, .. } => {
             let mut checked = None;
             is_valid_batch(batch, from, |role| {
                 // A run of messages for one role is checked once. A refusal ends the whole check.
@@ -49,8 +47,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
                     || may_send(role) && has_queue(role)
             })
         }
-        Query::Subscribe(id, settings)
-        | Query::SubscribeFrom(id, settings, _)
+        Query::Subscribe(id, settings, _)
         | Query::CheckIn(CheckIn {
             consumer: id,
             settings,
@@ -59,19 +56,14 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
         Query::Forget(id) | Query::Rewind(id, _) | Query::RetryNow(id) => {
             may_hold(&id.role) && id.queue().is_ok()
         }
-        Query::Purge {
-            role, conditions, ..
-        } => may_hold(role) && filter_of(conditions).is_some(),
-        Query::PurgeDead(selection) | Query::PlanPurge(selection, _) => {
+        Query::Purge(selection, _) | Query::PlanPurge(selection, _) => {
             may_hold(&selection.role) && filter_of(&selection.conditions).is_some()
         }
         Query::Revive { role, consumer, .. } => {
             may_hold(role) && consumer.as_ref().is_none_or(|name| name.len() <= 128)
         }
         Query::Last(role, key) => may_hold(role) && key.len() <= message::NAME_BYTES_MAX,
-        Query::Read(role, _) | Query::Dead(role, _) | Query::PurgeFinished { role, .. } => {
-            may_hold(role)
-        }
+        Query::Read(role, _) | Query::Dead(role, _) => may_hold(role),
         Query::Outcome { role, .. } | Query::Job(role, ..) => may_send(role),
         Query::Jobs(id) | Query::FindJobs(id, _) => may_hold(&id.role),
         Query::Limit(role, _) => may.is_all() && is_plain(role),

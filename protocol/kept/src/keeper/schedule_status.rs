@@ -86,6 +86,8 @@ impl Leader<'_> {
             runs: progress.runs,
             skips: progress.skips,
             last: (schedule.last.as_ref()).map(|run| (run.clone(), self.run_status(run))),
+            last_stored_ms: (schedule.last.as_ref())
+                .and_then(|run| self.store.state.stored_ms(&run.queue, run.position)),
             trouble: self.trouble_of(schedule),
         }
     }

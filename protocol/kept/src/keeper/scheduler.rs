@@ -16,14 +16,12 @@ use rolecast_queue::{
     AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId, split_traceback,
 };
 
-use super::compat::workers::UnleasedWorkers;
 use super::index::{ConsumerView, Index, Pause, Subqueue};
 use super::leading::message_id;
 use super::leases::Lease;
 use crate::budget::Allowance;
 use crate::canary::planted;
 use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
-use crate::compat::Capability;
 use crate::message::{Kind, Message};
 use crate::query::JobCounts;
 use crate::state::attempts::{AttemptState, Holder};
@@ -76,7 +74,6 @@ pub(super) struct Scheduler {
     reserved: BTreeSet<Conditions>,
     /// The position after the last message that waits for a filter in reserve. An in-order consumer starts its search here.
     reserved_until: u64,
-    pub(super) unleased: UnleasedWorkers,
     /// The ends that are not proposed yet.
     pub(super) ends: Vec<End>,
     /// The size of their results and reasons.
@@ -95,16 +92,12 @@ pub(super) struct Selected {
     pub(super) bytes: usize,
     /// The kind of the message; `None` until the message has been read.
     pub(super) kind: Option<Kind>,
-    /// The attempt's lease; `None` until a worker may have the attempt, and at a worker without leases.
+    /// The attempt's lease; `None` until a worker may have the attempt.
     pub(super) lease: Option<Lease>,
     /// See [`LeaseTerms::needs_claim`](crate::LeaseTerms::needs_claim).
     pub(super) needs_claim: bool,
     /// Whether the message was cancelled, so that a worker that gets it has to stop.
     pub(super) is_cancelled: bool,
-    /// See [`Delivery::is_recorded`](super::attempts::Delivery::is_recorded).
-    pub(super) is_recorded: bool,
-    /// Whether a rewind has covered the message, so that it runs again however this attempt ends. This matters only if the attempt is not open in the state.
-    pub(super) is_rewound: bool,
     /// The group that the attempt blocks, even if its message has been removed meanwhile.
     group: Option<u64>,
 }
@@ -188,11 +181,6 @@ impl Scheduler {
             ..Scheduler::default()
         };
         scheduler.doubt_open_attempts(turn, state);
-        if planted!(ForgetsRunningAttempts) {
-            return scheduler;
-        }
-        scheduler.doubt_unleased_attempts(turn, state);
-        scheduler.rebuild_index(turn, state);
         scheduler
     }
 
@@ -205,7 +193,7 @@ impl Scheduler {
         let count = self.selected.len();
         let grace_ms = GRACE_PERIOD.as_millis() as u64;
         for (&position, open) in &view.consumer.attempts.open {
-            // An attempt without a holder has only just begun, if at all, or runs at a worker without leases.
+            // An attempt without a holder has only just begun, if at all.
             let (stage, length_ms) = match open.holder {
                 Some(holder) => (Stage::Running(open.id, holder.node.into()), open.lease_ms),
                 None if open.group.is_some() || view.is_in_order() => {
@@ -243,13 +231,6 @@ impl Scheduler {
             {
                 self.index.hold_group(group, position);
             }
-        }
-    }
-
-    /// Marks the attempts from a position on as [rewound](Selected::is_rewound).
-    pub(super) fn rewind(&mut self, position: u64) {
-        for (_, selected) in self.selected.range_mut(position..) {
-            selected.is_rewound = true;
         }
     }
 
@@ -379,11 +360,9 @@ impl Scheduler {
     }
 
     /// Takes a message into its subqueue's window.
-    pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, stage: Stage) {
+    pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched) {
         let view = turn.view(state, &self.restrictions);
         let subqueue = view.subqueue(fetched.position);
-        // An adopted attempt is selected already, and stays cancelled or rewound.
-        let in_doubt = self.selected.get(&fetched.position);
         let bytes = fetched.message.as_bytes().len();
         let load = self.loads.entry(subqueue.clone()).or_default();
         load.count += 1;
@@ -393,16 +372,11 @@ impl Scheduler {
             subqueue: Some(subqueue),
             bytes,
             kind: Some(fetched.message.properties().kind),
-            is_cancelled: in_doubt.is_some_and(|selected| selected.is_cancelled),
-            is_rewound: in_doubt.is_some_and(|selected| selected.is_rewound),
             group: view.role.tags(fetched.position).group,
-            ..Selected::new(stage)
+            ..Selected::new(Stage::Beginning)
         };
         let before = self.selected.insert(fetched.position, selected);
-        assert!(
-            before.is_none_or(|before| before.subqueue.is_none()),
-            "a message has one attempt at a time"
-        );
+        assert!(before.is_none(), "a message has one attempt at a time");
     }
 
     /// Ends the selection of a message, which waits again if it is still pending.
@@ -713,7 +687,7 @@ impl Scheduler {
                 || attempts().is_none_or(|count| count > 1)
             {
                 let fetched = Fetched { position, message };
-                self.admit(turn, &store.state, &fetched, Stage::Beginning);
+                self.admit(turn, &store.state, &fetched);
                 all.push(fetched);
                 return true;
             }
@@ -751,13 +725,11 @@ fn end_of_excluded(turn: Turn<'_>, state: &State, position: u64, message: &Messa
         .consumer(turn.id)
         .expect("a consumer exists throughout its turn");
     let is_unwanted_job = turn.id.name == DEFAULT_CONSUMER && message.job_options().is_some();
-    if state.format.has(Capability::FilteredDeadLetters)
-        && (is_unwanted_job || consumer.is_revived(position))
-    {
+    if is_unwanted_job || consumer.is_revived(position) {
         let reason = FILTERED_OUT.to_owned();
         Next::Dead { reason }
     } else {
-        state.format.recordable(Next::Discarded)
+        Next::Discarded
     }
 }
 
@@ -771,8 +743,6 @@ impl Selected {
             lease: None,
             needs_claim: false,
             is_cancelled: false,
-            is_recorded: false,
-            is_rewound: false,
             group: None,
         }
     }

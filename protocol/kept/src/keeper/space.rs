@@ -14,7 +14,7 @@ use super::{Keeper, Phase};
 use crate::message::{BatchBuilder, PAYLOAD_BYTES_MAX};
 use crate::store::Store;
 
-/// Set in `log_bytes_max` if the disk is the bound. A leader of release 0.1.2 reads it as plenty of room.
+/// Set in `log_bytes_max` if the disk is the bound.
 const BOUND_BY_DISK: u64 = 1 << 63;
 /// The `log_bytes_max` of a keeper that does not vote, and so limits no sender.
 const NOT_VOTING: u64 = u64::MAX;

@@ -26,8 +26,8 @@ impl Keeper {
             BTreeSet::from_iter(reports.filter(is_so).filter_map(|own| Some(own.group?.id)))
         };
         // Working stores are preferred, so that a stray directory does not keep this keeper from joining one.
-        let working = stores_where(|own| own.has_held_messages() && own.has_majority());
-        let with_messages = stores_where(Report::has_held_messages);
+        let working = stores_where(|own| own.has_held_messages && own.has_majority);
+        let with_messages = stores_where(|own| own.has_held_messages);
         let found = if working.is_empty() {
             with_messages
         } else {
@@ -36,7 +36,7 @@ impl Keeper {
         if found.len() > 1 {
             return Err(Trouble::two_stores());
         }
-        let with_members = stores_where(|own| own.members().is_some());
+        let with_members = stores_where(|own| own.members.is_some());
         match found.last().or(with_members.last()) {
             None if self.has_seen_messages => Err(Trouble::stopped(GONE)),
             store => Ok(store.copied()),
@@ -45,7 +45,7 @@ impl Keeper {
 
     /// Yields to the store of a peer, or remembers it as a rival.
     pub(super) fn on_other_store(&mut self, report: &Report) -> io::Result<()> {
-        self.has_seen_messages |= report.has_held_messages();
+        self.has_seen_messages |= report.has_held_messages;
         let own = self.store.membership().map(|own| own.group);
         let Some((own, theirs)) = own.zip(report.group) else {
             return Ok(());
@@ -54,7 +54,7 @@ impl Keeper {
             self.rival = Some(theirs.id);
         }
         // If neither store has messages, the higher id wins.
-        let prevails = report.has_held_messages() || report.has_majority() && theirs.id > own.id;
+        let prevails = report.has_held_messages || report.has_majority && theirs.id > own.id;
         if own.id != theirs.id && prevails && self.may_abandon_store(own) {
             self.start_over(None)?;
         }
@@ -65,7 +65,7 @@ impl Keeper {
         let mut reports = self.peers.reachable().map(|(_, report)| report);
         self.damage().is_none()
             && self.store.has_never_held_messages()
-            && !reports.any(|report| report.group == Some(own) && report.has_held_messages())
+            && !reports.any(|report| report.group == Some(own) && report.has_held_messages)
     }
 
     /// Whether a peer belongs to another store that works, and both have held messages.
@@ -73,8 +73,8 @@ impl Keeper {
         let own = self.store.membership().map(|own| own.group);
         let groups = own.zip(report.group);
         groups.is_some_and(|(own, theirs)| own.is_unrelated_to(theirs))
-            && report.has_majority()
-            && report.has_held_messages()
+            && report.has_majority
+            && report.has_held_messages
             && self.store.state.has_held_messages()
     }
 

@@ -12,7 +12,7 @@ use rand::RngExt as _;
 use rolecast_membership::NodeId;
 use rolecast_quorum::{LogIndex, Terms};
 
-use super::{Keeper, Phase, compat};
+use super::{Keeper, Phase};
 use crate::backup;
 use crate::peer::{Body, DirectoryState, FetchReply, FetchRequest};
 use crate::query::{Reply, Trouble};
@@ -21,15 +21,14 @@ use crate::state::slots::MISSING;
 use crate::state::{SlotId, State};
 use crate::store::{Group, Membership};
 
-/// The approximate size of one reply, and the most pieces or copies in it.
+/// The approximate size of one reply, and the most pieces in it.
 const PART_BYTES: usize = 512 << 10;
 const PIECES_MAX: usize = 12;
-const COPIES_MAX: usize = 8_192;
-/// The most copies that this release asks for. Their source reads them in one turn, and its other inputs wait meanwhile.
-const ASKED_MAX: usize = 1_024;
+/// The most copies in a request. Their source reads them in one turn, and its other inputs wait meanwhile.
+const COPIES_MAX: usize = 1_024;
 /// What a piece costs of a turn's budget.
 const PIECE_WORK: usize = 256;
-/// The most bytes of copies in a reply. Release 0.1.2 asks for 2 MiB and one more message.
+/// The most bytes of copies in a reply. A request asks for `PART_BYTES` and one more message.
 const COPIES_BYTES_MAX: usize = 4 << 20;
 /// A source is given up when it has sent no report for this many ticks. On a slow link, reports queue behind its replies.
 const UNREACHABLE_TICKS: u16 = 16;
@@ -214,6 +213,9 @@ impl Keeper {
         number: u64,
         part: FetchReply,
     ) -> io::Result<()> {
+        if !part.has_only_known_entries() {
+            return Ok(());
+        }
         let is_awaited = |request: &Request| (request.source, request.number) == (from, number);
         if (self.transfers.repair.request)
             .take_if(|request| is_awaited(request))
@@ -400,7 +402,7 @@ impl Keeper {
             .reachable_with_nodes()
             .filter_map(move |(node, seat, report)| {
                 let has_voted =
-                    report.directory_state == DirectoryState::Voter && report.members().is_some();
+                    report.directory_state == DirectoryState::Voter && report.members.is_some();
                 let is_source = has_voted || self.peers.node_in(seat) == Some(node);
                 (is_source && report.group == group && report.is_intact()).then_some((seat, node))
             })
@@ -440,8 +442,8 @@ impl Keeper {
     }
 
     pub(super) fn serve_backup(&mut self, want: &[u8]) -> Reply {
-        let want = postcard::take_from_bytes(want);
-        let (Ok((want, trailer)), Some(own)) = (want, self.store.membership()) else {
+        let want = postcard::from_bytes(want);
+        let (Ok(want), Some(own)) = (want, self.store.membership()) else {
             return Reply::Refused;
         };
         self.store.hold_entries();
@@ -450,7 +452,6 @@ impl Keeper {
         if let FetchReply::Rest { tail, .. } = &mut part {
             tail.clear();
         }
-        compat::retain_readable(&mut part, self.store.state.format, trailer);
         let served = backup::Served {
             group: own.group,
             bytes_max: self.config.bytes_max,
@@ -581,7 +582,7 @@ pub(crate) fn missing_after(state: &State, after: Option<&SlotId>) -> Vec<SlotId
                 position,
             });
             bytes += slot.bytes as usize;
-            if bytes >= PART_BYTES || ids.len() == ASKED_MAX {
+            if bytes >= PART_BYTES || ids.len() == COPIES_MAX {
                 return ids;
             }
         }

@@ -12,9 +12,9 @@ use rolecast_queue::AttemptId;
 
 use crate::simulated::SimDisk;
 use crate::{
-    AttemptEvent, Capability, Config, ConsumerId, Envelope, Expiry, Format, Keeper, KeeperStatus,
-    Kind, Now, OpenError, Order, Output, Participation, Properties, Query, QueryId, Release, Reply,
-    TURN_WORK, Trouble, ids_max, tally,
+    AttemptEvent, Config, ConsumerId, Envelope, Expiry, Format, Keeper, KeeperStatus, Kind, Now,
+    OpenError, Order, Output, Participation, Properties, Query, QueryId, Reply, TURN_WORK, Trouble,
+    ids_max, tally,
 };
 
 /// The node from which queries come, unless a test chooses another.
@@ -65,7 +65,6 @@ pub struct Node {
     pub seat: u8,
     /// The number of seats that it asks for.
     pub seats: u8,
-    pub format_max: Format,
     /// Whether its elector has the seat. That of a spare has not.
     pub is_seated: bool,
     pub disk: SimDisk,
@@ -179,7 +178,6 @@ impl Cluster {
         self.nodes.push(Node {
             seat,
             seats,
-            format_max: Format::LATEST,
             is_seated: self.nodes.iter().all(|node| node.seat != seat),
             disk: SimDisk::new(self.rng.random()),
             keeper: None,
@@ -234,7 +232,6 @@ impl Cluster {
         Config {
             seat: self.nodes[node].seat,
             seats: self.nodes[node].seats,
-            format_max: self.nodes[node].format_max,
             bytes_max: self.bytes_max,
             ids_max: ids_max(self.bytes_max, None),
             turn_work: self.turn_work,
@@ -309,15 +306,12 @@ impl Cluster {
     pub fn is_healthy(&self) -> bool {
         let leader = self.leader().and_then(|node| self.status(node));
         let index = leader.map(|status| status.commit_index);
-        let allowed = Format::common(self.nodes.iter().map(|node| node.format_max));
-        let is_held_back = !allowed.has(Capability::Members);
         self.all().all(|node| {
             self.status(node).is_some_and(|status| {
                 status.trouble.is_none()
-                    && (is_held_back
-                        || status.affiliation.is_some_and(|own| {
-                            own.members.is_some() && own.format.includes(allowed)
-                        }))
+                    && status
+                        .affiliation
+                        .is_some_and(|own| own.members.is_some() && own.format == Format::LATEST)
                     && status.missing == 0
                     && Some(status.commit_index) == index
             })
@@ -388,8 +382,7 @@ impl Cluster {
                 Input::Seat => {
                     keeper.set_seats(own.seats);
                     keeper.set_seated(own.is_seated);
-                    let others = others.clone().map(|other| (id_of(other), Release::Current));
-                    keeper.set_nodes(&others.collect());
+                    keeper.set_nodes(&others.clone().map(id_of).collect());
                 }
                 Input::Leaving => keeper.announce_leaving(),
                 Input::HandOver => keeper.hand_over()?,
@@ -429,13 +422,16 @@ impl Cluster {
                     self.transmit(node, to.as_bytes()[0].into(), envelope);
                     continue;
                 }
-                Output::Reply(id, reply) => {
+                Output::Reply(id, mut reply) => {
                     let is_first = self.nodes[node].unanswered.remove(&id);
                     assert!(is_first, "{id:?} has a second reply: {reply:?}");
-                    if let Reply::Annotated(_, annotations) = &reply {
-                        self.ticket_times = annotations.iter().map(|one| one.stored_ms).collect();
+                    if let Reply::Stored(_, annotations) | Reply::FullWithRepeats(_, annotations) =
+                        &mut reply
+                    {
+                        self.ticket_times =
+                            annotations.drain(..).map(|one| one.stored_ms).collect();
                     }
-                    Event::Reply(id, Some(reply.split_annotations().0))
+                    Event::Reply(id, Some(reply))
                 }
                 Output::Consumer(consumer, order) => Event::Order(node, consumer, order),
                 Output::Expired(expiry) => Event::Expired(expiry),

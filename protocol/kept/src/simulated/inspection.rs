@@ -128,6 +128,7 @@ impl EntryKind {
             EntryKind::Store(StoreOptions {
                 replaces,
                 reschedules,
+                frees_ids: false,
             })
         };
         match command::decode(entry).map(|(_, command, _)| command) {

@@ -211,7 +211,6 @@ impl Role {
             };
             progress.attempts = progress.attempts.max(base).saturating_add(1);
             numbering.highest = numbering.highest.max(progress.attempts);
-            consumer.assignments.remove(&position);
             let attempt = OpenAttempt {
                 id: AttemptId {
                     position,

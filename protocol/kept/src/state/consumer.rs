@@ -1,8 +1,5 @@
 //! One consumer's settings, and its progress through the messages of its role.
 
-use std::collections::BTreeMap;
-
-use rolecast_membership::NodeId;
 use rolecast_protocol::{Filter, Headers};
 use rolecast_queue::AttemptId;
 use serde::{Deserialize, Serialize};
@@ -37,8 +34,6 @@ pub(crate) struct Consumer {
     pub(crate) pending: Ranges,
     /// The progress of the pending messages that have had an attempt.
     pub(crate) progress: SharedMap<u64, Progress>,
-    /// The workers of the attempts that are [recorded](crate::Delivery::is_recorded), and have not ended. Empty in format 1.
-    pub(crate) assignments: BTreeMap<u64, NodeId>,
     /// The last failure of each pending message that has failed.
     pub(crate) last_failures: SharedMap<u64, LastFailure>,
     last_failure_bytes: u64,
@@ -165,7 +160,6 @@ impl Consumer {
     /// Forgets a message that has gone. Its attempt stays open.
     pub(super) fn forget_message(&mut self, position: u64) {
         self.progress.remove(&position);
-        self.assignments.remove(&position);
         self.attempts.forget(position);
         self.remove_last_failure(position);
         self.pending.remove(position);
@@ -292,7 +286,6 @@ impl Consumer {
         self.attempts.open.clear();
         self.attempts.abandoned.clear();
         self.left_out = Ranges::default();
-        self.assignments.clear();
         self.last_failures = SharedMap::default();
         self.last_failure_bytes = 0;
         self.dead = SharedMap::default();
@@ -301,7 +294,6 @@ impl Consumer {
 
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let entries = self.progress.len()
-            + 2 * self.assignments.len()
             + self.last_failures.len()
             + self.dead.len()
             + self.left_out.range_count()

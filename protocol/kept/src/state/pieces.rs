@@ -24,7 +24,7 @@ use super::slots::{MISSING, Slot};
 use super::tags::Tags;
 use super::{Era, Head, State};
 use crate::command::{Conditions, ConsumerId, ConsumerSettings, Tuning};
-use crate::compat::Capability;
+use crate::format::Rule;
 
 /// The most items of a list in one piece.
 const ITEMS_MAX: usize = 512;
@@ -65,8 +65,9 @@ enum Part {
     },
     Tags(RoleName, Vec<(u64, Tags)>),
     LastFailures(ConsumerId, Vec<(u64, LastFailure)>),
+    /// Named the workers of attempts without a lease, and is ignored.
     Assignments(ConsumerId, Vec<(u64, NodeId)>),
-    /// Marks format 3. The flag says whether they were resized.
+    /// Marks format 3. The flag is ignored.
     Members(Option<Members>, bool),
     OfRole(RoleName, RolePart),
     OfConsumer(ConsumerId, ConsumerPart),
@@ -133,17 +134,6 @@ impl Piece {
             | Part::Assignments(consumer, _) => Some(&consumer.role),
         }
     }
-
-    /// What a backup client of an earlier release has to know to read the piece.
-    pub(crate) fn needs(&self) -> Option<Capability> {
-        match self.0 {
-            Part::Members(..) | Part::OfRole(..) | Part::OfConsumer(..) | Part::Schedules(_) => {
-                Some(Capability::Members)
-            }
-            Part::Records(_) | Part::FreeingIds(..) => Some(Capability::Records),
-            _ => None,
-        }
-    }
 }
 
 /// A slot, as the difference to the one before it, which makes its numbers short.
@@ -179,10 +169,10 @@ impl State {
         let batches = lists(self.repeats.batches.into_values()).map(Part::Batches);
         let roles = self.roles.into_iter();
         let roles = roles.flat_map(move |(name, role)| parts_of_role(name, role, with_addresses));
-        let era = (self.format.has(Capability::Eras)).then_some(Part::Era(self.era));
-        let members = Part::Members(self.members, self.was_resized);
-        let members = (self.format.has(Capability::Members)).then_some(members);
-        let records = (self.format.has(Capability::Records)).then_some(Part::Records(self.records));
+        let era = (self.format.has(Rule::Eras)).then_some(Part::Era(self.era));
+        let members = Part::Members(self.members, false);
+        let members = (self.format.has(Rule::Members)).then_some(members);
+        let records = (self.format.has(Rule::Records)).then_some(Part::Records(self.records));
         let head = [Some(Part::Head(self.head)), era, members, records]
             .into_iter()
             .flatten();
@@ -195,16 +185,15 @@ impl State {
         match part {
             Part::Head(head) => self.head = head,
             Part::Era(era) => {
-                self.format = self.format.with(Capability::Eras);
+                self.format = self.format.with(Rule::Eras);
                 self.era = era;
             }
-            Part::Members(members, was_resized) => {
-                self.format = self.format.with(Capability::Members);
+            Part::Members(members, _) => {
+                self.format = self.format.with(Rule::Members);
                 self.members = members;
-                self.was_resized = was_resized;
             }
             Part::Records(records) => {
-                self.format = self.format.with(Capability::Records);
+                self.format = self.format.with(Rule::Records);
                 self.records = records;
             }
             Part::FreeingIds(name, ranges) => {
@@ -283,7 +272,7 @@ impl State {
                     consumer.set_last_failure(position, last_failure);
                 }
             }
-            Part::Assignments(id, all) => self.consumer_or_new(id).assignments.extend(all),
+            Part::Assignments(..) => {}
             Part::Dead(id, all) => {
                 let consumer = self.consumer_or_new(id);
                 all.into_iter()
@@ -449,8 +438,6 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
         (ids().zip(lists(consumer.dead.into_entries()))).map(|(id, list)| Part::Dead(id, list));
     let last_failures = (ids().zip(lists(consumer.last_failures.into_entries())))
         .map(|(id, list)| Part::LastFailures(id, list));
-    let assignments = ids().zip(lists(consumer.assignments));
-    let assignments = assignments.map(|(id, list)| Part::Assignments(id, list));
     let has_details =
         consumer.first_position > 0 || consumer.expired > 0 || !consumer.reserved.is_empty();
     let reserved = consumer.reserved.into_iter();
@@ -465,7 +452,6 @@ fn parts_of_consumer(id: ConsumerId, consumer: Consumer) -> impl Iterator<Item =
         .chain(pending)
         .chain(progress)
         .chain(last_failures)
-        .chain(assignments)
         .chain(dead)
         .chain(further)
 }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::ids::{IDS_MIN, is_old};
-use crate::compat::Capability;
 use crate::query::Losses;
 
 /// How many gaps are remembered. Each change of leader adds one.
@@ -39,16 +38,16 @@ impl Default for Records {
 
 impl State {
     /// What the store has given up, as of this time by the wall clock.
-    pub(crate) fn losses(&self, wall_ms: u64) -> Option<Losses> {
+    pub(crate) fn losses(&self, wall_ms: u64) -> Losses {
         let stamp = self.head.stamp;
         let now_ms = (stamp.now_ms).saturating_add(wall_ms.saturating_sub(stamp.wall_ms));
         let eviction = self.records.last_eviction;
         let recent = eviction.filter(|(at_ms, _)| !is_old(*at_ms, now_ms));
-        self.format.has(Capability::Records).then(|| Losses {
+        Losses {
             expired: self.records.expired,
             ids_max: self.records.ids_max,
             evicted_id_age: recent.map(|(_, age_ms)| Duration::from_millis(age_ms)),
-        })
+        }
     }
 }
 

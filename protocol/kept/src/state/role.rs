@@ -13,7 +13,7 @@ use super::ranges::Ranges;
 use super::slots::{Slot, Slots};
 use super::tags::{TagIndex, Tags};
 use crate::command::{DEFAULT_CONSUMER, Next};
-use crate::compat::{Capability, Format};
+use crate::format::{Format, Rule};
 use crate::message::{Kind, Properties};
 use crate::query::{ConsumerStatus, JobCounts, Limit, Outcome, PurgePlan, PurgeScope};
 
@@ -149,7 +149,7 @@ impl Role {
             self.evict(
                 position,
                 Cause::Replaced,
-                format.with(Capability::LastingJobOutcomes),
+                format.with(Rule::LastingJobOutcomes),
             );
         }
         let position = self.next_position;
@@ -163,7 +163,7 @@ impl Role {
             self.tags.set(position, tags);
         }
         let is_pending = self.offer(position, properties, format);
-        if format.has(Capability::RemovalDetails) {
+        if format.has(Rule::RemovalDetails) {
             self.ends.note_expiry(slot.expires_ms);
         }
         if let Some(key) = key
@@ -193,8 +193,7 @@ impl Role {
 
     /// Makes a new message pending at the consumers that want it; returns whether any does.
     fn offer(&mut self, position: u64, properties: &Properties<'_>, format: Format) -> bool {
-        let is_job =
-            format.has(Capability::FilteredDeadLetters) && properties.job_options().is_some();
+        let is_job = format.has(Rule::FilteredDeadLetters) && properties.job_options().is_some();
         let mut headers = None;
         let mut is_pending = false;
         for (name, consumer) in self
@@ -210,7 +209,7 @@ impl Role {
             if is_wanted {
                 consumer.pending.insert(position);
                 is_pending = true;
-            } else if format.has(Capability::DiscardTracking) {
+            } else if format.has(Rule::DiscardTracking) {
                 consumer.discard(position, self.is_holding);
             }
         }
@@ -279,7 +278,7 @@ impl Role {
         let before = consumer.pending.count();
         consumer.disown_unleased(position);
         consumer.revive(position, u64::MAX);
-        if format.has(Capability::Leases) {
+        if format.has(Rule::Leases) {
             let mut unfinished = consumer.pending.clone();
             if position < consumer.first_position {
                 unfinished.insert_all(position..consumer.first_position);
@@ -338,7 +337,7 @@ impl Role {
         // A message that goes without a record counts as taken, so its ticket would say *done*.
         if let Some(own) = self.consumers.get(name)
             && name == DEFAULT_CONSUMER
-            && format.has(Capability::RemovalDetails)
+            && format.has(Rule::RemovalDetails)
         {
             for position in own
                 .pending
@@ -379,7 +378,6 @@ impl Role {
             return;
         };
         let mut progress = consumer.progress.remove(&position).unwrap_or_default();
-        consumer.assignments.remove(&position);
         match next {
             Next::Done { .. } | Next::Discarded => {
                 let result_bytes = next.result_bytes();
@@ -601,7 +599,7 @@ impl Role {
         if cause == Cause::Lost {
             return End::Lost;
         }
-        if !format.has(Capability::RemovalDetails) {
+        if !format.has(Rule::RemovalDetails) {
             return self.end_without_details(position, cause, format);
         }
         let (job, attempts) = match self.outcome(position, true) {
@@ -663,7 +661,7 @@ impl Role {
                 Some(name.clone()),
                 count(&|at| {
                     consumer.pending.contains(at)
-                        || format.has(Capability::RemovalDetails) && consumer.dead.contains_key(&at)
+                        || format.has(Rule::RemovalDetails) && consumer.dead.contains_key(&at)
                 }),
             ));
         }

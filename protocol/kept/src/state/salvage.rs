@@ -13,7 +13,7 @@ use super::role::Role;
 use super::storing::StoreMode;
 use super::{Effect, Hold, State};
 use crate::command::{self, Command};
-use crate::compat::Capability;
+use crate::format::Rule;
 use crate::message::{self, Item, is_intact};
 use crate::query::Stored;
 
@@ -123,7 +123,7 @@ impl State {
 
     /// Keeps finished messages from here on, for a consumer whose creation may be lost.
     pub(crate) fn begin_hold(&mut self) {
-        if self.format.has(Capability::Eras) {
+        if self.format.has(Rule::Eras) {
             self.era.hold = Hold::Beginning;
             for role in self.roles.values_mut() {
                 role.is_holding = true;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::progress::Progress;
 use super::{Effect, State, keys};
 use crate::command::DEFAULT_CONSUMER;
-use crate::compat::Capability;
+use crate::format::Rule;
 use crate::message;
 use crate::query::{Outcome, Stored};
 use crate::schedule::{Run, ScheduleSpec};
@@ -183,7 +183,7 @@ impl State {
                 }
                 // The group keeps apart the jobs that `blocking_job` cannot see: a requeued dead letter, and one of a former schedule with this name.
                 if let Some(run) = run.as_ref().filter(|_| !schedule.spec.overlaps)
-                    && self.format.has(Capability::ScheduleGroups)
+                    && self.format.has(Rule::ScheduleGroups)
                     && let Some(role) = self.roles.get_mut(&run.queue)
                 {
                     // The name of a user's group has no control character.

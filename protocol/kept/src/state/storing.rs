@@ -11,7 +11,7 @@ use super::role::Earlier;
 use super::slots::Slot;
 use super::{Effect, State};
 use crate::command::Command;
-use crate::compat::Capability;
+use crate::format::Rule;
 use crate::message::{self, Item, Kind};
 use crate::query::{Outcome, Stored};
 
@@ -30,7 +30,7 @@ impl State {
         let mode = |replaces, running| {
             let earlier = if replaces {
                 Earlier::Removed
-            } else if self.format.has(Capability::MessageTags) {
+            } else if self.format.has(Rule::MessageTags) {
                 Earlier::Tracked
             } else {
                 Earlier::Untracked
@@ -104,7 +104,7 @@ impl State {
             let is_stored = matches!(outcome, Stored::At(_) | Stored::Evicting(_));
             replaced.extend(giving_way.map(|count| if is_stored { count } else { 0 }));
             if let Stored::Refused(limit) = outcome
-                && self.format.has(Capability::GroupRefusal)
+                && self.format.has(Rule::GroupRefusal)
             {
                 refused.extend(group().map(|group| (group, limit)));
             }
@@ -243,7 +243,7 @@ impl State {
         let stored = self.role_or_new(&item.role).and_then(|role| {
             let position = role.store(properties, slot, mode.earlier, format)?;
             hash.inspect(|hash| role.jobs.forget_id(hash));
-            if format.has(Capability::JobIndex) && properties.job_options().is_some() {
+            if format.has(Rule::JobIndex) && properties.job_options().is_some() {
                 let deadline_ms = properties
                     .timeout_ms()
                     .map(|ms| slot.due_ms.saturating_add(ms));
@@ -277,7 +277,7 @@ impl State {
         if frees_id {
             return Stored::At(positions);
         }
-        if !format.has(Capability::IdsPerRole) {
+        if !format.has(Rule::IdsPerRole) {
             self.add_shared_id(hash, position);
             return Stored::At(positions);
         }
@@ -300,7 +300,7 @@ impl State {
         let Some(evicted) = evicted.filter(|own| !ids::is_old(own.since_ms, now_ms)) else {
             return false;
         };
-        if self.format.has(Capability::Records) {
+        if self.format.has(Rule::Records) {
             let age_ms = now_ms.saturating_sub(evicted.since_ms);
             self.records.last_eviction = Some((now_ms, age_ms));
         }
@@ -340,7 +340,7 @@ impl State {
         let role = self
             .roles
             .get(role)
-            .filter(|_| self.format.has(Capability::ReusableIds));
+            .filter(|_| self.format.has(Rule::ReusableIds));
         role.is_some_and(|role| {
             role.is_lost(position)
                 || role.seems_purged_before_start(position)

@@ -6,12 +6,11 @@
 use std::io;
 use std::ops::Range;
 
-use rolecast_queue::or_default;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::OpenError;
-use crate::compat::Format;
 use crate::disk::{Disk, is_damage};
+use crate::format::Format;
 
 /// The file that every complete store has.
 pub const FILE: &str = "store";
@@ -33,11 +32,11 @@ pub(super) struct Anchor {
     pub(super) checkpoint: Range<u64>,
     /// The first frame with an entry that the checkpoint does not cover.
     pub(super) replay_from: u64,
-    /// The number of the checkpoint's pieces. Earlier releases leave this field and the next at 0.
-    #[serde(deserialize_with = "or_default")]
+    /// The number of the checkpoint's pieces. The anchors of formats 1 and 2 may lack this field and the next.
+    #[serde(deserialize_with = "or_zero")]
     pub(super) pieces: u64,
     /// The log is known to reach this far, so a shorter one has lost its end.
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "or_zero")]
     pub(super) synced_end: u64,
 }
 
@@ -84,4 +83,10 @@ impl Anchor {
         }
         Ok(())
     }
+}
+
+/// Reads a number that a stored anchor may lack.
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn or_zero<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    Ok(u64::deserialize(deserializer).unwrap_or(0))
 }

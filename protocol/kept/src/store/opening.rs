@@ -16,8 +16,9 @@ use super::salvage::{LostPieces, Placement, Salvage};
 use super::segments::Segments;
 use super::{Damage, Marks, Membership, OpenError, Store, Uncommitted};
 use crate::budget::{Budget, TURN_WORK};
-use crate::compat::Format;
+use crate::command;
 use crate::disk::{Disk, SetAside, is_full};
+use crate::format::Format;
 use crate::message::is_intact;
 use crate::state::pieces::Piece;
 use crate::state::slots::{MISSING, Slot};
@@ -76,7 +77,7 @@ impl Store {
             store.note_damage(0, || format!("the file {:?} is unreadable", anchor::FILE));
             store.find_anchor();
         }
-        let last_frame = store.load(wall_ms);
+        let last_frame = store.load(wall_ms)?;
         // A read that has failed for a transient reason must not be taken for damage.
         if let Some(error) = store.journal.segments.transient_error.take() {
             return Err(error.into());
@@ -88,13 +89,10 @@ impl Store {
         Ok(store)
     }
 
-    /// The format of the store in a directory, if its anchor can be read. Fails as [`open`](Self::open) would, but reads no log and writes nothing.
+    /// Fails as [`open`](Self::open) would, but reads no log and writes nothing.
     ///
     /// A keeper that `is_alone` has no other to repair a damaged anchor, so that is an error too.
-    pub(crate) fn inspect(
-        disk: &mut dyn Disk,
-        is_alone: bool,
-    ) -> Result<Option<Format>, OpenError> {
+    pub(crate) fn inspect(disk: &mut dyn Disk, is_alone: bool) -> Result<(), OpenError> {
         let files = disk.list()?;
         for (name, _) in files.iter().filter(|(name, _)| is_own_file(name)) {
             check_access(disk, name)?;
@@ -103,7 +101,7 @@ impl Store {
             None if is_alone && files.iter().any(|(name, _)| name == anchor::FILE) => {
                 Err(OpenError::Damaged)
             }
-            read => Ok(read.map(|(anchor, _)| anchor.format)),
+            _ => Ok(()),
         }
     }
 
@@ -154,17 +152,13 @@ impl Store {
         self.create()
     }
 
-    /// Commits the whole log, and makes the resulting state the start of another era, in at least this format.
-    pub(crate) fn bootstrap_era(
-        &mut self,
-        membership: Membership,
-        format: Format,
-        wall_ms: u64,
-    ) -> io::Result<()> {
+    /// Commits the whole log, and makes the resulting state the start of another era.
+    ///
+    /// All other keepers fetch that state, so it can have the latest format at once.
+    pub(crate) fn bootstrap_era(&mut self, membership: Membership, wall_ms: u64) -> io::Result<()> {
         while self.commit_next().is_some() {}
         let mut state = self.state.clone();
-        state.format.raise_to(self.anchor.format);
-        state.format.raise_to(format);
+        state.format = Format::LATEST;
         state.members = None;
         state.begin_era(0, wall_ms);
         if self.damage.is_some() {
@@ -292,9 +286,9 @@ impl Store {
     }
 
     /// Reads everything; returns the address of the last frame.
-    fn load(&mut self, wall_ms: u64) -> u64 {
+    fn load(&mut self, wall_ms: u64) -> Result<u64, OpenError> {
         let mut salvage = None;
-        if !self.load_checkpoint() {
+        if !self.load_checkpoint()? {
             let begun = salvage.insert(Salvage::of(self, self.anchor.replay_from));
             begun.on_loss(&mut self.state);
         }
@@ -304,7 +298,7 @@ impl Store {
             let found = self.journal.frame_at(address);
             if let Found::Frame(frame) = &found {
                 for record in frame.records() {
-                    self.replay(address, &record, salvage.as_mut());
+                    self.replay(address, &record, salvage.as_mut())?;
                 }
                 last_frame = address;
                 address = frame.end;
@@ -318,7 +312,7 @@ impl Store {
                 let salvage = salvage.get_or_insert_with(|| Salvage::of(self, address));
                 let until = next.unwrap_or(self.journal.segments.end());
                 for record in self.journal.intact_records(address, until) {
-                    self.replay(address, &record, Some(salvage));
+                    self.replay(address, &record, Some(salvage))?;
                 }
             }
             let Some(next) = next else { break };
@@ -329,11 +323,11 @@ impl Store {
             salvage.finish(self, wall_ms);
         }
         self.verify_messages();
-        last_frame
+        Ok(last_frame)
     }
 
     /// Loads the checkpoint, and returns whether all its pieces were there.
-    fn load_checkpoint(&mut self) -> bool {
+    fn load_checkpoint(&mut self) -> Result<bool, OpenError> {
         let mut address = self.anchor.checkpoint.start;
         let end = self.anchor.checkpoint.end;
         let mut lost = LostPieces::default();
@@ -362,7 +356,7 @@ impl Store {
                     count += 1;
                     match &mut after_damage {
                         Some(waiting) => waiting.push((kind, contents)),
-                        None => self.load_record(kind, &contents, &mut lost),
+                        None => self.load_record(kind, &contents, &mut lost)?,
                     }
                 }
             }
@@ -374,20 +368,25 @@ impl Store {
             waiting.sort_by_cached_key(|(kind, contents)| place_of(*kind, contents));
         }
         for (kind, contents) in waiting {
-            self.load_record(kind, &contents, &mut lost);
+            self.load_record(kind, &contents, &mut lost)?;
         }
         let has_lost = lost.finish(self.anchor.pieces, &mut self.state);
         if has_lost {
             self.note_damage(UNKNOWN_ENTRIES, String::new);
             self.state.format.raise_to(self.anchor.format);
         }
-        !has_lost
+        Ok(!has_lost)
     }
 
-    fn load_record(&mut self, kind: u8, contents: &[u8], lost: &mut LostPieces) {
-        if kind == kind::PIECE
-            && let Ok((piece, number)) = postcard::take_from_bytes::<Piece>(contents)
-        {
+    fn load_record(
+        &mut self,
+        kind: u8,
+        contents: &[u8],
+        lost: &mut LostPieces,
+    ) -> Result<(), OpenError> {
+        if kind == kind::PIECE {
+            let (piece, number) = postcard::take_from_bytes::<Piece>(contents)
+                .map_err(|_| OpenError::UnknownRecord)?;
             lost.on_piece(postcard::from_bytes(number).ok(), piece.role());
             self.state.add(piece);
         } else if kind == kind::CHECKPOINT
@@ -397,12 +396,18 @@ impl Store {
             self.commit_index = marks.commit_index;
             self.membership = membership;
         }
+        Ok(())
     }
 
     /// Replays a record of the frame at this address.
-    fn replay(&mut self, frame: u64, record: &Record, salvage: Option<&mut Salvage>) {
+    fn replay(
+        &mut self,
+        frame: u64,
+        record: &Record,
+        salvage: Option<&mut Salvage>,
+    ) -> Result<(), OpenError> {
         match record.kind {
-            kind::ENTRY => self.replay_entry(frame, record, salvage),
+            kind::ENTRY => self.replay_entry(frame, record, salvage)?,
             kind::MEMBERSHIP => self.membership = postcard::from_bytes(&record.contents).ok(),
             kind::PLACEMENT => {
                 if let Ok(placement) = postcard::from_bytes::<Placement>(&record.contents) {
@@ -416,7 +421,8 @@ impl Store {
                 let marks: Marks = postcard::from_bytes(&record.contents).unwrap_or_default();
                 self.terms = marks.terms;
                 if let Some(salvage) = salvage {
-                    return salvage.on_marks(self, marks);
+                    salvage.on_marks(self, marks);
+                    return Ok(());
                 }
                 let length = marks.last_index.saturating_sub(self.commit_index);
                 self.tail.truncate(length as usize);
@@ -424,20 +430,28 @@ impl Store {
             }
             _ => {}
         }
+        Ok(())
     }
 
-    fn replay_entry(&mut self, frame: u64, record: &Record, salvage: Option<&mut Salvage>) {
-        let Some(index) = record.contents.first_chunk().copied() else {
-            return;
+    fn replay_entry(
+        &mut self,
+        frame: u64,
+        record: &Record,
+        salvage: Option<&mut Salvage>,
+    ) -> Result<(), OpenError> {
+        let index = match record.contents.split_first_chunk() {
+            Some((index, entry)) if command::is_known(entry) => u64::from_le_bytes(*index),
+            _ => return Err(OpenError::UnknownRecord),
         };
-        let index = u64::from_le_bytes(index);
         let entry = record.contents.slice(8..);
         let address = record.address + 8;
         if let Some(salvage) = salvage {
-            return salvage.on_entry(index, entry, address);
+            salvage.on_entry(index, entry, address);
+            return Ok(());
         }
         let Some(before) = index.checked_sub(self.commit_index + 1) else {
-            return self.tail.clear();
+            self.tail.clear();
+            return Ok(());
         };
         self.tail.truncate(before as usize);
         self.tail.push_back(Uncommitted {
@@ -445,6 +459,7 @@ impl Store {
             address,
             frame,
         });
+        Ok(())
     }
 
     /// Checks the messages that lie before the replayed frames, and marks the damaged ones as missing.
@@ -495,7 +510,7 @@ impl Store {
 fn new_anchor(salt: u64, bytes_max: u64) -> Anchor {
     let large = (bytes_max / 4_096).clamp(1 << 20, 16 << 20);
     Anchor {
-        format: Format::INITIAL,
+        format: Format::default(),
         salt,
         segment_bytes: 1 << large.min(bytes_max / 64).max(4_096).ilog2(),
         checkpoint: 0..0,
@@ -519,5 +534,27 @@ fn check_access(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
             Err(io::Error::new(error.kind(), why))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::simulated::SimDisk;
+    use crate::store::BYTES_MIN;
+
+    #[test]
+    fn a_log_with_an_unknown_entry_is_refused_and_left_alone() {
+        let disk = SimDisk::new(1);
+        let open = || Store::open(Box::new(disk.clone()), BYTES_MIN, 1, 0);
+        let mut store = open().unwrap();
+        // A stamp, and a command that does not exist.
+        store.set_tail([&Bytes::from_static(&[1, 2, 3, 127])]);
+        store.flush().unwrap();
+        let image = disk.lock().image();
+        assert!(matches!(open(), Err(OpenError::UnknownRecord)));
+        assert!(disk.lock().image() == image);
     }
 }

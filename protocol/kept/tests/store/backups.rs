@@ -4,7 +4,7 @@ use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
     Backup, BackupError, BackupProgress, Config, ConsumerId, ConsumerSettings, Keeper, Message,
-    Properties, Query, Reply,
+    Properties, Query, Reply, Start,
 };
 
 use crate::cluster::Cluster;
@@ -27,7 +27,7 @@ impl Cluster {
             attempts: Some(1),
             ..ConsumerSettings::default()
         };
-        let reply = self.ask(Query::Subscribe(id.clone(), settings));
+        let reply = self.ask(Query::Subscribe(id.clone(), settings, Start::Position(0)));
         assert_eq!(reply, Reply::Count(1));
     }
 

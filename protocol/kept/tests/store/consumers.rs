@@ -107,7 +107,7 @@ fn a_consumer_starts_at_a_position_at_a_time_or_with_new_messages() {
         // The second start changes nothing.
         for start in [start, Start::Position(0)] {
             let settings = ConsumerSettings::default();
-            cluster.ask(Query::SubscribeFrom(consumer("a", name), settings, start));
+            cluster.ask(Query::Subscribe(consumer("a", name), settings, start));
         }
     }
     cluster.churn();
@@ -214,11 +214,7 @@ fn an_operator_changes_the_filter_of_running_workers() {
     assert!(eu.check_in(&mut cluster));
     cluster.show_workers(&[&eu]);
     let settings = Worker::new(2, Some("us")).query.settings;
-    cluster.ask(Query::SubscribeFrom(
-        billing(),
-        settings.clone(),
-        Start::New,
-    ));
+    cluster.ask(Query::Subscribe(billing(), settings.clone(), Start::New));
     assert!(eu.check_in(&mut cluster));
     assert_eq!(cluster.consumer_of("a").settings, settings);
 }
@@ -228,7 +224,7 @@ fn a_requeued_dead_letter_and_a_job_that_the_filter_leaves_out_are_not_dropped()
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let set_filter = |cluster: &mut Cluster, id: &ConsumerId, region| {
         let settings = Worker::new(1, Some(region)).query.settings;
-        cluster.ask(Query::SubscribeFrom(id.clone(), settings, Start::New));
+        cluster.ask(Query::Subscribe(id.clone(), settings, Start::New));
     };
     set_filter(&mut cluster, &billing(), "eu");
     cluster.store_regions(&["eu"]);
@@ -268,21 +264,6 @@ fn a_mistaken_filter_does_not_discard_the_backlog_of_a_stopped_worker() {
     cluster.run_for(2_000);
     cluster.give(0, Input::Window(billing(), 0));
     assert!(Worker::new(3, Some("eu")).check_in(&mut cluster));
-    assert_eq!(cluster.finished_positions(&billing(), 1), [1]);
-}
-
-#[test]
-fn a_worker_takes_its_filter_back_from_one_of_the_earlier_release() {
-    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
-    let mut us = Worker::new(1, Some("us"));
-    let earlier = Worker::new(2, Some("eu"));
-    assert!(us.check_in(&mut cluster));
-    cluster.ask(Query::Subscribe(billing(), earlier.query.settings.clone()));
-    cluster.store_regions(&["us"]);
-    cluster.show_workers(&[&us, &earlier]);
-    assert!(!us.check_in(&mut cluster));
-    cluster.show_workers(&[&us]);
-    assert!(us.check_in(&mut cluster));
     assert_eq!(cluster.finished_positions(&billing(), 1), [1]);
 }
 

@@ -7,7 +7,7 @@ use rolecast_kept::{Message, Query, Trouble};
 use rolecast_queue::Outcome;
 
 use crate::cluster::Cluster;
-use crate::script::{PLAIN, consumer, role};
+use crate::script::{PLAIN, consumer, purge_query};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 4 << 20;
@@ -27,12 +27,7 @@ fn worked(seed: u64) -> Cluster {
         let positions = first..first + BATCH;
         let batch = Vec::from_iter(positions.map(|at| Message::new(&PLAIN, &payload(at))));
         cluster.store_all("a", &batch);
-        cluster.ask(Query::Purge {
-            role: role("a"),
-            positions: first + 2..first + 3,
-            older_ms: 0,
-            conditions: Vec::new(),
-        });
+        cluster.ask(purge_query("a", first + 2..first + 3));
         // The attempt of the last one never ends.
         let taken = cluster.take_beside(&billing, 3, (first / BATCH) as usize);
         cluster.end_all(&billing, &taken[..2], &Outcome::Done(Bytes::new()));

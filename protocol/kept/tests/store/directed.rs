@@ -138,7 +138,7 @@ impl Cluster {
         let message = Message::new(&PLAIN, payload.as_bytes());
         let query = store_query(self.now_ms, "a", &[message]);
         let id = self.query(node, query, 0);
-        let is_stored = |cluster: &Event| matches!(cluster, Event::Reply(of, Some(Reply::Stored(_))) if *of == id);
+        let is_stored = |cluster: &Event| matches!(cluster, Event::Reply(of, Some(Reply::Stored(_, _))) if *of == id);
         self.run_until(ms, |cluster| cluster.events.iter().any(is_stored))
     }
 

@@ -10,20 +10,28 @@ use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::simulated::cluster::Tapped;
 use rolecast_kept::{
-    AttemptEvent, Envelope, Format, Keeper, Limit, Message, OpenError, Order, Outcome,
-    Participation, Properties, Query, Reply, Stored,
+    AttemptEvent, Envelope, Keeper, Limit, Message, OpenError, Outcome, Properties, Query, Reply,
+    Stored,
 };
 use rolecast_protocol::Headers;
-use rolecast_queue::GRACE_PERIOD;
 
-use crate::cluster::{CLIENT, Cluster, Event, Input};
-use crate::script::{PLAIN, consumer, freeing_query, replace_query, role, store_query};
+use crate::cluster::{CLIENT, Cluster, Input};
+use crate::script::{
+    PLAIN, consumer, freeing_query, replace_query, role, store_query, stored_reply,
+};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 256 << 10;
 
 fn stored(version: impl Display) -> Image {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/store-{version}"));
+    image_in(&format!("store-{version}"))
+}
+
+/// The files of a folder in `testdata`.
+pub(crate) fn image_in(folder: &str) -> Image {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("testdata")
+        .join(folder);
     let files = fs::read_dir(folder).unwrap().map(Result::unwrap);
     let read = |file: fs::DirEntry| {
         (
@@ -79,7 +87,7 @@ fn a_store_of_version_1_opens_whole() {
         );
         assert_eq!(
             cluster.try_store(name, &[repeat]),
-            Reply::Stored(vec![Stored::Duplicate(1)])
+            stored_reply(vec![Stored::Duplicate(1)])
         );
         let next = &cluster.take(&consumer(name, "default"), 1)[0];
         assert_eq!(
@@ -112,7 +120,7 @@ fn a_store_of_version_2_opens_whole() {
         );
         assert_eq!(
             cluster.try_store(name, &[repeat]),
-            Reply::Stored(vec![Stored::Duplicate(status.next_position - 4)])
+            stored_reply(vec![Stored::Duplicate(status.next_position - 4)])
         );
         let value = Message::new(
             &Properties {
@@ -156,7 +164,7 @@ fn a_store_of_version_3_opens_whole() {
             },
             b"",
         );
-        let duplicate = Reply::Stored(vec![Stored::Duplicate(2)]);
+        let duplicate = stored_reply(vec![Stored::Duplicate(2)]);
         assert_eq!(cluster.try_store(name, &[repeat]), duplicate);
 
         // The attempt that has begun keeps its lease, and then comes again with the next number.
@@ -179,15 +187,15 @@ fn a_store_of_version_4_opens_whole() {
     cluster.replace_disk(0, stored(4));
     cluster.await_members(1);
     // The same was done before the last checkpoint and after it: a message expired, and of two jobs that free their ids, the first was done.
-    let losses = cluster.status(0).and_then(|status| status.losses);
+    let losses = cluster.status(0).map(|status| status.losses);
     assert_eq!(losses.map(|losses| losses.expired), Some(2));
     for name in ["checkpointed", "logged"] {
         let mut repeat = |id| cluster.ask(freeing_query(cluster.now_ms, name, id));
-        assert_eq!(repeat("waiting"), Reply::Stored(vec![Stored::Duplicate(2)]));
-        assert_eq!(repeat("done"), Reply::Stored(vec![Stored::At(3..4)]));
+        assert_eq!(repeat("waiting"), stored_reply(vec![Stored::Duplicate(2)]));
+        assert_eq!(repeat("done"), stored_reply(vec![Stored::At(3..4)]));
         cluster.finish(&consumer(name, "default"), 1);
         let repeated = cluster.ask(freeing_query(cluster.now_ms, name, "waiting"));
-        assert_eq!(repeated, Reply::Stored(vec![Stored::At(4..5)]));
+        assert_eq!(repeated, stored_reply(vec![Stored::At(4..5)]));
     }
 }
 
@@ -201,12 +209,8 @@ fn a_store_of_release_0_1_3_opens_whole() {
         let queue = format!("{name}-jobs");
         let jobs = consumer(&queue, "default");
         let leader = cluster.await_leader();
-        cluster.give(leader, Input::Window(jobs.clone(), 100));
-        cluster.run_for(GRACE_PERIOD.as_millis() as u64 / 2);
-        let is_delivery = |event: &Event| matches!(event, Event::Order(_, _, Order::Deliver(_)));
-        assert!(!cluster.events.iter().any(is_delivery), "both groups wait");
 
-        // Their worker does not come back.
+        // The jobs that were running come again, each before the next one of its group.
         for expected in [[(1, 2), (2, 2)], [(3, 1), (4, 1)]] {
             let taken = cluster.take(&jobs, 2);
             let attempts = Vec::from_iter(taken.iter().map(|delivery| delivery.attempt));
@@ -231,7 +235,7 @@ fn a_store_of_release_0_1_3_opens_whole() {
         assert_eq!(positions, [3], "it replaces the stored one");
         cluster.run_for(1);
         let beyond = cluster.try_store(name, &[Message::new(&PLAIN, b"one more")]);
-        assert_eq!(beyond, Reply::Stored(vec![Stored::Refused(Limit::Bytes)]));
+        assert_eq!(beyond, stored_reply(vec![Stored::Refused(Limit::Bytes)]));
     }
 }
 
@@ -270,7 +274,7 @@ fn a_store_of_release_0_1_4_opens_whole() {
             ..PLAIN
         };
         let repeated = cluster.try_store(name, &[Message::new(&properties, b"")]);
-        assert_eq!(repeated, Reply::Stored(vec![Stored::Duplicate(2)]));
+        assert_eq!(repeated, stored_reply(vec![Stored::Duplicate(2)]));
 
         // The running job holds back the fourth, which is in its group, and comes again after its lease of a minute.
         let id = consumer(name, "default");
@@ -323,62 +327,6 @@ fn a_store_of_version_1_is_upgraded_whatever_moment_the_power_fails() {
         let image = cluster.nodes[0].disk.lock().image();
         let mut blocks = image["store"].chunks(4_096);
         assert!(blocks.all(|block| block.starts_with(b"rolecast store 4\n")));
-    }
-}
-
-#[test]
-fn one_keeper_keeps_a_store_on_an_earlier_format_and_none_goes_back() {
-    let has_format = |cluster: &Cluster, line: &str| {
-        let mut images = cluster.nodes.iter().map(|node| node.disk.lock().image());
-        images.all(|image| image["store"].starts_with(line.as_bytes()))
-    };
-    let mut cluster = Cluster::new(3, BYTES_MAX, 1);
-    cluster.nodes[1].format_max = Format::V2;
-    cluster.start_all();
-    cluster.run_for(5_000);
-    cluster.store("a", b"first");
-    cluster.replace_disk(2, Image::new());
-    cluster.await_health();
-    cluster.churn();
-    cluster.restart_all();
-    assert!(has_format(&cluster, "rolecast store 2\n"));
-
-    for (format, number) in [(Format::V3, 3), (Format::V4, 4)] {
-        cluster.nodes[1].format_max = format;
-        cluster.restart_all();
-        cluster.run_for(2_000);
-        assert!(has_format(&cluster, &format!("rolecast store {number}\n")));
-        assert_eq!(cluster.payloads("a"), ["first"]);
-    }
-
-    cluster.kill(1);
-    cluster.nodes[1].format_max = Format::V3;
-    let disk = Box::new(cluster.nodes[1].disk.clone());
-    let opened = Keeper::open(cluster.now(1), cluster.config(1), disk);
-    assert!(matches!(opened, Err(OpenError::Upgraded(Format::V4))));
-    cluster.replace_disk(1, Image::new());
-    cluster.run_for(5_000);
-    assert_eq!(cluster.participation(1), Some(Participation::Standby));
-}
-
-#[test]
-fn earlier_clients_read_the_beginning_of_a_reply() {
-    let full = Stored::Refused(Limit::Bytes);
-    let table = [
-        (
-            vec![Stored::Evicting(1..3)],
-            Reply::Stored(vec![Stored::At(1..3)]),
-        ),
-        (vec![full.clone()], Reply::Full),
-        (
-            vec![Stored::At(1..2), full],
-            Reply::Stored(vec![Stored::At(1..2), Stored::Refused(Limit::Keys)]),
-        ),
-    ];
-    for (outcomes, known) in table {
-        let bytes = Reply::Stored(outcomes.clone()).encode();
-        assert_eq!(postcard::from_bytes(&bytes), Ok(known));
-        assert_eq!(Reply::decode(&bytes), Some(Reply::Stored(outcomes)));
     }
 }
 

@@ -7,7 +7,7 @@ use rolecast_kept::{
 use rolecast_membership::NodeId;
 
 use crate::cluster::{CLIENT, Cluster};
-use crate::script::{PLAIN, consumer, replace_query, role, store_query};
+use crate::script::{PLAIN, consumer, replace_query, role, store_query, stored_reply};
 
 const BYTES_MAX: u64 = 1 << 20;
 const LARGE: u64 = 64 << 20;
@@ -42,7 +42,7 @@ fn no_node_uses_up_the_batch_numbers_of_another() {
     for _ in 0..2 {
         assert_eq!(
             cluster.ask(own.clone()),
-            Reply::Stored(vec![Stored::At(1..2)])
+            stored_reply(vec![Stored::At(1..2)])
         );
         assert_eq!(cluster.payloads("a"), ["own"]);
         cluster.restart_all();
@@ -72,7 +72,7 @@ fn a_replacement_removes_all_earlier_messages_with_its_key() {
     // Four times what the store holds.
     for round in 0..200 {
         let reply = cluster.replace("a", keyed("k", &[round; 20_000]));
-        assert!(matches!(reply, Reply::Stored(_)), "{reply:?}");
+        assert!(matches!(reply, Reply::Stored(_, _)), "{reply:?}");
     }
     assert_eq!(cluster.roles()[0].messages, 2);
 }
@@ -80,7 +80,7 @@ fn a_replacement_removes_all_earlier_messages_with_its_key() {
 #[test]
 fn a_role_at_its_limit_stops_only_its_own_sends() {
     let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
-    let refused = Reply::Stored(vec![Stored::Refused(Limit::Bytes)]);
+    let refused = stored_reply(vec![Stored::Refused(Limit::Bytes)]);
     let message = [Message::new(&PLAIN, &[1; 1_000])];
     cluster.ask(Query::Limit(role("a"), Some(2_000)));
     cluster.subscribe(&consumer("a", "b"));
@@ -121,9 +121,10 @@ fn empty_queues_make_room_in_the_table_of_roles() {
                 sender: cluster.now_ms,
                 number: 1,
                 batch: batch.finish(),
+                options: rolecast_kept::StoreOptions::default(),
             });
             let is_stored = |one: &Stored| matches!(one, Stored::At(_));
-            assert!(matches!(reply, Reply::Stored(all) if all.iter().all(is_stored)));
+            assert!(matches!(reply, Reply::Stored(all, _) if all.iter().all(is_stored)));
         }
         cluster.run_for(1_500);
     }
@@ -146,14 +147,14 @@ fn a_large_import_evicts_its_own_ids_and_is_told() {
     let last = IDS_MAX as u64;
     assert_eq!(
         cluster.try_store("import", &[with_id(0)]),
-        Reply::Stored(vec![Stored::Evicting(last..last + 1)])
+        stored_reply(vec![Stored::Evicting(last..last + 1)])
     );
     cluster.restart_all();
     assert_eq!(
         cluster.try_store("small", &[with_id(0), with_id(1)]),
-        Reply::Stored(vec![Stored::Duplicate(1), Stored::At(2..3)])
+        stored_reply(vec![Stored::Duplicate(1), Stored::At(2..3)])
     );
-    let losses = |cluster: &Cluster| cluster.status(0).unwrap().losses.unwrap();
+    let losses = |cluster: &Cluster| cluster.status(0).unwrap().losses;
     assert!(losses(&cluster).evicted_id_age.is_some());
 
     // The limit follows the store's size.
@@ -165,7 +166,7 @@ fn a_large_import_evicts_its_own_ids_and_is_told() {
     let import = Vec::from_iter((IDS_MAX..IDS_MAX + 2_000).map(with_id));
     let first = cluster.store_all("import", &import);
     let repeats = Vec::from_iter((first..first + 2_000).map(Stored::Duplicate));
-    assert_eq!(cluster.try_store("import", &import), Reply::Stored(repeats));
+    assert_eq!(cluster.try_store("import", &import), stored_reply(repeats));
 }
 
 #[test]
@@ -185,7 +186,7 @@ fn the_ids_of_delayed_messages_leave_room_for_new_ones() {
     }
     let orders = Vec::from_iter((0..100).map(with_id));
     cluster.try_store("a", &orders);
-    let Reply::Stored(outcomes) = cluster.try_store("a", &orders) else {
+    let Reply::Stored(outcomes, _) = cluster.try_store("a", &orders) else {
         panic!("the store has room");
     };
     assert!(

@@ -22,6 +22,7 @@
 //! | `damage.rs` | what a recovery saves of a damaged log |
 //! | `backups.rs` | copies of a store that keeps running |
 //! | `formats.rs` | a store of each format version, and mangled messages |
+//! | `releases.rs` | the keepers and the backup that each release has left behind |
 //! | `canaries.rs` | planted bugs, and what finds each |
 
 mod backlogs;
@@ -37,6 +38,7 @@ mod limits;
 mod members;
 mod plain;
 mod recovery;
+mod releases;
 mod scarcity;
 mod schedules;
 mod scheduling;

@@ -1,7 +1,7 @@
 //! Damage to a majority stops a store and never empties it. An operator then recovers it, also to restore a backup or to resize a store of format 2.
 
 use rolecast_kept::simulated::Image;
-use rolecast_kept::{Format, Message, Properties, Query, Recovery, Reply, Trouble};
+use rolecast_kept::{Message, Properties, Query, Recovery, Reply, Trouble};
 
 use crate::cluster::Cluster;
 use crate::script::{PLAIN, consumer};
@@ -141,24 +141,6 @@ fn a_backup_is_restored_and_no_position_is_used_twice() {
     cluster.recover();
     assert_eq!(cluster.payloads("a"), PAYLOADS);
     assert!(cluster.store("a", b"after the recovery") > lost);
-}
-
-#[test]
-fn in_format_2_a_recovery_changes_the_number_of_seats_without_a_loss() {
-    for (before, after) in [(1, 3), (3, 5), (5, 3)] {
-        let mut cluster = Cluster::new(before, BYTES_MAX, 1);
-        cluster.nodes[0].format_max = Format::V2;
-        cluster.start_all();
-        cluster.run_for(5_000);
-        fill(&mut cluster);
-        cluster.cut_all_power();
-        cluster.resize(after);
-        cluster.start_all();
-        assert_eq!(cluster.recover().lost_since_ms, None);
-        assert_eq!(cluster.payloads("a"), PAYLOADS);
-        // The keepers cannot tell their directories from old copies.
-        assert!(cluster.store("a", b"next") > 1 << 32);
-    }
 }
 
 #[test]

@@ -189,7 +189,7 @@ fn a_job_that_cannot_be_read_is_not_taken_for_one_with_a_single_attempt() {
     let id = consumer("a", "b");
     cluster.store("a", b"job");
     cluster.subscribe(&id);
-    let secret = cluster.take(&id, 1)[0].terms.unwrap().secret;
+    let secret = cluster.take(&id, 1)[0].terms.secret;
     cluster.cut_all_power();
     cluster.start_all();
     cluster.await_health();

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
-    AttemptEvent, JobOptions, Message, News, Query, Reply, Report, Reports, SCHEDULED_FOR_HEADER,
-    ScheduleChange, ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleSpec,
-    ScheduleStatus, ScheduleTrouble, Timing, parse_time,
+    AttemptEvent, JobOptions, JobTicket, Message, News, Query, Reply, Report, Reports,
+    SCHEDULED_FOR_HEADER, ScheduleChange, ScheduleReply, ScheduleRequest, ScheduleSelection,
+    ScheduleSpec, ScheduleStatus, ScheduleTrouble, Timing, parse_time,
 };
 use rolecast_membership::May;
 use rolecast_queue::Outcome;
 
 use crate::cluster::{CLIENT, Cluster, EPOCH_MS, Input};
-use crate::script::{PLAIN, consumer, role};
+use crate::script::{PLAIN, consumer, purge_query, role};
 use crate::sweep;
 
 const BYTES_MAX: u64 = 4 << 20;
@@ -45,6 +45,10 @@ fn request(name: &str, change: ScheduleChange) -> Query {
 
 fn set(spec: &ScheduleSpec) -> ScheduleChange {
     ScheduleChange::Set(Box::new(spec.clone()))
+}
+
+fn is_ticket(job: &JobTicket, position: u64) -> bool {
+    job.queue == role("jobs") && job.position == position && job.stored_ms.is_some()
 }
 
 impl Cluster {
@@ -196,8 +200,8 @@ fn a_time_is_skipped_while_the_previous_job_waits_or_runs() {
     assert_eq!(cluster.schedule().trouble, Some(ScheduleTrouble::NoWorker));
     let taken = cluster.take(&jobs, 1);
     cluster.run_to(31_000);
-    let refused = ScheduleReply::Unfinished(role("jobs"), 1);
-    assert_eq!(cluster.change(ScheduleChange::RunNow(1)), refused);
+    let refused = cluster.change(ScheduleChange::RunNow(1));
+    assert!(matches!(refused, ScheduleReply::Unfinished(job) if is_ticket(&job, 1)));
     cluster.end_all(&jobs, &taken, &Outcome::Rejected("no".to_owned()));
     let status = cluster.schedule();
     assert_eq!((status.runs, status.skips.overlapping), (1, 2));
@@ -209,8 +213,8 @@ fn a_time_is_skipped_while_the_previous_job_waits_or_runs() {
     cluster.finish(&jobs, 1);
     assert_eq!(cluster.schedule().trouble, None);
     for _ in 0..2 {
-        let submitted = ScheduleReply::Submitted(role("jobs"), 3);
-        assert_eq!(cluster.change(ScheduleChange::RunNow(2)), submitted);
+        let submitted = cluster.change(ScheduleChange::RunNow(2));
+        assert!(matches!(submitted, ScheduleReply::Submitted(job) if is_ticket(&job, 3)));
     }
     assert_eq!(cluster.schedule().runs, 2);
 }
@@ -367,7 +371,7 @@ fn a_job_that_has_ended_during_an_outage_costs_no_time() {
     cluster.run_to(MINUTE_MS + 1_000);
     let jobs = consumer("jobs", "default");
     let taken = cluster.take(&jobs, 1).remove(0);
-    let terms = taken.terms.expect("it has a lease");
+    let terms = taken.terms;
     let report = |news| {
         Query::Report(Reports {
             store: terms.store,
@@ -510,12 +514,7 @@ fn a_full_store_delays_a_time_and_a_full_queue_counts_it() {
     cluster.run_to(2 * MINUTE_MS + 5_000);
     assert!(cluster.turns - turns < 1_500, "it spins");
     assert_eq!(cluster.schedule().runs, 0);
-    cluster.ask(Query::Purge {
-        role: role("filler"),
-        positions: 0..u64::MAX,
-        older_ms: 0,
-        conditions: Vec::new(),
-    });
+    cluster.ask(purge_query("filler", 0..u64::MAX));
     cluster.run_for(10_000);
     assert_eq!(cluster.minutes(), [2]);
     cluster.ask(Query::Limit(role("jobs"), Some(1)));

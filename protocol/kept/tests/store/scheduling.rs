@@ -2,13 +2,13 @@
 
 use rand::RngExt as _;
 use rolecast_kept::{
-    AttemptEvent, ConsumerId, Delivery, JobOptions, Kind, Message, Order, Properties, Query, Reply,
-    Start, StoreOptions, Stored, Trouble,
+    AttemptEvent, ConsumerId, Delivery, JobOptions, Kind, Message, News, Order, Properties, Query,
+    Reply, Report, Reports, Start, StoreOptions, Stored, Trouble, Verdict,
 };
 use rolecast_queue::{GRACE_PERIOD, JobPhase, Outcome};
 
 use crate::cluster::{CLIENT, Cluster, Event, Input};
-use crate::script::{PLAIN, consumer, role, store_query};
+use crate::script::{PLAIN, consumer, purge_query, role, store_query_with, stored_reply};
 
 const BYTES_MAX: u64 = 8 << 20;
 
@@ -39,27 +39,24 @@ fn reminder() -> Properties<'static> {
 }
 
 fn reschedule(jobs: &[Message]) -> Query {
-    let Query::Store { number, batch, .. } = store_query(99, "jobs", jobs) else {
-        unreachable!("it makes no other query");
+    let options = StoreOptions {
+        reschedules: true,
+        ..StoreOptions::default()
     };
-    Query::StoreWith {
-        sender: 99,
-        number,
-        batch,
-        options: StoreOptions {
-            replaces: false,
-            reschedules: true,
-        },
-    }
+    store_query_with(options, 99, "jobs", jobs)
 }
 
 fn purge_all() -> Query {
-    Query::Purge {
-        role: role("jobs"),
-        positions: 0..u64::MAX,
-        older_ms: 0,
-        conditions: Vec::new(),
-    }
+    purge_query("jobs", 0..u64::MAX)
+}
+
+const RENEWAL: News = News::Renew {
+    outlives_node: false,
+    time_left_ms: None,
+};
+
+fn done() -> News {
+    News::End(Outcome::Done("".into()))
 }
 
 fn positions(deliveries: &[Delivery]) -> Vec<u64> {
@@ -85,6 +82,25 @@ impl Cluster {
     fn report(&mut self, delivery: &Delivery, event: AttemptEvent) {
         let leader = self.await_leader();
         self.give(leader, Input::Attempt(jobs(), delivery.attempt, event));
+    }
+
+    /// The verdict on what a worker's node reports about an attempt.
+    fn verdict_on(&mut self, delivery: &Delivery, news: News) -> Verdict {
+        let report = Report {
+            attempt: delivery.attempt,
+            secret: delivery.terms.secret,
+            news,
+        };
+        let reply = self.ask(Query::Report(Reports {
+            store: delivery.terms.store,
+            consumer: jobs(),
+            takes_over: false,
+            reports: vec![report],
+        }));
+        match reply {
+            Reply::Verdicts(verdicts) => verdicts[0],
+            other => panic!("no verdicts: {other:?}"),
+        }
     }
 
     fn end(&mut self, delivery: &Delivery, outcome: Outcome) {
@@ -160,12 +176,7 @@ fn a_group_goes_on_when_its_head_is_done_dead_cancelled_or_expired() {
     assert!(cluster.delivered_within(1_000).is_empty());
     let status = cluster.ask(Query::Job(role("jobs"), 3, None));
     assert!(matches!(status, Reply::Job(status) if status.phase == JobPhase::Scheduled));
-    cluster.ask(Query::Purge {
-        role: role("jobs"),
-        positions: 3..4,
-        older_ms: 0,
-        conditions: Vec::new(),
-    });
+    cluster.ask(purge_query("jobs", 3..4));
     assert!(cluster.delivered_within(1_000).is_empty());
     assert_eq!(positions(&cluster.delivered_within(9_000)), [5]);
 }
@@ -194,28 +205,14 @@ pub(crate) fn adoption(seed: u64) {
     let grace_ms = GRACE_PERIOD.as_millis() as u64;
     let found_after_ms = cluster.rng.random_range(100..grace_ms - 2_000);
     assert_eq!(positions(&cluster.delivered_within(found_after_ms)), [0; 0]);
-    cluster.report(
-        &running[0],
-        AttemptEvent::Found {
-            worker: CLIENT,
-            is_running: true,
-        },
-    );
-    cluster.report(&running[0], AttemptEvent::Ended(Outcome::Done("".into())));
+    assert_eq!(cluster.verdict_on(&running[0], RENEWAL), Verdict::Accepted);
+    assert_eq!(cluster.verdict_on(&running[0], done()), Verdict::Accepted);
     assert_eq!(positions(&cluster.delivered_within(1_000)), [3]);
     let again = cluster.delivered_within(rolecast_kept::DEFAULT_LEASE.as_millis() as u64);
     assert_eq!((positions(&again), again[0].attempt.number), (vec![2], 2));
-    cluster.report(
-        &running[1],
-        AttemptEvent::Found {
-            worker: CLIENT,
-            is_running: true,
-        },
-    );
-    cluster.run_for(100);
-    let is_cancelled = |event: &Event| matches!(event, Event::Order(_, _, Order::Cancel(attempt, _)) if *attempt == running[1].attempt);
-    assert!(
-        cluster.events.iter().any(is_cancelled),
+    assert_eq!(
+        cluster.verdict_on(&running[1], RENEWAL),
+        Verdict::Over,
         "a worker that comes too late is stopped"
     );
 }
@@ -225,7 +222,7 @@ fn a_leader_that_stops_takes_back_an_attempt_that_is_sent_and_not_claimed() {
     let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
     cluster.store_all("jobs", &[job(0, Some("a"))]);
     let sent = cluster.delivered_within(1_000);
-    cluster.report(&sent[0], AttemptEvent::Leased(CLIENT.into()));
+    cluster.report(&sent[0], AttemptEvent::Assigned(CLIENT.into()));
     cluster.run_for(10);
     let former = cluster.await_leader();
     cluster.give(former, Input::HandOver);
@@ -286,12 +283,7 @@ fn a_message_that_runs_during_a_rewind_runs_again_under_the_next_leader() {
     let leader = cluster.await_leader();
     cluster.kill(leader);
     assert_eq!(positions(&cluster.delivered_within(1_000)), [0; 0]);
-    let found = AttemptEvent::Found {
-        worker: CLIENT,
-        is_running: true,
-    };
-    cluster.report(&running, found);
-    cluster.report(&running, AttemptEvent::Ended(Outcome::Done("".into())));
+    assert_eq!(cluster.verdict_on(&running, done()), Verdict::Accepted);
     let grace_ms = GRACE_PERIOD.as_millis() as u64;
     assert_eq!(positions(&cluster.delivered_within(grace_ms)), [1]);
 }
@@ -324,7 +316,7 @@ fn a_job_for_a_waiting_worker_begins_with_the_commit_that_stores_it() {
 
     // A duplicate is not stored, so the predicted position goes to the next job.
     let repeated = cluster.try_store("jobs", &[Message::new(&reminder(), b"again")]);
-    assert_eq!(repeated, Reply::Stored(vec![Stored::Duplicate(1)]));
+    assert_eq!(repeated, stored_reply(vec![Stored::Duplicate(1)]));
     assert!(cluster.delivered_within(500).is_empty());
     cluster.events.clear();
     assert_eq!(cluster.store_all("jobs", &[job(0, None)]), 2);
@@ -393,7 +385,7 @@ fn a_done_job_stays_done_when_it_goes_before_another_consumer_has_finished_it() 
             cluster.run_for(12_000);
         }
         let reply = cluster.ask(reschedule(&reminder));
-        assert_eq!(reply, Reply::Stored(vec![Stored::Duplicate(1)]));
+        assert_eq!(reply, stored_reply(vec![Stored::Duplicate(1)]));
     }
 }
 
@@ -426,7 +418,7 @@ fn the_id_of_a_delayed_message_is_remembered_until_a_day_after_it_is_due() {
             ..PLAIN
         };
         match cluster.try_store("jobs", &[Message::new(&properties, b"job")]) {
-            Reply::Stored(outcomes) => matches!(outcomes[..], [Stored::At(_)]),
+            Reply::Stored(outcomes, _) => matches!(outcomes[..], [Stored::At(_)]),
             other => panic!("{other:?}"),
         }
     };

@@ -1,12 +1,14 @@
 //! Steps for tests that say what happens, one thing after the other.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use rolecast_kept::simulated::Image;
 pub(crate) use rolecast_kept::simulated::cluster::{PLAIN, consumer, role};
 use rolecast_kept::{
     AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found,
-    JobOptions, Kind, Message, Order, Properties, Query, Reply, RoleStatus, StoreOptions, Stored,
-    Trouble,
+    JobOptions, Kind, Message, Order, Properties, PurgeScope, PurgeSelection, Query, Reply,
+    RoleStatus, Start, StoreOptions, Stored, Trouble,
 };
 use rolecast_queue::Outcome;
 
@@ -14,29 +16,49 @@ use crate::cluster::{CLIENT, Cluster, Event, Input};
 
 /// The first batch of a sender.
 pub(crate) fn store_query(sender: u64, name: &str, messages: &[Message]) -> Query {
+    store_query_with(StoreOptions::default(), sender, name, messages)
+}
+
+/// The first batch of a sender, with options.
+pub(crate) fn store_query_with(
+    options: StoreOptions,
+    sender: u64,
+    name: &str,
+    messages: &[Message],
+) -> Query {
     let mut batch = BatchBuilder::default();
     (messages.iter()).for_each(|message| batch.push(&role(name), message));
     Query::Store {
         sender,
         number: 1,
         batch: batch.finish(),
+        options,
     }
 }
 
 /// As [`store_query`], for messages that replace the earlier ones with their keys.
 pub(crate) fn replace_query(sender: u64, name: &str, messages: &[Message]) -> Query {
-    let Query::Store { number, batch, .. } = store_query(sender, name, messages) else {
-        unreachable!("it makes no other query");
+    let options = StoreOptions {
+        replaces: true,
+        ..StoreOptions::default()
     };
-    Query::StoreWith {
-        sender,
-        number,
-        batch,
-        options: StoreOptions {
-            replaces: true,
-            reschedules: false,
-        },
-    }
+    store_query_with(options, sender, name, messages)
+}
+
+/// Removes all messages at these positions.
+pub(crate) fn purge_query(name: &str, positions: Range<u64>) -> Query {
+    let selection = PurgeSelection {
+        role: role(name),
+        positions,
+        older_ms: 0,
+        conditions: Vec::new(),
+    };
+    Query::Purge(selection, PurgeScope::All)
+}
+
+/// The reply to a batch. The cluster takes the annotations out of it.
+pub(crate) fn stored_reply(outcomes: Vec<Stored>) -> Reply {
+    Reply::Stored(outcomes, Vec::new())
 }
 
 /// Stores a job whose id is free when it has ended.
@@ -46,14 +68,16 @@ pub(crate) fn freeing_query(sender: u64, name: &str, id: &str) -> Query {
         id,
         ..PLAIN
     };
-    let mut batch = BatchBuilder::default();
-    batch.push(&role(name), &Message::new(&properties, id.as_bytes()));
-    Query::StoreFreeingIds {
+    let options = StoreOptions {
+        frees_ids: true,
+        ..StoreOptions::default()
+    };
+    store_query_with(
+        options,
         sender,
-        number: 1,
-        batch: batch.finish(),
-        options: StoreOptions::default(),
-    }
+        name,
+        &[Message::new(&properties, id.as_bytes())],
+    )
 }
 
 impl Cluster {
@@ -63,10 +87,6 @@ impl Cluster {
         cluster.start_all();
         cluster.await_members(seats);
         cluster.await_health();
-        cluster.await_that("the latest format", |cluster| {
-            let mut statuses = cluster.all().map(|node| cluster.status(node));
-            statuses.all(|status| status.is_some_and(|own| own.losses.is_some()))
-        });
         cluster
     }
 
@@ -166,7 +186,7 @@ impl Cluster {
     /// Whether the store takes these messages, if need be after a leader without room has made way.
     #[track_caller]
     pub(crate) fn stores_soon(&mut self, name: &str, messages: &[Message]) -> bool {
-        if matches!(self.try_store(name, messages), Reply::Stored(_)) {
+        if matches!(self.try_store(name, messages), Reply::Stored(_, _)) {
             return true;
         }
         self.run_for(5_000);
@@ -177,7 +197,7 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn store_all(&mut self, name: &str, messages: &[Message]) -> u64 {
         let reply = self.try_store(name, messages);
-        if let Reply::Stored(all) = &reply
+        if let Reply::Stored(all, _) = &reply
             && let [Stored::At(positions)] = &all[..]
         {
             return positions.start;
@@ -226,7 +246,7 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn subscribe(&mut self, id: &ConsumerId) {
-        let query = Query::Subscribe(id.clone(), ConsumerSettings::default());
+        let query = Query::Subscribe(id.clone(), ConsumerSettings::default(), Start::Position(0));
         assert_eq!(self.ask(query), Reply::Count(1));
     }
 

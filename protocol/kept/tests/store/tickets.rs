@@ -4,7 +4,7 @@ use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{Outcome, Query, Reply, Stored};
 
 use crate::cluster::Cluster;
-use crate::script::{consumer, freeing_query, role};
+use crate::script::{consumer, freeing_query, purge_query, role};
 
 const BYTES_MAX: u64 = 4 << 20;
 
@@ -12,7 +12,7 @@ impl Cluster {
     fn submit(&mut self, id: &str) -> Stored {
         self.run_for(5);
         match self.ask(freeing_query(self.now_ms, "jobs", id)) {
-            Reply::Stored(mut all) => all.remove(0),
+            Reply::Stored(mut all, _) => all.remove(0),
             other => panic!("not stored: {other:?}"),
         }
     }
@@ -77,11 +77,6 @@ fn a_job_frees_its_id_however_it_ends() {
         cluster.work(&jobs, 1, &end);
     }
     assert_eq!(cluster.submit("id"), Stored::At(3..4));
-    cluster.ask(Query::Purge {
-        role: role("jobs"),
-        positions: 3..4,
-        older_ms: 0,
-        conditions: Vec::new(),
-    });
+    cluster.ask(purge_query("jobs", 3..4));
     assert_eq!(cluster.submit("id"), Stored::At(4..5));
 }

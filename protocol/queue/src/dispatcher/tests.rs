@@ -41,9 +41,14 @@ fn ask(dispatcher: &mut Dispatcher, from: u8, query: DispatchQuery) -> Vec<(u64,
 fn grants(dispatcher: &mut Dispatcher) -> Vec<(u64, Vec<NodeId>)> {
     let replies = std::iter::from_fn(|| dispatcher.poll_reply());
     let granted = replies.filter_map(|(id, reply)| match reply {
-        DispatchReply::Grants(grants) => {
-            Some((id.0, grants.workers.into_iter().map(NodeId::from).collect()))
-        }
+        DispatchReply::Grants(grants) => Some((
+            id.0,
+            grants
+                .workers
+                .into_iter()
+                .map(|worker| worker.node)
+                .collect(),
+        )),
         _ => None,
     });
     granted.collect()
@@ -239,7 +244,6 @@ fn locate(text: &str, excluded: Option<RunId>) -> DispatchQuery {
         avoids: FailedWorkers::default(),
         is_suspect: false,
         may_share: false,
-        numbers: crate::WorkerNumbers::default(),
     })
 }
 
@@ -282,7 +286,6 @@ fn report_ack(lost: &[(&str, RunId)]) -> DispatchReply {
     DispatchReply::ReportAck {
         lost: lost.collect(),
         has_demand: false,
-        knows_numbers: true,
     }
 }
 
@@ -397,7 +400,7 @@ fn a_worker_gets_the_next_suspect_only_when_it_says_that_it_has_none() {
         dispatcher.handle_query(now, QueryId(0), node(from), query);
         let replies = std::iter::from_fn(|| dispatcher.poll_reply());
         let granted = replies.filter_map(|(_, reply)| match reply {
-            DispatchReply::Grants(grants) => grants.for_suspects,
+            DispatchReply::Grants(grants) => Some(grants.for_suspects),
             _ => None,
         });
         granted.flatten().count()
@@ -419,7 +422,7 @@ fn a_worker_gets_the_next_suspect_only_when_it_says_that_it_has_none() {
             arrived,
             ..WorkerReport::default()
         };
-        let suspects = Some(Suspects { arrived, running });
+        let suspects = Suspects { arrived, running };
         DispatchQuery::Report(
             report,
             ReportDetails {
@@ -459,14 +462,7 @@ fn numbered(free: u32, details: ReportDetails) -> DispatchQuery {
         free,
         ..WorkerReport::default()
     };
-    let suspects = details.suspects.or(Some(Suspects::default()));
-    DispatchQuery::Report(
-        report,
-        ReportDetails {
-            suspects,
-            ..details
-        },
-    )
+    DispatchQuery::Report(report, details)
 }
 
 fn worker(number: u16) -> ReportDetails {
@@ -481,7 +477,7 @@ fn numbers_for(dispatcher: &mut Dispatcher, client: u8, demand: Demand) -> Vec<u
     dispatcher.handle_query(NOW, QueryId(0), node(client), DispatchQuery::Demand(demand));
     let replies = std::iter::from_fn(|| dispatcher.poll_reply());
     let granted = replies.filter_map(|(_, reply)| match reply {
-        DispatchReply::Grants(grants) => Some([grants.workers, grants.for_suspects?].concat()),
+        DispatchReply::Grants(grants) => Some([grants.workers, grants.for_suspects].concat()),
         _ => None,
     });
     granted.flatten().map(|worker| worker.number).collect()

@@ -80,8 +80,12 @@ impl WorkerEntry {
             newly_ended = 0;
         }
         let arrived = report.arrived.saturating_sub(self.arrived_before);
-        let suspects = |details: ReportDetails| details.suspects.map_or(0, |all| all.arrived);
-        self.end_suspects_in_flight(suspects(details).abs_diff(suspects(self.details)));
+        self.end_suspects_in_flight(
+            details
+                .suspects
+                .arrived
+                .abs_diff(self.details.suspects.arrived),
+        );
         // A keyed job is begun by its first client, which may not know it for a suspect.
         let is_over = |all: &mut SuspectsInFlight| {
             arrived >= self.granted || now.since(all.last_granted_at) >= GRANT_TIMEOUT
@@ -158,12 +162,11 @@ impl WorkerEntry {
 
     /// Whether the suspects that it has, or is about to get, allow a job with this restriction.
     pub(super) fn takes(&self, restriction: &Restriction) -> bool {
-        let Some(suspects) = self.details.suspects.filter(|_| restriction.is_suspect) else {
+        if !restriction.is_suspect {
             return true;
-        };
-        // A legacy worker does not say which kind it has.
-        if restriction.is_isolated || self.details.number == WorkerId::ANY {
-            return suspects.running == 0 && self.suspects_in_flight.is_none();
+        }
+        if restriction.is_isolated {
+            return self.details.suspects.running == 0 && self.suspects_in_flight.is_none();
         }
         !self.details.is_isolating && self.suspects_in_flight.is_none_or(|all| !all.is_isolated)
     }
@@ -191,9 +194,9 @@ impl WorkerEntry {
         self.granted -= self.in_flight();
     }
 
-    /// Whether its last report may have been lost. A legacy worker ends only with its node's role.
+    /// Whether its last report may have been lost.
     pub(super) fn is_gone(&self, now: Time) -> bool {
-        self.details.number != WorkerId::ANY && now.since(self.reported_at) >= UNREPORTED_MAX
+        now.since(self.reported_at) >= UNREPORTED_MAX
     }
 
     /// The worker's rank; `None` if it has no free slot.

@@ -26,7 +26,9 @@ use std::collections::BTreeMap;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 use rolecast_kept::simulated::cluster::{Cluster, Event, Turn, role};
-use rolecast_kept::{BYTES_MIN, Message, Query, QueryId, Reply, RoleStatus};
+use rolecast_kept::{
+    BYTES_MIN, Message, PurgeScope, PurgeSelection, Query, QueryId, Reply, RoleStatus,
+};
 use rolecast_membership::{Schedule, Time};
 
 use self::aims::{Aims, Moment};
@@ -260,12 +262,15 @@ impl World {
     /// Once all is purged, the files shrink, the keepers come to rest, and a restart finds the same state.
     fn empty(&mut self) {
         for name in ROLES {
-            let purge = Query::Purge {
-                role: role(name),
-                positions: 0..u64::MAX,
-                older_ms: 0,
-                conditions: Vec::new(),
-            };
+            let purge = Query::Purge(
+                PurgeSelection {
+                    role: role(name),
+                    positions: 0..u64::MAX,
+                    older_ms: 0,
+                    conditions: Vec::new(),
+                },
+                PurgeScope::All,
+            );
             assert!(matches!(self.ask_now(purge), Reply::Purged(..)));
         }
         assert!(self.roles().iter().all(|role| role.bytes == 0));

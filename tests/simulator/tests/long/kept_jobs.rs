@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rolecast::simulation::Disk;
-use rolecast::{JobPhase, KeptError, KeptSubmit, Node, ReplyError};
+use rolecast::{JobPhase, KeptError, KeptSubmit, Node};
 use rolecast_sim::{Check, secs};
 use rolecast_simulator::models::keepers::{await_leader, keeper, start};
 use tokio::task::JoinSet;
@@ -293,29 +293,6 @@ fn a_job_that_is_done_is_not_cancelled_although_another_consumer_lags() {
         let ticket = job(&nodes[2], 1).later().await.unwrap();
         ticket.result().await.unwrap();
         assert!(!ticket.cancel().await.unwrap());
-    });
-}
-
-#[test]
-fn in_format_2_a_worker_that_reaches_no_leader_stops_after_the_grace_period() {
-    check(|sim| async move {
-        let mut nodes = vec![keeper(sim.builder().store_format(2), 0, 1).await];
-        nodes.extend(sim.start(2).await);
-        sim.meet(&nodes).await;
-        let mut jobs = nodes[1].worker("jobs").await.unwrap();
-        let ticket = job(&nodes[2], "payout").later().await.unwrap();
-        let first = jobs.next().await.unwrap();
-        let stopped_at = sim.now();
-        tokio::join!(nodes[0].shutdown(), first.cancelled());
-        assert_eq!((sim.now() - stopped_at).as_secs(), 10);
-        assert_eq!(first.failed("it was killed").await, Err(ReplyError::Gone));
-        let _keeper = keeper(sim.builder_at(0), 0, 1).await;
-        jobs.next().await.unwrap().done("paid").await.unwrap();
-        assert_eq!(
-            ticket.result().await.unwrap().attempts,
-            2,
-            "the first one has not failed"
-        );
     });
 }
 

@@ -81,19 +81,6 @@ fn a_found_job_and_a_dead_letter_have_a_traceback_beside_their_reason() {
 }
 
 #[test]
-fn a_store_that_an_earlier_release_may_read_gets_no_traceback() {
-    let place = Place::new();
-    let served = start(&place, &["--store-format", "3"]);
-    submit(&served, "keep=1h");
-    end_next(&served, "reject");
-    let letter = dead_letter(&served);
-    assert_eq!(letter["reason"], "bounced");
-    assert_eq!(letter.get("traceback"), None);
-    let refused = served.get("v1/queues/mail/jobs?waiting=true", &[]);
-    refused.is_problem(503, "needs-upgrade", false);
-}
-
-#[test]
 fn kept_jobs_are_found_by_id_and_listed_while_they_wait() {
     let place = Place::new();
     let served = start(&place, &[]);

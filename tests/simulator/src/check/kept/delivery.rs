@@ -64,7 +64,7 @@ impl Records {
     }
 
     /// Checks that no worker has finished the message of an attempt, unless the workload has a cause for the repeat.
-    pub(crate) fn check_repeat(&self, attempt: Attempt, excuses: &dyn Excuses) -> Checked {
+    fn check_repeat(&self, attempt: Attempt, excuses: &dyn Excuses) -> Checked {
         let mut finishes = self.messages[attempt.message].finishes.iter();
         let has_cause = finishes.all(|(finished, _)| {
             finished.consumer != attempt.consumer || excuses.may_repeat(*finished, attempt)

@@ -18,9 +18,9 @@ use std::time::Duration;
 use rolecast_kept::simulated::cluster::{PLAIN, consumer, role};
 use rolecast_kept::simulated::inspection::StateCopy;
 use rolecast_kept::{
-    BatchBuilder, ConsumerSettings, GROUP_HEADER, JobOptions, Kind, Message, Properties, Query,
-    Reply, ScheduleChange, ScheduleRequest, ScheduleSpec, Start, StoreOptions, Stored,
-    TIMEOUT_HEADER, Timing, Tuning,
+    BatchBuilder, ConsumerSettings, GROUP_HEADER, JobOptions, Kind, Message, Properties,
+    PurgeScope, PurgeSelection, Query, Reply, ScheduleChange, ScheduleRequest, ScheduleSpec, Start,
+    StoreOptions, Stored, TIMEOUT_HEADER, Timing, Tuning,
 };
 use rolecast_protocol::Headers;
 use rolecast_queue::BackOff;
@@ -102,7 +102,11 @@ impl Jobs {
                 ..Tuning::default()
             };
             setup.push(Query::Tune(consumer(QUEUE, name), tuning));
-            setup.push(Query::Subscribe(consumer(QUEUE, name), own));
+            setup.push(Query::Subscribe(
+                consumer(QUEUE, name),
+                own,
+                Start::Position(0),
+            ));
         }
         Jobs {
             settings,
@@ -162,7 +166,7 @@ impl World {
         for message in &messages {
             batch.push(&role(QUEUE), message);
         }
-        let query = Query::StoreWith {
+        let query = Query::Store {
             sender: self.jobs.serial,
             number: 1,
             batch: batch.finish(),
@@ -170,6 +174,7 @@ impl World {
             options: StoreOptions {
                 replaces: messages.len() == 1 && self.below(2) == 0,
                 reschedules: messages.len() == 1 && self.below(2) == 0,
+                frees_ids: false,
             },
         };
         self.submit(query, messages);
@@ -188,7 +193,7 @@ impl World {
     ) {
         match reply {
             Some(Reply::Count(_)) => drop(self.jobs.setup.pop_if(|next| *next == query)),
-            Some(Reply::Stored(outcomes)) => {
+            Some(Reply::Stored(outcomes, _)) => {
                 self.count("confirmed batches");
                 let places = outcomes.into_iter().flat_map(|outcome| match outcome {
                     Stored::At(positions) => positions,
@@ -274,23 +279,30 @@ impl World {
         match self.below(24) {
             choice if choice == 0 || is_paused => pause(index, !is_paused),
             1 => Query::RetryNow(id),
-            2 => Query::PurgeFinished {
-                role,
-                positions: 0..position,
-                older_ms: 0,
-            },
+            2 => Query::Purge(
+                PurgeSelection {
+                    role,
+                    positions: 0..position,
+                    older_ms: 0,
+                    conditions: Vec::new(),
+                },
+                PurgeScope::Finished,
+            ),
             3..6 if self.jobs.settings.rewinds => Query::Rewind(id, Start::Position(position)),
             3..9 => Query::Revive {
                 role,
                 consumer: None,
                 positions: position..position + self.below(8),
             },
-            9..16 => Query::Purge {
-                role,
-                positions: position..position + 1,
-                older_ms: 0,
-                conditions: Vec::new(),
-            },
+            9..16 => Query::Purge(
+                PurgeSelection {
+                    role,
+                    positions: position..position + 1,
+                    older_ms: 0,
+                    conditions: Vec::new(),
+                },
+                PurgeScope::All,
+            ),
             16 => schedule(index, ScheduleChange::Pause(true)),
             17..20 => schedule(index, ScheduleChange::Pause(false)),
             _ => {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_kept::simulated::cluster::consumer;
 use rolecast_kept::{
-    ConsumerId, ConsumerSettings, DeadLetter, Delivery, Found, Kind, Message, Outcome, Page, Query,
-    Reply,
+    ConsumerId, ConsumerSettings, DeadLetter, Delivery, Found, Kind, Message, Outcome, Page,
+    PurgeScope, PurgeSelection, Query, Reply, Start,
 };
 use rolecast_queue::BackOff;
 
@@ -112,7 +112,7 @@ impl Subscription {
             back_off: Some(BackOff::doubling(pauses)),
             is_in_order: Some(self.is_in_order),
         };
-        Query::Subscribe(self.id(), settings)
+        Query::Subscribe(self.id(), settings, Start::Position(0))
     }
 
     fn matches(&self, sent: &Sent) -> bool {
@@ -223,14 +223,6 @@ impl Ledger {
         }
     }
 
-    /// A leader takes over an attempt of a former leader.
-    pub(super) fn on_adopted(&self, of: Subscription, feed: u64, delivery: &Delivery) {
-        require(
-            self.records
-                .check_repeat(self.attempt(of, feed, delivery), self),
-        );
-    }
-
     pub(super) fn on_ended(
         &mut self,
         of: Subscription,
@@ -245,7 +237,7 @@ impl Ledger {
                 .records
                 .on_finished(attempt, Finish::Done(result.clone())),
             Ended::Returned => self.records.on_returned(attempt),
-            Ended::Failed(_) | Ended::Lost if !delivery.is_last => {}
+            Ended::Failed(_) | Ended::Crashed(_) if !delivery.is_last => {}
             _ => self.records.on_finished(attempt, Finish::GivenUp),
         }
     }
@@ -295,12 +287,15 @@ impl Ledger {
 /// What the operator reports. `during` is the time between a query and its reply.
 impl Ledger {
     pub(super) fn on_query(&mut self, query: &Query) {
-        if let Query::Purge {
-            role,
-            positions,
-            conditions,
-            ..
-        } = query
+        if let Query::Purge(
+            PurgeSelection {
+                role,
+                positions,
+                conditions,
+                ..
+            },
+            PurgeScope::All,
+        ) = query
         {
             let purge = (positions.clone(), !conditions.is_empty());
             self.role_mut(role.as_str()).purges.push(purge);

@@ -1,7 +1,7 @@
 //! The client that subscribes, reads, waits for outcomes, purges, revives and forgets.
 
 use rolecast_kept::simulated::cluster::role;
-use rolecast_kept::{Outcome, Query, Reply};
+use rolecast_kept::{Outcome, PurgeScope, PurgeSelection, Query, Reply};
 
 use super::ledger::{JOBS, ROLES, STEADY, SUBSCRIPTIONS};
 use super::{Timer, World};
@@ -21,12 +21,15 @@ impl World {
         let role = role(name);
         let position = end.saturating_sub(1 + self.below(12));
         let query = match self.below(32) {
-            0 | 1 => Query::Purge {
-                role,
-                positions: self.below(2) * self.below(end)..position,
-                older_ms: self.below(2) * 3_000,
-                conditions: vec![("region".into(), "us".into()); self.below(2) as usize],
-            },
+            0 | 1 => Query::Purge(
+                PurgeSelection {
+                    role,
+                    positions: self.below(2) * self.below(end)..position,
+                    older_ms: self.below(2) * 3_000,
+                    conditions: vec![("region".into(), "us".into()); self.below(2) as usize],
+                },
+                PurgeScope::All,
+            ),
             2 | 3 => Query::Revive {
                 role,
                 consumer: None,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::simulated::cluster::{Cluster, Turn};
 use rolecast_kept::simulated::inspection::{EntryKind, LogView, StateCopy};
-use rolecast_kept::{Config, Format, Keeper};
+use rolecast_kept::{Config, Keeper};
 
 use super::aims::Moment;
 
@@ -316,7 +316,6 @@ pub(super) fn read_back(cluster: &Cluster, disk: &SimDisk) -> (Keeper, LogView) 
     let config = Config {
         seat: 1,
         seats: 1,
-        format_max: Format::LATEST,
         ..cluster.config(0)
     };
     let keeper =

@@ -3,7 +3,7 @@
 use rolecast_kept::simulated::cluster::{PLAIN, role};
 use rolecast_kept::{
     BYTES_MIN, BatchBuilder, JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties, Query,
-    Reply, Stored,
+    Reply, StoreOptions, Stored,
 };
 use rolecast_protocol::Headers;
 
@@ -61,8 +61,8 @@ impl World {
         let pause_ms = self.below(300);
         self.send_after(sender, pause_ms);
         match reply {
-            Some(Reply::Stored(outcomes)) => return self.on_stored(&batch.serials, outcomes),
-            Some(Reply::Full | Reply::FullWithRepeats(_)) => {
+            Some(Reply::Stored(outcomes, _)) => return self.on_stored(&batch.serials, outcomes),
+            Some(Reply::Full | Reply::FullWithRepeats(..)) => {
                 self.count("full");
                 batch.unrefused -= 1;
             }
@@ -131,6 +131,7 @@ impl World {
             sender: sender as u64,
             number: self.senders[sender].number,
             batch: builder.finish(),
+            options: StoreOptions::default(),
         };
         Batch {
             query,

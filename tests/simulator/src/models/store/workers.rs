@@ -1,10 +1,12 @@
-//! The drivers' tasks for consumers, and their workers, which finish, fail, reject and return messages, and mostly outlive a leader.
+//! The drivers' tasks for consumers, and their workers, which finish, fail, reject and return messages.
+//!
+//! These workers end with their leader. Those in `jobs/leases.rs` outlive it.
 
 use std::collections::BTreeMap;
 
 use rolecast_kept::simulated::cluster::{CLIENT, Input};
 use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
-use rolecast_queue::{AttemptId, Outcome};
+use rolecast_queue::Outcome;
 
 use super::ledger::{Subscription, result_of};
 use super::{Timer, World};
@@ -13,8 +15,6 @@ use super::{Timer, World};
 #[derive(Default)]
 pub(super) struct Feeds {
     open: BTreeMap<(usize, ConsumerId), Feed>,
-    /// The attempts whose leaders have gone.
-    orphans: BTreeMap<(ConsumerId, AttemptId), Delivery>,
 }
 
 #[derive(Default)]
@@ -34,11 +34,7 @@ pub(super) struct Attempt {
 impl Feeds {
     fn retire(&mut self, node: usize, consumer: &ConsumerId) {
         let feed = self.open.remove(&(node, consumer.clone()));
-        let feed = feed.expect("only a feed that was announced is retired");
-        for delivery in feed.held.into_values() {
-            self.orphans
-                .insert((consumer.clone(), delivery.attempt), delivery);
-        }
+        feed.expect("only a feed that was announced is retired");
     }
 
     pub(super) fn retire_all(&mut self, node: usize) {
@@ -54,17 +50,9 @@ impl World {
         match order {
             Order::Serve(_) => self.on_serve(node, consumer),
             Order::Deliver(all) => self.on_deliveries(node, consumer, all),
-            Order::Follow(attempt, _) => {
-                self.count("adopted attempts");
-                let delivery = self.feeds.orphans[&(consumer.clone(), attempt)].clone();
-                let feed = self.hold(node, consumer, delivery.clone());
-                self.ledger
-                    .on_adopted(Subscription::of(consumer), feed, &delivery);
-            }
             Order::Retract(position) => self.on_retract(node, consumer, position),
-            Order::Proceed(_) => self.count("recorded attempts"),
             // The worker goes on, as it may.
-            Order::Cancel(..) | Order::Confirm(..) | Order::Detach(_) => {}
+            Order::Cancel(..) | Order::Detach(_) => {}
             Order::Retire => self.feeds.retire(node, consumer),
         }
     }
@@ -80,17 +68,6 @@ impl World {
         let count = 1 << self.below(5);
         self.cluster
             .give(node, Input::Window(consumer.clone(), count));
-        let orphans = self.feeds.orphans.keys().filter(|(of, _)| of == consumer);
-        for (_, attempt) in Vec::from_iter(orphans.cloned()) {
-            if self.below(8) > 0 {
-                let found = AttemptEvent::Found {
-                    worker: CLIENT,
-                    is_running: true,
-                };
-                self.cluster
-                    .give(node, Input::Attempt(consumer.clone(), attempt, found));
-            }
-        }
     }
 
     fn on_deliveries(&mut self, node: usize, id: &ConsumerId, all: Vec<Delivery>) {
@@ -155,7 +132,7 @@ impl World {
         let outcome = match self.below(24) {
             _ if self.is_draining => Outcome::Done(result_of(position, attempt.number)),
             0..4 => Outcome::Failed(reason()),
-            4 => Outcome::Lost,
+            4 => Outcome::Crashed(reason()),
             5 => Outcome::Rejected(reason()),
             6 => Outcome::Returned,
             _ => Outcome::Done(result_of(position, attempt.number)),

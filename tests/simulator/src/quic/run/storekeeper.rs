@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rolecast::{Credential, KeeperInfo, KeptError, Node, Rights};
 use rolecast_kept::simulated::{Image, SimDisk};
-use rolecast_kept::{Config, Format, Keeper, Now};
+use rolecast_kept::{Config, Keeper, Now};
 use rolecast_membership::Time;
 use rolecast_sim::internal::{NodePlace, Purpose, Stream};
 use tokio::time::{sleep, timeout};
@@ -416,7 +416,6 @@ impl World<'_> {
             let config = Config {
                 seat: slot as u8 + 1,
                 seats: store.keepers() as u8,
-                format_max: Format::LATEST,
                 bytes_max: u64::MAX,
                 ids_max: rolecast_kept::IDS_MIN,
                 turn_work: rolecast_kept::TURN_WORK,

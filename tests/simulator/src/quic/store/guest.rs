@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rolecast::{Node, NodeBuilder};
 use rolecast_kept::{
-    BatchBuilder, CheckIn, ConsumerId, ConsumerSettings, Kind, Message, Properties, Query, Reply,
-    Start, sender_id,
+    BatchBuilder, CheckIn, ConsumerId, ConsumerSettings, Kind, Message, Properties, PurgeScope,
+    PurgeSelection, Query, Reply, Start, StoreOptions, sender_id,
 };
 use rolecast_membership::{KEEPER_PREFIX, RoleName};
 use rolecast_sim::internal::{Purpose, Stream};
@@ -28,10 +28,19 @@ impl Store {
             sleep(stream.micros(200_000, 3_000_000)).await;
             let role = *stream.pick(&[Self::GUEST_ROLE, Self::GUEST_ROLE, ORDERS, JOBS, VAULT]);
             let query = self.any_query(&node, role, &mut stream);
-            let seat = 1 + stream.index(self.keepers().into());
             let bytes = postcard::to_stdvec(&query).expect("writing to a Vec cannot fail");
-            let keeper = node.channel(format!("{KEEPER_PREFIX}{seat}"));
-            let Ok(reply) = keeper.request(bytes).timeout(Duration::from_secs(2)).await else {
+            let keeper = node.channel(format!("{KEEPER_PREFIX}any"));
+            let index = stream.index(self.keepers().into());
+            let holders = keeper.holders().await.unwrap_or_default();
+            let Some(&to) = holders.get(index) else {
+                continue;
+            };
+            let Ok(reply) = keeper
+                .request(bytes)
+                .to(to)
+                .timeout(Duration::from_secs(2))
+                .await
+            else {
                 continue;
             };
             let is_for_operators = matches!(
@@ -63,14 +72,17 @@ impl Store {
         };
         let position = stream.magnitude(1, u64::MAX / 2);
         match stream.index(21) {
-            0 => Query::Subscribe(consumer, ConsumerSettings::default()),
+            0 => Query::Subscribe(consumer, ConsumerSettings::default(), Start::Position(0)),
             1 => Query::Forget(consumer),
-            2 => Query::Purge {
-                role,
-                positions: 0..position,
-                older_ms: 0,
-                conditions: Vec::new(),
-            },
+            2 => Query::Purge(
+                PurgeSelection {
+                    role,
+                    positions: 0..position,
+                    older_ms: 0,
+                    conditions: Vec::new(),
+                },
+                PurgeScope::All,
+            ),
             3 => Query::Revive {
                 role,
                 consumer: None,
@@ -91,9 +103,7 @@ impl Store {
                 after: None,
             },
             9 => Query::Recover { is_dry_run: false },
-            10 => {
-                Query::SubscribeFrom(consumer, ConsumerSettings::default(), Start::Time(position))
-            }
+            10 => Query::Subscribe(consumer, ConsumerSettings::default(), Start::Time(position)),
             11 => Query::CheckIn(CheckIn {
                 consumer,
                 settings: ConsumerSettings {
@@ -127,22 +137,17 @@ impl Store {
                 let sender = sender_id(victim.id(), victim.epoch());
                 let number = stream.magnitude(1, 200);
                 let batch = batch.finish();
-                if stream.percent(30) {
-                    Query::StoreWith {
-                        sender,
-                        number,
-                        batch,
-                        options: rolecast_kept::StoreOptions {
-                            replaces: true,
-                            reschedules: number.is_multiple_of(2),
-                        },
-                    }
-                } else {
-                    Query::Store {
-                        sender,
-                        number,
-                        batch,
-                    }
+                let replaces = stream.percent(30);
+                let options = StoreOptions {
+                    replaces,
+                    reschedules: replaces && number.is_multiple_of(2),
+                    frees_ids: false,
+                };
+                Query::Store {
+                    sender,
+                    number,
+                    batch,
+                    options,
                 }
             }
         }

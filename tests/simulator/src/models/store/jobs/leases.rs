@@ -93,7 +93,7 @@ impl World {
             }
             Order::Deliver(all) => {
                 for delivery in all {
-                    self.offer(node, index, delivery.terms.expect("the store has leases"));
+                    self.offer(node, index, delivery.terms);
                 }
             }
             Order::Retract(position) => {
@@ -113,7 +113,7 @@ impl World {
             }
             Order::Retire => workers.detach(node, &|id| id.0 == index),
             // The worker learns of a cancellation from its next verdict.
-            Order::Cancel(..) | Order::Proceed(_) | Order::Follow(..) | Order::Confirm(..) => {}
+            Order::Cancel(..) => {}
         }
     }
 
@@ -190,7 +190,7 @@ impl World {
         let mut pause_ms = 300 + self.below(600);
         match run.stage.clone() {
             Stage::Offered => {
-                self.tell_driver(run.driver, id, AttemptEvent::Leased(WORKER.into()));
+                self.tell_driver(run.driver, id, AttemptEvent::Assigned(WORKER.into()));
                 self.jobs.entries.on_sent(id, run.terms);
                 if run.terms.needs_claim() {
                     run.stage = Stage::Claiming;
