@@ -15,9 +15,9 @@
 //! | `dispatching.rs` | querying, running and electing the dispatcher |
 //! | `attempt.rs` | the request that carries one attempt, and its outcome |
 //! | `crew.rs` | a node's workers of one queue, and the choice of one for a job |
-//! | `worker.rs` | a worker, and its jobs until the program takes them |
+//! | `worker.rs`, `worker/` | a worker, and its jobs until the program takes them |
 //! | `job.rs` | a job that the program has taken, until it ends |
-//! | `reporting.rs` | a worker's reports to the dispatcher |
+//! | `reporting.rs` | a worker's task, which reports to the dispatcher |
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
 //! | `leases.rs` | a node's kept attempts, and their outcomes until those are stored |

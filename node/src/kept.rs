@@ -15,7 +15,8 @@
 //! | `reporting.rs` | the task that renews this node's attempts, and hands in their outcomes |
 //! | `handle.rs` | the API that reads, purges, revives and limits a role's messages |
 //! | `schedules.rs`, `schedule_info.rs` | the API of schedules, and what it tells of one |
-//! | `info.rs` | the API that lists roles and keepers, and recovers a store |
+//! | `info.rs`, `keeper_info.rs` | the state of roles and consumers, and of the keepers |
+//! | `recovery.rs` | the recovery of a store |
 //! | `resize.rs` | the API that changes the number of seats, and readmits a keeper |
 //! | `backup.rs` | the API that copies a store |
 //! | `error.rs` | the error of all of these |
@@ -41,6 +42,7 @@ mod error;
 mod finding;
 mod handle;
 mod info;
+mod keeper_info;
 mod keeping;
 mod meter;
 mod notices;
@@ -48,6 +50,7 @@ mod options;
 mod pulse;
 mod queues;
 mod read_ahead;
+mod recovery;
 mod reporting;
 mod resize;
 mod schedule_info;
@@ -69,9 +72,11 @@ pub use self::error::KeptError;
 pub use self::handle::{
     DeadLetter, DeadLetters, Kept, KeptMessage, KeptMessages, Purge, SendAgain,
 };
-pub use self::info::{ConsumerInfo, KeeperInfo, KeeperStanding, KeptInfo, StoreRecovery};
+pub use self::info::{ConsumerInfo, KeptInfo};
+pub use self::keeper_info::{KeeperInfo, KeeperStanding};
 pub(crate) use self::keeping::serve;
 pub use self::options::{JobOptions, KeepOptions, Spelling};
+pub use self::recovery::StoreRecovery;
 pub use self::reporting::ForeignAttempt;
 pub(crate) use self::reporting::report_attempts;
 pub use self::resize::{ReadmitError, ResizeElectors, ResizeError, ResizeStep, Resized};

@@ -1,14 +1,17 @@
-//! When a worker reports its free slots to the dispatcher.
+//! A worker's task, which reports its free slots to the dispatcher.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_queue::{DispatchQuery, DispatchReply, ReportDetails, WorkerReport};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
+use super::crew::Member;
 use super::dispatching::query_as_worker;
 use super::worker::WorkerState;
 use crate::Channel;
+use crate::runtime::future_set::FutureSet;
 
 /// While no client waits, free slots are reported at this interval.
 const NO_DEMAND_INTERVAL: Duration = Duration::from_millis(2);
@@ -20,23 +23,87 @@ const NEW_FOR: Duration = Duration::from_secs(2);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a worker has reported to its dispatcher, and when the next report is due.
-pub(super) struct Reporter {
+struct Reporter {
     /// The last report; `None` if a full report is due.
-    pub(super) last_sent: Option<WorkerReport>,
-    pub(super) details: ReportDetails,
+    last_sent: Option<WorkerReport>,
+    details: ReportDetails,
     sent_at: Instant,
     /// Whether a report awaits its answer.
-    pub(super) is_in_flight: bool,
+    is_in_flight: bool,
     /// Whether the dispatcher's last answer asked for free workers.
     has_demand: bool,
     /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
     new_until: Instant,
     /// When the next full report is due.
-    pub(super) refresh_at: Instant,
+    refresh_at: Instant,
+}
+
+/// Reports free slots to the dispatcher, until the worker has stopped and all its jobs have ended.
+pub(super) async fn run(member: Member) {
+    let Member(worker) = &member;
+    let Ok(mut dispatchers) = worker.dispatcher.holder_changes() else {
+        return;
+    };
+    let mut closed = worker.core.watch_closed();
+    let mut stopping = worker.core.watch_stopping();
+    // These futures are created once, because registering them again in every iteration is slow.
+    let mut is_closed = pin!(async { drop(closed.wait_for(|closed| *closed).await) });
+    let mut stops = pin!(async { drop(stopping.wait_for(|stopping| *stopping).await) });
+    let mut timer = pin!(sleep_until(Instant::now()));
+    let mut is_stopping = false;
+    let mut has_said_farewell = false;
+    let mut in_flight = FutureSet::new();
+    let mut reporter = Reporter::new();
+    loop {
+        if has_said_farewell && !reporter.is_in_flight {
+            return;
+        }
+        let now = Instant::now();
+        worker.requeue_unclaimed(now);
+        let (report, details) = worker.report(now);
+        if std::mem::replace(&mut reporter.details, details) != details {
+            reporter.last_sent = None;
+        }
+        let report_at = reporter.due_at(worker, &report, now);
+        if !reporter.is_in_flight && report_at.is_some_and(|at| at <= now) {
+            let full = reporter.begin(worker, report, now);
+            in_flight.push(send_report(worker.dispatcher.clone(), full, details));
+            has_said_farewell = details.has_left;
+        }
+        let wake_at = worker.changes_at(now).into_iter();
+        let wake_at = wake_at.chain(report_at.filter(|at| *at > now));
+        let wake_at = wake_at.fold(reporter.refresh_at, Instant::min);
+        // Waking too early is harmless, so the timer is not reset for a later time.
+        if timer.is_elapsed() || wake_at < timer.deadline() {
+            timer.as_mut().reset(wake_at);
+        }
+        tokio::select! {
+            biased;
+            () = &mut is_closed => return,
+            () = &mut stops, if !is_stopping => {
+                is_stopping = true;
+                worker.stop();
+                worker.lose_stranded();
+            }
+            replies = in_flight.next() => {
+                reporter.is_in_flight = false;
+                for reply in replies {
+                    reporter.on_reply(worker, reply);
+                }
+            }
+            // A different dispatcher needs a full report.
+            change = dispatchers.next() => match change {
+                Some(_) => reporter.last_sent = None,
+                None => return,
+            },
+            () = worker.changed.notified() => {}
+            () = &mut timer => reporter.refresh_if_due(Instant::now()),
+        }
+    }
 }
 
 impl Reporter {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Reporter {
             last_sent: None,
             details: ReportDetails::default(),
@@ -49,12 +116,7 @@ impl Reporter {
     }
 
     /// When `report` should be sent; `None` if the dispatcher already has it.
-    pub(super) fn due_at(
-        &self,
-        worker: &WorkerState,
-        report: &WorkerReport,
-        now: Instant,
-    ) -> Option<Instant> {
+    fn due_at(&self, worker: &WorkerState, report: &WorkerReport, now: Instant) -> Option<Instant> {
         match &self.last_sent {
             None => Some(now),
             Some(last_sent) if last_sent == report => None,
@@ -69,12 +131,7 @@ impl Reporter {
     }
 
     /// Records `report` as sent, and returns what to send.
-    pub(super) fn begin(
-        &mut self,
-        worker: &WorkerState,
-        report: WorkerReport,
-        now: Instant,
-    ) -> WorkerReport {
+    fn begin(&mut self, worker: &WorkerState, report: WorkerReport, now: Instant) -> WorkerReport {
         // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
         let keys = self.last_sent.is_none().then(|| worker.keys());
         let full = WorkerReport {
@@ -90,7 +147,7 @@ impl Reporter {
         full
     }
 
-    pub(super) fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
+    fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
         match reply {
             Some(DispatchReply::ReportAck { lost, has_demand }) => {
                 worker.lose(&lost);
@@ -100,7 +157,7 @@ impl Reporter {
         }
     }
 
-    pub(super) fn refresh_if_due(&mut self, now: Instant) {
+    fn refresh_if_due(&mut self, now: Instant) {
         if now >= self.refresh_at {
             self.last_sent = None;
             self.schedule_refresh(now);
@@ -129,7 +186,7 @@ fn is_urgent(last_sent: &WorkerReport, report: &WorkerReport) -> bool {
 }
 
 /// Sends a report to the dispatcher; `None` if it may not have arrived.
-pub(super) async fn send_report(
+async fn send_report(
     dispatcher: Channel,
     report: WorkerReport,
     details: ReportDetails,

@@ -1,244 +1,43 @@
-//! A worker: its task reports free slots, and its program takes the jobs with [`Worker::next`].
+//! A worker's slots, and its jobs until the program takes them with [`Worker::next`].
 //!
 //! Slots are free only while the program asks for a job, so a busy program keeps no jobs from other workers.
 //! A program that has asked in vain and has turned to something else, as in a `select!`, is *away*.
 //! It gets one job at a time, if no other worker is free, and that waits for its next turn.
 
+mod handle;
+
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::future::{Future, IntoFuture, poll_fn};
-use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_core::Stream;
-use rolecast_membership::{NodeId, RoleName, RoleNameError};
+use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
     JobInfo, JobPhase, JobStatus, ReportDetails, Suspects, WorkerId, WorkerReport,
 };
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-use super::crew::{Crew, Member};
+pub(crate) use self::handle::Gate;
+pub use self::handle::{StartWorker, Worker};
+use super::crew::Crew;
 use super::detached::Detached;
 use super::dispatching::dispatcher_channel;
 use super::job::{Content, Job, ReplyTo};
 use super::keyed::Assembly;
 use super::leases::Lease;
 use super::packet::{JobHeader, JobReply, send_reply};
-use super::reporting::{Reporter, send_report};
+use super::reporting;
 use super::timing::Timing;
 use crate::error::RegisterError;
 use crate::node::layer::Core;
-use crate::runtime::future_set::FutureSet;
 use crate::runtime::watch;
-use crate::{Channel, Node, Responder};
+use crate::{Channel, Responder};
 
 /// A program that polls again within this time counts as having waited all along.
 const POLL_GRACE: Duration = Duration::from_millis(10);
 /// A job goes back to its client after it has waited this long for a program that is away. Another worker may be free by then.
 const HELD_FOR: Duration = Duration::from_secs(1);
-
-impl Node {
-    /// Starts a worker of a queue, which gets jobs whenever it is free.
-    ///
-    /// Any number of tasks can do that for one queue, and a job that has failed at one of their workers prefers another.
-    /// One worker can also run jobs side by side, with [`at_once`](StartWorker::at_once).
-    pub fn worker(&self, queue: impl AsRef<str>) -> StartWorker<'_> {
-        StartWorker {
-            node: self,
-            queue: RoleName::new(queue.as_ref()),
-            config: WorkerConfig::default(),
-        }
-    }
-}
-
-/// A worker to be started, to be awaited; see [`Node::worker`].
-///
-/// Cancel safe: dropped before it resolved, the worker takes no jobs.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::StartWorker;
-///
-/// // What this program's machines can handle.
-/// fn careful(worker: StartWorker<'_>) -> StartWorker<'_> {
-///     worker.at_once(2).rate(100)
-/// }
-///
-/// let _jobs = careful(node.worker("resize")).await?;
-/// # Ok(())
-/// # }
-/// ```
-#[must_use = "the node works on nothing before this is awaited"]
-pub struct StartWorker<'a> {
-    pub(crate) node: &'a Node,
-    pub(crate) queue: Result<RoleName, RoleNameError>,
-    pub(crate) config: WorkerConfig,
-}
-
-impl StartWorker<'_> {
-    /// Takes up to this many jobs at once, for a program that runs each in its own task. The default is one at a time.
-    pub fn at_once(mut self, jobs: u32) -> Self {
-        self.config.at_once = jobs.max(1);
-        self
-    }
-
-    /// Limits how many jobs all workers of the queue together start per second. The lowest rate of any worker applies.
-    pub fn rate(self, jobs_per_second: u32) -> Self {
-        self.rate_per(jobs_per_second, Duration::from_secs(1))
-    }
-
-    /// As [`rate`](Self::rate), for any period. The jobs are spread evenly: 30 a minute is one every two seconds.
-    pub fn rate_per(mut self, jobs: u32, period: Duration) -> Self {
-        self.config.interval = Some(period / jobs.max(1));
-        self
-    }
-
-    /// [Cancels](Job::cancelled) a job that has run for this long. The attempt fails, whatever result the program then gives.
-    ///
-    /// The client is notified when the program ends the job, or after another second.
-    /// A kept job with an order holds up the next one for [a last lease](crate::Subscribe::lease) instead.
-    pub fn time_limit(mut self, limit: Duration) -> Self {
-        self.config.time_limit = Some(limit);
-        self
-    }
-}
-
-impl<'a> IntoFuture for StartWorker<'a> {
-    type Output = Result<Worker, RegisterError>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let state = WorkerState::start(&self.node.core(), self.queue?, self.config).await?;
-            Ok(Worker { state })
-        })
-    }
-}
-
-impl fmt::Debug for StartWorker<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StartWorker")
-            .field("queue", &self.queue)
-            .finish_non_exhaustive()
-    }
-}
-
-/// A worker of a queue, and the [`Stream`] of its jobs; see [`Node::worker`].
-///
-/// Once dropped, it takes no more jobs; running jobs continue.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::Worker;
-///
-/// async fn work(mut jobs: Worker) {
-///     while let Some(job) = jobs.next().await {
-///         // Its client may have gone.
-///         let _ = job.done("HELLO").await;
-///     }
-/// }
-///
-/// tokio::spawn(work(node.worker("shout").await?));
-/// assert_eq!(node.queue("shout").submit("hello").await?.payload, "HELLO");
-/// # Ok(())
-/// # }
-/// ```
-#[must_use = "dropped, it takes no jobs"]
-pub struct Worker {
-    state: Arc<WorkerState>,
-}
-
-impl Worker {
-    /// Waits for the next job; `None` after [`stop`](Worker::stop), or when the node is closed.
-    ///
-    /// Jobs arrive while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
-    /// Cancel safe. If the future is dropped, as in a `select!`, one job for which no other worker is free may wait for the next call.
-    pub async fn next(&mut self) -> Option<Job> {
-        let mut guard = PollGuard(Some(&self.state));
-        let job = poll_fn(|cx| self.state.poll_job(cx, Polling::Active)).await;
-        guard.0 = None;
-        job
-    }
-
-    /// Changes how many jobs are taken at once. Running jobs continue, even above the limit.
-    pub fn at_once(&self, jobs: u32) {
-        let before = std::mem::replace(&mut self.state.lock().at_once, jobs);
-        if before != jobs {
-            self.state.changed.notify_one();
-        }
-    }
-
-    /// Changes this worker's [rate](StartWorker::rate_per) to one job in each `interval`; `None` lifts it.
-    pub fn pace(&self, interval: Option<Duration>) {
-        let before = std::mem::replace(&mut self.state.lock().details.interval, interval);
-        if before != interval {
-            self.state.changed.notify_one();
-        }
-    }
-
-    /// For a gateway: its client may go on with a job for this long after the node has gone.
-    pub(crate) fn set_margin(&self, margin: Duration) {
-        self.state.lock().margin = Some(margin);
-    }
-
-    /// Takes no more jobs; running jobs continue.
-    pub fn stop(&self) {
-        self.state.stop();
-    }
-
-    pub(crate) fn gate(&self) -> Gate {
-        Gate(Arc::clone(&self.state))
-    }
-}
-
-/// Keeps jobs from a worker, whatever its program does.
-pub(crate) struct Gate(Arc<WorkerState>);
-
-impl Gate {
-    pub(crate) fn set_open(&self, is_open: bool) {
-        if std::mem::replace(&mut self.0.lock().is_gated, !is_open) == is_open {
-            self.0.changed.notify_one();
-        }
-    }
-
-    pub(super) fn number(&self) -> u16 {
-        self.0.id.number
-    }
-
-    /// Resolves when the worker has stopped. Cancel safe.
-    pub(crate) async fn stopped(&self) {
-        self.0.stopped().await;
-    }
-}
-
-impl Stream for Worker {
-    type Item = Job;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Job>> {
-        self.state.poll_job(cx, Polling::Asked { away_at: None })
-    }
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        self.state.stop();
-    }
-}
-
-impl fmt::Debug for Worker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Worker").finish_non_exhaustive()
-    }
-}
 
 /// A worker's settings.
 #[derive(Clone, Copy, Debug)]
@@ -400,72 +199,8 @@ impl WorkerState {
         // A worker starts on the assumption that the program wants jobs.
         inner.polling = Polling::Stopped(Instant::now());
         drop(inner);
-        core.spawn(run(member));
+        core.spawn(reporting::run(member));
         Ok(worker)
-    }
-}
-
-/// Reports free slots to the dispatcher, until the worker has stopped and all its jobs have ended.
-async fn run(member: Member) {
-    let Member(worker) = &member;
-    let Ok(mut dispatchers) = worker.dispatcher.holder_changes() else {
-        return;
-    };
-    let mut closed = worker.core.watch_closed();
-    let mut stopping = worker.core.watch_stopping();
-    // These futures are created once, because registering them again in every iteration is slow.
-    let mut is_closed = pin!(async { drop(closed.wait_for(|closed| *closed).await) });
-    let mut stops = pin!(async { drop(stopping.wait_for(|stopping| *stopping).await) });
-    let mut timer = pin!(sleep_until(Instant::now()));
-    let mut is_stopping = false;
-    let mut has_said_farewell = false;
-    let mut in_flight = FutureSet::new();
-    let mut reporter = Reporter::new();
-    loop {
-        if has_said_farewell && !reporter.is_in_flight {
-            return;
-        }
-        let now = Instant::now();
-        worker.requeue_unclaimed(now);
-        let (report, details) = worker.report(now);
-        if std::mem::replace(&mut reporter.details, details) != details {
-            reporter.last_sent = None;
-        }
-        let report_at = reporter.due_at(worker, &report, now);
-        if !reporter.is_in_flight && report_at.is_some_and(|at| at <= now) {
-            let full = reporter.begin(worker, report, now);
-            in_flight.push(send_report(worker.dispatcher.clone(), full, details));
-            has_said_farewell = details.has_left;
-        }
-        let wake_at = worker.changes_at(now).into_iter();
-        let wake_at = wake_at.chain(report_at.filter(|at| *at > now));
-        let wake_at = wake_at.fold(reporter.refresh_at, Instant::min);
-        // Waking too early is harmless, so the timer is not reset for a later time.
-        if timer.is_elapsed() || wake_at < timer.deadline() {
-            timer.as_mut().reset(wake_at);
-        }
-        tokio::select! {
-            biased;
-            () = &mut is_closed => return,
-            () = &mut stops, if !is_stopping => {
-                is_stopping = true;
-                worker.stop();
-                worker.lose_stranded();
-            }
-            replies = in_flight.next() => {
-                reporter.is_in_flight = false;
-                for reply in replies {
-                    reporter.on_reply(worker, reply);
-                }
-            }
-            // A different dispatcher needs a full report.
-            change = dispatchers.next() => match change {
-                Some(_) => reporter.last_sent = None,
-                None => return,
-            },
-            () = worker.changed.notified() => {}
-            () = &mut timer => reporter.refresh_if_due(Instant::now()),
-        }
     }
 }
 
@@ -597,7 +332,7 @@ impl WorkerState {
     }
 
     /// Requeues the ready jobs that the program is not about to take.
-    fn requeue_unclaimed(self: &Arc<Self>, now: Instant) {
+    pub(super) fn requeue_unclaimed(self: &Arc<Self>, now: Instant) {
         let mut inner = self.lock();
         let has_slot = inner.report.running < inner.at_once && !inner.is_gated;
         let is_held = has_slot && inner.held_until.is_some_and(|until| now < until);
@@ -665,7 +400,7 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
-    fn report(&self, now: Instant) -> (WorkerReport, ReportDetails) {
+    pub(super) fn report(&self, now: Instant) -> (WorkerReport, ReportDetails) {
         let free = self.unreserved(now);
         let mut inner = self.lock();
         inner.details.is_away = inner.attention(now) == Attention::Away;
@@ -690,7 +425,7 @@ impl WorkerState {
     }
 
     /// When the report may change without any event.
-    fn changes_at(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn changes_at(&self, now: Instant) -> Option<Instant> {
         let inner = self.lock();
         let reserved = inner.reserved.front().copied();
         let times = [inner.grace_ends_at(), inner.held_until, reserved];
@@ -805,20 +540,4 @@ fn wake(mut inner: MutexGuard<'_, Inner>) {
     let program = inner.program.take();
     drop(inner);
     program.into_iter().for_each(Waker::wake);
-}
-
-/// Notes when the future of [`Worker::next`] is dropped before it resolved.
-struct PollGuard<'a>(Option<&'a WorkerState>);
-
-impl Drop for PollGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(worker) = self.0 {
-            let away_at = Some(Instant::now() + POLL_GRACE);
-            let mut inner = worker.lock();
-            inner.polling = Polling::Asked { away_at };
-            if !inner.waiting.is_empty() {
-                worker.changed.notify_one();
-            }
-        }
-    }
 }
