@@ -31,7 +31,7 @@ use crate::worker_id::WorkerId;
 
 /// The default for the maximum number of attempts.
 pub const DEFAULT_ATTEMPTS: u32 = 3;
-/// How long a kept attempt that has no lease goes on without a leader, and how long a new leader waits to hear of it.
+/// How long a new leader waits to hear of a kept attempt whose worker is not in the log.
 ///
 /// A guess: several times as long as an election and the detection of a crash take.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -117,8 +117,6 @@ pub struct RetryPolicy {
     pub attempts: u32,
     /// The pauses after failures.
     pub back_off: BackOff,
-    /// The pause after a worker is lost.
-    pub pause_after_loss: Duration,
     /// Whether the job must run at least once. Otherwise a job with one attempt runs at most once.
     pub is_at_least_once: bool,
 }
@@ -157,21 +155,15 @@ impl RetryPolicy {
         RetryPolicy {
             attempts: attempts.unwrap_or(DEFAULT_ATTEMPTS).max(1),
             back_off: back_off.unwrap_or(BackOff::DEFAULT),
-            pause_after_loss: Duration::ZERO,
             is_at_least_once: false,
         }
     }
 
-    /// The policy of a kept job. A worker that is only cut off goes on for the [`GRACE_PERIOD`], which a job that `is_ordered` waits out.
+    /// The policy of a kept job.
     #[must_use]
-    pub fn kept(attempts: Option<u32>, back_off: Option<BackOff>, is_ordered: bool) -> Self {
+    pub fn kept(attempts: Option<u32>, back_off: Option<BackOff>) -> Self {
         let pauses = Duration::from_secs(1)..Duration::from_secs(600);
         RetryPolicy {
-            pause_after_loss: if is_ordered {
-                GRACE_PERIOD
-            } else {
-                Duration::ZERO
-            },
             is_at_least_once: true,
             ..Self::in_memory(attempts, back_off.or(Some(BackOff::doubling(pauses))))
         }
@@ -253,7 +245,7 @@ impl Lifecycle {
                 self.count_failure(Some(reason));
                 self.give_up()
             }
-            Outcome::Lost => self.fail(None, self.policy.pause_after_loss),
+            Outcome::Lost => self.fail(None, Duration::ZERO),
             Outcome::Interrupted { is_counted } if is_counted || runs_once => {
                 self.fail(None, Duration::ZERO)
             }
@@ -472,7 +464,7 @@ mod tests {
         let policies = [
             RetryPolicy::in_memory(None, None),
             RetryPolicy::in_memory(Some(0), None),
-            RetryPolicy::kept(Some(1), None, false),
+            RetryPolicy::kept(Some(1), None),
         ];
         for (outcome, decisions, is_suspect) in table {
             for (policy, decision) in policies.into_iter().zip(decisions) {
@@ -491,16 +483,6 @@ mod tests {
                 assert_eq!(lifecycle.may_have_run(), outcome != Outcome::Returned);
             }
         }
-    }
-
-    #[test]
-    fn an_ordered_job_waits_for_a_worker_that_may_only_be_cut_off() {
-        let mut lifecycle = Lifecycle::new(RetryPolicy::kept(None, None, true));
-        lifecycle.on_granted(WORKER);
-        assert_eq!(
-            lifecycle.on_outcome(Outcome::Lost, &[], 0),
-            Decision::Retry(GRACE_PERIOD)
-        );
     }
 
     #[test]

@@ -196,7 +196,7 @@ impl Leader<'_> {
             return None;
         };
         let attempt = terms.attempt;
-        let policy = policy_of(role, consumer, position, selected.kind);
+        let policy = policy_of(consumer, selected.kind);
         selected.stage = Stage::Offered(attempt);
         // If an earlier attempt has had no outcome, the message may have killed a leader.
         let is_suspect = progress.attempts > progress.failures.saturating_add(1);

@@ -1,7 +1,6 @@
 //! The end of an attempt: the message's [`Lifecycle`] decides what follows its outcome, and the leader commits that.
 
 use std::io;
-use std::time::Duration;
 
 use rand::RngExt as _;
 use rolecast_membership::NodeId;
@@ -16,7 +15,6 @@ use super::scheduler::{End, Scheduler, Stage, Turn};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
 use crate::message::{JobOptions, Kind, Message, PAYLOAD_BYTES_MAX, Properties};
 use crate::state::consumer::{Consumer, NO_REASON};
-use crate::state::role::Role;
 
 const REASON_BYTES_MAX: usize = 1_024;
 /// The most ends in one entry, and the size at which it takes no more.
@@ -92,16 +90,12 @@ impl Leader<'_> {
     ) -> (Next, Option<Message>) {
         let traceback = take_traceback(&mut outcome);
         let state = &self.store.state;
-        let (role, consumer) = state
+        let (_, consumer) = state
             .consumer(turn.id)
             .expect("a consumer exists throughout its turn");
         let room = self.room_for_end(scheduler);
         let selected = &scheduler.selected[&position];
-        let mut policy = policy_of(role, consumer, position, selected.kind);
-        if selected.lease.is_some() {
-            // The lease has already covered the wait for a lost worker.
-            policy.pause_after_loss = Duration::ZERO;
-        }
+        let policy = policy_of(consumer, selected.kind);
         let failures = consumer
             .progress
             .get(&position)
@@ -262,12 +256,7 @@ impl Leader<'_> {
 }
 
 /// The retry policy of a message. A job's own options override the consumer's settings.
-pub(super) fn policy_of(
-    role: &Role,
-    consumer: &Consumer,
-    position: u64,
-    kind: Option<Kind>,
-) -> RetryPolicy {
+pub(super) fn policy_of(consumer: &Consumer, kind: Option<Kind>) -> RetryPolicy {
     let job = match kind {
         Some(Kind::Job(job)) => job,
         _ => JobOptions::default(),
@@ -276,7 +265,6 @@ pub(super) fn policy_of(
     RetryPolicy::kept(
         job.attempts.or(settings.attempts),
         job.back_off.or(settings.back_off),
-        settings.is_in_order == Some(true) || role.tags(position).group.is_some(),
     )
 }
 

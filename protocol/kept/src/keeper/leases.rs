@@ -505,10 +505,10 @@ impl Leader<'_> {
                 Err(_) => return Reply::Unavailable(Trouble::Busy),
             }
         }
-        let (role, consumer) =
+        let (_, consumer) =
             (self.store.state.consumer(&id)).expect("the attempt was just found at this consumer");
         // A job that has gone may have asked for one attempt.
-        terms.runs_once = kind.is_none() || policy_of(role, consumer, position, kind).attempts == 1;
+        terms.runs_once = kind.is_none() || policy_of(consumer, kind).attempts == 1;
         Reply::Attempt(Some((id, terms)))
     }
 }
