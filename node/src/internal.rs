@@ -88,9 +88,8 @@ export! {
         /// Waits until this node and each member have each other's earlier multicasts; false if that is uncertain.
         /// Cancel safe.
         fn barrier(self: &Self) -> impl Future<Output = bool> + Send;
-        /// Whether this node may adopt locks, and all electors understand that.
-        /// Cancel safe.
-        fn can_adopt_locks(self: &Self) -> impl Future<Output = bool> + Send;
+        /// Whether this node has the right to adopt locks.
+        fn can_adopt_locks(self: &Self) -> bool;
         /// The ticket with which another node adopts a lock of this node.
         fn handover_ticket(self: &Self, lock: &LockGuard) -> Option<String>;
         /// Checks such a ticket.

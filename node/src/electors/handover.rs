@@ -16,8 +16,8 @@ use crate::Node;
 pub struct Handover(pub(super) FormerOwner);
 
 impl Node {
-    /// Whether this node has the right to adopt locks. Cancel safe.
-    pub(crate) async fn can_adopt_locks(&self) -> bool {
+    /// Whether this node has the right to adopt locks.
+    pub(crate) fn can_adopt_locks(&self) -> bool {
         self.core().is_unrestricted()
     }
 

@@ -118,9 +118,9 @@ pub enum NotSent {
         "total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast"
     )]
     NotOrdered,
-    /// The electors have ordered messages for 16,384 other roles, and have not yet forgotten the idle ones among them.
+    /// The electors have ordered messages for 16,384 other roles, and have not forgotten the idle ones yet. Trying again is safe.
     #[error(
-        "the electors have a total order for 16,384 roles, and have not yet forgotten the idle ones: try again"
+        "the electors have a total order for 16,384 roles, and have not forgotten the idle ones yet: try again"
     )]
     TooManyOrderedRoles,
     /// The electors serve as many processes as they can.

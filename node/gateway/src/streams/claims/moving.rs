@@ -46,7 +46,7 @@ impl Claims {
         if !options.is_renewed {
             return Err(Problem::malformed("only a claim with renew=true can move"));
         }
-        if !self.node.can_adopt_locks().await {
+        if !self.node.can_adopt_locks() {
             return Err(Problem::busy(
                 "a lock cannot move to a node whose credential restricts it",
             ));
