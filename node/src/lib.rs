@@ -58,6 +58,11 @@
 //! Otherwise the node may have to wait for the busy thread, and peers declare a node down that stalls for some seconds.
 //! End the program with [`Node::shutdown`]: when a runtime ends, its nodes end with it, and what they sent a moment before is lost.
 //!
+//! # Cryptography
+//!
+//! The cargo features `ring` (the default) and `aws-lc-rs` choose the provider of cryptography.
+//! A program that uses rustls with its default provider needs `default-features = false, features = ["aws-lc-rs"]`, because rustls cannot choose between two providers.
+//!
 //! # What can be observed
 //!
 //! Every node logs through [`tracing`], in a span `node` with its id:

@@ -16,11 +16,11 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
     date_time_ymd,
 };
-use ring::{digest, hkdf};
 use rolecast_membership::{May, NodeId, SecretId};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::attach::Admission;
+use crate::crypto::{digest, hkdf};
 use crate::key::NodeKey;
 use crate::secret::MeshSecret;
 use crate::trust::{TrustError, certificates, node_id_of};

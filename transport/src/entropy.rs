@@ -1,6 +1,6 @@
 //! The one place at which this crate draws entropy from the operating system.
 
-use ring::rand::{SecureRandom, SystemRandom};
+use crate::crypto::rand::{SecureRandom, SystemRandom};
 
 /// Unpredictable bytes for keys and secrets.
 pub(crate) fn bytes<const N: usize>() -> [u8; N] {

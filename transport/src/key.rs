@@ -3,9 +3,9 @@
 use std::fmt;
 
 use data_encoding::BASE64;
-use ring::signature::Ed25519KeyPair;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
+use crate::crypto::signature::Ed25519KeyPair;
 use crate::entropy;
 use crate::trust::{TrustError, private_key};
 

@@ -8,10 +8,11 @@ use std::time::Duration;
 use quinn::{
     ConnectionId, ConnectionIdGenerator, EndpointConfig, MtuDiscoveryConfig, ServerConfig, VarInt,
 };
-use ring::{hkdf, hmac};
 use socket2::{Domain, Protocol, SockRef, Type};
 
 use crate::config::TransportConfig;
+use crate::crypto::hmac;
+use crate::endpoint_keys::{self, ResetKey};
 use crate::entropy;
 use crate::timing::{IDLE, KEEP_ALIVE, KEEP_ALIVE_ANSWERING, KNOCK_RTT};
 use crate::tls;
@@ -52,7 +53,8 @@ impl<T> Sides<T> {
 impl Settings {
     /// The settings for this node; `Err` says why its certificate cannot be used.
     pub(crate) fn new(config: &TransportConfig, alpn: Vec<Vec<u8>>) -> Result<Self, String> {
-        let keys = Keys::derive(config);
+        let (reset_key, token_key) = endpoint_keys::derive(config.trust.key().secret_der());
+        let token_key = Arc::new(token_key);
         let client = Arc::new(tls::client_config(&config.trust, alpn.clone())?);
         let server = Arc::new(tls::server_config(&config.trust, alpn)?);
         let client = |initial| {
@@ -63,7 +65,7 @@ impl Settings {
         };
         let server = |initial| {
             let transport = Arc::new(transport_config(End::Answers, initial, None));
-            let mut config = ServerConfig::new(server.clone(), keys.token.clone());
+            let mut config = ServerConfig::new(server.clone(), token_key.clone());
             config
                 .transport_config(transport)
                 .max_incoming(INCOMING_MAX)
@@ -72,7 +74,7 @@ impl Settings {
             Arc::new(config)
         };
         Ok(Settings {
-            endpoint: keys.endpoint_config(config.rng_seed),
+            endpoint: endpoint_config(reset_key, config.rng_seed),
             client: Sides {
                 loopback: client(PACKET_BYTES_MAX),
                 network: client(PACKET_BYTES_SAFE),
@@ -172,45 +174,14 @@ fn transport_config(end: End, initial: u16, most: Option<u16>) -> quinn::Transpo
     config
 }
 
-/// Keys that outlive a process because they are derived from the node's own.
-///
-/// A node that restarts with its key can therefore answer packets for its former incarnation with valid stateless resets (RFC 9000, section 10.3).
-/// Its peers notice the restart at once, without waiting for the idle timeout.
-struct Keys {
-    reset: hmac::Key,
-    token: Arc<hkdf::Prk>,
-}
-
-impl Keys {
-    fn derive(config: &TransportConfig) -> Self {
-        let key = hkdf::Salt::new(hkdf::HKDF_SHA256, b"rolecast transport, version 1")
-            .extract(config.trust.key().secret_der());
-        Keys {
-            reset: hmac::Key::new(hmac::HMAC_SHA256, &expand(&key, b"stateless reset")),
-            token: Arc::new(hkdf::Prk::new_less_safe(
-                hkdf::HKDF_SHA256,
-                &expand(&key, b"retry tokens"),
-            )),
-        }
-    }
-
-    fn endpoint_config(&self, rng_seed: Option<[u8; 32]>) -> EndpointConfig {
-        let mut config = EndpointConfig::new(Arc::new(self.reset.clone()));
-        config
-            .max_udp_payload_size(PACKET_BYTES_MAX)
-            .expect("`PACKET_BYTES_MAX` is a valid size for a QUIC packet")
-            .cid_generator(move || Box::new(ConnectionIds::new(rng_seed)))
-            .rng_seed(rng_seed);
-        config
-    }
-}
-
-fn expand(key: &hkdf::Prk, purpose: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    key.expand(&[purpose], hkdf::HKDF_SHA256)
-        .and_then(|okm| okm.fill(&mut out))
-        .expect("32 bytes are within what HKDF gives");
-    out
+fn endpoint_config(reset_key: ResetKey, rng_seed: Option<[u8; 32]>) -> EndpointConfig {
+    let mut config = EndpointConfig::new(Arc::new(reset_key));
+    config
+        .max_udp_payload_size(PACKET_BYTES_MAX)
+        .expect("`PACKET_BYTES_MAX` is a valid size for a QUIC packet")
+        .cid_generator(move || Box::new(ConnectionIds::new(rng_seed)))
+        .rng_seed(rng_seed);
+    config
 }
 
 /// Unpredictable connection ids of eight bytes: from the operating system, or from a seed so that a simulation can be repeated.

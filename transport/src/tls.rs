@@ -9,10 +9,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rolecast_membership::SecretId;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::ring::cipher_suite::{
-    TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
-};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{
@@ -25,6 +22,10 @@ use rustls::{
     RootCertStore, SignatureScheme, version,
 };
 
+use crate::crypto::tls_provider;
+use crate::crypto::tls_provider::cipher_suite::{
+    TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
+};
 use crate::trust::{Trust, TrustError};
 
 /// What every node is called in TLS; a node is known by its key, so the name says nothing.
@@ -206,7 +207,7 @@ pub(crate) fn server_name(secret: SecretId) -> String {
     format!("s{secret}.{SERVER_NAME}")
 }
 
-/// Ring's algorithms, with the fastest cipher first: AES-128 costs about a quarter less than AES-256 per byte.
+/// The algorithms that both providers have, with the fastest cipher first: AES-128 costs about a quarter less than AES-256 per byte.
 // Some versions of rustls call ring's provider deprecated, because it has no post-quantum key exchange; this one names its own.
 #[allow(deprecated)]
 fn provider() -> Arc<CryptoProvider> {
@@ -217,8 +218,8 @@ fn provider() -> Arc<CryptoProvider> {
             TLS13_CHACHA20_POLY1305_SHA256,
         ],
         // Every node has this group, and it is the cheapest; a library's default order may change.
-        kx_groups: vec![ring::kx_group::X25519],
-        ..ring::default_provider()
+        kx_groups: vec![tls_provider::kx_group::X25519],
+        ..tls_provider::default_provider()
     })
 }
 
@@ -374,7 +375,7 @@ mod tests {
     fn neither_end_of_a_link_speaks_tls_1_2() {
         let trust = Trust::from_secret(&MeshSecret::generate(), &NodeKey::generate());
         for (version, is_spoken) in [(&version::TLS13, true), (&version::TLS12, false)] {
-            let all_suites = Arc::new(ring::default_provider());
+            let all_suites = Arc::new(tls_provider::default_provider());
             let client = ClientConfig::builder_with_provider(Arc::clone(&all_suites))
                 .with_protocol_versions(&[version])
                 .unwrap()

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::SystemTime;
 
-use ring::digest;
 use rolecast_membership::{CredentialId, CredentialInfo, May, NodeId, SecretId};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
@@ -16,6 +15,7 @@ use rustls::sign::CertifiedKey;
 use crate::attach::Admission;
 use crate::authority::{Authority, may_of};
 use crate::credential::{self, Credential};
+use crate::crypto::digest;
 use crate::key::NodeKey;
 use crate::secret::{MeshSecret, MeshSecrets};
 use crate::tls;

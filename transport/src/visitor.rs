@@ -206,9 +206,7 @@ impl Trust {
         );
         if let Some(VisitorSending { names, interval }) = &sending {
             // Two visitors with the same rights must not share a rate.
-            let random = ring::rand::generate(&ring::rand::SystemRandom::new());
-            let random =
-                u64::from_le_bytes(random.map_err(|_| VisitorTokenError::CannotSign)?.expose());
+            let random = u64::from_le_bytes(crate::entropy::bytes());
             claims = format!(
                 "{claims}\n{random:x} {} {}",
                 interval.as_micros(),

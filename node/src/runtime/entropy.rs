@@ -1,6 +1,6 @@
 //! The one place at which this crate draws entropy from the operating system.
 
-use ring::rand::{SecureRandom, SystemRandom};
+use rolecast_transport::crypto::rand::{SecureRandom, SystemRandom};
 
 /// An unpredictable number.
 pub(crate) fn random_u64() -> u64 {

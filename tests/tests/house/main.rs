@@ -3,6 +3,7 @@
 mod cancel_safety;
 mod layers;
 mod links;
+mod providers;
 mod releases;
 mod skips;
 mod style;

@@ -98,6 +98,28 @@ pub(crate) fn built_for_tests(selection: &[&str]) -> BTreeSet<String> {
         .collect()
 }
 
+/// Every package that a build with these arguments of cargo compiles, with its features.
+///
+/// Cargo may have to download the packages that only an optional feature needs.
+pub(crate) fn resolved(arguments: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--prefix=none", "--color=never"]);
+    let tree = output(
+        tree.args(["--format", "{p} :{f}"])
+            .args(arguments.split(' ')),
+    );
+    let mut packages = BTreeMap::<String, BTreeSet<String>>::new();
+    for (package, features) in tree.lines().filter_map(|line| line.split_once(" :")) {
+        let (name, _) = package.split_once(' ').expect("a version follows the name");
+        let features = features.trim_end_matches(" (*)").split(',');
+        packages
+            .entry(name.to_owned())
+            .or_default()
+            .extend(features.map(str::to_owned));
+    }
+    packages
+}
+
 fn tree(package: &str, format: &str) -> String {
     let args = [
         "tree",

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::digest::{SHA256, digest};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_protocol::{CallId, FlowId, Headers, Origin, Seq};
+use rolecast_transport::crypto::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::error::ReplyError;
