@@ -382,8 +382,14 @@ impl Record {
         if bytes.len() > RECORD_BYTES_MAX {
             return None;
         }
-        crate::wire::decode::<Record>(bytes).filter(|record| record.check_parts().is_ok())
+        decode_whole::<Record>(bytes).filter(|record| record.check_parts().is_ok())
     }
+}
+
+/// Decodes a value that takes all of `bytes`; `None` if they are malformed.
+pub(crate) fn decode_whole<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+    rest.is_empty().then_some(value)
 }
 
 /// Which limit a record passes.

@@ -117,7 +117,7 @@ impl<'a> Frame<'a> {
         if bytes.len() > FRAME_BYTES_MAX {
             return None;
         }
-        crate::wire::decode(bytes)
+        crate::record::decode_whole(bytes)
     }
 
     /// Packs records into frames of at most [`FRAME_BYTES_MAX`] bytes each, until `room` is used up.
