@@ -115,7 +115,8 @@ async fn only_a_guest_that_may_work_on_a_queue_reports_or_hands_jobs_off() {
         let report = postcard::to_stdvec(&report).unwrap();
         // `WorkerRequest::Adopt`, for a job that is due in a day.
         let day_ms = 86_400_000_u64;
-        let header = (2_u32, 0_u8, false, false, false);
+        let address = (0_u16, false, false, None::<u32>);
+        let header = (address, 2_u32, 0_u8, false, false, false);
         let failed_workers = FailedWorkers::default();
         let retries = (
             guest.id(),
