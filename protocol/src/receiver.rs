@@ -255,7 +255,7 @@ impl FlowIn {
             forwarded: BTreeMap::new(),
             others: Progress::default(),
             digest_targets: RoundRobin::default(),
-            retained: Retained::new(match dissemination::of(mode).origin_audience() {
+            retained: Retained::new(match mode.dissemination.origin_audience() {
                 _ if key.flow.is_large() => Pace::Slow,
                 Audience::All => Pace::Calm,
                 Audience::Some(_) | Audience::None => Pace::Fast,
@@ -439,7 +439,7 @@ impl FlowIn {
     /// Falls back to digests, because some batch was not forwarded to every member.
     /// From here on members retain batches for each other, if the dissemination promises agreement.
     pub(crate) fn fall_back(&mut self) {
-        self.fell_back |= dissemination::of(self.mode).guarantees_agreement();
+        self.fell_back |= self.mode.dissemination.guarantees_agreement();
     }
 
     /// Ends the fallback to digests once no batch is retained and none is missing.

@@ -1,8 +1,8 @@
 //! Dissemination strategies: the only module that knows how a multicast spreads.
 //!
-//! A [`Strategy`] decides what is sent at six points: origination, first receipt, a round of digests, a peer's digest, a pull, and a member going down.
+//! A [`Dissemination`] decides what is sent at five points: origination, first receipt, a peer's digest, a pull, and a member going down.
 //! Everything else about a flow is the same for all strategies: numbers, windows, acknowledgements, gaps, order.
-//! To add a strategy, implement the trait and add a variant to [`Dissemination`] and to [`AnyStrategy`]; no other module asks which strategy a flow has.
+//! To add a strategy, add a variant and its decisions here; no other module asks which strategy a flow has.
 //!
 //! **Digest.** The origin sends to all members, which exchange digests and pull what they miss (`repair.rs`, `repair/digest.rs`).
 //!
@@ -20,62 +20,66 @@
 //!
 //! **Best effort.** Best-effort broadcast (Cachin, Guerraoui, Rodrigues, 2011, algorithm 3.1): the origin sends to all members, and they neither forward nor retain batches.
 
-use std::ops::Deref;
-
 use rand::Rng;
 use rand::seq::index;
 
 use crate::api::mode::{Dissemination, Mode, Order};
 use crate::wire::dest_set::{DestMember, DestSet};
 
-/// The decisions that a dissemination strategy makes.
-pub(crate) trait Strategy {
+impl Dissemination {
     /// Origination: to which members of the destination set the origin sends a batch.
-    fn origin_audience(&self) -> Audience {
-        Audience::All
+    pub(crate) fn origin_audience(self) -> Audience {
+        match self {
+            Self::Digest | Self::Eager | Self::BestEffort => Audience::All,
+            Self::Gossip { fanout } => Audience::Some(fanout.into()),
+        }
     }
 
     /// First receipt: to which other members a member forwards a batch that it has not seen before.
-    fn forward_audience(&self) -> Audience {
-        Audience::None
-    }
-
-    /// Round of digests: to how many other members a member sends its digest of a flow of which it retains batches.
-    fn digest_fanout(&self) -> usize {
-        ROUND_MAX
+    pub(crate) fn forward_audience(self) -> Audience {
+        match self {
+            Self::Digest | Self::BestEffort => Audience::None,
+            Self::Eager => Audience::All,
+            Self::Gossip { fanout } => Audience::Some(fanout.into()),
+        }
     }
 
     /// Digest: how a member reacts when a peer has every message that it has itself.
-    fn interest_after_equal_digest(&self) -> Interest {
-        Interest::Kept
+    pub(crate) fn interest_after_equal_digest(self) -> Interest {
+        match self {
+            Self::Digest | Self::Eager | Self::BestEffort => Interest::Kept,
+            Self::Gossip { .. } => Interest::LostOnceIn(COIN),
+        }
     }
 
     /// Pull: which nodes retain batches and answer pulls for them.
-    fn keepers(&self) -> Keepers;
+    fn keepers(self) -> Keepers {
+        match self {
+            Self::Digest => Keepers::Members,
+            Self::Eager | Self::BestEffort => Keepers::None,
+            Self::Gossip { .. } => Keepers::MembersAndOrigin,
+        }
+    }
 
     /// Member down: whether a forwarded batch holds back the acknowledgement to the origin until it has arrived or its recipient is unreachable.
-    fn awaits_forward_acks(&self) -> bool {
-        false
+    pub(crate) fn awaits_forward_acks(self) -> bool {
+        self == Self::Eager
     }
 
     /// Whether the strategy's parameters are valid.
-    fn is_valid(&self) -> bool {
-        true
+    pub(crate) fn is_valid(self) -> bool {
+        self != Self::Gossip { fanout: 0 }
     }
 
     /// Whether the strategy guarantees agreement: all members that stay up get every message that one of them got.
-    fn guarantees_agreement(&self) -> bool {
-        true
+    pub(crate) fn guarantees_agreement(self) -> bool {
+        self != Self::BestEffort
     }
 
     /// Whether a member that gets a message is sure to get its dependencies too, or to learn that they are lost.
-    fn allows_causal(&self) -> bool {
-        self.guarantees_agreement()
-    }
-
-    /// The dissemination of the flow's large payloads, if it differs from the flow's own.
-    fn for_large(&self) -> Option<Dissemination> {
-        None
+    fn allows_causal(self) -> bool {
+        // With gossip, a member may get a message and never hear of an earlier one that its sender sent before it died.
+        matches!(self, Self::Digest | Self::Eager)
     }
 }
 
@@ -92,7 +96,7 @@ pub(crate) enum Audience {
 
 /// The nodes that retain a batch until all members have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Keepers {
+enum Keepers {
     /// No node.
     None,
     /// All members, but not the origin, which sends every batch to all of them over reliable sessions.
@@ -110,66 +114,38 @@ pub(crate) enum Interest {
     LostOnceIn(u32),
 }
 
-/// The strategy of one flow.
-pub(crate) enum AnyStrategy {
-    Digest(Digest),
-    Eager(Eager),
-    BestEffort(BestEffort),
-    Gossip(Gossip),
-}
-
-/// The strategy for a flow's mode.
-pub(crate) fn of(mode: Mode) -> AnyStrategy {
-    match mode.dissemination {
-        Dissemination::Digest => AnyStrategy::Digest(Digest),
-        Dissemination::Eager => AnyStrategy::Eager(Eager),
-        Dissemination::BestEffort => AnyStrategy::BestEffort(BestEffort),
-        Dissemination::Gossip { fanout } => AnyStrategy::Gossip(Gossip { fanout }),
-    }
-}
-
-impl Deref for AnyStrategy {
-    type Target = dyn Strategy;
-
-    fn deref(&self) -> &(dyn Strategy + 'static) {
-        match self {
-            AnyStrategy::Digest(digest) => digest,
-            AnyStrategy::Eager(eager) => eager,
-            AnyStrategy::BestEffort(best_effort) => best_effort,
-            AnyStrategy::Gossip(gossip) => gossip,
-        }
-    }
-}
-
 /// Whether members retain received batches for other members that may miss them.
 /// In a flow that holds messages back, all members retain them, whatever the strategy.
 pub(crate) fn keeps(mode: Mode) -> bool {
-    mode.holds_back() || of(mode).keepers() != Keepers::None
+    mode.holds_back() || mode.dissemination.keepers() != Keepers::None
 }
 
 /// Whether the origin retains its batches for members that may miss them.
 pub(crate) fn origin_keeps(mode: Mode) -> bool {
-    of(mode).keepers() == Keepers::MembersAndOrigin
+    mode.dissemination.keepers() == Keepers::MembersAndOrigin
 }
 
 /// The mode of the large payloads that a flow announces.
 /// The announcement is ordered and waits until it is safe, so the chunks need not wait again.
 pub(crate) fn mode_of_large(mode: Mode) -> Mode {
-    let of_large = of(mode).for_large();
-    of_large.unwrap_or(mode.dissemination).into()
+    match mode.dissemination {
+        // Chunks are large, and would travel `fanout` times to each member.
+        Dissemination::Gossip { .. } => Dissemination::Digest.into(),
+        other => other.into(),
+    }
 }
 
 impl Mode {
     /// Whether the origin sends every message directly to every member, in FIFO order and without k-safety.
     pub(crate) fn is_plain(self) -> bool {
-        let to_all = of(self).origin_audience() == Audience::All;
+        let to_all = self.dissemination.origin_audience() == Audience::All;
         to_all && self.order == Order::Fifo && self.k_safe <= 1
     }
 
     /// Whether a flow can have this mode: if messages are held back, members must retain them for each other.
     #[must_use]
     pub fn is_possible(self) -> bool {
-        let strategy = of(self);
+        let strategy = self.dissemination;
         let kept = strategy.guarantees_agreement() || !self.holds_back();
         let ordered = strategy.allows_causal() || self.order != Order::Causal;
         self.k_safe > 0 && strategy.is_valid() && kept && ordered
@@ -201,82 +177,6 @@ impl Audience {
         let drawn = drawn.into_iter().map(|index| &members[index]);
         let drawn = drawn.filter(|member| is_eligible(member) && is_linked(member));
         drawn.take(count).collect()
-    }
-}
-
-/// The origin sends to all members, which repair losses by digests and pulls.
-pub(crate) struct Digest;
-
-impl Strategy for Digest {
-    fn keepers(&self) -> Keepers {
-        Keepers::Members
-    }
-}
-
-/// Every member forwards each batch to all others on first receipt.
-pub(crate) struct Eager;
-
-impl Strategy for Eager {
-    fn forward_audience(&self) -> Audience {
-        Audience::All
-    }
-
-    fn keepers(&self) -> Keepers {
-        Keepers::None
-    }
-
-    fn awaits_forward_acks(&self) -> bool {
-        true
-    }
-}
-
-/// The origin and every member push each batch to `fanout` random members; the rest pull it.
-pub(crate) struct Gossip {
-    pub(crate) fanout: u8,
-}
-
-impl Strategy for Gossip {
-    fn origin_audience(&self) -> Audience {
-        Audience::Some(self.fanout.into())
-    }
-
-    fn forward_audience(&self) -> Audience {
-        Audience::Some(self.fanout.into())
-    }
-
-    fn interest_after_equal_digest(&self) -> Interest {
-        Interest::LostOnceIn(COIN)
-    }
-
-    fn keepers(&self) -> Keepers {
-        Keepers::MembersAndOrigin
-    }
-
-    fn is_valid(&self) -> bool {
-        self.fanout > 0
-    }
-
-    /// A member may get a message and never hear of an earlier one that its sender sent before it died.
-    fn allows_causal(&self) -> bool {
-        false
-    }
-
-    /// Chunks are large, and would travel `fanout` times to each member.
-    fn for_large(&self) -> Option<Dissemination> {
-        Some(Dissemination::Digest)
-    }
-}
-
-/// The origin sends to all members, and there is no repair.
-pub(crate) struct BestEffort;
-
-impl Strategy for BestEffort {
-    fn keepers(&self) -> Keepers {
-        Keepers::None
-    }
-
-    fn guarantees_agreement(&self) -> bool {
-        false
     }
 }
 
@@ -371,7 +271,7 @@ mod tests {
         for dissemination in Dissemination::ALL {
             let mode = Mode::from(dissemination);
             assert!(keeps(Mode { k_safe: 2, ..mode }));
-            assert_eq!(keeps(mode), of(mode).keepers() != Keepers::None);
+            assert_eq!(keeps(mode), mode.dissemination.keepers() != Keepers::None);
         }
     }
 }

@@ -19,7 +19,7 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
-use crate::flow::dissemination;
+use crate::flow::dissemination::ROUND_MAX;
 use crate::flow::retained::RetainedBatch;
 use crate::flow::timer::AntiEntropyTimer;
 use crate::group::is_over;
@@ -275,7 +275,7 @@ fn put_digests_of(
             || cx.lifecycle.stopping
             || flow.dead_since.is_some()
             || !flow.retained.timer.awaits_origin(now, origin_heard_at);
-        let count = few.unwrap_or(dissemination::of(flow.mode).digest_fanout());
+        let count = few.unwrap_or(ROUND_MAX);
         take_in_turn(cx, flow, count, opens_routes)
     };
     send_set_to_stragglers(cx, receiver, key, &targets);

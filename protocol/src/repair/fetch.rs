@@ -52,7 +52,7 @@ impl Repair {
         }
         fetch_offered(cx, receiver, now, node, digest);
         let flow = receiver.flows.get(&digest.key)?;
-        let may_lose = dissemination::of(flow.mode).interest_after_equal_digest() != Interest::Kept;
+        let may_lose = flow.mode.dissemination.interest_after_equal_digest() != Interest::Kept;
         let newer = digest.version < flow.newest_version();
         if may_lose {
             self.maybe_lose_interest(cx, receiver, now, digest);
@@ -129,8 +129,7 @@ impl Repair {
         let Some(flow) = receiver.flows.get_mut(&digest.key) else {
             return;
         };
-        if let Interest::LostOnceIn(times) =
-            dissemination::of(flow.mode).interest_after_equal_digest()
+        if let Interest::LostOnceIn(times) = flow.mode.dissemination.interest_after_equal_digest()
             && digest.upto >= flow.held()
             && cx.rng.random_ratio(1, times)
         {

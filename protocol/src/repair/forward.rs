@@ -61,7 +61,7 @@ impl Repair {
             return;
         };
         let keeps = flow.is_some_and(FlowIn::keeps);
-        let audience = dissemination::of(known.set.mode).forward_audience();
+        let audience = known.set.mode.dissemination.forward_audience();
         let to_forward = (audience != Audience::None).then(|| known.clone());
         if keeps {
             let head = head.clone();
@@ -158,7 +158,7 @@ pub(crate) fn forward(
     } = batch;
     let key = known.set.key;
     let version = known.set.version;
-    let awaits = dissemination::of(known.set.mode).awaits_forward_acks();
+    let awaits = known.set.mode.dissemination.awaits_forward_acks();
     let with_set = receiver.forwards_set(key, version, audience);
     let have_it = [cx.me.id, from, key.origin];
     // The origin may know members that this node does not know yet; their number is capped because the origin could name any number.

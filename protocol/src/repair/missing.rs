@@ -5,7 +5,7 @@ use rolecast_membership::{Epoch, Identity, NodeId, Time};
 
 use crate::context::{Context, TICK};
 use crate::flow::KnownDestSet;
-use crate::flow::dissemination::{self, ROUND_MAX};
+use crate::flow::dissemination::ROUND_MAX;
 use crate::link::Peer;
 use crate::link::session::{Recipient, Session};
 use crate::link::stream::Cargo;
@@ -278,7 +278,7 @@ fn announce_gap(
     let Some(flow) = receiver.flows.get(&key) else {
         return;
     };
-    let tells = dissemination::of(flow.mode).guarantees_agreement();
+    let tells = flow.mode.dissemination.guarantees_agreement();
     let Some((known, members)) = concerned_by(cx, receiver, flow).filter(|_| tells) else {
         return;
     };
@@ -317,9 +317,8 @@ pub(crate) fn notify_lagging(cx: &mut Context, receiver: &mut Receiver) {
     note_unaware(cx, receiver, cx.links.now);
     notify_unaware(cx, receiver, cx.links.now);
     let flows = receiver.flows.values_mut();
-    let dead = flows.filter(|flow| {
-        flow.dead_since.is_some() && dissemination::of(flow.mode).guarantees_agreement()
-    });
+    let dead = flows
+        .filter(|flow| flow.dead_since.is_some() && flow.mode.dissemination.guarantees_agreement());
     let news: Vec<FlowKey> = dead
         .filter_map(|flow| flow.report_to_lagging().then_some(flow.key))
         .collect();
@@ -392,7 +391,7 @@ fn note_unaware_of(
     flow: &mut FlowIn,
     is_reached: impl Fn(NodeId) -> bool,
 ) {
-    if flow.large.is_some() || !dissemination::of(flow.mode).guarantees_agreement() {
+    if flow.large.is_some() || !flow.mode.dissemination.guarantees_agreement() {
         return;
     }
     let membership = &cx.group.membership;

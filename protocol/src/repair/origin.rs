@@ -7,7 +7,7 @@ use rolecast_membership::{NodeId, Time};
 
 use crate::api::FlowId;
 use crate::context::Context;
-use crate::flow::dissemination;
+use crate::flow::dissemination::{self, ROUND_MAX};
 use crate::link::session::Recipient;
 use crate::repair::Repair;
 use crate::repair::fetch::send_gone;
@@ -123,8 +123,7 @@ pub(super) fn put_own_digests_of(
     let upto = flow.next() - 1;
     let stability = flow.stability();
     let version = flow.version();
-    let count = dissemination::of(flow.mode).digest_fanout();
-    let targets = flow.digest_targets.take(own, &behind, count);
+    let targets = flow.digest_targets.take(own, &behind, ROUND_MAX);
     let digest = FlowDigest {
         key,
         version,

@@ -44,7 +44,7 @@ struct Walk {
 pub(super) fn applies_to(cx: &Context, flow: &FlowIn) -> bool {
     cx.links.has_many_indirect_peers()
         && dissemination::keeps(flow.mode)
-        && dissemination::of(flow.mode).origin_audience() == Audience::All
+        && flow.mode.dissemination.origin_audience() == Audience::All
         && flow.safety.is_none()
 }
 

@@ -22,7 +22,6 @@ use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{Event, FlowId};
 use crate::canary::planted;
 use crate::context::{Context, TICK};
-use crate::flow::dissemination;
 use crate::group::Holder;
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
@@ -342,11 +341,11 @@ pub(crate) fn check_settings(
     if role.is_pattern() {
         return Err(OpenFlowError::Pattern);
     }
-    if !dissemination::of(mode).is_valid() {
+    if !mode.dissemination.is_valid() {
         return Err(OpenFlowError::NoFanout);
     }
     if !mode.is_possible() {
-        return Err(if dissemination::of(mode).guarantees_agreement() {
+        return Err(if mode.dissemination.guarantees_agreement() {
             OpenFlowError::NotCausal
         } else {
             OpenFlowError::NotKept

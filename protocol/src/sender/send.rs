@@ -180,7 +180,7 @@ impl Sender {
             .flows
             .get_mut(&id)
             .expect("the caller has checked that the flow is open");
-        let audience = dissemination::of(flow.mode).origin_audience();
+        let audience = flow.mode.dissemination.origin_audience();
         let others = |&(node, _): &(NodeId, Epoch)| node != me;
         if audience == Audience::All {
             return Targets {
