@@ -13,6 +13,7 @@ use std::num::NonZeroU32;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName, Time};
+use serde::{Deserialize, Serialize};
 
 use crate::api::headers::Headers;
 use crate::wire::FlowKey;
@@ -23,7 +24,7 @@ use crate::wire::batch::Batch;
 pub struct LinkId(pub u64);
 
 /// One of a link's reliable streams: control never waits behind data, nor data behind bulk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StreamKind {
     /// Small, urgent frames.
     Control,
@@ -209,9 +210,7 @@ pub struct LastTaken {
 ///
 /// A sender that uses thousands of roles ends the flows that it has not used for longest; the next multicast to such a role begins another flow.
 /// It uses an id again after 2³¹ other flows.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FlowId(pub u32);
 
 impl FlowId {
@@ -532,7 +531,7 @@ pub enum Answer {
 }
 
 /// Why a holder refused a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The node does not hold the role.

@@ -7,7 +7,7 @@ use crate::api::mode::Dissemination;
 use crate::api::{FlowId, StreamKind};
 use crate::fuzz::peer::Peer;
 use crate::fuzz::script::Script;
-use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::relay::{RelayHead, Relayed, RouteFrame};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, Hello, encode_control, encode_head};
 
@@ -113,7 +113,7 @@ impl Far {
     ) -> (StreamKind, Bytes) {
         let sent = &mut self.sent[stream_kind as usize];
         let what = Relayed::Frame(RouteFrame {
-            stream_kind: RouteStream::of(stream_kind),
+            stream_kind,
             route: self.route,
             answers: u64::from(script.below(3)),
             number: *sent,

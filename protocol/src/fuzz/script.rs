@@ -11,7 +11,7 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::bundle::Entry;
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
-use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame};
 use crate::wire::strategies::{addr, id};
 use crate::wire::terms::CallTerms;
 use crate::wire::{
@@ -398,8 +398,8 @@ impl<'a> Script<'a> {
             }
             _ => {
                 let (stream_kind, inner) = match self.below(3) {
-                    0 => (RouteStream::Data, self.frame().1),
-                    _ => (RouteStream::Control, self.control()),
+                    0 => (StreamKind::Data, self.frame().1),
+                    _ => (StreamKind::Control, self.control()),
                 };
                 let frame = RouteFrame {
                     stream_kind,

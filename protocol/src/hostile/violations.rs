@@ -10,7 +10,7 @@ use crate::api::{CallId, Event, FlowId, Input, LinkId, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, deliveries, key, reason, resume, role, violations};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestSet, LargeHead};
-use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame};
 use crate::wire::strategies::{addr, id};
 use crate::wire::terms::CallTerms;
 use crate::wire::{Control, DataHead, Dep, Hello, SEQ_MAX, encode_control, encode_head};
@@ -209,7 +209,7 @@ fn a_hello_of_another_incarnation_than_its_route_is_counted_against_its_source()
     let mut peer = Linked::new(Limits::default());
     peer.introduce(3, 1);
     let frame = Relayed::Frame(RouteFrame {
-        stream_kind: RouteStream::Control,
+        stream_kind: StreamKind::Control,
         route: 1,
         answers: 0,
         number: 0,
@@ -237,7 +237,7 @@ fn a_session_of_another_incarnation_than_its_route_is_refused() {
     };
     peer.hear(
         StreamKind::Data,
-        relayed(frame(RouteStream::Control, 0), &hello(1, 1)),
+        relayed(frame(StreamKind::Control, 0), &hello(1, 1)),
     );
     let resume = encode_head(&DataHead::Resume {
         from: Epoch(u64::MAX),
@@ -247,7 +247,7 @@ fn a_session_of_another_incarnation_than_its_route_is_refused() {
     });
     let outputs = peer.hear(
         StreamKind::Data,
-        relayed(frame(RouteStream::Data, 0), &resume),
+        relayed(frame(StreamKind::Data, 0), &resume),
     );
     let words = "a session of another incarnation than that of its route";
     assert_eq!(violations(&outputs, id(3)), [words]);

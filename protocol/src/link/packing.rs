@@ -373,8 +373,7 @@ mod tests {
     use rolecast_membership::Epoch;
 
     use super::*;
-    use crate::api::FlowId;
-    use crate::wire::relay::RouteStream;
+    use crate::api::{FlowId, StreamKind};
     use crate::wire::strategies::id;
     use crate::wire::{FlowKey, decode_data};
 
@@ -450,7 +449,7 @@ mod tests {
             terms: None,
         };
         let what = Relayed::Frame(RouteFrame {
-            stream_kind: RouteStream::Data,
+            stream_kind: StreamKind::Data,
             route: process.into(),
             answers: 0,
             number: first,
@@ -515,7 +514,7 @@ mod tests {
             ends.carry(&batch(3, 1, 10, 0));
             let packed = PackedHead {
                 route,
-                stream_kind: RouteStream::Data,
+                stream_kind: StreamKind::Data,
                 number: 2,
                 ahead: 0,
                 content,

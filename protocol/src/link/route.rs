@@ -19,7 +19,7 @@ use crate::link::connection::{Link, Path};
 use crate::link::packing::{Exit, Packing};
 use crate::link::stream::StreamName;
 use crate::link::{Incoming, Links, Peer, Trial};
-use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::relay::{RelayHead, Relayed, RouteFrame};
 
 /// An outbound route: the source's state of a route to a peer.
 #[derive(Debug)]
@@ -130,7 +130,7 @@ impl Route {
     ) -> Envelope {
         let sent = &mut self.sent[stream_kind as usize];
         let what = Relayed::Frame(RouteFrame {
-            stream_kind: RouteStream::of(stream_kind),
+            stream_kind,
             route: self.number,
             answers: self.answers,
             number: *sent,
@@ -220,7 +220,7 @@ pub(crate) struct InboundRoute {
     /// When the last frame arrived over the route or, once it is closed, when that was last reported.
     at: Time,
     /// The stream and deadline of a long frame that was announced.
-    awaited: Option<(RouteStream, Time)>,
+    awaited: Option<(StreamKind, Time)>,
     /// How many frames of each stream have arrived. `None` once the route has lost a frame or was closed; further frames are then ignored.
     next: Option<[u64; 3]>,
 }
@@ -254,7 +254,7 @@ impl InboundRoute {
                 RouteOrder::Stale
             };
         }
-        let first = frame.number == 0 && frame.stream_kind == RouteStream::Control;
+        let first = frame.number == 0 && frame.stream_kind == StreamKind::Control;
         *heard = Some(Box::new(InboundRoute {
             incarnation: head.incarnation,
             number: frame.route,
@@ -891,7 +891,7 @@ mod tests {
             };
             InboundRoute::on_frame(&mut heard, Time::ZERO, &head, &frame)
         };
-        use RouteStream::{Bulk, Control, Data};
+        use StreamKind::{Bulk, Control, Data};
         assert_eq!(hear(1, Control, 4, 0), RouteOrder::First);
         assert_eq!(hear(1, Data, 4, 0), RouteOrder::Next);
         assert_eq!(hear(1, Bulk, 4, 0), RouteOrder::Next);
@@ -910,7 +910,7 @@ mod tests {
     #[test]
     fn route_that_the_peer_gave_up_is_ignored_even_if_it_arrives_late() {
         let route = |incarnation, number| RouteFrame {
-            stream_kind: RouteStream::Control,
+            stream_kind: StreamKind::Control,
             route: number,
             answers: incarnation,
             number: 0,

@@ -23,7 +23,7 @@ use crate::group::is_over;
 use crate::link::route::{Carrier, Envelope, InboundRoute, ROUTE_TIMEOUT, RelayError, RouteOrder};
 use crate::link::send::ROUTE_AFTER;
 use crate::link::{LinkLayer, Links, Peer};
-use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
 use crate::wire::{Control, decode_control};
 
 /// Links that failed as part of a route, each with the time until which it is avoided.
@@ -245,7 +245,7 @@ impl LinkLayer<'_> {
         match what {
             Relayed::Datagram => self.membership.confine_datagram(guest, body),
             Relayed::Frame(frame)
-                if frame.stream_kind.stream_kind() == StreamKind::Control
+                if frame.stream_kind == StreamKind::Control
                     && matches!(decode_control(body), Some(Control::Membership(_))) =>
             {
                 // A keep-alive takes its place in the numbering.
@@ -319,7 +319,7 @@ impl LinkLayer<'_> {
                     .filter(|_| !body.is_empty());
             }
             Relayed::Frame(frame) if incarnation < Some(head.incarnation) => {
-                if frame.stream_kind == RouteStream::Control {
+                if frame.stream_kind == StreamKind::Control {
                     self.pass_on_late_watermarks(head, body);
                 }
                 self.links.keep_early_frame(now, head, body);
@@ -378,7 +378,7 @@ impl LinkLayer<'_> {
         Some(Routed {
             source,
             carrier: Carrier::Route(head.incarnation, frame.route),
-            stream_kind: frame.stream_kind.stream_kind(),
+            stream_kind: frame.stream_kind,
         })
     }
 

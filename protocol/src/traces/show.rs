@@ -240,7 +240,7 @@ impl Net {
                 None => "something is missing".to_owned(),
             },
             Relayed::Frame(_) if body.is_empty() => "a keep-alive".to_owned(),
-            Relayed::Frame(frame) => Self::frame_text(frame.stream_kind.stream_kind(), body)?,
+            Relayed::Frame(frame) => Self::frame_text(frame.stream_kind, body)?,
         };
         Some(format!("relays {}: {inner}", hops.join(".")))
     }

@@ -5,7 +5,7 @@ use rolecast_membership::NodeId;
 
 use crate::api::{FlowId, Origin, Seq, StreamKind};
 use crate::wire::packed::PackedContent;
-use crate::wire::relay::{RelayHead, Relayed, RouteStream};
+use crate::wire::relay::{RelayHead, Relayed};
 use crate::wire::{
     BATCH_TAG, CHANGES_TAG, Control, DataHead, GONE_TAG, PACKED_TAG, PULL_TAG, RELAY_TAG,
     ROUND_TAG, TRIM_TAG, decode_control, decode_data, tag_of,
@@ -58,7 +58,7 @@ pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> 
         ),
         _ => return true,
     };
-    stream_kind != RouteStream::Control && (has_content || !body.is_empty())
+    stream_kind != StreamKind::Control && (has_content || !body.is_empty())
 }
 
 /// The number of payload bytes for programs in a frame whose bytes are `head` followed by `body`, whether it is direct or relayed.
@@ -98,7 +98,7 @@ fn relayed_data(head: &Bytes, body: &Bytes) -> Option<Bytes> {
         _ => return None,
     };
     // At a relaying node the whole inner frame is in `body`; at the source, its head is part of `head`.
-    (stream_kind != RouteStream::Control).then(|| [&inner[..], body].concat().into())
+    (stream_kind != StreamKind::Control).then(|| [&inner[..], body].concat().into())
 }
 
 /// The batches that a frame brings to node `me`, directly or over a route, each with its origin, its flow, and its first and last message.
@@ -147,7 +147,7 @@ fn batch_for(
             Relayed::Frame(frame) => match decode_data(&inner)? {
                 // A relayed frame inside a relayed frame is refused.
                 (DataHead::Relay(_), _) => None,
-                _ => batch_for(me, frame.stream_kind.stream_kind(), &inner),
+                _ => batch_for(me, frame.stream_kind, &inner),
             },
             Relayed::Datagram | Relayed::Failed(_) => None,
         },
@@ -203,7 +203,7 @@ mod tests {
             at: 1,
             incarnation: Epoch(3),
             what: Relayed::Frame(RouteFrame {
-                stream_kind: RouteStream::Data,
+                stream_kind: StreamKind::Data,
                 route: 1,
                 answers: 0,
                 number: 7,
@@ -259,12 +259,12 @@ mod tests {
                 |parts: &[&Bytes]| parts.iter().flat_map(|part| part.iter().copied()).collect();
             payload_bytes(StreamKind::Data, &join(head), &join(body))
         };
-        let over = relayed(RouteStream::Data);
+        let over = relayed(StreamKind::Data);
         assert_eq!(count(&[&inner], &[&payload]), 7);
         assert_eq!(count(&[&over, &inner], &[&payload]), 7, "at its source");
         assert_eq!(count(&[&over], &[&inner, &payload]), 7, "passed on");
         assert_eq!(count(&[&over], &[&inner]), 0);
-        let control = relayed(RouteStream::Control);
+        let control = relayed(StreamKind::Control);
         assert_eq!(count(&[&control], &[&inner, &payload]), 0);
         assert_eq!(payload_bytes(StreamKind::Control, &payload, &payload), 0);
     }

@@ -3,7 +3,8 @@
 use rolecast_membership::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::wire::relay::{ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::api::StreamKind;
+use crate::wire::relay::{ROUTE_MAX, RelayHead, Relayed, RouteFrame};
 use crate::wire::{
     BATCH_TAG, CHANGES_TAG, CLOSED_TAG, DEST_SET_TAG, DIGEST_TAG, bounded_vec, tag_of,
 };
@@ -13,7 +14,7 @@ use crate::wire::{
 pub(crate) struct PackedHead {
     pub(crate) route: PackedRoute,
     /// This field and the next two are those of a [`RouteFrame`].
-    pub(crate) stream_kind: RouteStream,
+    pub(crate) stream_kind: StreamKind,
     pub(crate) number: u64,
     pub(crate) ahead: u32,
     pub(crate) content: PackedContent,
@@ -81,10 +82,10 @@ impl PackedHead {
 }
 
 /// Whether a frame that begins with these bytes is of a kind that a multicast sends to all its holders alike.
-pub(crate) fn is_common(stream_kind: RouteStream, start: &[u8]) -> bool {
+pub(crate) fn is_common(stream_kind: StreamKind, start: &[u8]) -> bool {
     match stream_kind {
-        RouteStream::Control => tag_of(start) == Some(DIGEST_TAG),
-        RouteStream::Data | RouteStream::Bulk => matches!(
+        StreamKind::Control => tag_of(start) == Some(DIGEST_TAG),
+        StreamKind::Data | StreamKind::Bulk => matches!(
             tag_of(start),
             Some(DEST_SET_TAG | BATCH_TAG | CLOSED_TAG | CHANGES_TAG)
         ),

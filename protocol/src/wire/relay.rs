@@ -37,7 +37,8 @@ pub(crate) enum Relayed {
 /// Identifies a frame within a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteFrame {
-    pub(crate) stream_kind: RouteStream,
+    /// The stream on which the frame would travel over a direct link.
+    pub(crate) stream_kind: StreamKind,
     /// The route's number; each route that the source opens has a greater one.
     pub(crate) route: u64,
     /// The number of the destination's route over which the source heard from it when it opened this one; 0 if there was none.
@@ -60,40 +61,12 @@ pub(crate) struct Failed {
     pub(crate) unreachable: Option<NodeId>,
 }
 
-/// The stream on which a relayed frame would travel over a direct link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RouteStream {
-    Control,
-    Data,
-    Bulk,
-}
-
-impl RouteStream {
-    /// Converts from the stream of a direct link.
-    pub(crate) fn of(stream_kind: StreamKind) -> Self {
-        match stream_kind {
-            StreamKind::Control => RouteStream::Control,
-            StreamKind::Data => RouteStream::Data,
-            StreamKind::Bulk => RouteStream::Bulk,
-        }
-    }
-
-    /// The stream on which the frame would travel over a direct link.
-    pub(crate) fn stream_kind(self) -> StreamKind {
-        match self {
-            RouteStream::Control => StreamKind::Control,
-            RouteStream::Data => StreamKind::Data,
-            RouteStream::Bulk => StreamKind::Bulk,
-        }
-    }
-}
-
 impl RelayHead {
     /// The stream that carries the envelope on every link.
     /// It is never the control stream, which must not wait behind the frames of other nodes.
     pub(crate) fn stream(&self) -> StreamKind {
         match &self.what {
-            Relayed::Frame(frame) if frame.stream_kind == RouteStream::Bulk => StreamKind::Bulk,
+            Relayed::Frame(frame) if frame.stream_kind == StreamKind::Bulk => StreamKind::Bulk,
             _ => StreamKind::Data,
         }
     }
@@ -154,7 +127,7 @@ impl RelayHead {
         }
         let nested = tag_of(body) == Some(RELAY_TAG);
         match &self.what {
-            Relayed::Frame(frame) if frame.stream_kind != RouteStream::Control && nested => {
+            Relayed::Frame(frame) if frame.stream_kind != StreamKind::Control && nested => {
                 Err("a relayed frame within a relayed frame")
             }
             Relayed::Datagram if body.len() > DATAGRAM_BYTES_MAX => {
@@ -265,7 +238,7 @@ mod tests {
     #[test]
     fn a_head_has_the_bytes_of_the_derived_encoding() {
         let frame = RouteFrame {
-            stream_kind: RouteStream::Bulk,
+            stream_kind: StreamKind::Bulk,
             route: u64::MAX,
             answers: u64::MAX,
             number: u64::MAX,
@@ -301,7 +274,7 @@ mod tests {
         let inner = head(&[1, 2, 3], 1).encode(&[]);
         assert_eq!(tag_of(&inner), Some(RELAY_TAG));
         let frame = RouteFrame {
-            stream_kind: RouteStream::Data,
+            stream_kind: StreamKind::Data,
             route: 1,
             answers: 0,
             number: 0,

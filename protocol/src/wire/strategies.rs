@@ -14,7 +14,7 @@ use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::packed::{PackedContent, PackedHead, PackedRoute, RouteName};
-use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
+use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame};
 use crate::wire::terms::{BatchTerms, CallTerms, Policy, TimeLeft};
 use crate::wire::{
     Acks, BeforeStop, Control, DataHead, Dep, FlowAck, FlowKey, FrameCopy, Hello, Round, Skips,
@@ -197,9 +197,9 @@ fn note() -> impl Strategy<Value = Note> {
 /// The envelope of a relayed frame or datagram.
 fn relay() -> impl Strategy<Value = RelayHead> {
     let stream_kind = prop_oneof![
-        Just(RouteStream::Control),
-        Just(RouteStream::Data),
-        Just(RouteStream::Bulk)
+        Just(StreamKind::Control),
+        Just(StreamKind::Data),
+        Just(StreamKind::Bulk)
     ];
     let ahead = prop_oneof![9 => Just(0), 1 => any::<u32>()];
     let frame = (stream_kind, 0u64..4, 0u64..4, 0u64..3, ahead);
