@@ -74,7 +74,7 @@ impl Pair {
             victim: node(1),
             peer: node(2),
         };
-        let taken = pair.victim.take_up(pair.now, role());
+        let taken = pair.victim.take_up(pair.now, role(), 0);
         taken.expect("it holds nothing");
         let up = Input::PeerConnected(identity(2));
         pair.victim.handle(pair.now, up);

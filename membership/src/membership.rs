@@ -69,7 +69,7 @@ use crate::{Config, Epoch, Event, Input, May, Member, NodeId, Output, Record, Ti
 /// let config = Config { record: Record::new(identity), seeds: vec![([127, 0, 0, 1], 7401).into()], profile: Profile::Lan };
 /// let mut membership = Membership::new(config, 42, Time::ZERO);
 /// assert!(matches!(membership.poll_output(), Some(Output::DialSeed { .. })));
-/// let registration = membership.take_up(Time::ZERO, RoleName::new("db:master")?)?;
+/// let registration = membership.take_up(Time::ZERO, RoleName::new("db:master")?, 0)?;
 /// assert_eq!(membership.record().roles.values().next(), Some(&registration));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

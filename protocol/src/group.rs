@@ -116,7 +116,7 @@ impl Group {
         if self.roles.contains_key(role) {
             return Err(TakeUpError::Held);
         }
-        let registration = self.membership.take_up_with(now, role.clone(), replay)?;
+        let registration = self.membership.take_up(now, role.clone(), replay)?;
         self.fans_out |= role.is_pattern() || !filter.is_empty();
         let inbox = self.add_inbox(now, role, filter, InboxKind::Exclusive);
         let own = OwnRole {

@@ -13,9 +13,10 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, RoleName, Time};
 
 use crate::api::config::{Config, Limits};
-use crate::api::mode::{Dissemination, Mode};
+use crate::api::mode::{Dissemination, Mode, SlowMembers};
 use crate::api::{
-    CallKind, CloseReason, Delivery, Event, FlowId, Input, LinkId, Output, Pick, StreamKind, Target,
+    CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, Input, LinkId, Output, Pick,
+    StreamKind, Target,
 };
 use crate::engine::Engine;
 use crate::wire::batch::Batch;
@@ -46,7 +47,12 @@ pub(crate) fn engine(limits: Limits) -> Engine {
         .take_up(Time::ZERO, role.clone())
         .expect("it is not held");
     let flow = engine
-        .open_flow(Time::ZERO, role.clone(), Dissemination::Eager)
+        .open_flow(
+            Time::ZERO,
+            role.clone(),
+            Dissemination::Eager,
+            SlowMembers::Wait,
+        )
         .expect("few flows");
     let batch = Batch::single(Bytes::from_static(b"x"), None);
     engine
@@ -56,9 +62,10 @@ pub(crate) fn engine(limits: Limits) -> Engine {
     engine
         .call(
             Time::ZERO,
+            CallOptions::default(),
             target,
             CallKind::Request,
-            Bytes::new(),
+            Bytes::new().into(),
             Time::from_millis(50),
         )
         .expect("this node holds it");

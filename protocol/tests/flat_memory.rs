@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, Time};
 use rolecast_protocol::{
     Batch, BatchBuilder, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits, LinkId,
-    Mode, MulticastError, Output, StreamKind, Usage,
+    Mode, MulticastError, Output, SlowMembers, StreamKind, Usage,
 };
 
 /// Two engines, and a link between them that takes no time.
@@ -180,7 +180,7 @@ fn ten_million_messages_leave_as_much_behind_as_one_million() {
             pair.wait();
         }
         let mode = Mode::from(dissemination);
-        let flow = pair.engines[0].open_flow(pair.now, role, mode);
+        let flow = pair.engines[0].open_flow(pair.now, role, mode, SlowMembers::Wait);
         let flow = flow.expect("it is the first");
 
         let mut sent = 0;

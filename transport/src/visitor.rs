@@ -146,23 +146,11 @@ impl VisitorToken {
 }
 
 impl Trust {
-    /// Signs a token for names from [`VisitorToken::parse_names`].
-    ///
-    /// # Errors
-    /// The duration is out of range, or other nodes would not accept the signature.
-    pub fn issue_visitor_token(
-        &self,
-        names: Vec<RoleName>,
-        valid_for: Duration,
-    ) -> Result<VisitorToken, VisitorTokenError> {
-        self.issue_sending_token(names, None, valid_for)
-    }
-
-    /// Issues a token like [`issue_visitor_token`](Self::issue_visitor_token), for a visitor that may also send.
+    /// Signs a token for names from [`VisitorToken::parse_names`]. With `sending`, its visitor may also send.
     ///
     /// # Errors
     /// The duration or the interval is out of range, or other nodes would not accept the signature.
-    pub fn issue_sending_token(
+    pub fn issue_visitor_token(
         &self,
         names: Vec<RoleName>,
         sending: Option<VisitorSending>,
@@ -334,7 +322,9 @@ mod tests {
         let secret = MeshSecret::generate();
         let names = VisitorToken::parse_names(["user:17:*", "news"]).unwrap();
         let valid_for = VisitorToken::VALID_FOR_DEFAULT;
-        let token = node(&secret).issue_visitor_token(names, valid_for).unwrap();
+        let token = node(&secret)
+            .issue_visitor_token(names, None, valid_for)
+            .unwrap();
         let rotating = MeshSecrets {
             signing: MeshSecret::generate(),
             other: Some(secret.clone()),
@@ -356,7 +346,7 @@ mod tests {
         let names = VisitorToken::parse_names(["news"]).unwrap();
         let before = unix_ms(SystemTime::now());
         let valid_for = Duration::from_secs(61);
-        let token = issuer.issue_visitor_token(names, valid_for).unwrap();
+        let token = issuer.issue_visitor_token(names, None, valid_for).unwrap();
         let token = issuer.check_visitor_token(&token.text).unwrap();
         assert!(unix_ms(token.issued()) >= before);
         assert_eq!(token.issued() + valid_for, token.expires());

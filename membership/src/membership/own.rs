@@ -78,19 +78,11 @@ impl Membership {
 }
 
 impl Membership {
-    /// Takes up a role; if it is held already, returns the existing registration.
-    ///
-    /// # Errors
-    /// [`RecordError`] if the record would pass a limit.
-    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<Registration, RecordError> {
-        self.take_up_with(now, role, 0)
-    }
-
     /// Takes up a role and asks each of its senders to replay `replay` earlier messages; if it is held already, returns the existing registration.
     ///
     /// # Errors
     /// [`RecordError`] if the record would pass a limit.
-    pub fn take_up_with(
+    pub fn take_up(
         &mut self,
         now: Time,
         role: RoleName,

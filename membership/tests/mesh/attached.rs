@@ -136,7 +136,7 @@ fn a_burst_of_news_reaches_the_processes_of_a_large_mesh_in_a_few_batches() {
     let before = net.sent_by(0);
     for place in 4..164 {
         let role = RoleName::new("news").unwrap();
-        net.call(place, |process, now| process.take_up(now, role).unwrap());
+        net.call(place, |process, now| process.take_up(now, role, 0).unwrap());
         net.run(Duration::from_millis(5));
     }
     assert!(net.run_until(SECOND * 5, Net::all_know_all).is_some());

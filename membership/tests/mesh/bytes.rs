@@ -24,7 +24,7 @@ fn samples() -> &'static [(bool, Bytes)] {
         }
         net.run(SECOND * 2);
         let role = RoleName::new("a").expect("a good name");
-        net.call(1, |node, now| node.take_up(now, role))
+        net.call(1, |node, now| node.take_up(now, role, 0))
             .expect("few roles");
         net.split(|index| u32::from(index == 2));
         net.run(SECOND * 6);

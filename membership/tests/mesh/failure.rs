@@ -151,7 +151,7 @@ fn a_node_that_has_left_sends_nothing_more() {
     net.call(1, |node, now| node.leave(now));
     assert_eq!(net.view(1).poll_timeout(), None);
     let name = RoleName::new("a").expect("a good name");
-    net.call(1, |node, now| node.take_up(now, name))
+    net.call(1, |node, now| node.take_up(now, name, 0))
         .expect("few roles");
     let sent = net.sent_by(1);
     net.run(SECOND * 10);

@@ -139,7 +139,7 @@ fn a_split_may_last_for_days() {
         }
         let worker = RoleName::new("worker").expect("it is a name");
         for index in [1, 3] {
-            let taken = net.call(index, |node, now| node.take_up(now, worker.clone()));
+            let taken = net.call(index, |node, now| node.take_up(now, worker.clone(), 0));
             taken.expect("there is room");
         }
         net.run(SECOND * 5);

@@ -76,7 +76,7 @@ fn a_node_that_slept_too_long_comes_back_in_another_incarnation_with_its_roles()
         let mut net = Net::joined(Setup::new(seed, Profile::Local), 5);
         let role = RoleName::new("db:master").expect("a good name");
         let registration = net
-            .call(2, |node, now| node.take_up(now, role.clone()))
+            .call(2, |node, now| node.take_up(now, role.clone(), 0))
             .expect("few roles");
         let since = net.now();
         net.pause(2, SECOND * 10);

@@ -68,7 +68,7 @@ fn nodes_far_apart_get_along() {
     let mut net = Net::joined(setup, 10);
     let since = net.now();
     let role = RoleName::new("db:master").expect("a good name");
-    net.call(2, |node, now| node.take_up(now, role))
+    net.call(2, |node, now| node.take_up(now, role, 0))
         .expect("few roles");
     let took = net
         .run_until(SECOND * 10, |net| net.knowing(2) == 9)

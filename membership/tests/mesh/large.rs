@@ -17,7 +17,7 @@ fn user(number: usize) -> RoleName {
 
 fn hold(net: &mut Net, numbers: Range<usize>) {
     for number in numbers {
-        let held = net.call(0, |node, now| node.take_up(now, user(number)));
+        let held = net.call(0, |node, now| node.take_up(now, user(number), 0));
         held.expect("it is within the limit");
     }
 }
@@ -83,7 +83,7 @@ fn the_role_beyond_the_limit_is_refused_until_another_is_dropped() {
     let mut net = Net::joined(Setup::new(3, Profile::Lan), 2);
     hold(&mut net, 0..ROLES_MAX);
     let roles = ROLES_MAX + 1;
-    let refused = net.call(0, |node, now| node.take_up(now, user(roles)));
+    let refused = net.call(0, |node, now| node.take_up(now, user(roles), 0));
     assert_eq!(refused, Err(RecordError::TooManyRoles { roles }));
     net.call(0, |node, now| node.drop_role(now, &user(0)));
     hold(&mut net, roles..roles + 1);

@@ -21,7 +21,7 @@ fn role_change_times(loss_percent: u32) -> (Duration, Duration) {
         net.set_loss(loss_percent);
         for place in [3, 21, 60, 99] {
             let since = net.now();
-            net.call(place, |node, now| node.take_up(now, role("db:master")))
+            net.call(place, |node, now| node.take_up(now, role("db:master"), 0))
                 .expect("few roles");
             times.push(all_learn(&mut net, place));
             let updated = net.seen(
@@ -66,7 +66,7 @@ fn a_hundred_role_changes_at_once_get_around() {
         let sent = (net.datagrams, net.frame_bytes);
         for place in 0..100 {
             net.call(place, |node, now| {
-                node.take_up(now, role("everyone:worker"))
+                node.take_up(now, role("everyone:worker"), 0)
             })
             .expect("few roles");
         }
@@ -87,7 +87,7 @@ fn a_role_that_is_taken_up_again_has_another_registration() {
     let mut net = Net::joined(Setup::new(1, Profile::Lan), 2);
     let a = role("a");
     let take_up = |net: &mut Net| {
-        net.call(0, |node, now| node.take_up(now, role("a")))
+        net.call(0, |node, now| node.take_up(now, role("a"), 0))
             .expect("few roles")
     };
     let first = take_up(&mut net);
@@ -108,7 +108,7 @@ fn a_role_that_is_taken_up_again_has_another_registration() {
 #[test]
 fn a_node_that_moves_is_known_to_have_moved_and_keeps_its_roles() {
     let mut net = Net::joined(Setup::new(1, Profile::Lan), 20);
-    let take_up = |node: &mut rolecast_membership::Membership, now| node.take_up(now, role("a"));
+    let take_up = |node: &mut rolecast_membership::Membership, now| node.take_up(now, role("a"), 0);
     let registration = net.call(3, take_up).expect("few roles");
     let mut moved = Description::of(net.view(3).record());
     moved.site = "fra".into();
@@ -149,7 +149,7 @@ fn a_storm_of_role_changes_costs_one_record_at_a_time() {
         for change in 0..changes {
             let busy = role("worker:busy");
             match change % 2 {
-                0 => drop(net.call(7, |node, now| node.take_up(now, busy))),
+                0 => drop(net.call(7, |node, now| node.take_up(now, busy, 0))),
                 _ => drop(net.call(7, |node, now| node.drop_role(now, &busy))),
             }
             net.run(SECOND / 1_000);
@@ -194,7 +194,7 @@ fn a_record_of_four_thousand_roles_spreads() {
     let mut net = Net::joined(Setup::new(3, Profile::Lan), 20);
     for number in 0..4_000 {
         let name = role(&format!("user-list:shard-{number}"));
-        net.call(4, |node, now| node.take_up(now, name))
+        net.call(4, |node, now| node.take_up(now, name, 0))
             .expect("below the limit");
     }
     let took = net
@@ -202,7 +202,7 @@ fn a_record_of_four_thousand_roles_spreads() {
         .expect("all learn");
     println!("4,000 roles at 20 nodes: {took:?}");
     let bytes = net.frame_bytes;
-    net.call(4, |node, now| node.take_up(now, role("one-more")))
+    net.call(4, |node, now| node.take_up(now, role("one-more"), 0))
         .expect("below the limit");
     let took = net
         .run_until(SECOND * 10, |net| net.knowing(4) == 19)
@@ -227,7 +227,7 @@ fn anti_entropy_brings_what_every_packet_lost() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 10);
         net.drop_datagrams = true;
-        net.call(3, |node, now| node.take_up(now, role("a")))
+        net.call(3, |node, now| node.take_up(now, role("a"), 0))
             .expect("few roles");
         // By then every rumour has been told as often as it is, and no node was declared down yet.
         net.run(SECOND);

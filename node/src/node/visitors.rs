@@ -71,6 +71,6 @@ impl Node {
             checked.map_err(|why| VisitorTokenError::Forbidden(why.to_string()))?;
         }
         let sending = send.map(|names| VisitorSending { names, interval });
-        self.trust().issue_sending_token(names, sending, valid_for)
+        self.trust().issue_visitor_token(names, sending, valid_for)
     }
 }

@@ -11,7 +11,8 @@ use rolecast::{
 };
 use rolecast_membership::{Attached, Epoch, Identity, Record, RoleName, Time};
 use rolecast_protocol::{
-    Batch, CallKind, Config, Dissemination, Engine, Input, LinkId, Output, Pick, StreamKind, Target,
+    Batch, CallKind, CallOptions, Config, Dissemination, Engine, Input, LinkId, Output, Pick,
+    SlowMembers, StreamKind, Target,
 };
 use rolecast_quorum::{Action, Client, LeaseLength, Query, QueryReply, Request};
 use rolecast_test_support::{until, within};
@@ -405,10 +406,10 @@ async fn a_liar_sends_to_no_role_that_it_may_only_hold() {
                 let now = liar.now();
                 let target = Target::Any(role(name), Pick::RoundRobin);
                 if holder.id() == mesh[0].id() {
-                    let flow = liar.engine.open_flow(now, role(name), Dissemination::Digest).unwrap();
+                    let flow = liar.engine.open_flow(now, role(name), Dissemination::Digest, SlowMembers::Wait).unwrap();
                     liar.engine.multicast(now, flow, Batch::single("lie".into(), None)).unwrap();
                 } else {
-                    liar.engine.call(now, target, CallKind::Request, Bytes::from("lie"), now + DAY).unwrap();
+                    liar.engine.call(now, CallOptions::default(), target, CallKind::Request, Bytes::from("lie").into(), now + DAY).unwrap();
                 }
                 tokio::select! {
                     _ = message(&mut inbox) => assert!(arrives, "{name}"),

@@ -24,24 +24,11 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::digest::Span;
 
 impl Engine {
-    /// Opens a flow of multicasts to the holders of a role; the same role and mode give the same flow.
+    /// Opens a flow of multicasts to the holders of a role; the same role, mode and policy for slow members give the same flow.
     ///
     /// # Errors
     /// [`OpenFlowError`]: no flow was opened.
     pub fn open_flow(
-        &mut self,
-        now: Time,
-        role: RoleName,
-        mode: impl Into<Mode>,
-    ) -> Result<FlowId, OpenFlowError> {
-        self.open_flow_for(now, role, mode, SlowMembers::Wait)
-    }
-
-    /// Like `open_flow`, with a policy for members that keep the window full; different policies give different flows.
-    ///
-    /// # Errors
-    /// [`OpenFlowError`]: no flow was opened.
-    pub fn open_flow_for(
         &mut self,
         now: Time,
         role: RoleName,
@@ -57,7 +44,7 @@ impl Engine {
     /// Checks the settings of a flow without opening it.
     ///
     /// # Errors
-    /// As [`Engine::open_flow_for`], for reasons that last.
+    /// As [`Engine::open_flow`], for reasons that last.
     pub fn check_flow(role: &RoleName, mode: Mode, slow: SlowMembers) -> Result<(), OpenFlowError> {
         closing::check_settings(role, mode, slow).map(drop)
     }
@@ -220,24 +207,11 @@ impl Engine {
 
     /// Sends a request to all holders, as one multicast of the flow.
     /// Each holder's answer comes as `Event::Answered`, the last one with `last` set.
+    /// If the caller `wants_each` subscription's answer, a holder may answer several times.
     ///
     /// # Errors
     /// [`MulticastError`]: nothing was sent and no number was taken.
     pub fn request_all(
-        &mut self,
-        now: Time,
-        flow: FlowId,
-        payload: impl Into<Payload>,
-        deadline: Time,
-    ) -> Result<(CallId, Accepted), MulticastError> {
-        self.request_all_with(now, flow, payload.into(), deadline, false)
-    }
-
-    /// Like `request_all`. If the caller `wants_each` subscription's answer, a holder may answer several times.
-    ///
-    /// # Errors
-    /// [`MulticastError`]: nothing was sent and no number was taken.
-    pub fn request_all_with(
         &mut self,
         now: Time,
         flow: FlowId,
@@ -260,22 +234,6 @@ impl Engine {
     /// # Errors
     /// [`CallError`]: nothing was sent.
     pub fn call(
-        &mut self,
-        now: Time,
-        target: Target,
-        kind: CallKind,
-        payload: impl Into<Payload>,
-        deadline: Time,
-    ) -> Result<CallId, CallError> {
-        let options = CallOptions::default();
-        self.call_with(now, options, target, kind, payload.into(), deadline)
-    }
-
-    /// Like `call`, with options.
-    ///
-    /// # Errors
-    /// [`CallError`]: nothing was sent.
-    pub fn call_with(
         &mut self,
         now: Time,
         options: CallOptions,

@@ -38,25 +38,13 @@ impl Engine {
     /// # Errors
     /// [`TakeUpError`]: the role was not taken up and nothing has changed.
     pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<InboxId, TakeUpError> {
-        self.take_up_with(now, role, 0)
+        self.take_up_matching(now, role, 0, Filter::new())
     }
 
-    /// Registers a role, and asks each sender to replay up to `replay` earlier messages of each flow.
-    /// A sender replays only what it keeps (`Limits::replay_bytes`), and only to a node that does not receive the role yet.
+    /// Like `take_up`, for an inbox that gets only the multicasts that a filter accepts. The others count as taken.
     ///
-    /// # Errors
-    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
-    pub fn take_up_with(
-        &mut self,
-        now: Time,
-        role: RoleName,
-        replay: u32,
-    ) -> Result<InboxId, TakeUpError> {
-        self.cx.links.now = now;
-        self.take_up_matching(now, role, replay, Filter::new())
-    }
-
-    /// Like `take_up_with`, for an inbox that gets only the multicasts that a filter accepts. The others count as taken.
+    /// Each sender is asked to replay up to `replay` earlier messages of each flow.
+    /// A sender replays only what it keeps (`Limits::replay_bytes`), and only to a node that does not receive the role yet.
     ///
     /// # Errors
     /// [`TakeUpError`]: the role was not taken up and nothing has changed.

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, Profile, Record, Time};
 
 use crate::api::config::{Config, Limits};
-use crate::api::mode::{Dissemination, Mode, Order};
+use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 use crate::api::{
-    CallKind, CloseReason, Delivery, Event, FlowId, InboxId, Input, LinkId, Output, Pick, Seq,
-    StreamKind, Target, Ticket,
+    CallKind, CallOptions, CloseReason, Delivery, Event, FlowId, InboxId, Input, LinkId, Output,
+    Pick, Seq, StreamKind, Target, Ticket,
 };
 use crate::engine::Engine;
 use crate::engine::view::Usage;
@@ -88,7 +88,9 @@ impl Mesh {
             ..Dissemination::Eager.into()
         };
         for mode in [Dissemination::Eager.into(), safe, causal] {
-            let flow = mesh.victim.open_flow(mesh.now, role(), mode);
+            let flow = mesh
+                .victim
+                .open_flow(mesh.now, role(), mode, SlowMembers::Wait);
             mesh.flows.push(flow.expect("few"));
         }
         mesh.introduce();
@@ -319,9 +321,14 @@ impl Mesh {
         let target = Target::Any(role(), Pick::RoundRobin);
         let deadline = self.now + Duration::from_millis(50);
         // It may have too many already.
-        let _ = self
-            .victim
-            .call(self.now, target, CallKind::Request, payload, deadline);
+        let _ = self.victim.call(
+            self.now,
+            CallOptions::default(),
+            target,
+            CallKind::Request,
+            payload.into(),
+            deadline,
+        );
     }
 
     fn take_one(&mut self, index: usize) {

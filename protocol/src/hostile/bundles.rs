@@ -5,7 +5,7 @@ use rolecast_membership::{May, Record, Time};
 
 use crate::api::config::Limits;
 use crate::api::error::CallError;
-use crate::api::{Answer, CallId, CallKind, Event, Input, Output, StreamKind, Target};
+use crate::api::{Answer, CallId, CallKind, CallOptions, Event, Input, Output, StreamKind, Target};
 use crate::hostile::strangers::identity;
 use crate::hostile::{Linked, deliveries, role};
 use crate::wire::bundle::{self, Entry};
@@ -25,9 +25,14 @@ fn request(peer: &mut Linked, count: usize) -> Vec<(DataHead, Bytes)> {
     for _ in 0..count {
         let target = Target::Node(id(2), role());
         let payload = Bytes::from_static(&[7; 100]);
-        let call = peer
-            .engine
-            .call(Time::ZERO, target, CallKind::Request, payload, DEADLINE);
+        let call = peer.engine.call(
+            Time::ZERO,
+            CallOptions::default(),
+            target,
+            CallKind::Request,
+            payload.into(),
+            DEADLINE,
+        );
         call.expect("node 2 is a member");
     }
     data_frames(std::iter::from_fn(|| peer.engine.poll_output()))
@@ -137,7 +142,14 @@ fn a_full_line_refuses_only_the_requests_to_its_own_role() {
     let mut call = |role| {
         let target = Target::Node(id(2), role);
         let payload = Bytes::from_static(&[7; 100]);
-        (peer.engine).call(Time::ZERO, target, CallKind::Request, payload, DEADLINE)
+        (peer.engine).call(
+            Time::ZERO,
+            CallOptions::default(),
+            target,
+            CallKind::Request,
+            payload.into(),
+            DEADLINE,
+        )
     };
     assert_eq!(call(role()), Err(CallError::Full));
     assert!(call("other".parse().expect("a role")).is_ok());

@@ -447,7 +447,7 @@ mod tests {
             let role: rolecast_membership::RoleName = "r".parse().expect("a role");
             engine.take_up(at(0), role.clone()).expect("it is free");
             let slow = SlowMembers::Evict { after: AFTER };
-            let flow = engine.open_flow_for(at(0), role, Mode::default(), slow);
+            let flow = engine.open_flow(at(0), role, Mode::default(), slow);
             Alone {
                 engine,
                 flow: flow.expect("few flows"),

@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
     use crate::api::headers::Headers;
-    use crate::api::mode::Dissemination;
+    use crate::api::mode::{Dissemination, SlowMembers};
     use crate::engine::Engine;
     use crate::traces::net::Net;
     use crate::wire::batch::Batch;
@@ -122,7 +122,7 @@ mod tests {
         let stuck = net.engines[&3].identity().id;
         let now = net.schedule.now();
         let engine = net.engines.get_mut(&1).expect("it has started");
-        let flow = engine.open_flow(now, role.clone(), Dissemination::Digest);
+        let flow = engine.open_flow(now, role.clone(), Dissemination::Digest, SlowMembers::Wait);
         fill(engine, now, flow.expect("there is room"));
         net.drain(1);
         let stuck_after = |net: &mut Net, seconds| {

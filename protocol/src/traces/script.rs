@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Description, Place, RoleName, Time};
 
+use crate::api::headers::Filter;
 use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
-use crate::api::{CallId, CallKind, FlowId, Input, Pick, Refusal, StreamKind, Target};
+use crate::api::{CallId, CallKind, CallOptions, FlowId, Input, Pick, Refusal, StreamKind, Target};
 use crate::engine::Engine;
 use crate::traces::net::{Happening, LATENCY, Net};
 use crate::wire::batch::{Batch, BatchBuilder};
@@ -259,7 +260,9 @@ impl Net {
         let node = words.node(1);
         let role = words.role(2);
         let replay = words.0.get(3).map_or(0, |_| words.number(3) as u32);
-        let inbox = self.act(node, |engine, now| engine.take_up_with(now, role, replay));
+        let inbox = self.act(node, |engine, now| {
+            engine.take_up_matching(now, role, replay, Filter::new())
+        });
         let inbox = inbox.expect("it is not held");
         self.inboxes.insert((node, words.text(2).to_owned()), inbox);
         self.drain(node);
@@ -286,7 +289,7 @@ impl Net {
     fn flow(&mut self, words: &Words<'_>, mode: impl Into<Mode>) -> FlowId {
         let role = words.role(2);
         let flow = self.act(words.node(1), |engine, now| {
-            engine.open_flow(now, role, mode)
+            engine.open_flow(now, role, mode, SlowMembers::Wait)
         });
         flow.expect("few flows")
     }
@@ -326,7 +329,7 @@ impl Net {
         let node = words.node(2);
         let role = words.role(3);
         let flow = self.act(node, |engine, now| {
-            engine.open_flow_for(now, role, spread, slow)
+            engine.open_flow(now, role, spread, slow)
         });
         flow.expect("few flows")
     }
@@ -336,7 +339,7 @@ impl Net {
         let node = words.node(1);
         let role = words.role(2);
         let flow = self.act(node, |engine, now| {
-            engine.open_flow_for(now, role, Mode::default(), SlowMembers::KeepLast)
+            engine.open_flow(now, role, Mode::default(), SlowMembers::KeepLast)
         });
         let mut builder = BatchBuilder::new();
         for text in &words.0[3..] {
@@ -406,7 +409,14 @@ impl Net {
 
     fn call_at(&mut self, words: &Words<'_>, target: Target, kind: CallKind) {
         let placed = self.act(words.node(1), |engine, now| {
-            engine.call(now, target, kind, words.payload(3), now + CALL_TIMEOUT)
+            engine.call(
+                now,
+                CallOptions::default(),
+                target,
+                kind,
+                words.payload(3).into(),
+                now + CALL_TIMEOUT,
+            )
         });
         if let Err(error) = placed {
             self.say(&format!("error: {error}"));
@@ -417,7 +427,13 @@ impl Net {
     fn ask_all(&mut self, words: &Words<'_>) {
         let flow = self.flow(words, Dissemination::Eager);
         let asked = self.act(words.node(1), |engine, now| {
-            engine.request_all(now, flow, words.payload(3), now + CALL_TIMEOUT)
+            engine.request_all(
+                now,
+                flow,
+                words.payload(3).into(),
+                now + CALL_TIMEOUT,
+                false,
+            )
         });
         if let Err(error) = asked {
             self.say(&format!("error: {error}"));

@@ -47,7 +47,7 @@ fn a_request_that_is_on_its_way_keeps_its_time_when_it_is_copied() {
     let now = net.schedule.now();
     let engine = net.engines.get_mut(&1).expect("it has started");
     let deadline = now + timeout;
-    let called = engine.call_with(now, options, target, CallKind::Request, payload, deadline);
+    let called = engine.call(now, options, target, CallKind::Request, payload, deadline);
     called.expect("there is a holder");
     net.drain(1);
     let trace = net.play("hold 3 r; run 1600");

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, RoleName, Time};
 use rolecast_protocol::{
-    Batch, BatchBuilder, CallKind, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits,
-    LinkId, Output, Pick, StreamKind, Target,
+    Batch, BatchBuilder, CallKind, CallOptions, Config, Delivery, Dissemination, Engine, FlowId,
+    Input, Limits, LinkId, Output, Pick, SlowMembers, StreamKind, Target,
 };
 
 pub(crate) struct Pair {
@@ -51,7 +51,9 @@ impl Pair {
             pair.settle();
             pair.now = pair.now + STEP;
         }
-        let opened = pair.sender.open_flow(pair.now, role, Dissemination::Digest);
+        let opened =
+            pair.sender
+                .open_flow(pair.now, role, Dissemination::Digest, SlowMembers::Wait);
         pair.flow = opened.expect("it is the only one");
         pair
     }
@@ -86,9 +88,14 @@ impl Pair {
                 .multicast(now, self.flow, batch)
                 .expect("the window has room");
             let target = Target::Any(role.clone(), Pick::RoundRobin);
-            let called =
-                self.sender
-                    .call(now, target, CallKind::OneWay, payload.clone(), now + STEP);
+            let called = self.sender.call(
+                now,
+                CallOptions::default(),
+                target,
+                CallKind::OneWay,
+                payload.clone().into(),
+                now + STEP,
+            );
             called.expect("there is a holder");
             drain(&mut self.sender, now);
         }

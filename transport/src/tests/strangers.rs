@@ -213,7 +213,7 @@ fn a_visitors_token_is_valid_at_every_node_of_an_own_ca() {
     let other = OwnCa::new("own");
     let node = |ca: &OwnCa| ca.trust(&ca.sign(|_| {})).unwrap();
     let names = crate::VisitorToken::parse_names(["news"]).unwrap();
-    let token = node(&ca).issue_visitor_token(names, std::time::Duration::from_secs(60));
+    let token = node(&ca).issue_visitor_token(names, None, std::time::Duration::from_secs(60));
     let text = token.unwrap().to_string();
     assert!(node(&ca).check_visitor_token(&text).is_ok());
     assert!(node(&other).check_visitor_token(&text).is_err());

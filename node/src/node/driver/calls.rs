@@ -142,7 +142,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         let called = self
             .engine
-            .call_with(self.now, options, target, kind, payload, deadline);
+            .call(self.now, options, target, kind, payload, deadline);
         match called {
             Ok(id) => {
                 if let Some((target, payload)) = &shown {

@@ -475,7 +475,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         match self
             .engine
-            .request_all_with(self.now, id, payload, until, question.wants_each)
+            .request_all(self.now, id, payload, until, question.wants_each)
         {
             Ok((call, accepted)) => {
                 let bytes = question.payload.bytes.len();

@@ -129,7 +129,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, || Sight::Asks);
         let flow = self
             .engine
-            .open_flow_for(self.now, role.clone(), outbox.mode, slow)?;
+            .open_flow(self.now, role.clone(), outbox.mode, slow)?;
         self.flows.opened(flow, outbox);
         self.witnessed
             .saw(&self.engine, || Sight::Opened { flow, role, slow });

@@ -249,7 +249,10 @@ impl World<'_> {
         let entry = &mut self.processes[process.0 as usize];
         let held = entry.app.inbox_of(&role).is_some();
         let shown = entry.clock.at(now);
-        match entry.engine.take_up_with(shown, role.clone(), replay) {
+        match entry
+            .engine
+            .take_up_matching(shown, role.clone(), replay, Filter::new())
+        {
             Ok(inbox) if !held => {
                 entry.app.open_inbox(inbox, role.clone());
                 entry.forget_destinations();
@@ -443,7 +446,7 @@ impl World<'_> {
             return Ok(flow);
         }
         let shown = entry.clock.at(now);
-        match entry.engine.open_flow_for(shown, role.clone(), mode, slow) {
+        match entry.engine.open_flow(shown, role.clone(), mode, slow) {
             Ok(flow) => {
                 let sender = Sender {
                     role,
@@ -535,7 +538,7 @@ impl World<'_> {
         let asked = Vec::from_iter(nodes.filter(|&node| entry.sees_as_holder(node, &role)));
         match entry
             .engine
-            .request_all(entry.clock.at(now), flow, payload.clone(), deadline)
+            .request_all(entry.clock.at(now), flow, payload.clone(), deadline, false)
         {
             Ok((call, accepted)) => {
                 entry.app.calls.push_back(call);
@@ -603,7 +606,7 @@ impl World<'_> {
         };
         let payload = self.with_headers(payload);
         let entry = &mut self.processes[process.0 as usize];
-        match entry.engine.call_with(
+        match entry.engine.call(
             entry.clock.at(now),
             options,
             target.clone(),

@@ -123,7 +123,7 @@ impl<P: Profiled> Detector for Own<P> {
             self.membership.drop_role(now, &role);
         } else {
             self.membership
-                .take_up(now, role)
+                .take_up(now, role, 0)
                 .expect("a single role fits");
         }
         self.holds = !self.holds;
