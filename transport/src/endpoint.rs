@@ -95,7 +95,7 @@ impl Transport {
         let fresh_ports = FreshPorts::new((!is_abstract).then_some(local_addr));
         let endpoint = Endpoint::new_with_abstract_socket(
             settings.endpoint.clone(),
-            Some((**settings.server.towards(local_addr.ip())).clone()),
+            Some(settings.server.clone()),
             socket,
             ReceiveFirst::over(quic_runtime),
         )?;
@@ -335,7 +335,7 @@ async fn answer(
 ) -> Option<AnnouncedLink> {
     let addr = canonical(incoming.remote_address());
     let known = lock(&shared.packet_sizes).of(addr);
-    let config = settings.answering(addr, known);
+    let config = Arc::new(settings.answering(addr, known));
     let connecting = incoming.accept_with(config).map_err(Problem::from);
     let from = Remote {
         addr,

@@ -1,7 +1,7 @@
 //! QUIC's settings, and the reasons for them.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +20,9 @@ use crate::tls;
 /// Everything that a QUIC endpoint starts with.
 pub(crate) struct Settings {
     pub(crate) endpoint: EndpointConfig,
-    pub(crate) client: Sides<quinn::ClientConfig>,
-    pub(crate) server: Sides<Arc<ServerConfig>>,
+    client: quinn::ClientConfig,
+    /// For first packets. A connection is accepted with the settings of [`Settings::answering`].
+    pub(crate) server: ServerConfig,
     #[cfg(feature = "qlog")]
     logged: Option<(crate::qlog::Qlog, rolecast_membership::NodeId)>,
 }
@@ -33,56 +34,21 @@ enum End {
     Answers,
 }
 
-/// A setting for peers on this machine, and one for all others.
-pub(crate) struct Sides<T> {
-    loopback: T,
-    network: T,
-}
-
-impl<T> Sides<T> {
-    /// The setting for a peer at this address.
-    pub(crate) fn towards(&self, peer: IpAddr) -> &T {
-        if peer.to_canonical().is_loopback() {
-            &self.loopback
-        } else {
-            &self.network
-        }
-    }
-}
-
 impl Settings {
     /// The settings for this node; `Err` says why its certificate cannot be used.
     pub(crate) fn new(config: &TransportConfig, alpn: Vec<Vec<u8>>) -> Result<Self, String> {
         let (reset_key, token_key) = endpoint_keys::derive(config.trust.key().secret_der());
-        let token_key = Arc::new(token_key);
-        let client = Arc::new(tls::client_config(&config.trust, alpn.clone())?);
-        let server = Arc::new(tls::server_config(&config.trust, alpn)?);
-        let client = |initial| {
-            let transport = Arc::new(transport_config(End::Dials, initial, None));
-            let mut config = quinn::ClientConfig::new(client.clone());
-            config.transport_config(transport);
-            config
-        };
-        let server = |initial| {
-            let transport = Arc::new(transport_config(End::Answers, initial, None));
-            let mut config = ServerConfig::new(server.clone(), token_key.clone());
-            config
-                .transport_config(transport)
-                .max_incoming(INCOMING_MAX)
-                .incoming_buffer_size(INCOMING_BYTES)
-                .incoming_buffer_size_total(INCOMING_BYTES_TOTAL);
-            Arc::new(config)
-        };
+        let client = tls::client_config(&config.trust, alpn.clone())?;
+        let server = tls::server_config(&config.trust, alpn)?;
+        let mut server = ServerConfig::new(Arc::new(server), Arc::new(token_key));
+        server
+            .max_incoming(INCOMING_MAX)
+            .incoming_buffer_size(INCOMING_BYTES)
+            .incoming_buffer_size_total(INCOMING_BYTES_TOTAL);
         Ok(Settings {
             endpoint: endpoint_config(reset_key, config.rng_seed),
-            client: Sides {
-                loopback: client(PACKET_BYTES_MAX),
-                network: client(PACKET_BYTES_SAFE),
-            },
-            server: Sides {
-                loopback: server(PACKET_BYTES_MAX),
-                network: server(PACKET_BYTES_SAFE),
-            },
+            client: quinn::ClientConfig::new(Arc::new(client)),
+            server,
             #[cfg(feature = "qlog")]
             logged: config
                 .qlog
@@ -93,85 +59,62 @@ impl Settings {
 
     /// The settings to dial this address; `known` is its cached MTU.
     pub(crate) fn dialling(&self, peer: SocketAddr, known: Option<u16>) -> quinn::ClientConfig {
-        let mut config = self.client.towards(peer.ip()).clone();
-        if let Some(transport) = self.special(End::Dials, peer, known) {
-            config.transport_config(Arc::new(transport));
-        }
+        let mut config = self.client.clone();
+        config.transport_config(Arc::new(self.transport(End::Dials, peer, known)));
         config
     }
 
     /// The settings to knock at this address.
     pub(crate) fn knocking(&self, peer: SocketAddr) -> quinn::ClientConfig {
-        let usual = || transport_config(End::Dials, packet_bytes_initial(peer.ip()), None);
-        let mut transport = self.special(End::Dials, peer, None).unwrap_or_else(usual);
+        let mut transport = self.transport(End::Dials, peer, None);
         transport.initial_rtt(KNOCK_RTT);
-        let mut config = self.client.towards(peer.ip()).clone();
+        let mut config = self.client.clone();
         config.transport_config(Arc::new(transport));
         config
     }
 
     /// The settings to accept a connection from this address.
-    pub(crate) fn answering(&self, peer: SocketAddr, known: Option<u16>) -> Arc<ServerConfig> {
-        let mut config = self.server.towards(peer.ip()).clone();
-        if let Some(transport) = self.special(End::Answers, peer, known) {
-            Arc::make_mut(&mut config).transport_config(Arc::new(transport));
-        }
+    pub(crate) fn answering(&self, peer: SocketAddr, known: Option<u16>) -> ServerConfig {
+        let mut config = self.server.clone();
+        config.transport_config(Arc::new(self.transport(End::Answers, peer, known)));
         config
     }
 
-    /// The settings of a connection that departs from the defaults, by a cached MTU or a qlog file.
-    #[cfg_attr(not(feature = "qlog"), expect(unused_variables, reason = "for qlog"))]
-    fn special(
-        &self,
-        end: End,
-        peer: SocketAddr,
-        known: Option<u16>,
-    ) -> Option<quinn::TransportConfig> {
+    /// The settings of one connection. Its MTU is discovered, unless it is `known`.
+    fn transport(&self, end: End, peer: SocketAddr, known: Option<u16>) -> quinn::TransportConfig {
+        let initial = if peer.ip().to_canonical().is_loopback() {
+            PACKET_BYTES_MAX
+        } else {
+            PACKET_BYTES_SAFE
+        };
+        let mut mtu_discovery = MtuDiscoveryConfig::default();
+        mtu_discovery.upper_bound(known.unwrap_or(PACKET_BYTES_MAX));
+        let mut config = quinn::TransportConfig::default();
+        config
+            .initial_mtu(known.unwrap_or(initial))
+            .mtu_discovery_config(Some(mtu_discovery))
+            .max_concurrent_uni_streams(VarInt::from_u32(STREAMS))
+            .max_concurrent_bidi_streams(VarInt::from_u32(0))
+            .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
+            .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
+            .send_window(u64::from(CONNECTION_WINDOW))
+            .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
+            .datagram_send_buffer_size(DATAGRAM_BUFFER)
+            .max_idle_timeout(Some(IDLE.try_into().expect("`IDLE` fits a QUIC varint")))
+            .keep_alive_interval(Some(match end {
+                End::Dials => KEEP_ALIVE,
+                End::Answers => KEEP_ALIVE_ANSWERING,
+            }));
         #[cfg(feature = "qlog")]
-        if let Some((qlog, node)) = self.logged.as_ref() {
-            let initial = packet_bytes_initial(peer.ip());
-            let mut config = transport_config(end, known.unwrap_or(initial), known);
+        if let Some((qlog, node)) = &self.logged {
             let name = match end {
                 End::Dials => "dials",
                 End::Answers => "answers",
             };
             config.qlog_stream(qlog.stream(*node, name, peer));
-            return Some(config);
         }
-        known.map(|bytes| transport_config(end, bytes, known))
+        config
     }
-}
-
-/// How large the first packets to a peer at this address may be.
-fn packet_bytes_initial(peer: IpAddr) -> u16 {
-    let sizes = Sides {
-        loopback: PACKET_BYTES_MAX,
-        network: PACKET_BYTES_SAFE,
-    };
-    *sizes.towards(peer)
-}
-
-/// The settings of a connection whose MTU starts at `initial` and is discovered up to `most`.
-fn transport_config(end: End, initial: u16, most: Option<u16>) -> quinn::TransportConfig {
-    let mut mtu_discovery = MtuDiscoveryConfig::default();
-    mtu_discovery.upper_bound(most.unwrap_or(PACKET_BYTES_MAX));
-    let mut config = quinn::TransportConfig::default();
-    config
-        .initial_mtu(initial)
-        .mtu_discovery_config(Some(mtu_discovery))
-        .max_concurrent_uni_streams(VarInt::from_u32(STREAMS))
-        .max_concurrent_bidi_streams(VarInt::from_u32(0))
-        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
-        .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
-        .send_window(u64::from(CONNECTION_WINDOW))
-        .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
-        .datagram_send_buffer_size(DATAGRAM_BUFFER)
-        .max_idle_timeout(Some(IDLE.try_into().expect("`IDLE` fits a QUIC varint")))
-        .keep_alive_interval(Some(match end {
-            End::Dials => KEEP_ALIVE,
-            End::Answers => KEEP_ALIVE_ANSWERING,
-        }));
-    config
 }
 
 fn endpoint_config(reset_key: ResetKey, rng_seed: Option<[u8; 32]>) -> EndpointConfig {

@@ -31,7 +31,7 @@ impl Rude {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let runtime = std::sync::Arc::new(TokioRuntime);
         let endpoint = Endpoint::new(settings.endpoint.clone(), None, socket, runtime).unwrap();
-        let client = settings.client.towards(node.addr().ip()).clone();
+        let client = settings.dialling(node.addr(), None);
         let connecting = endpoint.connect_with(client, node.addr(), tls::SERVER_NAME);
         let connection = connecting.unwrap().await.unwrap();
         let control = connection.open_uni().await.unwrap();
@@ -206,7 +206,7 @@ async fn a_dialled_node_that_breaks_the_protocol_is_told_apart() {
     let settings = Settings::new(&config(mesh(&large), 1), Version::OWN.alpn()).unwrap();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let addr = socket.local_addr().unwrap();
-    let server = (**settings.server.towards(addr.ip())).clone();
+    let server = settings.answering(addr, None);
     let runtime = std::sync::Arc::new(TokioRuntime);
     let endpoint = Endpoint::new(settings.endpoint, Some(server), socket, runtime).unwrap();
     let mut node = polite();
