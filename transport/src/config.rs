@@ -73,7 +73,7 @@ pub struct Limits {
     pub control_queue_bytes: usize,
     /// Bytes that QUIC may accept, over all links, before the driver is woken to hear of it; fewer are reported with the next event.
     pub written_bytes_quiet: usize,
-    /// Incoming connections in their handshake; beyond it more are refused and counted.
+    /// Incoming connections in their handshake; beyond it more are refused.
     pub handshakes_max: usize,
 }
 

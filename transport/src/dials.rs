@@ -99,6 +99,11 @@ impl Dials {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn are_over(&self) -> bool {
+        lock(&self.0).in_progress.is_empty()
+    }
+
     /// The system has no route to this address.
     #[cfg(any(target_os = "linux", target_os = "android", test))]
     pub(crate) fn on_no_route(&self, addr: SocketAddr, error: &std::io::Error) {

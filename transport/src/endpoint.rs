@@ -18,7 +18,6 @@ use tracing::Instrument as _;
 
 use crate::coarse_timers::CoarseTimers;
 use crate::config::{BindError, Socket, TransportConfig};
-use crate::counters::Counters;
 use crate::dials::{Dials, FreshPorts};
 use crate::event::{DialError, Events, TransportEvent};
 use crate::knock::Knocks;
@@ -135,7 +134,6 @@ impl Transport {
         let Some(begun) = self.shared.dials.begin(addr) else {
             return;
         };
-        self.shared.tally.dials.up();
         let known = lock(&self.shared.packet_sizes).of(addr);
         let config = self.settings.dialling(addr, known);
         let fresh = begun.from_fresh_port.then(|| {
@@ -157,7 +155,7 @@ impl Transport {
 
     /// Tries for half a second to reach any node at this address, even while a dial to it is in progress.
     ///
-    /// The outcome is a `LinkUp` or a `KnockAnswered` event. A failure is neither reported nor counted.
+    /// The outcome is a `LinkUp` or a `KnockAnswered` event. A failure is not reported.
     pub fn knock(&self, addr: SocketAddr) {
         let Some(knock) = self.knocks.begin(addr) else {
             return;
@@ -188,10 +186,9 @@ impl Transport {
         self.shared.flush();
     }
 
-    /// The counters since the start.
-    #[must_use]
-    pub fn counters(&self) -> Counters {
-        self.shared.tally.read()
+    #[cfg(test)]
+    pub(crate) fn is_dialling(&self) -> bool {
+        !self.shared.dials.are_over()
     }
 
     /// Closes every link as [`Link::close`](crate::Link::close) does, tells peers why, and waits until they know or three seconds have passed.
@@ -288,7 +285,6 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
             continue;
         }
         let Ok(permit) = handshakes.clone().try_acquire_owned() else {
-            shared.tally.overloaded.up();
             incoming.refuse();
             continue;
         };
@@ -302,7 +298,6 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
         let most_of_one = if crowded { (most / 8).max(1) } else { most };
         let addr = canonical(incoming.remote_address()).ip();
         let Some(guest) = guests.admit(addr, most_of_one) else {
-            shared.tally.overloaded.up();
             incoming.refuse();
             continue;
         };
@@ -354,7 +349,6 @@ async fn answer(
                     } else {
                         tracing::debug!(%addr, %why, "incoming connection refused");
                     }
-                    shared.tally.refused.up();
                     shared
                         .queue
                         .push_minor(TransportEvent::Refused { addr, why });
@@ -392,7 +386,6 @@ async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: 
                 }
                 why => why,
             };
-            shared.tally.dials_failed.up();
             log_failed_dial(&shared, addr, &why);
             shared.queue.push(TransportEvent::DialFailed { addr, why });
         }

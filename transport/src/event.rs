@@ -102,7 +102,7 @@ pub enum TransportEvent {
         /// The `instance` in the other process's configuration.
         instance: u64,
     },
-    /// An incoming connection was refused; it is logged and counted too.
+    /// An incoming connection was refused; it is logged too.
     Refused {
         /// The dialler's address.
         addr: SocketAddr,

@@ -5,7 +5,7 @@
 //! All events come out of [`Events`], in batches.
 //!
 //! Nothing here knows what the frames mean.
-//! A peer's bytes never panic and never grow memory beyond the bounds in [`Limits`]: whatever is wrong closes that one connection, is logged in one line with the peer and the reason, and is counted in [`Counters`].
+//! A peer's bytes never panic and never grow memory beyond the bounds in [`Limits`]: whatever is wrong closes that one connection, and is logged in one line with the peer and the reason.
 //!
 //! Time comes from tokio's clock, entropy from one module, and nothing depends on hash order, so that the simulator can run whole nodes, QUIC and TLS included, on sockets in memory.
 
@@ -15,7 +15,6 @@ mod authority;
 mod bursts;
 mod coarse_timers;
 mod config;
-mod counters;
 mod credential;
 pub mod crypto;
 mod dials;
@@ -59,7 +58,6 @@ mod tests;
 pub use authority::Authority;
 pub use coarse_timers::move_timer;
 pub use config::{BindError, Limits, Socket, TransportConfig};
-pub use counters::Counters;
 pub use credential::Credential;
 pub use endpoint::Transport;
 pub use event::{DialError, Events, LinkEnd, RefusalReason, StreamKind, TransportEvent};

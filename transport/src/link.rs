@@ -10,11 +10,10 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::{Connection, SendDatagramError, SendStream, VarInt};
+use quinn::{Connection, SendStream, VarInt};
 use rolecast_membership::{May, NodeId};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use crate::counters::Tally;
 use crate::event::{LinkEnd, StreamKind};
 use crate::peers::Alive;
 use crate::problem::code;
@@ -42,7 +41,6 @@ struct Inner {
     /// Present from the start of the link until its writer's end.
     writer: Mutex<Option<Writer>>,
     unflushed: Arc<Mutex<Vec<Link>>>,
-    tally: Arc<Tally>,
 }
 
 /// What waits for the link's writer.
@@ -116,16 +114,12 @@ pub struct LinkStats {
     pub rtt: Duration,
     /// Bytes of UDP payload sent.
     pub bytes_sent: u64,
-    /// Bytes of UDP payload received.
-    pub bytes_received: u64,
     /// Packets sent.
     pub packets_sent: u64,
     /// Sent packets that were declared lost.
     pub packets_lost: u64,
     /// The largest packet that the path is known to carry, in bytes of UDP payload.
     pub mtu: u16,
-    /// The largest datagram that can be sent, in bytes.
-    pub datagram_bytes_max: usize,
 }
 
 impl Link {
@@ -147,7 +141,6 @@ impl Link {
             send_queue: Mutex::default(),
             writer: Mutex::default(),
             unflushed: shared.unflushed.clone(),
-            tally: shared.tally.clone(),
         }))
     }
 
@@ -227,11 +220,10 @@ impl Link {
         }
     }
 
-    /// Sends a datagram, which may get lost; one that is larger than [`LinkStats::datagram_bytes_max`] is dropped and counted.
+    /// Sends a datagram, which may get lost.
     pub fn send_datagram(&self, bytes: Bytes) {
-        if let Err(SendDatagramError::TooLarge) = self.0.connection.send_datagram(bytes) {
-            self.0.tally.datagrams_oversized.up();
-        }
+        // One that is larger than the path takes is lost like any other.
+        let _ = self.0.connection.send_datagram(bytes);
     }
 
     /// Closes the link with a reason for the peer's log, once what was queued before has arrived there (or one second has passed).
@@ -248,11 +240,9 @@ impl Link {
         LinkStats {
             rtt: stats.path.rtt,
             bytes_sent: stats.udp_tx.bytes,
-            bytes_received: stats.udp_rx.bytes,
             packets_sent: stats.path.sent_packets,
             packets_lost: stats.path.lost_packets,
             mtu: stats.path.current_mtu,
-            datagram_bytes_max: self.0.connection.max_datagram_size().unwrap_or(0),
         }
     }
 
@@ -298,7 +288,6 @@ impl Link {
     pub(crate) fn close_for_violation(&self, what: &str) {
         if self.send_queue().closed_here.is_none() {
             tracing::warn!(peer = %self.peer(), addr = %self.addr(), why = %what, "link closed: the peer broke the protocol");
-            self.0.tally.violations.up();
         }
         self.close_now(code::VIOLATION, what, LinkEnd::Violation(what.to_owned()));
     }

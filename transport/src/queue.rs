@@ -94,7 +94,7 @@ impl Queue {
         self.add(|state| state.urgent.push(event));
     }
 
-    /// Adds an event that is also counted and logged, and so may be dropped if the driver is far behind.
+    /// Adds an event that is also logged, and so may be dropped if the driver is far behind.
     pub(crate) fn push_minor(&self, event: TransportEvent) {
         self.add(|state| {
             if state.urgent.len() < URGENT_MAX {

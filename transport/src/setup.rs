@@ -47,10 +47,7 @@ impl Setup {
             .unwrap_or(Err(Problem::TimedOut))
             .map_err(Problem::seen_from_here);
         match settled {
-            Err(problem) if problem.is_duplicate() => {
-                self.shared.tally.duplicates.up();
-                Ok(None)
-            }
+            Err(problem) if problem.is_duplicate() => Ok(None),
             Err(problem) => {
                 let (code, words) = problem.to_peer();
                 self.connection.close(code, words.as_bytes());
@@ -141,7 +138,6 @@ impl Setup {
         match decision {
             Ok(replaced) => close_replaced(replaced),
             Err(()) => {
-                self.shared.tally.duplicates.up();
                 let words = b"there is another connection between the two nodes";
                 self.connection.close(code::DUPLICATE, words);
             }
@@ -271,7 +267,6 @@ impl AnnouncedLink {
         preface: Option<Preface>,
     ) -> Self {
         let shared = setup.shared.clone();
-        shared.tally.links_up.up();
         shared.writers.send_modify(|writers| *writers += 1);
         shared.queue.push(TransportEvent::LinkUp {
             link: link.clone(),
@@ -338,7 +333,6 @@ async fn read(shared: Arc<Shared>, link: Link, control: RecvStream, _ended: Ende
         why = closed_here;
     }
     lock(&shared.peers).ended(link.peer(), |other| other.id() == link.id());
-    shared.tally.links_down.up();
     shared.queue.push_end(TransportEvent::LinkDown {
         id: link.id(),
         peer: link.peer(),

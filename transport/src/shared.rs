@@ -11,7 +11,6 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::config::{Limits, TransportConfig};
-use crate::counters::Tally;
 use crate::dials::Dials;
 use crate::link::Link;
 use crate::log_lines::LogLines;
@@ -31,7 +30,6 @@ pub(crate) struct Shared {
     pub(crate) limits: Limits,
     pub(crate) tasks: Tasks,
     pub(crate) queue: Queue,
-    pub(crate) tally: Arc<Tally>,
     pub(crate) peers: Mutex<Peers<Link>>,
     pub(crate) dials: Arc<Dials>,
     pub(crate) packet_sizes: Mutex<PacketSizes>,
@@ -59,7 +57,6 @@ impl Shared {
             limits: config.limits.clone(),
             tasks,
             queue: Queue::new(&config.limits),
-            tally: Arc::default(),
             peers: Mutex::new(Peers::new(node_id)),
             dials: Arc::default(),
             packet_sizes: Mutex::default(),

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
@@ -16,6 +17,16 @@ pub(crate) struct Node {
     pub(crate) transport: Transport,
     events: Events,
     told: VecDeque<TransportEvent>,
+    counts: EventCounts,
+}
+
+/// How many events of each kind a transport has reported.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EventCounts {
+    pub(crate) links_up: usize,
+    pub(crate) links_down: usize,
+    pub(crate) dials_failed: usize,
+    pub(crate) refused: usize,
 }
 
 impl Node {
@@ -42,6 +53,7 @@ impl Node {
             transport,
             events,
             told: VecDeque::new(),
+            counts: EventCounts::default(),
         }
     }
 
@@ -80,8 +92,30 @@ impl Node {
                 .await
                 .expect("what the test waits for should have happened");
             assert!(open, "the transport was closed");
-            self.told.extend(batch);
+            self.note(batch);
         }
+    }
+
+    /// Counts all events so far, also those that no test has waited for.
+    pub(crate) fn counts(&mut self) -> EventCounts {
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut batch = Vec::new();
+        while self.events.poll_recv_many(&mut cx, &mut batch, usize::MAX) == Poll::Ready(true) {}
+        self.note(batch);
+        self.counts
+    }
+
+    fn note(&mut self, batch: Vec<TransportEvent>) {
+        for event in &batch {
+            match event {
+                TransportEvent::LinkUp { .. } => self.counts.links_up += 1,
+                TransportEvent::LinkDown { .. } => self.counts.links_down += 1,
+                TransportEvent::DialFailed { .. } => self.counts.dials_failed += 1,
+                TransportEvent::Refused { .. } => self.counts.refused += 1,
+                _ => {}
+            }
+        }
+        self.told.extend(batch);
     }
 
     pub(crate) async fn link_up(&mut self) -> Link {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::harness::{Node, PATIENCE, config, linked, mesh, ordered_keys};
 use crate::event::{DialError, LinkEnd, StreamKind, TransportEvent};
 use crate::problem::code;
-use crate::{BindError, CloseCode, Counters, Link, NodeKey, Socket, Transport, TransportConfig};
+use crate::{BindError, CloseCode, Link, NodeKey, Socket, Transport, TransportConfig};
 
 fn pattern(length: usize, salt: usize) -> Bytes {
     (0..length).map(|index| (index * 31 + salt) as u8).collect()
@@ -116,19 +116,18 @@ async fn a_transport_ends_when_its_events_are_dropped() {
 
 #[tokio::test]
 async fn datagrams_arrive() {
-    let (a, to_b, mut b, _to_a) = linked().await;
+    let (_a, to_b, mut b, _to_a) = linked().await;
+    let datagram = |event: &TransportEvent| match event {
+        TransportEvent::Datagram { bytes, .. } => Some(bytes.clone()),
+        _ => None,
+    };
     to_b.send_datagram(Bytes::from_static(b"ping"));
-    let got = b
-        .until(|event| match event {
-            TransportEvent::Datagram { bytes, .. } => Some(bytes.clone()),
-            _ => None,
-        })
-        .await;
-    assert_eq!(got, "ping");
-    let largest = to_b.stats().datagram_bytes_max;
+    assert_eq!(b.until(datagram).await, "ping");
+    let largest = to_b.connection().max_datagram_size().unwrap();
     assert!(largest >= 1178, "SWIM's packets must fit: {largest}");
     to_b.send_datagram(pattern(largest + 1, 0));
-    assert_eq!(a.transport.counters().datagrams_oversized, 1);
+    to_b.send_datagram(Bytes::from_static(b"after an oversized one"));
+    assert_eq!(b.until(datagram).await, "after an oversized one");
 }
 
 #[tokio::test]
@@ -138,16 +137,11 @@ async fn loopback_has_large_packets_from_the_start() {
     assert_eq!(to_a.stats().mtu, 6500);
 }
 
-/// Waits until the counters of these nodes say so.
-async fn settle(nodes: &[&Node], is_settled: impl Fn(&mut dyn Iterator<Item = Counters>) -> bool) {
-    let counters = || nodes.iter().map(|node| node.transport.counters());
+/// Waits until every dial of these nodes has become a link, lost to another connection, or failed.
+async fn settle(nodes: [&Node; 2]) {
     let began = Instant::now();
-    while !is_settled(&mut counters()) {
-        assert!(
-            began.elapsed() < PATIENCE,
-            "{:#?}",
-            counters().collect::<Vec<_>>()
-        );
+    while nodes.iter().any(|node| node.transport.is_dialling()) {
+        assert!(began.elapsed() < PATIENCE, "a dial does not end");
         tokio::task::yield_now().await;
     }
 }
@@ -187,16 +181,12 @@ async fn a_dial_from_both_ends_leaves_one_link() {
             "round {round}"
         );
         // The other connection must lose at both ends.
-        let both = [&a, &b];
-        settle(&both, |nodes| {
-            nodes.map(|node| node.duplicates).sum::<u64>() == 2
-        })
-        .await;
-        for node in [&a, &b] {
-            let counters = node.transport.counters();
-            assert_eq!(counters.links_up, 1, "round {round}");
-            assert_eq!(counters.links_down, 0, "round {round}");
-            assert_eq!(counters.dials_failed, 0, "round {round}");
+        settle([&a, &b]).await;
+        for node in [&mut a, &mut b] {
+            let counts = node.counts();
+            assert_eq!(counts.links_up, 1, "round {round}");
+            assert_eq!(counts.links_down, 0, "round {round}");
+            assert_eq!(counts.dials_failed, 0, "round {round}");
         }
     }
 }
@@ -209,23 +199,20 @@ async fn dials_from_both_ends_to_several_addresses_change_no_link() {
             let config = TransportConfig::new(([0, 0, 0, 0], 0).into(), trust, 1);
             Node::with_config(config)
         };
-        let nodes = [everywhere(), everywhere()];
+        let mut nodes = [everywhere(), everywhere()];
         for host in 1..=3 {
             for (from, to) in [(0, 1), (1, 0)] {
                 let addr = ([127, 0, 0, host], nodes[to].addr().port());
                 nodes[from].transport.dial(addr.into(), None);
             }
         }
-        // Both ends have decided on each of the six connections.
-        settle(&nodes.each_ref(), |nodes| {
-            let decided = nodes.map(|node| node.links_up + node.duplicates);
-            decided.sum::<u64>() == 12
-        })
-        .await;
-        let links_up = nodes
-            .each_ref()
-            .map(|node| node.transport.counters().links_up);
-        assert_eq!(links_up, [1, 1], "round {round}");
+        settle(nodes.each_ref()).await;
+        for node in &mut nodes {
+            node.link_up().await;
+            let counts = node.counts();
+            assert_eq!(counts.links_up, 1, "round {round}");
+            assert_eq!(counts.dials_failed, 0, "round {round}");
+        }
     }
 }
 
@@ -252,33 +239,30 @@ async fn closing_ends_every_link_and_then_the_events() {
 #[tokio::test]
 async fn dials_to_one_address_are_merged() {
     let mut a = Node::start();
-    let mut b = Node::start();
-    a.dial(&b);
-    a.dial(&b);
-    a.link_up().await;
-    b.link_up().await;
-    assert_eq!(a.transport.counters().dials, 1);
+    // Each dial of port 0 that is carried out fails at once.
+    let addr = SocketAddr::from(([127, 0, 0, 1], 0));
+    a.transport.dial(addr, None);
+    a.transport.dial(addr, None);
+    a.until(dial_failed).await;
+    tokio::task::yield_now().await;
+    assert_eq!(a.counts().dials_failed, 1);
 }
 
 #[tokio::test]
 async fn a_dial_to_a_linked_node_ends_in_silence() {
-    let (a, to_b, mut b, _to_a) = linked().await;
+    let (mut a, to_b, mut b, _to_a) = linked().await;
     a.transport.dial(b.addr(), None);
     b.transport.dial(a.addr(), None);
-    let both = [&a, &b];
-    settle(&both, |nodes| {
-        nodes.map(|node| node.duplicates).sum::<u64>() == 4
-    })
-    .await;
+    settle([&a, &b]).await;
     to_b.send_frame(
         StreamKind::Data,
         Bytes::new(),
         Bytes::from_static(b"still here"),
     );
     assert_eq!(b.frame(StreamKind::Data).await, "still here");
-    for node in [&a, &b] {
-        assert_eq!(node.transport.counters().links_up, 1);
-        assert_eq!(node.transport.counters().dials_failed, 0);
+    for node in [&mut a, &mut b] {
+        assert_eq!(node.counts().links_up, 1);
+        assert_eq!(node.counts().dials_failed, 0);
     }
 }
 
@@ -303,7 +287,7 @@ async fn dials_that_come_to_nothing_say_why() {
     };
     assert_eq!((a.until(met).await, twin.until(met).await), (2, 1));
     assert_eq!(a.until(failed).await, DialError::DuplicateIdentity);
-    assert_eq!(a.transport.counters().dials_failed, 4);
+    assert_eq!(a.counts().dials_failed, 4);
 }
 
 #[tokio::test(start_paused = true)]

@@ -84,7 +84,6 @@ async fn assert_violation(node: &mut Node, rude: &Rude, words: &str) {
     let (code, reason) = rude.closed().await;
     assert_eq!(code, code::VIOLATION);
     assert!(reason.contains(words), "{reason}");
-    assert_eq!(node.transport.counters().violations, 1);
 }
 
 #[tokio::test]

@@ -44,8 +44,8 @@ async fn another_secret_is_refused_at_both_ends() {
         matches!(&why, RefusalReason::RefusedByPeer(why) if why.contains("another mesh")),
         "{why}"
     );
-    assert_eq!(member.transport.counters().refused, 1);
-    assert_eq!(stranger.transport.counters().dials_failed, 1);
+    assert_eq!(member.counts().refused, 1);
+    assert_eq!(stranger.counts().dials_failed, 1);
 }
 
 fn speaking(version: Version, alpn: Vec<Vec<u8>>) -> Node {
@@ -76,7 +76,7 @@ async fn nodes_of_different_protocols_name_both_releases() {
     other.dial(&own);
     assert_eq!(other.until(failed).await.to_string(), at_other);
     assert_eq!(own.until(refused).await.to_string(), at_own);
-    assert_eq!(own.transport.counters().links_up, 0);
+    assert_eq!(own.counts().links_up, 0);
 }
 
 #[tokio::test]
@@ -96,13 +96,13 @@ async fn a_node_that_tells_no_release_is_named_by_its_protocol() {
         let at_old = old.until(failed).await.to_string();
         let both = format!("it runs release {RELEASE}, and this node release {releases}");
         assert!(at_old.contains(&both), "{at_old}");
-        assert_eq!(own.transport.counters().links_up, 0);
+        assert_eq!(own.counts().links_up, 0);
     }
 }
 
 #[tokio::test]
 async fn rubbish_packets_do_nothing() {
-    let (a, to_b, mut b, _to_a) = linked().await;
+    let (mut a, to_b, mut b, _to_a) = linked().await;
     let vandal = UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in 0..2000usize {
         let packet: Vec<u8> = (0..length).map(|index| (index * length) as u8).collect();
@@ -114,8 +114,8 @@ async fn rubbish_packets_do_nothing() {
         Bytes::from_static(b"unharmed"),
     );
     assert_eq!(b.frame(StreamKind::Data).await, "unharmed");
-    assert_eq!(b.transport.counters().refused, 0);
-    assert_eq!(a.transport.counters().links_down, 0);
+    assert_eq!(b.counts().refused, 0);
+    assert_eq!(a.counts().links_down, 0);
 }
 
 #[tokio::test]
@@ -128,8 +128,11 @@ async fn too_many_handshakes_are_turned_away() {
     let mut a = Node::start();
     let busy = Node::with_config(config);
     a.dial(&busy);
-    assert!(matches!(a.until(failed).await, DialError::Closed(_)));
-    assert_eq!(busy.transport.counters().overloaded, 1);
+    let why = a.until(failed).await;
+    assert!(
+        matches!(&why, DialError::Closed(why) if why.contains("refused to accept")),
+        "{why}"
+    );
 }
 
 /// An operator's own certificate authority.
