@@ -295,7 +295,11 @@ impl Swim {
                 Timer::PeriodicAnnounce(_) if is_watched => {
                     self.submit(now + self.tempo.announce_period, timer);
                 }
-                timer if self.is_refuted(&timer) => {}
+                Timer::ChangeSuspectToDown {
+                    member_id,
+                    incarnation,
+                    ..
+                } if self.is_refuted(member_id, incarnation) => {}
                 timer => self.attempt(now, |foca, effects| foca.handle_timer(timer, effects)),
             }
         }
@@ -310,7 +314,12 @@ impl Swim {
                 if self.is_deaf(now) {
                     self.suspicions.wait_until(now + self.tempo.silence());
                 }
-                self.suspicions.take_due(now)
+                let (member_id, incarnation) = self.suspicions.take_due(now)?;
+                Some(Timer::ChangeSuspectToDown {
+                    member_id,
+                    incarnation,
+                    token: self.token,
+                })
             }
         }
     }
@@ -403,7 +412,7 @@ impl Swim {
             self.token = token;
             self.timers
                 .retain(|_, timer| token_of(timer) == Some(token));
-            // The suspicions' timers carry the former token too.
+            // The suspicions belong to the former token too.
             self.suspicions.clear_own();
             self.paused_gossip = None;
         }
@@ -439,13 +448,8 @@ impl Swim {
             return;
         }
         self.apply(now, [Member::new(node, incarnation, State::Suspect)]);
-        let timer = Timer::ChangeSuspectToDown {
-            member_id: node,
-            incarnation,
-            token: self.token,
-        };
         let patience = self.patience();
-        self.suspicions.believe(now, timer, patience);
+        self.suspicions.believe(now, node, incarnation, patience);
         self.doubt = true;
     }
 
@@ -551,35 +555,22 @@ impl Swim {
             return;
         }
         self.apply(now, [Member::new(node, incarnation, State::Suspect)]);
-        let timer = Timer::ChangeSuspectToDown {
-            member_id: node,
-            incarnation,
-            token: self.token,
-        };
         // The member may meanwhile have refuted another node's suspicion.
-        if self.is_refuted(&timer) {
+        if self.is_refuted(node, incarnation) {
             return;
         }
         self.doubt = true;
         let patience = self.patience();
         let me = self.identity().id();
-        let doubt = self.suspicions.accuse(now, me, timer, patience);
+        let doubt = self.suspicions.accuse(now, me, node, incarnation, patience);
         self.effects.doubts.extend(doubt);
     }
 
-    /// Whether this timer would end a suspicion that was refuted in time.
+    /// Whether a suspicion was refuted in time, so that its timer must not run.
     ///
     /// `foca` leaves such a member alive but still tells it that it is down, and the member would change its incarnation needlessly.
-    fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
-        let Timer::ChangeSuspectToDown {
-            member_id,
-            incarnation,
-            ..
-        } = timer
-        else {
-            return false;
-        };
-        let suspect = Member::new(*member_id, *incarnation, State::Suspect);
+    fn is_refuted(&self, node: SwimId, incarnation: Incarnation) -> bool {
+        let suspect = Member::new(node, incarnation, State::Suspect);
         self.states().all(|state| *state != suspect)
     }
 }

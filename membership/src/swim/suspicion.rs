@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use foca::{Incarnation, Timer};
+use foca::Incarnation;
 
 use crate::audit::Audit;
 use crate::id::SwimId;
@@ -29,7 +29,6 @@ struct Suspicion {
     due: Time,
     /// The suspicion expires by this time even if this node receives nothing.
     latest: Time,
-    timer: Timer<SwimId>,
 }
 
 /// How long a suspicion lasts.
@@ -67,26 +66,18 @@ pub(crate) struct Suspicions {
 }
 
 impl Suspicions {
-    /// This node's probe of a member failed: `timer` runs unless the member refutes.
+    /// This node's probe of a member failed: the suspicion expires unless the member refutes.
     ///
     /// Returns the doubt to gossip, if it is news.
     pub(crate) fn accuse(
         &mut self,
         now: Time,
         me: NodeId,
-        timer: Timer<SwimId>,
+        node: SwimId,
+        incarnation: Incarnation,
         patience: Patience,
     ) -> Option<Doubt> {
-        let Timer::ChangeSuspectToDown {
-            member_id: node,
-            incarnation,
-            ..
-        } = timer
-        else {
-            return None;
-        };
-        let known = self.own.get(&node.id());
-        if known.is_some_and(|known| known.node == node && known.incarnation >= incarnation) {
+        if self.is_accused(node, incarnation) {
             return None;
         }
         let suspicion = Suspicion {
@@ -95,7 +86,6 @@ impl Suspicions {
             since: now,
             due: now + patience.most,
             latest: now + patience.most * UNHEARD,
-            timer,
         };
         self.own.insert(node.id(), suspicion);
         let doubt = Doubt {
@@ -111,22 +101,19 @@ impl Suspicions {
     }
 
     /// Suspects a member as if the suspicion were fully confirmed.
-    pub(crate) fn believe(&mut self, now: Time, timer: Timer<SwimId>, patience: Patience) {
-        let Timer::ChangeSuspectToDown {
-            member_id: node,
-            incarnation,
-            ..
-        } = timer
-        else {
-            return;
-        };
+    pub(crate) fn believe(
+        &mut self,
+        now: Time,
+        node: SwimId,
+        incarnation: Incarnation,
+        patience: Patience,
+    ) {
         let suspicion = Suspicion {
             node,
             incarnation,
             since: now,
             due: now + patience.least,
             latest: now + patience.most * UNHEARD,
-            timer,
         };
         self.own.insert(node.id(), suspicion);
         self.find_first_due();
@@ -227,14 +214,14 @@ impl Suspicions {
         self.first_due = self.own.values().map(|own| own.due).min();
     }
 
-    /// The timer of a suspicion that has expired.
-    pub(crate) fn take_due(&mut self, now: Time) -> Option<Timer<SwimId>> {
+    /// Removes a suspicion that has expired, and returns its suspect.
+    pub(crate) fn take_due(&mut self, now: Time) -> Option<(SwimId, Incarnation)> {
         self.first_due.filter(|due| *due <= now)?;
         let due = self.own.values().find(|own| own.due <= now)?;
         let id = due.node.id();
         let over = self.own.remove(&id);
         self.find_first_due();
-        over.map(|own| own.timer)
+        over.map(|own| (own.node, own.incarnation))
     }
 
     /// Postpones all suspicions by the time for which this process did not run.
@@ -309,14 +296,6 @@ mod tests {
         NodeId::from_bytes([number; 32])
     }
 
-    fn timer(number: u8, incarnation: Incarnation) -> Timer<SwimId> {
-        Timer::ChangeSuspectToDown {
-            member_id: node(number),
-            incarnation,
-            token: 0,
-        }
-    }
-
     fn node(number: u8) -> SwimId {
         SwimId(Identity {
             id: id(number),
@@ -358,10 +337,10 @@ mod tests {
     fn confirmations_count_once_each_and_not_the_own_one() {
         let mut suspicions = Suspicions::default();
         let me = id(1);
-        let told = suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
+        let told = suspicions.accuse(Time::ZERO, me, node(9), 0, patience(3));
         assert_eq!(told, Some(doubt(0, &[1])));
         assert_eq!(
-            suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3)),
+            suspicions.accuse(Time::ZERO, me, node(9), 0, patience(3)),
             None
         );
         let mut due = Vec::new();
@@ -387,7 +366,7 @@ mod tests {
         let mut suspicions = Suspicions::default();
         let me = id(1);
         suspicions.hear(me, doubt(0, &[2, 3, 4]), patience(3));
-        suspicions.accuse(Time::ZERO, me, timer(9, 1), patience(3));
+        suspicions.accuse(Time::ZERO, me, node(9), 1, patience(3));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(18_000)));
         assert_eq!(suspicions.hear(me, doubt(0, &[5]), patience(3)), None);
         assert!(suspicions.is_accused(node(9), 1) && !suspicions.is_accused(node(9), 2));
@@ -399,7 +378,7 @@ mod tests {
     fn a_process_that_did_not_run_puts_its_suspicions_off() {
         let mut suspicions = Suspicions::default();
         let me = id(1);
-        suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
+        suspicions.accuse(Time::ZERO, me, node(9), 0, patience(3));
         suspicions.put_off(SECOND * 5);
         suspicions.hear(me, doubt(0, &[2, 3, 4]), patience(3));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(8_000)));
@@ -409,7 +388,7 @@ mod tests {
     fn what_is_confirmed_after_a_silence_leaves_time_for_an_answer() {
         let mut suspicions = Suspicions::default();
         let me = id(1);
-        suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
+        suspicions.accuse(Time::ZERO, me, node(9), 0, patience(3));
         suspicions.wait_until(Time::from_millis(10_500));
         suspicions.hear(me, doubt(0, &[2, 3, 4]), patience(3));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(10_500)));
@@ -419,7 +398,7 @@ mod tests {
     fn a_node_that_receives_nothing_waits_but_not_for_ever() {
         let mut suspicions = Suspicions::default();
         let me = id(1);
-        suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
+        suspicions.accuse(Time::ZERO, me, node(9), 0, patience(3));
         suspicions.wait_until(Time::from_millis(1_000));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(18_000)));
         suspicions.wait_until(Time::from_millis(20_000));
