@@ -44,9 +44,9 @@ struct Current<L> {
 /// The fields of a proposal in the preface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Proposal {
-    /// The connection's number.
+    /// The number of this connection among all that the follower has proposed.
     pub(crate) attempt: u64,
-    /// The least number of a connection that the follower holds or awaits an answer on, which may be this one.
+    /// The least number of a connection to the same peer that the follower holds or awaits an answer on, which may be this one.
     pub(crate) oldest: u64,
 }
 

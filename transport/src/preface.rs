@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use quinn::{ReadExactError, RecvStream, SendStream};
 
+use crate::peers::Proposal;
 use crate::problem::Problem;
 
 /// The first message of each end.
@@ -16,10 +17,8 @@ use crate::problem::Problem;
 pub(crate) struct Preface {
     /// The sender's incarnation.
     pub(crate) instance: u64,
-    /// From the end that follows (see [`crate::peers`]): the number of this connection among all that it has proposed; 0 from the end that decides.
-    pub(crate) attempt: u64,
-    /// From the end that follows: the least number of a connection to the same peer that it holds or awaits an answer on, which may be this one; 0 from the end that decides.
-    pub(crate) oldest: u64,
+    /// From the end that follows (see [`crate::peers`]); zeros from the end that decides.
+    pub(crate) proposal: Proposal,
 }
 
 impl Preface {
@@ -39,16 +38,14 @@ impl Preface {
             ReadExactError::ReadError(error) => error.into(),
         })?;
         let [instance, attempt, oldest] = words.map(u64::from_le_bytes);
-        Ok(Preface {
-            instance,
-            attempt,
-            oldest,
-        })
+        let proposal = Proposal { attempt, oldest };
+        Ok(Preface { instance, proposal })
     }
 
     /// The bytes, for a stream on which they are the first.
     pub(crate) fn encode(&self) -> Bytes {
-        let words = [self.instance, self.attempt, self.oldest].map(u64::to_le_bytes);
+        let Proposal { attempt, oldest } = self.proposal;
+        let words = [self.instance, attempt, oldest].map(u64::to_le_bytes);
         Bytes::copy_from_slice(words.as_flattened())
     }
 }

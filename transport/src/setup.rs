@@ -89,14 +89,10 @@ impl Setup {
     ) -> Result<Option<AnnouncedLink>, Problem> {
         let mut control = self.connection.accept_uni().await?;
         let theirs = Preface::read(&mut control).await?;
-        let proposal = Proposal {
-            attempt: theirs.attempt,
-            oldest: theirs.oldest,
-        };
         let link = self.link(peer, may);
         let ours = self.preface(Proposal::default());
         let mut peers = self.peers()?;
-        let decision = peers.decide(peer, proposal, theirs.instance, link.clone());
+        let decision = peers.decide(peer, theirs.proposal, theirs.instance, link.clone());
         let announce = || AnnouncedLink::announce(self, link, sends, control, Some(ours));
         Ok(self.conclude(peers, decision, announce))
     }
@@ -183,8 +179,7 @@ impl Setup {
     fn preface(&self, proposal: Proposal) -> Preface {
         Preface {
             instance: self.shared.instance,
-            attempt: proposal.attempt,
-            oldest: proposal.oldest,
+            proposal,
         }
     }
 

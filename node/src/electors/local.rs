@@ -30,6 +30,7 @@ pub(super) struct Deferred {
 }
 
 /// The state of this node's elector, for other tasks.
+#[derive(Default)]
 pub(crate) struct LocalElector {
     inner: Mutex<Inner>,
     pub(super) seat: watch::Sender<OwnSeat>,
@@ -68,18 +69,6 @@ pub(crate) struct KeeperNeeds {
     pub(crate) is_retired: bool,
     /// The node has to keep running, because removing the keeper's seat needs that keeper's vote.
     pub(crate) delays_shutdown: bool,
-}
-
-impl Default for LocalElector {
-    fn default() -> Self {
-        LocalElector {
-            inner: Mutex::default(),
-            seat: watch::Sender::new(OwnSeat::default()),
-            group_size: watch::Sender::new(None),
-            keeper_needs: watch::Sender::new(KeeperNeeds::default()),
-            silent_seats: watch::Sender::new(BTreeSet::new()),
-        }
-    }
 }
 
 #[derive(Default)]

@@ -219,7 +219,6 @@ impl Engine {
         else {
             return;
         };
-        self.cx.links.now = now;
         if let Some(calls) = ended_calls {
             self.calls.release_watches(&mut self.cx, calls);
             self.cx.group.membership.drop_role(now, &role);

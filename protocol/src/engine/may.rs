@@ -25,7 +25,6 @@ impl Engine {
 
     /// Publishes the secrets that this node trusts, and the restriction of a guest that has another credential.
     pub fn set_trust(&mut self, now: Time, secrets: Vec<SecretId>, may: &May) {
-        self.cx.links.now = now;
         self.change_membership(now, |membership| membership.set_trust(now, secrets, may));
     }
 
@@ -37,19 +36,16 @@ impl Engine {
 
     /// Publishes this node's vitals.
     pub fn set_vitals(&mut self, now: Time, vitals: rolecast_membership::Vitals) {
-        self.cx.links.now = now;
         self.change_membership(now, |membership| membership.set_vitals(now, vitals));
     }
 
     /// Adds the revocations that this node has stored.
     pub fn add_revocations(&mut self, now: Time, entries: Vec<Revocation>) {
-        self.cx.links.now = now;
         self.change_membership(now, |membership| membership.add_revocations(now, entries));
     }
 
     /// Revokes a credential; returns the nodes that have not confirmed that yet, or `None` if there are too many revocations.
     pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Vec<NodeId>> {
-        self.cx.links.now = now;
         self.change_membership(now, |membership| membership.revoke(now, entry))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! While it stays, a multicast crosses the network once for each such link instead of once for each machine.
 //! So either end asks the other to close it when the known route has been sound for a while, whatever the link carries.
-//! The request is that for an [idle link](crate::link::idle), which a released node refuses while it is busy.
+//! The request is that for an [idle link](crate::link::idle).
 //! The session resumes over the route, as after the loss of a link.
 
 use std::time::Duration;

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use super::harness::{Node, PATIENCE, config, mesh, ordered_keys};
 use crate::event::{DialError, LinkEnd, RefusalReason, StreamKind, TransportEvent};
 use crate::link::Link;
+use crate::peers::Proposal;
 use crate::preface::Preface;
 use crate::problem::code;
 use crate::quic::Settings;
@@ -48,8 +49,10 @@ impl Rude {
         let mut rude = Rude::connect(node).await;
         let preface = Preface {
             instance: 1,
-            attempt: 1,
-            oldest: 1,
+            proposal: Proposal {
+                attempt: 1,
+                oldest: 1,
+            },
         };
         preface.write(&mut rude.control).await.unwrap();
         let mut control = rude.connection.accept_uni().await.unwrap();
