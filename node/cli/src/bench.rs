@@ -3,9 +3,7 @@
 //! A benchmark is a coordinator, which is the process that was started, and processes of the same program that send and receive over loopback.
 //! The coordinator talks to them over their standard input and output and takes no part itself, so that what they use is what the mesh uses.
 
-mod ends;
 mod fleet;
-mod from_all;
 mod histogram;
 mod jobs;
 mod join;
@@ -13,16 +11,14 @@ mod kept;
 mod measure;
 mod mesh;
 mod order;
+mod ordered_sink;
 mod part;
 mod payload;
-mod peer;
 mod plan;
 mod publish;
 mod queue;
 mod result;
 mod roundtrip;
-mod senders;
-mod stream;
 mod subscribe;
 mod table;
 mod usage;
@@ -32,11 +28,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use rolecast::Dissemination;
-use rolecast_usage::units::parse_bytes;
 
 use crate::bench::part::runtime;
-use crate::bench::plan::{Apart, Plan, Promise, Scenario, System};
-use crate::bench::result::{Measured, check_lost};
+use crate::bench::plan::{Plan, Promise, Scenario, System};
 use crate::mesh::session::block_on;
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
@@ -52,34 +46,12 @@ pub(crate) struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum ScenarioArgs {
-    #[command(flatten)]
-    Pattern(Pattern),
-    /// Measure the speed and memory use of streaming one large payload to all subscribers
-    Stream {
-        #[command(flatten)]
-        group: GroupArgs,
-        /// Payload size, such as 100M or 1G
-        #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes)]
-        size: u64,
-        #[command(flatten)]
-        threads: ThreadArgs,
-    },
-    /// Measure throughput while every node sends to all nodes
-    Mesh {
-        /// Number of processes
-        #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..=256))]
-        nodes: u32,
-        /// Message size in bytes
-        #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = size(0))]
-        size: u32,
-        /// Duration in seconds
-        #[arg(long, value_name = "S", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-        secs: u64,
-        #[command(flatten)]
-        promise: PromiseArgs,
-        #[command(flatten)]
-        threads: ThreadArgs,
-    },
+    /// Measure multicast throughput to all subscribers
+    Fanout(FanoutArgs),
+    /// Measure multicast latency at a fixed rate
+    Latency(LatencyArgs),
+    /// Measure request/reply latency between two processes
+    Reqrep(ReqrepArgs),
     /// Measure throughput and latency of total order with several senders
     Order(order::OrderArgs),
     /// Measure throughput and latency of a job queue
@@ -100,17 +72,6 @@ enum ScenarioArgs {
     /// Run one process of a benchmark (internal)
     #[command(hide = true)]
     Part,
-}
-
-/// The benchmarks that can also run behind daemons, or across a network.
-#[derive(Debug, Subcommand)]
-enum Pattern {
-    /// Measure multicast throughput to all subscribers
-    Fanout(FanoutArgs),
-    /// Measure multicast latency at a fixed rate
-    Latency(LatencyArgs),
-    /// Measure request/reply latency between two processes
-    Reqrep(ReqrepArgs),
 }
 
 #[derive(Debug, Args)]
@@ -143,9 +104,6 @@ struct LatencyArgs {
     /// Duration in seconds
     #[arg(long, value_name = "S", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     secs: u64,
-    /// Also send large payloads of this size, one after the other. At least 17M, such as 100M
-    #[arg(long, value_name = "BYTES", value_parser = parse_transfer, conflicts_with = "system")]
-    beside: Option<u64>,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -162,7 +120,7 @@ struct ReqrepArgs {
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     inflight: u32,
     /// Send the requests to this role, through this machine's daemon. Any reply counts, and a lost request fails the run
-    #[arg(long, conflicts_with_all = ["system", "apart"])]
+    #[arg(long, conflicts_with = "system")]
     role: Option<String>,
     #[command(flatten)]
     run: RunArgs,
@@ -173,13 +131,6 @@ struct GroupArgs {
     /// Number of subscriber processes
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     subs: u32,
-    #[command(flatten)]
-    promise: PromiseArgs,
-}
-
-/// What is promised to the messages.
-#[derive(Clone, Copy, Debug, Args)]
-struct PromiseArgs {
     /// Let receivers exchange digests and fetch what they miss, so that all or none get a message if the sender dies (the default)
     #[arg(long)]
     digest: bool,
@@ -199,9 +150,6 @@ struct RunArgs {
     /// The system to measure
     #[arg(long, value_enum, default_value = "rolecast")]
     system: System,
-    /// Run the subscribers in another network namespace instead of on loopback. Takes its name, the local address and the remote address, such as far,10.9.0.1,10.9.0.2
-    #[arg(long, value_name = "NAMESPACE,IP,IP", value_parser = Apart::parse)]
-    apart: Option<Apart>,
     #[command(flatten)]
     threads: ThreadArgs,
 }
@@ -222,31 +170,39 @@ impl ThreadArgs {
 /// Runs one benchmark and prints its result.
 pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
     match args.scenario {
-        ScenarioArgs::Pattern(pattern) => run_pattern(pattern, output),
-        ScenarioArgs::Part => part::run(),
-        ScenarioArgs::Stream {
-            group,
-            size,
-            threads,
-        } => {
-            let (subs, promise) = group.settle();
-            let size = usize::try_from(size).map_err(|_| Failure::usage("it is too large"))?;
-            let scenario = Scenario::Stream { subs, promise };
-            run_alone(scenario, size, threads.count(), output)
-        }
-        ScenarioArgs::Mesh {
-            nodes,
-            size,
-            secs,
-            promise,
-            threads,
-        } => {
-            let scenario = Scenario::Mesh {
-                nodes: nodes as usize,
-                secs,
-                promise: promise.settle(),
+        ScenarioArgs::Fanout(args) => {
+            if args.roles > 1 && (args.size as usize) < size_of::<u64>() {
+                return Err(Failure::usage("--roles needs messages of at least 8 bytes"));
+            }
+            let scenario = Scenario::Fanout {
+                count: args.count,
+                promise: args.group.promise(),
+                roles: args.roles as usize,
             };
-            run_alone(scenario, size as usize, threads.count(), output)
+            finish(
+                args.run.plan(scenario, args.group.subs, args.size),
+                None,
+                output,
+            )
+        }
+        ScenarioArgs::Latency(args) => {
+            let scenario = Scenario::Latency {
+                rate: args.rate,
+                secs: args.secs,
+                promise: args.group.promise(),
+            };
+            finish(
+                args.run.plan(scenario, args.group.subs, args.size),
+                None,
+                output,
+            )
+        }
+        ScenarioArgs::Reqrep(args) => {
+            let scenario = Scenario::Reqrep {
+                count: args.count,
+                inflight: args.inflight as usize,
+            };
+            finish(args.run.plan(scenario, 1, args.size), args.role, output)
         }
         ScenarioArgs::Order(args) => block_on(&runtime(0)?, order::run(args, output)),
         ScenarioArgs::Queue(args) => block_on(&runtime(0)?, queue::run(args, output)),
@@ -261,124 +217,39 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             let joining = join::run(nodes as usize, threads.count(), within, output);
             block_on(&runtime(0)?, joining)
         }
+        ScenarioArgs::Part => part::run(),
     }
 }
 
-fn run_pattern(pattern: Pattern, output: &Output) -> Result<(), Failure> {
-    let role = pattern.role();
-    let plan = pattern.settle();
-    let Some(role) = role else {
-        return finish(plan, output);
-    };
-    let progress = Progress::new();
-    let measured = block_on(&runtime(0)?, measure::of_role(plan, role, &progress))?;
-    drop(progress);
-    show(&measured, output)
-}
-
-/// Runs a scenario between full nodes on loopback.
-fn run_alone(
-    scenario: Scenario,
-    size: usize,
-    threads: usize,
-    output: &Output,
-) -> Result<(), Failure> {
-    let plan = Plan {
-        system: System::Rolecast,
-        scenario,
-        size,
-        threads,
-        apart: None,
-    };
-    finish(plan, output)
-}
-
-impl Pattern {
-    /// The role of a running program that is to be asked.
-    fn role(&self) -> Option<String> {
-        match self {
-            Pattern::Reqrep(args) => args.role.clone(),
-            Pattern::Fanout(_) | Pattern::Latency(_) => None,
-        }
-    }
-
-    fn settle(self) -> Plan {
-        let (scenario, size, run) = match self {
-            Pattern::Fanout(FanoutArgs {
-                group,
-                size,
-                count,
-                roles,
-                run,
-            }) => {
-                let (subs, promise) = group.settle();
-                let scenario = Scenario::Fanout {
-                    subs,
-                    count,
-                    promise,
-                    roles: roles as usize,
-                };
-                (scenario, size, run)
-            }
-            Pattern::Latency(LatencyArgs {
-                group,
-                size,
-                rate,
-                secs,
-                beside,
-                run,
-            }) => {
-                let (subs, promise) = group.settle();
-                let scenario = Scenario::Latency {
-                    subs,
-                    rate,
-                    secs,
-                    promise,
-                    beside: beside.unwrap_or(0),
-                };
-                (scenario, size, run)
-            }
-            Pattern::Reqrep(ReqrepArgs {
-                size,
-                count,
-                inflight,
-                run,
-                ..
-            }) => {
-                let inflight = inflight as usize;
-                (Scenario::Reqrep { count, inflight }, size, run)
-            }
-        };
-        Plan {
-            system: run.system,
-            scenario,
-            size: size as usize,
-            threads: run.threads.count(),
-            apart: run.apart,
-        }
-    }
-}
-
-/// Measures, and prints what came of it.
-fn finish(plan: Plan, output: &Output) -> Result<(), Failure> {
-    if plan.roles() > 1 && plan.size < size_of::<u64>() {
-        return Err(Failure::usage("--roles needs messages of at least 8 bytes"));
-    }
+/// Measures, and prints the result. With `role`, a running program holds that role and answers.
+fn finish(plan: Plan, role: Option<String>, output: &Output) -> Result<(), Failure> {
     let mut progress = Progress::new();
     progress.title(format!("{} {}", plan.system_name(), plan.scenario_name()));
-    let measured = block_on(&runtime(0)?, measure::measure(plan, &progress))?;
+    let measuring = async {
+        match role {
+            Some(role) => measure::of_role(plan, role, &progress).await,
+            None => measure::measure(plan, &progress).await,
+        }
+    };
+    let measured = block_on(&runtime(0)?, measuring)?;
     drop(progress);
-    show(&measured, output)
+    table::of_measured(&measured).show(&measured, output)
+}
+
+impl RunArgs {
+    fn plan(self, scenario: Scenario, subs: u32, size: u32) -> Plan {
+        Plan {
+            system: self.system,
+            scenario,
+            subs: subs as usize,
+            size: size as usize,
+            threads: self.threads.count(),
+        }
+    }
 }
 
 impl GroupArgs {
-    fn settle(self) -> (usize, Promise) {
-        (self.subs as usize, self.promise.settle())
-    }
-}
-
-impl PromiseArgs {
-    fn settle(self) -> Promise {
+    fn promise(self) -> Promise {
         let dissemination = if self.best_effort {
             Dissemination::BestEffort
         } else if self.eager {
@@ -390,26 +261,6 @@ impl PromiseArgs {
             dissemination,
             k_safe: self.k_safe,
         }
-    }
-}
-
-/// Prints the result; a loss is a failure.
-fn show(measured: &Measured, output: &Output) -> Result<(), Failure> {
-    if output.is_json() {
-        output.object(measured)?;
-    } else {
-        output.text(&table::table(measured))?;
-    }
-    check_lost(measured.lost)
-}
-
-/// The size of the payloads beside which messages are measured.
-fn parse_transfer(text: &str) -> Result<u64, String> {
-    let bytes = parse_bytes(text)?;
-    if bytes >= mesh::TRANSFER_BYTES_MIN {
-        Ok(bytes)
-    } else {
-        Err("a transfer has at least 17M".to_owned())
     }
 }
 

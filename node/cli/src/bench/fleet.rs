@@ -1,13 +1,16 @@
 //! The processes of a benchmark, as their coordinator sees them.
 
+use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+use rolecast::NodeId;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::bench::words::{Job, Order, Part, Word};
+use crate::bench::words::{Job, Order, Tally, Word};
 use crate::terminal::failure::Failure;
 
 /// One process; it is killed when this is dropped.
@@ -17,24 +20,34 @@ pub(crate) struct Process {
     words: Lines<BufReader<ChildStdout>>,
 }
 
+/// Starts so many processes with the same job: the first, and then all others, which have the first as a seed.
+pub(crate) async fn start_all(
+    job: Job,
+    count: usize,
+) -> Result<(Vec<Process>, Vec<SocketAddr>), Failure> {
+    let start = async |number, peers| {
+        let job = Job {
+            number,
+            peers,
+            ..job.clone()
+        };
+        let (process, addr, _) = Process::start(job).await?;
+        Ok::<_, Failure>((process, addr))
+    };
+    let (first, addr) = start(0, job.peers.clone()).await?;
+    let seeds = [&job.peers[..], &[addr]].concat();
+    let others = try_join_all((1..count).map(|number| start(number, seeds.clone()))).await?;
+    Ok(std::iter::once((first, addr)).chain(others).unzip())
+}
+
 impl Process {
-    /// Starts a process of this very program and gives it its job.
+    /// Starts a process of this very program, gives it its job, and returns once it listens, with its address and id.
     ///
     /// The job goes over its standard input, so that the secret in it is not to be seen in the list of processes.
-    pub(crate) async fn start(job: Job) -> Result<Self, Failure> {
+    pub(crate) async fn start(job: Job) -> Result<(Self, SocketAddr, NodeId), Failure> {
         let program = std::env::current_exe()
             .map_err(|error| Failure::failed(format!("this program cannot be found: {error}")))?;
-        let mut command = match job.plan.apart {
-            Some(apart) if job.part != Part::Publisher => {
-                let mut command = Command::new("ip");
-                command
-                    .args(["netns", "exec", apart.namespace])
-                    .arg(program);
-                command
-            }
-            _ => Command::new(program),
-        };
-        let mut child = command
+        let mut child = Command::new(program)
             .args(["bench", "part"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -50,7 +63,12 @@ impl Process {
             words,
         };
         process.order(&Order::Job(Box::new(job))).await?;
-        Ok(process)
+        let listening = |word| match word {
+            Word::Listening(addr, id) => Some((addr, id)),
+            _ => None,
+        };
+        let (addr, id) = process.await_word(listening).await?;
+        Ok((process, addr, id))
     }
 
     /// Gives an order.
@@ -62,7 +80,7 @@ impl Process {
     }
 
     /// Waits for the next word.
-    pub(crate) async fn word(&mut self) -> Result<Word, Failure> {
+    async fn word(&mut self) -> Result<Word, Failure> {
         let line = timeout(SILENCE_MAX, self.words.next_line())
             .await
             .map_err(|_| {
@@ -92,6 +110,15 @@ impl Process {
                 return Ok(picked);
             }
         }
+    }
+
+    /// Waits until the process is through.
+    pub(crate) async fn tally(&mut self) -> Result<Tally, Failure> {
+        let done = |word| match word {
+            Word::Done(tally) => Some(*tally),
+            _ => None,
+        };
+        self.await_word(done).await
     }
 
     /// Ends the process and waits until it is gone.

@@ -1,23 +1,19 @@
 //! How long it takes until processes that were started together all know each other.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
-use rolecast::MeshSecret;
 use serde::Serialize;
 
-use crate::bench::measure::{done, start_found};
+use crate::bench::fleet::start_all;
 use crate::bench::part::Control;
-use crate::bench::plan::{Plan, Promise, Scenario, System};
-use crate::bench::result::{median, rounded};
-use crate::bench::table::grouped;
+use crate::bench::result::rounded;
+use crate::bench::table::{Table, megabytes};
 use crate::bench::usage::{Usage, now_ns, open_sockets};
-use crate::bench::words::{Access, Part, Tally, Word};
+use crate::bench::words::{Access, Job, Part, Tally, Word};
 use crate::terminal::duration::show_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::output::Output;
 use crate::terminal::progress::Progress;
-use crate::terminal::style::{DIM, HEADING};
 
 /// One line of JSON.
 #[derive(Debug, Serialize)]
@@ -60,25 +56,19 @@ pub(crate) async fn run(
     let mut progress = Progress::new();
     progress.title("rolecast join");
     progress.note("starting the processes");
-    let plan = Plan {
-        system: System::Rolecast,
-        // Nothing is sent.
-        scenario: Scenario::Mesh {
-            nodes,
-            secs: 0,
-            promise: Promise::default(),
-        },
-        size: 0,
+    let job = Job {
+        part: Part::Joiner(nodes),
+        access: Access::generate(),
         threads,
-        apart: None,
+        number: 0,
+        peers: Vec::new(),
     };
-    let access = Access::Secret(MeshSecret::generate().to_string());
     let began_ns = now_ns();
-    let (mut processes, _) = start_found(plan, Part::Joiner, nodes, &access).await?;
+    let (mut processes, _) = start_all(job, nodes).await?;
     progress.note("waiting until all know each other");
     let mut tallies = Vec::new();
     for process in &mut processes {
-        tallies.push(*process.await_word(done).await?);
+        tallies.push(process.tally().await?);
         progress.part(tallies.len() as u64, nodes as u64);
     }
     for process in processes {
@@ -86,7 +76,7 @@ pub(crate) async fn run(
     }
     drop(progress);
     let joined = Joined::new(began_ns, &tallies);
-    show(&joined, output)?;
+    table(&joined).show(&joined, output)?;
     match within.filter(|within| joined.wall_s > within.as_secs_f64()) {
         None => Ok(()),
         Some(within) => Err(Failure::failed(format!(
@@ -117,28 +107,25 @@ impl Joined {
     }
 }
 
-fn show(joined: &Joined, output: &Output) -> Result<(), Failure> {
-    if output.is_json() {
-        return output.object(joined);
-    }
+fn median(mut numbers: Vec<f64>) -> f64 {
+    numbers.sort_by(f64::total_cmp);
+    let low = (numbers.len() - 1) / 2;
+    let high = numbers.len() / 2;
+    rounded((numbers[low] + numbers[high]) / 2.0, 3)
+}
+
+fn table(joined: &Joined) -> Table {
     let nodes = joined.nodes;
-    let mut text =
-        format!("{HEADING}join: {nodes} processes find each other through the first{HEADING:#}\n");
-    for (name, value) in [
-        ("all know all, s", grouped(joined.wall_s, 3)),
-        ("half of them do, s", grouped(joined.median_s, 3)),
-        ("processor seconds", grouped(joined.cpu_s, 3)),
-        (
-            "median memory, MB",
-            grouped(joined.peak_rss_kb_median * 1_024.0 / 1e6, 1),
-        ),
-        (
-            "most memory, MB",
-            grouped(joined.peak_rss_kb as f64 * 1_024.0 / 1e6, 1),
-        ),
-        ("most sockets", joined.sockets.to_string()),
-    ] {
-        let _ = writeln!(text, "  {DIM}{name:<24}{DIM:#}{value:>16}");
+    Table {
+        title: format!("join: {nodes} processes find each other through the first"),
+        rows: vec![
+            ("all know all, s", joined.wall_s, 3),
+            ("half of them do, s", joined.median_s, 3),
+            ("processor seconds", joined.cpu_s, 3),
+            ("median memory, MB", megabytes(joined.peak_rss_kb_median), 1),
+            ("most memory, MB", megabytes(joined.peak_rss_kb as f64), 1),
+            ("most sockets", joined.sockets as f64, 0),
+        ],
+        lost: None,
     }
-    output.text(&text)
 }

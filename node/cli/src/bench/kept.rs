@@ -2,7 +2,6 @@
 //!
 //! The keepers are processes of their own. The coordinator is the sender, and then the consumer.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -15,16 +14,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::bench::fleet::Process;
 use crate::bench::histogram::Histogram;
-use crate::bench::part::Control;
-use crate::bench::plan::{Plan, Scenario, System};
-use crate::bench::result::{check_lost, rounded};
-use crate::bench::table::grouped;
-use crate::bench::words::{Access, Job, Order, Part, Word};
+use crate::bench::mesh::LOOPBACK;
+use crate::bench::result::rounded;
+use crate::bench::table::{Table, grouped};
+use crate::bench::words::{Access, Job, Part};
 use crate::terminal::failure::Failure;
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::Output;
 use crate::terminal::progress::Progress;
-use crate::terminal::style::{DIM, HEADING};
 
 /// What `rolecast bench kept` is told.
 #[derive(Debug, Args)]
@@ -94,33 +91,13 @@ pub(crate) async fn run(args: &KeptArgs, output: &Output) -> Result<(), Failure>
         keeper.end().await;
     }
     let figures = figures?;
-    if output.is_json() {
-        output.object(&figures)?;
-    } else {
-        output.text(&table(&figures, &parent))?;
-    }
-    check_lost(figures.lost)
+    table(&figures, &parent).show(&figures, output)
 }
 
-/// Gives a keeper its seat, and the directory that the coordinator names.
-pub(crate) async fn as_keeper(
-    builder: NodeBuilder,
-    job: &Job,
-    control: &mut Control,
-) -> Result<NodeBuilder, Failure> {
-    let Order::Store(dir) = control.order().await else {
-        return Err(Failure::failed("a keeper needs a directory"));
-    };
-    Ok(builder
-        .elector(job.number as u8 + 1, KEEPERS)
-        .store(dir)
-        .store_max(STORE_BYTES_MAX))
-}
-
-/// Runs a keeper until the process is ended.
-pub(crate) async fn keep(node: &Node, control: &mut Control) -> Result<(), Failure> {
-    control.say(&Word::Listening(node.addr()))?;
-    std::future::pending().await
+/// Makes a node the keeper with this number, from 0, whose store is in `dir`.
+pub(crate) fn as_keeper(builder: NodeBuilder, number: usize, dir: &Path) -> NodeBuilder {
+    let builder = builder.elector(number as u8 + 1, KEEPERS);
+    builder.store(dir).store_max(STORE_BYTES_MAX)
 }
 
 impl Stores {
@@ -150,32 +127,17 @@ async fn start_mesh(
     stores: &Path,
     keepers: &mut Vec<Process>,
 ) -> Result<Node, Failure> {
-    let plan = Plan {
-        system: System::Rolecast,
-        scenario: Scenario::Kept,
-        size: args.size as usize,
-        threads: args.threads as usize,
-        apart: None,
-    };
     let mut addrs = Vec::new();
     for number in 0..usize::from(KEEPERS) {
-        let access = Access::Secret(secret.to_string());
         let job = Job {
-            plan,
-            part: Part::Keeper,
-            access,
+            part: Part::Keeper(stores.join(number.to_string())),
+            access: Access::Secret(secret.to_string()),
+            threads: args.threads as usize,
             number,
             peers: addrs.clone(),
         };
-        let mut keeper = Process::start(job).await?;
-        keeper
-            .order(&Order::Store(stores.join(number.to_string())))
-            .await?;
-        let listening = |word| match word {
-            Word::Listening(addr) => Some(addr),
-            _ => None,
-        };
-        addrs.push(keeper.await_word(listening).await?);
+        let (keeper, addr, _) = Process::start(job).await?;
+        addrs.push(addr);
         keepers.push(keeper);
     }
     let builder = Node::builder()
@@ -186,7 +148,7 @@ async fn start_mesh(
         .profile(Profile::Local)
         .start()
         .await
-        .map_err(failed)
+        .map_err(Failure::failed)
 }
 
 async fn measure(node: &Node, args: &KeptArgs) -> Result<Figures, Failure> {
@@ -203,7 +165,7 @@ async fn measure(node: &Node, args: &KeptArgs) -> Result<Figures, Failure> {
         &progress,
     )
     .await?;
-    node.kept(WARM_UP).purge().await.map_err(failed)?;
+    node.kept(WARM_UP).purge().await.map_err(Failure::failed)?;
 
     progress.title("sending");
     let began = Instant::now();
@@ -254,7 +216,7 @@ async fn send(
     let mut times = Histogram::default();
     let mut done = 0;
     while let Some(took) = confirmations.next().await {
-        times.record(took.map_err(failed)?.as_nanos() as u64);
+        times.record(took.map_err(Failure::failed)?.as_nanos() as u64);
         done += 1;
         if done % PROGRESS_EVERY == 0 {
             progress.part(done, count);
@@ -275,7 +237,7 @@ async fn drain(
         .at_once(at_once)
         .kept_as("bench")
         .timeout(PATIENCE);
-    let mut jobs = worker.await.map_err(failed)?;
+    let mut jobs = worker.await.map_err(Failure::failed)?;
     let mut is_seen = vec![false; count as usize];
     let mut drained = 0;
     let mut began = None;
@@ -299,7 +261,7 @@ async fn drain(
     while kept
         .info()
         .await
-        .map_err(failed)?
+        .map_err(Failure::failed)?
         .is_some_and(|info| info.waiting > 0)
     {
         if all_came.elapsed() > PATIENCE {
@@ -318,54 +280,44 @@ async fn drain(
 /// Submits so many jobs to a worker that waits for each; returns how long each took to start.
 async fn start_jobs(node: &Node, count: u64, args: &KeptArgs) -> Result<Histogram, Failure> {
     let payload = Bytes::from(vec![b'Z'; args.size as usize]);
-    let mut jobs = node.worker(QUEUE).await.map_err(failed)?;
+    let mut jobs = node.worker(QUEUE).await.map_err(Failure::failed)?;
     let mut times = Histogram::default();
     for _ in 0..count {
         let began = Instant::now();
         let submit = node.queue(QUEUE).submit(payload.clone()).keep(TIME_TO_LIVE);
         let work = async {
             let job = timeout(PATIENCE, jobs.next()).await.ok().flatten();
-            let job = job.ok_or_else(|| failed("a job has not started"))?;
+            let job = job.ok_or_else(|| Failure::failed("a job has not started"))?;
             times.record(began.elapsed().as_nanos() as u64);
-            job.done("").await.map_err(failed)
+            job.done("").await.map_err(Failure::failed)
         };
-        let result = async { submit.timeout(PATIENCE).await.map_err(failed) };
+        let result = async { submit.timeout(PATIENCE).await.map_err(Failure::failed) };
         tokio::try_join!(result, work)?;
     }
     Ok(times)
 }
 
-fn table(figures: &Figures, dir: &Path) -> String {
-    let mut text = format!(
-        "{HEADING}kept: {} messages of {} bytes, {} in flight, synced by {KEEPERS} keepers in {}{HEADING:#}\n",
-        grouped(figures.count as f64, 0),
-        figures.size,
-        grouped(figures.inflight.into(), 0),
-        dir.display()
-    );
-    for (name, value, digits) in [
-        ("confirmed a second", figures.confirmed_per_s, 0),
-        ("median, µs", figures.p50_us, 1),
-        ("99 % within, µs", figures.p99_us, 1),
-        ("drained a second", figures.drained_per_s, 0),
-        ("a job starts in, µs", figures.start_p50_us, 1),
-        ("lost", figures.lost as f64, 0),
-    ] {
-        let _ = writeln!(
-            text,
-            "  {DIM}{name:<24}{DIM:#}{:>16}",
-            grouped(value, digits)
-        );
+fn table(figures: &Figures, dir: &Path) -> Table {
+    Table {
+        title: format!(
+            "kept: {} messages of {} bytes, {} in flight, synced by {KEEPERS} keepers in {}",
+            grouped(figures.count as f64, 0),
+            figures.size,
+            grouped(figures.inflight.into(), 0),
+            dir.display()
+        ),
+        rows: vec![
+            ("confirmed a second", figures.confirmed_per_s, 0),
+            ("median, µs", figures.p50_us, 1),
+            ("99 % within, µs", figures.p99_us, 1),
+            ("drained a second", figures.drained_per_s, 0),
+            ("a job starts in, µs", figures.start_p50_us, 1),
+        ],
+        lost: Some(figures.lost),
     }
-    text
-}
-
-fn failed(error: impl ToString) -> Failure {
-    Failure::failed(error.to_string())
 }
 
 const KEEPERS: u8 = 3;
-const LOOPBACK: &str = "127.0.0.1:0";
 const ROLE: &str = "bench";
 const QUEUE: &str = "bench-jobs";
 const STARTS_MAX: u64 = 200;

@@ -1,158 +1,159 @@
 //! A benchmark's ends as nodes of a mesh.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast::{Channel, Inbox, InboxItem, Node, Profile, Receipt};
+use rolecast::{Channel, ElectorState, Inbox, Node, Profile};
+use tokio::time::{Instant, sleep};
 
-use crate::bench::ends::{Caller, Replier, Sink};
+use crate::bench::ordered_sink::OrderedSink;
 use crate::bench::part::Control;
-use crate::bench::payload::Stray;
-use crate::bench::plan::{Crowd, Plan, Scenario, System};
-use crate::bench::roundtrip::Run;
+use crate::bench::plan::{Plan, Promise, Scenario, System, electors};
+use crate::bench::publish::{MeshSink, Pace};
+use crate::bench::roundtrip::Caller;
 use crate::bench::words::{Access, Job, Part, Word};
-use crate::bench::{jobs, join, kept, peer, publish, roundtrip, senders, stream, subscribe};
+use crate::bench::{jobs, join, kept, publish, roundtrip, subscribe};
 use crate::terminal::failure::Failure;
 
-/// Takes part as a node.
+/// Takes part as a node, which stays in the mesh until the coordinator ends the process.
 pub(crate) async fn run(job: &Job, control: &mut Control) -> Result<(), Failure> {
-    if let Access::Attached(role) = &job.access {
-        return ask_program(role, &job.plan, control).await;
-    }
-    let node = start(job, control).await?;
-    match job.part {
-        Part::Publisher => publisher(&node, &job.plan, control).await,
-        Part::Peer => {
-            let mut end = hold_role(&node, &job.plan).await?;
-            control.say(&Word::Listening(node.addr()))?;
-            let channel = find_all(&node, job.plan.subs()).await?;
-            let promise = job.plan.promise().unwrap_or_default();
-            let channel = channel.dissemination(promise.dissemination);
-            let channel = channel.k_safe(promise.k_safe);
-            peer::run(&channel, &mut end.inbox, &job.plan, control).await?;
-            std::future::pending().await
+    let node = start(job).await?;
+    let listening = Word::Listening(node.addr(), node.id());
+    match &job.part {
+        Part::Sender(plan) => {
+            control.say(&listening)?;
+            match &job.access {
+                Access::Attached(role) => ask_program(&node, role, plan, control).await?,
+                _ => send(&node, plan, control).await?,
+            }
+            pending().await
         }
-        Part::Sender => {
-            control.say(&Word::Listening(node.addr()))?;
-            let Scenario::Order(crowd) = job.plan.scenario else {
-                return Err(Failure::failed("only one order has several senders"));
-            };
-            let channel = find_all(&node, job.plan.subs()).await?;
-            senders::send(channel, crowd, &job.plan, control).await?;
-            std::future::pending().await
+        Part::Subscriber(plan) => {
+            if let Scenario::Queue { at_once, .. } = plan.scenario {
+                let worker = jobs::worker(&node, at_once).await?;
+                control.say(&listening)?;
+                return roundtrip::answer(jobs::echo(worker), control).await;
+            }
+            if let Scenario::Order { .. } = plan.scenario {
+                await_leader(&node).await?;
+            }
+            let star = if plan.roles() > 1 { "*" } else { "" };
+            let registered = node.register(format!("{ROLE}{star}")).await;
+            let mut inbox = registered.map_err(Failure::failed)?;
+            control.say(&listening)?;
+            if let Scenario::Reqrep { .. } = plan.scenario {
+                return roundtrip::answer(echo(inbox), control).await;
+            }
+            subscribe::run(&mut inbox, plan, control).await?;
+            // The role stays held: what others have not acknowledged is still relayed.
+            pending().await
         }
-        Part::Keeper => kept::keep(&node, control).await,
-        Part::Daemon => relay(&node, job, control).await,
-        Part::Joiner => {
-            let end = hold_role(&node, &job.plan).await?;
-            control.say(&Word::Listening(node.addr()))?;
-            find_all(&node, job.plan.subs()).await?;
-            join::report(control)?;
+        Part::Daemon => {
+            let daemons = node.channel("*");
+            let met = daemons.wait_for_holders(job.peers.len() + 1);
+            met.timeout(FOUND_WITHIN).await.map_err(Failure::failed)?;
+            control.say(&listening)?;
+            pending().await
+        }
+        Part::Joiner(nodes) => {
             // The role is held as long as others look for it.
-            std::future::pending::<()>().await;
-            drop(end);
-            Ok(())
+            let _inbox = node.register(ROLE).await.map_err(Failure::failed)?;
+            control.say(&listening)?;
+            find_all(&node, *nodes).await?;
+            join::report(control)?;
+            pending().await
         }
-        Part::Subscriber => {
-            if let Scenario::Order(_) = job.plan.scenario {
-                senders::await_leader(&node).await?;
-            }
-            if let Scenario::Queue(jobs) = job.plan.scenario {
-                let worker = jobs::work(&node, jobs).await?;
-                control.say(&Word::Listening(node.addr()))?;
-                return roundtrip::answer(worker, control).await;
-            }
-            let mut ends = hold_role(&node, &job.plan).await?;
-            control.say(&Word::Listening(node.addr()))?;
-            match job.plan.scenario {
-                Scenario::Reqrep { .. } => roundtrip::answer(ends, control).await?,
-                Scenario::Stream { .. } => {
-                    stream::subscribe(&mut ends.inbox, &job.plan, control).await?;
-                }
-                Scenario::Order(crowd) => {
-                    senders::receive(&mut ends.inbox, crowd, &job.plan, control).await?;
-                }
-                _ => subscribe::run(&mut ends, &job.plan, control).await?,
-            }
-            // The role has to be held until the coordinator ends all processes: what others have not acknowledged is still relayed.
-            std::future::pending().await
+        Part::Keeper(_) => {
+            control.say(&listening)?;
+            pending().await
         }
     }
 }
 
-/// Meets the other daemon, and then only relays.
-async fn relay(node: &Node, job: &Job, control: &mut Control) -> Result<(), Failure> {
-    let met = node
-        .channel("*")
-        .wait_for_holders(job.peers.len() + 1)
-        .timeout(FOUND_WITHIN)
-        .await;
-    met.map_err(|error| Failure::failed(error.to_string()))?;
-    control.say(&Word::Relaying(node.addr(), node.id().to_hex()))?;
-    std::future::pending().await
-}
-
-async fn start(job: &Job, control: &mut Control) -> Result<Node, Failure> {
+async fn start(job: &Job) -> Result<Node, Failure> {
     let (secret, mut builder) = match &job.access {
         Access::Secret(secret) => (secret, Node::builder().seeds(&job.peers)),
         Access::Behind(secret, addr, daemon) => {
-            let daemon = daemon
-                .parse()
-                .map_err(|_| Failure::failed("a daemon has no id"))?;
-            (secret, Node::builder().seeds(*addr).behind(daemon))
+            (secret, Node::builder().seeds(*addr).behind(*daemon))
         }
-        Access::Attached(_) => return Err(Failure::failed("a node needs a mesh secret")),
+        Access::Attached(_) => return Node::attach().await.map_err(Failure::failed),
     };
-    if job.plan.system == System::Attached {
-        builder = builder.without_direct_links();
-    }
-    if let (Part::Sender, Scenario::Order(crowd)) = (job.part, job.plan.scenario) {
-        let electors = Crowd::electors(crowd.senders);
-        if job.number < electors.into() {
-            builder = builder.elector(job.number as u8 + 1, electors);
+    match &job.part {
+        Part::Sender(plan) | Part::Subscriber(plan) if plan.system == System::Attached => {
+            builder = builder.without_direct_links();
         }
+        Part::Sender(Plan {
+            scenario: Scenario::Order { senders, .. },
+            ..
+        }) if job.number < electors(*senders).into() => {
+            builder = builder.elector(job.number as u8 + 1, electors(*senders));
+        }
+        Part::Keeper(dir) => builder = kept::as_keeper(builder, job.number, dir),
+        _ => {}
     }
-    if job.part == Part::Keeper {
-        builder = kept::as_keeper(builder, job, control).await?;
-    }
-    let started = builder
-        .secret(secret.as_str())
-        .listen(SocketAddr::new(job.plan.addr_of(job.part), 0).to_string())
-        .profile(Profile::Local)
-        .start();
-    started
-        .await
-        .map_err(|error| Failure::failed(error.to_string()))
+    let builder = builder.secret(secret.as_str()).listen(LOOPBACK);
+    let started = builder.profile(Profile::Local).start().await;
+    started.map_err(Failure::failed)
 }
 
-/// Sends requests to a program that is no part of the benchmark.
-async fn ask_program(role: &str, plan: &Plan, control: &mut Control) -> Result<(), Failure> {
-    let Scenario::Reqrep { inflight, .. } = plan.scenario else {
-        return Err(Failure::failed("only requests are sent to a program"));
-    };
-    let failed = |error: &dyn std::error::Error| Failure::failed(error.to_string());
-    let node = Node::attach().await.map_err(|error| failed(&error))?;
-    let channel = node.channel(role);
-    let found = channel.wait_for_holders(1).timeout(FOUND_WITHIN).await;
-    found.map_err(|error| failed(&error))?;
-    roundtrip::ask(&mut vec![AnyReply(channel); inflight], plan, control).await?;
-    node.shutdown().await;
-    Ok(())
+async fn send(node: &Node, plan: &Plan, control: &mut Control) -> Result<(), Failure> {
+    match plan.scenario {
+        Scenario::Fanout { count, promise, .. } => {
+            let sink = multicasts(node, promise, plan).await?;
+            publish::run(sink, Pace::Count(count), plan, control).await
+        }
+        Scenario::Latency {
+            rate,
+            secs,
+            promise,
+        } => {
+            let sink = multicasts(node, promise, plan).await?;
+            publish::run(sink, Pace::Rate { rate, secs }, plan, control).await
+        }
+        Scenario::Order {
+            senders,
+            secs,
+            rate,
+        } => {
+            let channel = subscribers(node, plan).await?.total_order();
+            let own_rate = rate.map(|rate| (rate / senders as u64).max(1));
+            let pace = own_rate.map_or(Pace::Secs(secs), |rate| Pace::Rate { rate, secs });
+            publish::run(OrderedSink::new(&channel, plan.size), pace, plan, control).await
+        }
+        Scenario::Reqrep { count, inflight } => {
+            let channel = subscribers(node, plan).await?;
+            roundtrip::ask(vec![channel; inflight], count, plan, control).await
+        }
+        Scenario::Queue {
+            count, inflight, ..
+        } => {
+            let queue = jobs::queue(node).await?;
+            roundtrip::ask(vec![queue; inflight], count, plan, control).await
+        }
+    }
 }
 
-/// A caller that takes any reply.
-#[derive(Clone)]
-struct AnyReply(Channel);
+async fn multicasts(node: &Node, promise: Promise, plan: &Plan) -> Result<MeshSink, Failure> {
+    let all = subscribers(node, plan).await?;
+    let channels = match plan.roles() {
+        1 => vec![all],
+        roles => Vec::from_iter((0..roles).map(|number| node.channel(format!("{ROLE}:{number}")))),
+    };
+    let promised = |channel: Channel| {
+        let channel = channel.dissemination(promise.dissemination);
+        channel.k_safe(promise.k_safe)
+    };
+    Ok(MeshSink::new(channels.into_iter().map(promised)))
+}
 
-impl Caller for AnyReply {
-    async fn call(&mut self, payload: Bytes) -> Result<(), Failure> {
-        let reply = self.0.request(payload).await;
-        reply
-            .map(drop)
-            .map_err(|error| Failure::failed(error.to_string()))
-    }
+/// Returns the channel to the subscribers, once all are found.
+async fn subscribers(node: &Node, plan: &Plan) -> Result<Channel, Failure> {
+    let channel = find_all(node, plan.subs).await?;
+    Ok(match plan.system {
+        System::Direct => channel.direct(),
+        System::Rolecast | System::Attached => channel,
+    })
 }
 
 /// Waits until all who receive are found.
@@ -165,160 +166,53 @@ async fn find_all(node: &Node, receivers: usize) -> Result<Channel, Failure> {
     Ok(channel)
 }
 
-async fn publisher(node: &Node, plan: &Plan, control: &mut Control) -> Result<(), Failure> {
-    if let Scenario::Queue(jobs) = plan.scenario {
-        return jobs::submit(node, jobs, plan, control).await;
-    }
-    let mut channel = find_all(node, plan.subs()).await?;
-    if plan.system == System::Direct {
-        channel = channel.direct();
-    }
-    if let Scenario::Reqrep { inflight, .. } = plan.scenario {
-        if plan.threads > 0 {
-            let start = |run: Arc<Run>| {
-                let mut channel = channel.clone();
-                async move { run.ask(&mut channel).await }
-            };
-            return roundtrip::ask_in_tasks(inflight, start, plan, control).await;
+/// Waits until messages can be put in order, so that a role begins where the first one is.
+async fn await_leader(node: &Node) -> Result<(), Failure> {
+    let deadline = Instant::now() + LED_WITHIN;
+    while Instant::now() < deadline {
+        let electors = node.electors().await;
+        let mut states = electors.iter().map(|elector| elector.state);
+        if states.any(|state| state == ElectorState::Leads) {
+            return Ok(());
         }
-        let mut callers = vec![channel; inflight];
-        return roundtrip::ask(&mut callers, plan, control).await;
+        sleep(LOOK_EVERY).await;
     }
-    let promise = plan.promise().unwrap_or_default();
-    let channel = channel.dissemination(promise.dissemination);
-    let channel = channel.k_safe(promise.k_safe);
-    if let Scenario::Stream { .. } = plan.scenario {
-        return stream::publish(&channel, plan, control).await;
-    }
-    if plan.roles() > 1 {
-        let sink = |number| {
-            let channel = node.channel(format!("{ROLE}:{number}"));
-            MeshSink::new(
-                channel
-                    .dissemination(promise.dissemination)
-                    .k_safe(promise.k_safe),
-            )
-        };
-        let sinks = (0..plan.roles()).map(sink).collect();
-        return publish::run(&mut InTurn { sinks, next: 0 }, plan, control).await;
-    }
-    let transfers = transfer(channel.clone(), plan.beside());
-    let mut sink = MeshSink::new(channel);
-    tokio::select! {
-        biased;
-        published = publish::run(&mut sink, plan, control) => published,
-        failed = transfers => failed,
-    }
+    Err(Failure::failed("the electors did not agree on a leader"))
 }
 
-/// Sends large payloads one after the other; never returns unless that fails.
-async fn transfer(channel: Channel, bytes: u64) -> Result<(), Failure> {
-    if bytes == 0 {
-        return std::future::pending().await;
-    }
-    // In a task, as a program would have it.
-    let sending = tokio::spawn(async move {
-        loop {
-            stream::send(&channel, bytes).await?;
-        }
-    });
-    match sending.await {
-        Ok(failed) => failed,
-        Err(error) => Err(Failure::failed(error.to_string())),
-    }
-}
-
-async fn hold_role(node: &Node, plan: &Plan) -> Result<MeshEnd, Failure> {
-    let star = if plan.roles() > 1 { "*" } else { "" };
-    let registered = node.register(format!("{ROLE}{star}")).await;
-    let inbox = registered.map_err(|error| Failure::failed(error.to_string()))?;
-    let items = Vec::with_capacity(ITEMS_AT_ONCE);
-    Ok(MeshEnd { inbox, items })
-}
-
-/// Sends plain multicasts.
-pub(crate) struct MeshSink {
-    channel: Channel,
-    /// The receipt of what was sent last.
-    last: Option<Receipt>,
-}
-
-impl MeshSink {
-    /// Has sent nothing yet.
-    pub(crate) fn new(channel: Channel) -> Self {
-        MeshSink {
-            channel,
-            last: None,
-        }
-    }
-}
-
-impl Sink for MeshSink {
-    #[inline]
-    async fn send(&mut self, payload: Bytes) -> Result<(), Failure> {
-        let sent = self.channel.multicast(payload).await;
-        self.last = Some(sent.map_err(|error| Failure::failed(error.to_string()))?);
-        Ok(())
-    }
-
-    async fn flush(&mut self) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    async fn settle(&mut self) -> Result<(), Failure> {
-        settle(self.last.as_ref()).await
-    }
-}
-
-/// Sends to several roles in turn.
-struct InTurn {
-    sinks: Vec<MeshSink>,
-    next: usize,
-}
-
-impl Sink for InTurn {
-    async fn send(&mut self, payload: Bytes) -> Result<(), Failure> {
-        let index = self.next;
-        self.next = (index + 1) % self.sinks.len();
-        self.sinks[index].send(payload).await
-    }
-
-    async fn flush(&mut self) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    async fn settle(&mut self) -> Result<(), Failure> {
-        for sink in &mut self.sinks {
-            sink.settle().await?;
-        }
-        Ok(())
-    }
-}
-
-/// Waits until all have taken what was sent last, if anything was, and with it everything before.
-pub(crate) async fn settle(last: Option<&Receipt>) -> Result<(), Failure> {
-    let Some(receipt) = last else {
-        return Ok(());
+/// Sends requests to a program that is no part of the benchmark.
+async fn ask_program(
+    node: &Node,
+    role: &str,
+    plan: &Plan,
+    control: &mut Control,
+) -> Result<(), Failure> {
+    let Scenario::Reqrep { count, inflight } = plan.scenario else {
+        return Err(Failure::failed("only requests are sent to a program"));
     };
-    let outcome = receipt.acked().await;
-    let outcome = outcome.map_err(|error| Failure::failed(error.to_string()))?;
-    if outcome.is_complete() {
-        Ok(())
-    } else {
-        Err(Failure::failed(format!(
-            "{} receivers went away in the middle of the measurement",
-            outcome.lost.len()
-        )))
+    let channel = node.channel(role);
+    let found = channel.wait_for_holders(1).timeout(FOUND_WITHIN).await;
+    found.map_err(Failure::failed)?;
+    roundtrip::ask(vec![AnyReply(channel); inflight], count, plan, control).await?;
+    node.shutdown().await;
+    Ok(())
+}
+
+/// A caller that takes any reply.
+#[derive(Clone)]
+struct AnyReply(Channel);
+
+impl Caller for AnyReply {
+    async fn call(&self, payload: Bytes) -> Result<(), Failure> {
+        let reply = self.0.request(payload).await;
+        reply.map(drop).map_err(Failure::failed)
     }
 }
 
 impl Caller for Channel {
-    async fn call(&mut self, payload: Bytes) -> Result<(), Failure> {
-        let reply = self
-            .request(payload.clone())
-            .await
-            .map_err(|error| Failure::failed(error.to_string()))?;
-        if reply.payload == payload {
+    async fn call(&self, payload: Bytes) -> Result<(), Failure> {
+        let reply = self.request(payload.clone()).await;
+        if reply.map_err(Failure::failed)?.payload == payload {
             Ok(())
         } else {
             Err(Failure::failed("a reply came to another request"))
@@ -326,71 +220,22 @@ impl Caller for Channel {
     }
 }
 
-/// The receiving end.
-pub(crate) struct MeshEnd {
-    inbox: Inbox,
-    items: Vec<InboxItem>,
-}
-
-impl MeshEnd {
-    /// Waits for payloads and hands over those that are there.
-    #[inline]
-    pub(crate) async fn take(
-        &mut self,
-        mut each: impl FnMut(&[u8]) -> Result<(), Stray>,
-    ) -> Result<(), Failure> {
-        self.inbox.next_many(&mut self.items, ITEMS_AT_ONCE).await;
-        for item in self.items.drain(..) {
-            match item {
-                InboxItem::Message(message) => each(message.payload())
-                    .map_err(|stray| Failure::failed(format!("a promise was broken: {stray}")))?,
-                InboxItem::Large(large) => match large.length() {
-                    Some(bytes) if bytes >= TRANSFER_BYTES_MIN => {
-                        tokio::spawn(stream::drain(large.into_reader(), bytes));
-                    }
-                    _ => {
-                        let payload = large.into_bytes().await;
-                        let payload = payload.map_err(|e| Failure::failed(e.to_string()))?;
-                        each(&payload).map_err(|stray| {
-                            Failure::failed(format!("a promise was broken: {stray}"))
-                        })?;
-                    }
-                },
-                InboxItem::Closed(reason) => return Err(Failure::failed(reason.to_string())),
-                // What is missing shows in the numbers of what follows, or at the end.
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-
-    async fn reply_to_all(mut self) -> Result<(), Failure> {
-        while let Some(item) = self.inbox.next().await {
-            if let Some(request) = item.into_message() {
-                let payload = request.payload().clone();
-                let replied = request.reply(payload).await;
-                replied.map_err(|error| Failure::failed(error.to_string()))?;
-            }
-        }
-        Err(Failure::failed("the node was closed"))
-    }
-}
-
-impl Replier for MeshEnd {
-    async fn serve(self) -> Result<(), Failure> {
-        // In a task, because to wake the future that the runtime blocks on takes tokio one system call more.
-        match tokio::spawn(self.reply_to_all()).await {
-            Ok(ended) => ended,
-            Err(error) => Err(Failure::failed(error.to_string())),
+/// Answers every request with its own payload.
+async fn echo(mut inbox: Inbox) -> Result<(), Failure> {
+    while let Some(item) = inbox.next().await {
+        if let Some(request) = item.into_message() {
+            let payload = request.payload().clone();
+            request.reply(payload).await.map_err(Failure::failed)?;
         }
     }
+    Err(Failure::failed("the node was closed"))
 }
 
+pub(crate) const LOOPBACK: &str = "127.0.0.1:0";
 /// What all subscribers hold.
 const ROLE: &str = "bench:subscriber";
-/// What has so many bytes or more is no message of the measurement, but a transfer beside them.
-pub(crate) const TRANSFER_BYTES_MIN: u64 = 17 << 20;
-/// How many messages are taken out of the inbox at once.
-const ITEMS_AT_ONCE: usize = 256;
 /// How long the nodes may take to find each other.
 const FOUND_WITHIN: Duration = Duration::from_secs(30);
+/// How long the electors may take to agree on a leader.
+const LED_WITHIN: Duration = Duration::from_secs(30);
+const LOOK_EVERY: Duration = Duration::from_millis(20);

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead as _, Write as _};
 use std::process;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -20,8 +21,11 @@ pub(crate) fn run() -> Result<(), Failure> {
             "only `rolecast bench` itself can start a part of a benchmark; see `rolecast bench --help`",
         ));
     };
-    let mut control = Control { orders };
-    block_on(&runtime(job.plan.threads)?, async {
+    let mut control = Control {
+        orders,
+        progress_at: Instant::now(),
+    };
+    block_on(&runtime(job.threads)?, async {
         if let Err(failure) = mesh::run(&job, &mut control).await {
             control.say(&Word::Failed(failure.to_string()))?;
         }
@@ -67,6 +71,8 @@ fn listen_to_orders() -> UnboundedReceiver<Order> {
 /// Where a process hears from its coordinator and answers.
 pub(crate) struct Control {
     orders: UnboundedReceiver<Order>,
+    /// When progress is next reported.
+    progress_at: Instant,
 }
 
 impl Control {
@@ -79,8 +85,18 @@ impl Control {
             .map_err(|_| Failure::OutputClosed)
     }
 
+    /// Tells the coordinator how far this process is, unless it has just done so.
+    pub(crate) fn progress(&mut self, done: u64, all: u64) -> Result<(), Failure> {
+        let now = Instant::now();
+        if now < self.progress_at {
+            return Ok(());
+        }
+        self.progress_at = now + PROGRESS_EVERY;
+        self.say(&Word::Progress { done, all })
+    }
+
     /// The next order. Cancel safe.
-    pub(crate) async fn order(&mut self) -> Order {
+    async fn order(&mut self) -> Order {
         match self.orders.recv().await {
             Some(order) => order,
             // The process is about to end.
@@ -93,8 +109,14 @@ impl Control {
         while !matches!(self.order().await, Order::Begin) {}
     }
 
-    /// Waits for the end of the measurement.
-    pub(crate) async fn end(&mut self) {
-        while !matches!(self.order().await, Order::End) {}
+    /// Waits for the end of the measurement, and returns how many messages were sent. Cancel safe.
+    pub(crate) async fn end(&mut self) -> u64 {
+        loop {
+            if let Order::End(count) = self.order().await {
+                return count;
+            }
+        }
     }
 }
+
+pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(250);

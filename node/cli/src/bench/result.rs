@@ -3,10 +3,9 @@
 use serde::Serialize;
 
 use crate::bench::histogram::Histogram;
-use crate::bench::plan::{Jobs, Plan, Scenario};
+use crate::bench::plan::{Plan, Scenario};
 use crate::bench::usage::Traffic;
 use crate::bench::words::Tally;
-use crate::terminal::failure::Failure;
 
 /// One line of JSON.
 #[derive(Clone, Debug, Serialize)]
@@ -36,9 +35,6 @@ pub(crate) struct Measured {
     pub(crate) peak_rss_kb: u64,
     #[serde(flatten)]
     pub(crate) wire: Option<PerDelivery>,
-    /// The peak resident memory of each process, the publisher last, if it was measured.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) peak_rss_kb_each: Vec<u64>,
 }
 
 /// What held the sender back, if it was not the receivers alone.
@@ -47,8 +43,6 @@ pub(crate) struct Measured {
 pub(crate) enum Pace {
     Rate { rate: u64, secs: u64 },
     Inflight { inflight: usize },
-    Beside { rate: u64, secs: u64, beside: u64 },
-    Secs { secs: u64 },
 }
 
 /// The traffic on the loopback device for each delivery, from all processes.
@@ -68,7 +62,7 @@ pub(crate) enum PerSecond {
 }
 
 /// How long deliveries, or round trips, took, in microseconds.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Times {
     pub(crate) p50_us: f64,
     pub(crate) p90_us: f64,
@@ -77,21 +71,14 @@ pub(crate) struct Times {
 }
 
 impl Measured {
-    /// Puts together what the processes have measured.
-    pub(crate) fn new(plan: Plan, sent: &Tally, received: &[Tally]) -> Self {
-        let all = || received.iter().chain([sent]);
+    /// Puts together what the senders of `count` messages and their receivers have measured.
+    pub(crate) fn new(plan: Plan, count: u64, sent: &[Tally], received: &[Tally]) -> Self {
+        let all = || received.iter().chain(sent);
         let mut times = Histogram::default();
         all().for_each(|tally| times.merge(&tally.times));
-        // Subscribers that received nothing and repliers have no end of their own.
-        let ended_ns = match plan.scenario {
-            Scenario::Reqrep { .. } | Scenario::Queue(_) => sent.ended_ns,
-            _ => received
-                .iter()
-                .map(|tally| tally.ended_ns)
-                .max()
-                .unwrap_or(0),
-        };
-        let wall_s = ended_ns.saturating_sub(sent.began_ns) as f64 / 1e9;
+        let began_ns = sent.iter().map(|tally| tally.began_ns).min().unwrap_or(0);
+        let ended_ns = all().map(|tally| tally.ended_ns).max().unwrap_or(0);
+        let wall_s = ended_ns.saturating_sub(began_ns) as f64 / 1e9;
         let delivered: u64 = all().map(|tally| tally.delivered).sum();
         let cpu_us: u64 = all().map(|tally| tally.usage.cpu_us).sum();
         let per_s = delivered as f64 / wall_s.max(1e-9);
@@ -99,16 +86,16 @@ impl Measured {
             system: plan.system_name(),
             mode: plan.mode(),
             scenario: plan.scenario_name(),
-            subs: plan.subs(),
+            subs: plan.subs,
             size: plan.size,
-            count: plan.count(),
+            count,
             roles: Some(plan.roles()).filter(|roles| *roles > 1),
             pace: pace(plan.scenario),
             wall_s: rounded(wall_s, 6),
             delivered,
             lost: all().map(|tally| tally.lost).sum(),
             per_s: match plan.scenario {
-                Scenario::Reqrep { .. } | Scenario::Queue(_) => {
+                Scenario::Reqrep { .. } | Scenario::Queue { .. } => {
                     PerSecond::Requests(rounded(per_s, 1))
                 }
                 _ => PerSecond::Deliveries(rounded(per_s, 1)),
@@ -121,10 +108,6 @@ impl Measured {
                 .map(|tally| tally.usage.peak_rss_kb)
                 .max()
                 .unwrap_or(0),
-            peak_rss_kb_each: match plan.scenario {
-                Scenario::Stream { .. } => all().map(|tally| tally.usage.peak_rss_kb).collect(),
-                _ => Vec::new(),
-            },
             wire: None,
         }
     }
@@ -140,6 +123,13 @@ impl Measured {
     }
 }
 
+impl PerSecond {
+    pub(crate) fn get(self) -> f64 {
+        let (PerSecond::Deliveries(per_s) | PerSecond::Requests(per_s)) = self;
+        per_s
+    }
+}
+
 impl Times {
     fn new(times: &Histogram) -> Self {
         let part_us = |part| rounded(times.quantile_ns(part) / 1e3, 1);
@@ -152,38 +142,11 @@ impl Times {
     }
 }
 
-/// A failure if so many messages were lost, and not none.
-pub(crate) fn check_lost(lost: u64) -> Result<(), Failure> {
-    match lost {
-        0 => Ok(()),
-        lost => Err(Failure::failed(format!(
-            "{lost} messages were lost, which must not happen; please report it"
-        ))),
-    }
-}
-
-pub(crate) fn median(mut numbers: Vec<f64>) -> f64 {
-    numbers.sort_by(f64::total_cmp);
-    let low = (numbers.len() - 1) / 2;
-    let high = numbers.len() / 2;
-    rounded((numbers[low] + numbers[high]) / 2.0, 3)
-}
-
 fn pace(scenario: Scenario) -> Option<Pace> {
     match scenario {
-        Scenario::Fanout { .. } | Scenario::Stream { .. } | Scenario::Kept => None,
-        Scenario::Latency {
-            rate,
-            secs,
-            beside: 0,
-            ..
-        } => Some(Pace::Rate { rate, secs }),
-        Scenario::Latency {
-            rate, secs, beside, ..
-        } => Some(Pace::Beside { rate, secs, beside }),
-        Scenario::Mesh { secs, .. } => Some(Pace::Secs { secs }),
-        Scenario::Order(crowd) => Some(Pace::Secs { secs: crowd.secs }),
-        Scenario::Reqrep { inflight, .. } | Scenario::Queue(Jobs { inflight, .. }) => {
+        Scenario::Fanout { .. } | Scenario::Order { .. } => None,
+        Scenario::Latency { rate, secs, .. } => Some(Pace::Rate { rate, secs }),
+        Scenario::Reqrep { inflight, .. } | Scenario::Queue { inflight, .. } => {
             Some(Pace::Inflight { inflight })
         }
     }
@@ -197,21 +160,23 @@ pub(crate) fn rounded(number: f64, digits: i32) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::plan::System;
+    use crate::bench::plan::{Promise, System};
     use crate::bench::usage::Usage;
 
     fn fanout(per_s: u64) -> Measured {
         let plan = Plan {
             system: System::Rolecast,
             scenario: Scenario::Fanout {
-                subs: 1,
                 count: per_s,
                 roles: 1,
-                promise: Default::default(),
+                promise: Promise {
+                    dissemination: Default::default(),
+                    k_safe: 1,
+                },
             },
+            subs: 1,
             size: 64,
             threads: 0,
-            apart: None,
         };
         let usage = Usage {
             cpu_us: 500_000,
@@ -219,7 +184,6 @@ mod tests {
         };
         let sent = Tally {
             began_ns: 1_000_000_000,
-            ended_ns: 9_000_000_000,
             usage,
             ..Tally::default()
         };
@@ -229,7 +193,7 @@ mod tests {
             usage,
             ..Tally::default()
         };
-        Measured::new(plan, &sent, &[received])
+        Measured::new(plan, per_s, &[sent], &[received])
     }
 
     #[test]

@@ -7,86 +7,80 @@ use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::bench::ends::{Caller, Replier};
 use crate::bench::histogram::Histogram;
-use crate::bench::part::Control;
+use crate::bench::part::{Control, PROGRESS_EVERY};
 use crate::bench::payload::Payloads;
 use crate::bench::plan::Plan;
-use crate::bench::publish::PROGRESS_EVERY;
 use crate::bench::usage::{Usage, now_ns};
 use crate::bench::words::{Tally, Word};
 use crate::terminal::failure::Failure;
 
-/// Sends requests, each caller one after the other and all callers at once.
-pub(crate) async fn ask<C: Caller>(
-    callers: &mut [C],
+/// The asking end, so that one loop serves requests and jobs.
+pub(crate) trait Caller: Clone + Send + Sync + 'static {
+    /// Sends a request and waits for its reply.
+    fn call(&self, payload: Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
+}
+
+/// Sends the warm-up, and on order `count` requests: each caller one after the other, and all callers at once.
+pub(crate) async fn ask(
+    callers: Vec<impl Caller>,
+    count: u64,
     plan: &Plan,
     control: &mut Control,
 ) -> Result<(), Failure> {
-    let all = async |run: &Arc<Run>| {
-        let each = callers.iter_mut().map(|caller| run.ask(caller));
-        try_join_all(each).await.map(drop)
-    };
-    measure(all, plan, control).await
-}
-
-/// Measures round trips with a task for each of `count` callers, as in a program with several threads. `start` makes a task that calls [`Run::ask`].
-pub(crate) async fn ask_in_tasks<Task>(
-    count: usize,
-    start: impl Fn(Arc<Run>) -> Task,
-    plan: &Plan,
-    control: &mut Control,
-) -> Result<(), Failure>
-where
-    Task: Future<Output = Result<(), Failure>> + Send + 'static,
-{
-    let all = async |run: &Arc<Run>| {
-        let tasks: JoinSet<_> = (0..count).map(|_| start(Arc::clone(run))).collect();
-        tasks.join_all().await.into_iter().collect()
-    };
-    measure(all, plan, control).await
-}
-
-/// Lets all callers do the warm-up, and on order what is measured.
-async fn measure(
-    mut all: impl AsyncFnMut(&Arc<Run>) -> Result<(), Failure>,
-    plan: &Plan,
-    control: &mut Control,
-) -> Result<(), Failure> {
-    all(&Run::new(plan, plan.warm_up())).await?;
+    ask_all(&callers, &Run::new(plan, plan.warm_up()), plan).await?;
     control.say(&Word::Warm)?;
     control.begin().await;
 
     let before = Usage::of_this_process()?;
-    let run = Run::new(plan, plan.count());
+    let run = Run::new(plan, count);
     let began_ns = now_ns();
     tokio::select! {
         biased;
-        ended = all(&run) => ended?,
-        failed = run.report_progress(control) => failed?,
+        ended = ask_all(&callers, &run, plan) => ended?,
+        failed = run.report_progress(count, control) => failed?,
     }
-    let ended_ns = now_ns();
-    let mut state = run.state();
-    control.say(&Word::Done(Box::new(Tally {
+    let tally = Tally {
         began_ns,
-        ended_ns,
-        delivered: state.answered,
-        lost: plan.count() - state.answered,
-        times: std::mem::take(&mut state.times),
+        ended_ns: now_ns(),
+        delivered: count,
         usage: Usage::of_this_process()?.since(before),
+        times: std::mem::take(&mut run.state().times),
         ..Tally::default()
-    })))
+    };
+    control.say(&Word::Sent(count))?;
+    control.end().await;
+    control.say(&Word::Done(Box::new(tally)))
 }
 
-/// Answers until the process is ended; says what it used when all was asked.
-pub(crate) async fn answer(replier: impl Replier, control: &mut Control) -> Result<(), Failure> {
+/// With worker threads, each caller has a task of its own, as in a program that uses them.
+async fn ask_all(callers: &[impl Caller], run: &Arc<Run>, plan: &Plan) -> Result<(), Failure> {
+    if plan.threads == 0 {
+        let each = callers.iter().map(|caller| run.ask(caller));
+        return try_join_all(each).await.map(drop);
+    }
+    let mut tasks = JoinSet::new();
+    for caller in callers {
+        let caller = caller.clone();
+        let run = Arc::clone(run);
+        tasks.spawn(async move { run.ask(&caller).await });
+    }
+    tasks.join_all().await.into_iter().collect()
+}
+
+/// Lets `serve` answer until the process is ended; says what it used when all was asked.
+pub(crate) async fn answer(
+    serve: impl Future<Output = Result<(), Failure>> + Send + 'static,
+    control: &mut Control,
+) -> Result<(), Failure> {
     control.say(&Word::Warm)?;
-    let served = async { replier.serve().await };
+    // In a task, because to wake the future that the runtime blocks on takes tokio one system call more.
+    let served = async { tokio::spawn(serve).await.map_err(Failure::failed)? };
     let measured = async {
         control.begin().await;
         let before = Usage::of_this_process()?;
         control.say(&Word::Begun)?;
-        control.order().await;
+        control.end().await;
         control.say(&Word::Done(Box::new(Tally {
             usage: Usage::of_this_process()?.since(before),
             ..Tally::default()
@@ -96,7 +90,7 @@ pub(crate) async fn answer(replier: impl Replier, control: &mut Control) -> Resu
 }
 
 /// A number of requests, shared by all callers.
-pub(crate) struct Run(Mutex<RunState>);
+struct Run(Mutex<RunState>);
 
 struct RunState {
     left: u64,
@@ -116,7 +110,7 @@ impl Run {
     }
 
     /// Sends one request after the other, until none is left.
-    pub(crate) async fn ask(&self, caller: &mut impl Caller) -> Result<(), Failure> {
+    async fn ask(&self, caller: &impl Caller) -> Result<(), Failure> {
         let mut took_ns = None;
         while let Some(payload) = self.next(took_ns) {
             let asked_ns = now_ns();
@@ -138,13 +132,16 @@ impl Run {
     }
 
     /// Ends only if the coordinator has gone. A run that has stalled reports nothing.
-    async fn report_progress(&self, control: &Control) -> Result<(), Failure> {
+    async fn report_progress(&self, all: u64, control: &Control) -> Result<(), Failure> {
         let mut reported = 0;
         loop {
             sleep(PROGRESS_EVERY).await;
             let answered = self.state().answered;
             if std::mem::replace(&mut reported, answered) < answered {
-                control.say(&Word::Progress(answered))?;
+                control.say(&Word::Progress {
+                    done: answered,
+                    all,
+                })?;
             }
         }
     }

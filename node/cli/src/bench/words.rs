@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use rolecast::{MeshSecret, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::bench::histogram::Histogram;
@@ -14,22 +15,19 @@ use crate::bench::usage::Usage;
 pub(crate) enum Order {
     /// Comes first: what to be.
     Job(Box<Job>),
-    /// Comes second, to a keeper: its directory.
-    Store(PathBuf),
     /// The measurement starts.
     Begin,
-    /// Everything has been sent: what does not arrive soon is lost. A publisher is told when all subscribers are through.
-    End,
-    /// So many messages were sent by all together.
-    Expect(u64),
+    /// All senders together have sent so many messages: what does not arrive soon is lost. A sender is told when all subscribers are through.
+    End(u64),
 }
 
 /// What a process is to be.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
-    pub(crate) plan: Plan,
     pub(crate) part: Part,
     pub(crate) access: Access,
+    /// Worker threads; with 0 everything runs in the main thread.
+    pub(crate) threads: usize,
     /// Which of its part it is, from 0.
     pub(crate) number: usize,
     /// Where the processes that were started before listen.
@@ -37,22 +35,18 @@ pub(crate) struct Job {
 }
 
 /// Which end of the conversation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Part {
-    /// Sends.
-    Publisher,
+    /// Sends messages, requests or jobs.
+    Sender(Plan),
     /// Receives, and answers if it is asked.
-    Subscriber,
-    /// Sends to all and receives from all.
-    Peer,
+    Subscriber(Plan),
     /// Relays for the processes behind it.
     Daemon,
-    /// Finds all others.
-    Joiner,
-    /// Sends to the subscribers as one of several.
-    Sender,
-    /// Keeps messages on disk.
-    Keeper,
+    /// Finds all of so many processes.
+    Joiner(usize),
+    /// Keeps messages in this directory.
+    Keeper(PathBuf),
 }
 
 /// The credentials that admit the benchmark's processes and no others.
@@ -61,9 +55,16 @@ pub(crate) enum Access {
     /// A mesh secret.
     Secret(String),
     /// The secret of a mesh, and the address and id of the daemon behind which the process is.
-    Behind(String, SocketAddr, String),
+    Behind(String, SocketAddr, NodeId),
     /// The daemon of this machine admits the process, which asks the holders of this role.
     Attached(String),
+}
+
+impl Access {
+    /// The secret of a new mesh.
+    pub(crate) fn generate() -> Self {
+        Access::Secret(MeshSecret::generate().to_string())
+    }
 }
 
 impl std::fmt::Debug for Access {
@@ -75,16 +76,14 @@ impl std::fmt::Debug for Access {
 /// What a process tells the coordinator.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Word {
-    /// It listens here.
-    Listening(SocketAddr),
-    /// It is a daemon that listens here, with this id, and has met the daemons before it.
-    Relaying(SocketAddr, String),
+    /// Comes first: it listens here, with this id. A daemon has met the daemons before it by then.
+    Listening(SocketAddr, NodeId),
     /// It has sent or received all of the warm-up.
     Warm,
     /// It has noted what it used before the measurement.
     Begun,
-    /// So much of what it has to send is sent: messages, requests, or bytes of a stream.
-    Progress(u64),
+    /// It has come so far with what it has to send.
+    Progress { done: u64, all: u64 },
     /// It has sent so much, and nothing follows.
     Sent(u64),
     /// It is through.
@@ -96,12 +95,13 @@ pub(crate) enum Word {
 /// What a process has measured.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tally {
-    /// When it began (publisher) and when it received the last message or reply, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// When it began to send, in nanoseconds of `CLOCK_MONOTONIC`; 0 for a subscriber.
     pub(crate) began_ns: u64,
+    /// When it received the last message or reply that counts as a delivery; 0 if there was none.
     pub(crate) ended_ns: u64,
     /// Messages received, or requests answered.
     pub(crate) delivered: u64,
-    /// Messages that did not arrive, or requests that failed.
+    /// Messages that did not arrive.
     pub(crate) lost: u64,
     /// How long each took, if that was measured.
     pub(crate) times: Histogram,

@@ -34,9 +34,9 @@ impl Failure {
         Failure::Usage(sentence.into())
     }
 
-    /// A failure at run time, from one sentence that says what to do.
-    pub(crate) fn failed(sentence: impl Into<String>) -> Self {
-        Failure::Failed(sentence.into())
+    /// A failure at run time, from an error or from one sentence that says what to do.
+    pub(crate) fn failed(sentence: impl ToString) -> Self {
+        Failure::Failed(sentence.to_string())
     }
 
     /// The node closed unexpectedly.

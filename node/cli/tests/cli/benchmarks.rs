@@ -35,29 +35,50 @@ fn everything_that_one_sends_is_counted_at_each_receiver() {
     assert_counted(&latency[0], 400);
     assert!(latency[0]["p50_us"].as_f64() <= latency[0]["p99_us"].as_f64());
 
-    let stream = measure(&["stream", "--subs", "2", "--size", "3M"]);
-    assert_counted(&stream[0], 2);
+    let roles = measure(&["fanout", "--subs", "1", "--count", "300", "--roles", "7"]);
+    assert_counted(&roles[0], 300);
+
+    let large = measure(&["fanout", "--subs", "2", "--count", "20", "--size", "100000"]);
+    assert_counted(&large[0], 40);
 
     let reqrep = measure(&["reqrep", "--count", "300", "--inflight", "4"]);
     assert_counted(&reqrep[0], 300);
 }
 
 #[test]
-fn everything_that_all_send_is_counted_at_all() {
-    let mesh = measure(&["mesh", "--nodes", "3", "--secs", "1"]);
-    let count = mesh[0]["count"].as_u64().expect("a count");
-    assert!(count >= 3 * 64, "{mesh:?}");
-    assert_counted(&mesh[0], 3 * count);
+fn processes_behind_daemons_are_measured() {
+    for system in ["attached", "direct"] {
+        let fanout = measure(&[
+            "fanout", "--subs", "2", "--count", "300", "--system", system,
+        ]);
+        assert_eq!(fanout[0]["system"], system);
+        assert_counted(&fanout[0], 600);
+    }
 }
 
 #[test]
-fn one_order_is_measured_beside_none() {
-    let args = ["order", "--senders", "3", "--subs", "2", "--size", "64"];
-    let against = ["--secs", "1", "--against", "multicast", "--pairs", "1"];
-    let measured = &measure(&[&args[..], &against].concat())[0];
+fn jobs_are_measured_in_a_crowd_and_one_at_a_time() {
+    let queued = &measure(&[
+        "queue",
+        "--workers",
+        "2",
+        "--count",
+        "300",
+        "--threads",
+        "2",
+    ])[0];
+    assert_eq!(queued["lost"], 0, "{queued}");
+    for figure in ["jobs_per_s", "cpu_us_per_job", "p50_us"] {
+        assert!(queued[figure].as_f64() > Some(0.0), "{figure}: {queued}");
+    }
+}
+
+#[test]
+fn total_order_is_measured_at_full_speed_and_at_a_rate() {
+    let measured = &measure(&["order", "--senders", "3", "--subs", "2", "--secs", "1"])[0];
     assert_eq!(measured["lost"], 0, "{measured}");
     assert_eq!(measured["electors"], 3, "{measured}");
-    for figure in ["deliveries_per_s", "p50_us", "p99_us", "ratio", "ratio_p50"] {
+    for figure in ["deliveries_per_s", "p50_us", "p99_us"] {
         assert!(
             measured[figure].as_f64() > Some(0.0),
             "{figure}: {measured}"
