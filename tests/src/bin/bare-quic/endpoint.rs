@@ -1,6 +1,6 @@
 //! A QUIC endpoint with the settings and the cipher of Rolecast's transport.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,17 +36,17 @@ impl Identity {
     }
 
     /// An endpoint that dials and can be dialled.
-    pub(crate) fn endpoint(&self, addr: IpAddr) -> Result<Endpoint, Error> {
+    pub(crate) fn endpoint(&self) -> Result<Endpoint, Error> {
         let certificate = CertificateDer::from(self.certificate.clone());
         let key = PrivateKeyDer::try_from(self.key.clone())?;
-        let transport = Arc::new(transport(addr));
+        let transport = Arc::new(transport());
         let mut server =
             ServerConfig::with_crypto(Arc::new(server_crypto(certificate.clone(), key)?));
         server.transport_config(transport.clone());
         let mut client = ClientConfig::new(Arc::new(client_crypto(certificate)?));
         client.transport_config(transport);
 
-        let socket = UdpSocket::bind(SocketAddr::new(addr, 0))?;
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         let state = quinn::udp::UdpSocketState::new((&socket).into())?;
         state
             .set_recv_buffer_size((&socket).into(), SOCKET_BUFFER)
@@ -89,18 +89,13 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// The settings of Rolecast's transport for a peer like this end.
-fn transport(addr: IpAddr) -> TransportConfig {
-    let initial_mtu = if addr.is_loopback() {
-        PACKET_BYTES
-    } else {
-        PACKET_BYTES_SAFE
-    };
+/// The settings of Rolecast's transport for a peer on loopback.
+fn transport() -> TransportConfig {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
     mtu_discovery.upper_bound(PACKET_BYTES);
     let mut config = TransportConfig::default();
     config
-        .initial_mtu(initial_mtu)
+        .initial_mtu(PACKET_BYTES)
         .mtu_discovery_config(Some(mtu_discovery))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
@@ -112,7 +107,6 @@ fn transport(addr: IpAddr) -> TransportConfig {
 
 /// These are the transport's own.
 const PACKET_BYTES: u16 = 6500;
-const PACKET_BYTES_SAFE: u16 = 1200;
 const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW + (1 << 20);
 const SOCKET_BUFFER: usize = 4 << 20;

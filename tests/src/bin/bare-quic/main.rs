@@ -10,8 +10,6 @@ mod frames;
 mod measures;
 mod receivers;
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use clap::{Parser, ValueEnum};
 use serde_json::{Value, json};
 use tokio::runtime::Builder;
@@ -47,9 +45,6 @@ struct Plan {
     /// Worker threads per process; 0 runs everything on the main thread
     #[arg(long, default_value_t = 0)]
     threads: usize,
-    /// Run the receivers in another network namespace
-    #[arg(long, value_name = "NAMESPACE,IP,IP", value_parser = Apart::parse)]
-    apart: Option<Apart>,
     /// Be one of the receivers
     #[arg(long, hide = true)]
     receive: bool,
@@ -60,14 +55,6 @@ enum Scenario {
     Fanout,
     Latency,
     Reqrep,
-}
-
-/// Two ends with a network between them.
-#[derive(Clone)]
-struct Apart {
-    namespace: String,
-    sender: IpAddr,
-    receivers: IpAddr,
 }
 
 fn main() -> Result<(), Error> {
@@ -90,12 +77,12 @@ fn main() -> Result<(), Error> {
 
 async fn measure(plan: &Plan) -> Result<Value, Error> {
     let identity = Identity::generate()?;
-    let endpoint = identity.endpoint(plan.own_ip())?;
+    let endpoint = identity.endpoint()?;
     let is_reqrep = plan.scenario == Scenario::Reqrep;
     let subs = if is_reqrep { 1 } else { plan.subs };
     let mut receivers = Vec::new();
     for _ in 0..subs {
-        receivers.push(Receiver::start(plan, &identity, &endpoint).await?);
+        receivers.push(Receiver::start(&identity, &endpoint).await?);
     }
     let mut all = if is_reqrep {
         calls::ask(plan, &mut receivers[0]).await?
@@ -147,26 +134,5 @@ impl Plan {
             Scenario::Reqrep => 1_000,
         };
         count.min((64 << 20) / (u64::from(self.size) + 1)).max(1)
-    }
-
-    fn own_ip(&self) -> IpAddr {
-        match &self.apart {
-            None => Ipv4Addr::LOCALHOST.into(),
-            Some(apart) if self.receive => apart.receivers,
-            Some(apart) => apart.sender,
-        }
-    }
-}
-
-impl Apart {
-    fn parse(text: &str) -> Result<Self, Error> {
-        let [namespace, sender, receivers] = Vec::from_iter(text.split(','))[..] else {
-            return Err("a namespace and two addresses, such as far,10.9.0.1,10.9.0.2".into());
-        };
-        Ok(Apart {
-            namespace: namespace.to_owned(),
-            sender: sender.parse()?,
-            receivers: receivers.parse()?,
-        })
     }
 }

@@ -28,22 +28,8 @@ pub(crate) struct Receiver {
 
 impl Receiver {
     /// Starts a receiver with the arguments of this process, and connects to it.
-    pub(crate) async fn start(
-        plan: &Plan,
-        identity: &Identity,
-        endpoint: &Endpoint,
-    ) -> Result<Self, Error> {
-        let program = env::current_exe()?;
-        let mut command = match &plan.apart {
-            Some(apart) => {
-                let mut command = Command::new("ip");
-                command
-                    .args(["netns", "exec", &apart.namespace])
-                    .arg(program);
-                command
-            }
-            None => Command::new(program),
-        };
+    pub(crate) async fn start(identity: &Identity, endpoint: &Endpoint) -> Result<Self, Error> {
+        let mut command = Command::new(env::current_exe()?);
         command.args(env::args_os().skip(1)).arg("--receive");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.kill_on_drop(true).spawn()?;
@@ -84,7 +70,7 @@ pub(crate) async fn receive(plan: &Plan) -> Result<(), Error> {
         io::stdin().lines().next();
         process::exit(0)
     });
-    let endpoint = identity.endpoint(plan.own_ip())?;
+    let endpoint = identity.endpoint()?;
     println!("{}", json!(endpoint.local_addr()?));
     let incoming = endpoint.accept().await.ok_or("the endpoint was closed")?;
     let connection = incoming.await?;
