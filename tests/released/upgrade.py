@@ -19,6 +19,8 @@ attach = "host.sock"
 [program.app]
 command = ["./first"]
 roles = ["app"]
+[program.leftover]
+command = ["./rolecast", "listen", "leftover", "--reply", "here"]
 """
 
 
@@ -160,11 +162,18 @@ def upgrade(mesh: Mesh, rolecast: str) -> None:
         ids = [keeper.id for keeper in mesh.keepers]
 
     with step("it stops, and this version starts on its directories"):
-        mesh.ask_daemon("stop", "--all")
+        # The operator forgets the other program, which outlives its daemon.
+        mesh.ask_daemon("stop", "app")
         mesh.stop()
         mesh.install(rolecast)
         mesh.start()
-        mesh.ask_daemon("start", "--all")
+        mesh.ask_daemon("start", "app")
+
+    with step("a supervised program of the release is replaced"):
+        eventually(
+            lambda: mesh.run("request", "leftover", "?", code=None).strip() == "here",
+            "a reply of the program that was left running",
+        )
 
     with step("everything that was stored is there"):
         assert [keeper.id for keeper in mesh.keepers] == ids

@@ -530,7 +530,7 @@ impl Supervisor {
                 self.refuse(&peer, why);
             }
             Input::Connected(_) => {}
-            Input::Unreadable(peer, why) => self.refuse(&peer, why),
+            Input::Unreadable(peer, why) => self.refuse_other_protocol(&peer, why),
             Input::Message(peer, ToDaemon::Attach { key }) => {
                 self.admit(&peer, Identity::Key(key));
             }

@@ -47,6 +47,8 @@ pub(crate) struct Instance {
     pub(crate) idle_announced_at: Option<Instant>,
     /// Why the daemon stops it, if that is for a failure.
     pub(crate) failure: Option<String>,
+    /// Why one of its processes cannot attach again, if it has outlived a daemon of another protocol.
+    mismatch: Option<String>,
     /// The end of its output, if its guardian has reported that. Its log also has the lines of another version that ran beside it.
     pub(crate) output: Option<String>,
     /// The end of its log, which stands in for that report.
@@ -139,6 +141,7 @@ impl Instance {
             signalled: BTreeSet::new(),
             idle_announced_at: None,
             failure: None,
+            mismatch: None,
             output: None,
             log_tail: None,
             phase,
@@ -385,6 +388,13 @@ impl Instance {
         None
     }
 
+    /// One of its processes speaks another protocol. An adopted instance is then cut off for good, and fails, so that the installed release replaces it.
+    pub(crate) fn on_protocol_mismatch(&mut self, why: &str) {
+        if self.reattach_deadline.is_some() {
+            self.mismatch = Some(format!("it cannot attach to this daemon: {why}"));
+        }
+    }
+
     /// Tells its nodes to leave the mesh, after which it is terminated. Call it repeatedly: an adopted instance's nodes may not have reattached yet.
     pub(crate) fn stop(&mut self, now: Instant, program: &Program, attached: &AttachedNodes) {
         if !matches!(self.phase, Phase::Starting { .. } | Phase::Ready { .. }) {
@@ -508,6 +518,7 @@ impl Instance {
         };
         let is_late = matches!(self.phase, Phase::Starting { since, .. } if since + program.ready_within <= now);
         self.failure = match missing {
+            _ if self.mismatch.is_some() => self.mismatch.take(),
             _ if self.checks.failures >= CHECK_FAILURES_MAX => Some(format!(
                 "it failed its check {CHECK_FAILURES_MAX} times: {}",
                 self.checks.last_error

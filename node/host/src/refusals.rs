@@ -1,5 +1,6 @@
 //! Rate-limits the log lines about refused peers.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Lets a burst of refusals through whole, and a flood at a fixed rate (the generic cell rate algorithm).
@@ -8,6 +9,8 @@ pub struct Refusals {
     /// When the refusals so far would all have been logged at the fixed rate.
     until: Option<Instant>,
     suppressed: u64,
+    /// The last lines from [`note_once`](Self::note_once).
+    recent: VecDeque<String>,
 }
 
 impl Refusals {
@@ -25,7 +28,19 @@ impl Refusals {
             more => format!("{message} ({more} refusals before it are not shown)"),
         })
     }
+
+    /// As [`note`](Self::note), but it also leaves out a line that was logged lately.
+    pub(crate) fn note_once(&mut self, message: String) -> Option<String> {
+        if self.recent.contains(&message) {
+            return None;
+        }
+        let line = self.note(message.clone())?;
+        self.recent.push_front(message);
+        self.recent.truncate(RECENT_MAX);
+        Some(line)
+    }
 }
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const BURST: u32 = 10;
+const RECENT_MAX: usize = 256;

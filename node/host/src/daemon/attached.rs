@@ -10,6 +10,7 @@ use rolecast_transport::attach::ToProcess;
 use super::{Event, Supervisor};
 use crate::admission::{Admitted, Identity};
 use crate::instance::AttachedNode;
+use crate::process::Lineage;
 use crate::socket::Peer;
 
 impl Supervisor {
@@ -152,6 +153,24 @@ impl Supervisor {
             instance.is_some_and(|instance| instance.on_delivered(Instant::now(), deliveries));
         attached.delivered = delivered;
         attached.open = open.saturating_sub(has_check.into());
+    }
+
+    /// Refuses a process that speaks another protocol, and tells its instance. Such a process keeps trying, so it is logged once.
+    pub(super) fn refuse_other_protocol(&mut self, peer: &Peer, why: String) {
+        // A process that has ended belongs to no instance.
+        let lineage = Lineage::of(peer.pid).unwrap_or_default();
+        for program in self.programs.values_mut() {
+            let run = program.runs().find(|run| lineage.descends_from(run));
+            if let Some(mark) = run.map(|run| run.mark.clone())
+                && let Some(instance) = program.instance_mut(&mark)
+            {
+                instance.on_protocol_mismatch(&why);
+            }
+        }
+        let message = format!("the process {} was refused: {why}", peer.pid);
+        self.events
+            .extend(self.local_refusals.note_once(message).map(Event::Warning));
+        let _ = peer.to_process.try_send(ToProcess::Refused(why));
     }
 
     pub(super) fn refuse(&mut self, peer: &Peer, why: String) {
