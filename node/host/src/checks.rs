@@ -86,6 +86,7 @@ async fn get(address: &str, path: &str) -> Result<(), String> {
     let stream = TokioIo::new(connect(address).await?);
     let handshake = http1::Builder::new()
         .title_case_headers(true)
+        .max_headers(1_024)
         .handshake(stream);
     let (mut sender, connection) = handshake.await.map_err(broken)?;
     // Dropping the set closes the connection, also when the check times out.
