@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from .address import Address
-from .errors import NotSent
+from .errors import NotSent, RolecastError
 
 RELEASE = "0.2.0"
 _NODE_RELEASE_MIN = "0.2.0"
@@ -19,6 +19,18 @@ def check_node_release(address: Address, release: str) -> None:
             f"needs {_NODE_RELEASE_MIN} or later: upgrade the nodes before their clients"
         )
         raise NotSent(detail, type="needs-upgrade")
+
+
+def refusal_of(address: Address, error: RolecastError) -> RolecastError:
+    """Explain the answer of a node that has no route for connections, and so sends no hello."""
+    if error.type != "not-found":
+        return error
+    detail = (
+        f"the node at {address} runs a release before 0.1.4, but this client of release {RELEASE} "
+        f"needs {_NODE_RELEASE_MIN} or later: upgrade the nodes before their clients, "
+        f"or check the address ({error.detail})"
+    )
+    return NotSent(detail, type="needs-upgrade")
 
 
 def _numbers_of(release: str) -> list[int]:

@@ -23,6 +23,7 @@ from .calls import Answer, Endpoint
 from .channel import READ_BYTES, Channel, TunnelRefused, wait_for_sockets
 from .errors import NotSent, RolecastError
 from .greenlets import Flag, start_thread
+from .releases import refusal_of
 from .session import SILENT_MAX_S
 
 try:
@@ -149,7 +150,7 @@ class PlainHttp:
         receive = partial(_receive_unbuffered, self.channel, endpoint, within)
         self._response = self.channel.response(receive)
         if (key := self._response.getheader(_KEY)) is None:
-            raise answer_of(self._response).error()
+            raise refusal_of(address, answer_of(self._response).error())
         self._posts = _Poster(endpoint, address, key, within)
         self._urgent_posts = _Poster(endpoint, address, key, within)
         self._posts.post(endpoint.hello())

@@ -8,7 +8,7 @@ from rolecast import NotSent
 from rolecast.releases import RELEASE
 
 from .clients import ClientCase
-from .mock_node import MockNode, document
+from .mock_node import MockNode, document, problem_page
 
 SEND = "POST /v1/roles/chat/messages"
 REFUSAL = rf"runs release 0\.1\.5, but this client of release {RELEASE} needs 0\.2\.0 or later"
@@ -48,6 +48,12 @@ class Releases(ClientCase):
         gone.close()
         self.check_refused(lambda: self.connect([gone.url, node.url]).send("chat", "hi"))
         self.assertEqual(len(node.hellos), 1)
+
+    def test_a_node_without_the_route_for_connections_is_refused_as_too_old(self):
+        node = self.node_of(None)
+        node.on("GET /v1/connection", problem_page(404, "not-found"))
+        with self.assertRaisesRegex(NotSent, rf"before 0\.1\.4, but .* release {RELEASE} needs"):
+            self.connect(node.url).send("chat", "hi")
 
     def test_later_releases_are_accepted(self):
         for release in ("0.2.1", "0.10.0", "1.0.0-rc.1"):

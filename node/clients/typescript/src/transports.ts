@@ -13,6 +13,7 @@ import {
   withFetch,
   withOwnSockets,
 } from "./http.js";
+import { refusalOf } from "./releases.js";
 import { isPage, nodeProcess } from "./runtime.js";
 import { afterIfAlive, afterSilence, onAbort } from "./time.js";
 
@@ -228,7 +229,7 @@ async function openHttp(http: Http, endpoint: Endpoint): Promise<Transport> {
   const key = response.headers.get(KEY);
   if (key === undefined) {
     const error = errorOfResponse(response.status, textOf(await readAll(response.body)));
-    throw new NotSent(error.message, error);
+    throw refusalOf(endpoint.url, error);
   }
   const headers = { ...endpoint.headers, [KEY]: key };
   let bodyBytesMax = Infinity;

@@ -40,6 +40,12 @@ test("a node that is away does not hide the refusal", async (t) => {
   assert.equal(hellos.length, 1);
 });
 
+test("a node without the route for connections is refused as too old", async (t) => {
+  const url = await mockNode(t, assert.fail, { refusal: [404, problem(404, "not-found")] });
+  const message = new RegExp(`before 0.1.4, but this client of release ${version} needs`);
+  await assert.rejects(new Mesh(url).publish("chat"), { type: "needs-upgrade", message });
+});
+
 test("later releases are accepted", async (t) => {
   for (const version of ["0.2.1", "0.10.0", "1.0.0-rc.1"]) {
     const mesh = new Mesh(await mockNode(t, simpleNode(), { hello: { version } }));
