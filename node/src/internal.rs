@@ -27,6 +27,7 @@ pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
 pub use crate::node::state_dir::check_directory;
 pub use crate::runtime::memory::{Charge, Memory, Share};
+pub use crate::runtime::mutex::Mutex;
 pub use crate::runtime::timeout::Timeout;
 pub use crate::runtime::watch;
 use crate::{

@@ -87,34 +87,23 @@ pub(crate) use self::thread::OpenStore;
 pub use self::ticket::{KeptReceipt, KeptTicket};
 use crate::Channel;
 use crate::node::layer::Core;
+use crate::runtime::mutex::Mutex;
 
 /// This layer's state in one node.
 #[derive(Default)]
 pub(crate) struct Keepers {
     leader: finding::KnownLeader,
     /// The leader of each store that has sent this node a job, by the store's id.
-    leaders_by_store: std::sync::Mutex<BTreeMap<u64, Arc<finding::KnownLeader>>>,
+    leaders_by_store: Mutex<BTreeMap<u64, Arc<finding::KnownLeader>>>,
     unsent: batching::Unsent,
     /// The state of this node's keeper, if it is one.
-    own: std::sync::Mutex<Option<KeeperStatus>>,
-    pulse: std::sync::Mutex<pulse::Pulse>,
+    own: Mutex<Option<KeeperStatus>>,
+    pulse: Mutex<pulse::Pulse>,
 }
 
 impl Core {
     fn keepers(&self) -> &Keepers {
         self.state()
-    }
-}
-
-impl Keepers {
-    fn pulse(&self) -> std::sync::MutexGuard<'_, pulse::Pulse> {
-        // Its times are well-formed at every point.
-        (self.pulse.lock()).unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-
-    fn own(&self) -> std::sync::MutexGuard<'_, Option<KeeperStatus>> {
-        // The option is well-formed at every point.
-        (self.own.lock()).unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 

@@ -10,6 +10,7 @@
 //! | `queue.rs` | a queue from the driver to one consumer |
 //! | `line.rs` | a line in which sends wait for their turn |
 //! | `memory.rs` | the node's budget of memory |
+//! | `mutex.rs` | a mutex without poisoning |
 //! | `watch.rs` | a watch channel that wakes its receivers in a fixed order |
 //! | `future_set.rs` | a small set of futures that one task polls |
 
@@ -18,6 +19,7 @@ pub(crate) mod entropy;
 pub(crate) mod future_set;
 pub(crate) mod line;
 pub(crate) mod memory;
+pub(crate) mod mutex;
 pub(crate) mod queue;
 pub(crate) mod timeout;
 pub mod watch;

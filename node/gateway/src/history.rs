@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use rolecast::internal::Mutex;
 use rolecast::{
     CredentialId, CredentialInfo, DialError, MemberInfo, MeshEvent, Node, NodeId, QueueInfo,
     RoleName,
@@ -93,25 +94,25 @@ impl History {
             match timeout(PRUNE_INTERVAL, events.next()).await {
                 Ok(None) => return,
                 Ok(Some(MeshEvent::Lagged(_))) => self.catch_up(node).await,
-                Ok(Some(event)) => self.lock().on_event(&event, unix_ms()),
-                Err(_) => self.lock().prune(unix_ms()),
+                Ok(Some(event)) => self.0.lock().on_event(&event, unix_ms()),
+                Err(_) => self.0.lock().prune(unix_ms()),
             }
         }
     }
 
     /// The kinds of seats of the members that are gone.
     pub(crate) fn lost_seats(&self) -> Seats {
-        self.lock().lost_seats()
+        self.0.lock().lost_seats()
     }
 
     /// The nodes that admit guests, were declared failed, and are not back.
     pub(crate) fn failed_nodes(&self) -> Vec<(NodeId, SocketAddr)> {
-        self.lock().failed_nodes()
+        self.0.lock().failed_nodes()
     }
 
     /// The credentials that expired while a client used them, if no client has one of that name.
     pub(crate) async fn expired_credentials(&self, node: &Node) -> Vec<CredentialInfo> {
-        let mut expired = self.lock().expired_credentials();
+        let mut expired = self.0.lock().expired_credentials();
         if !expired.is_empty() {
             // A revocation says that the client is not wanted back.
             let revoked = node.revocations().await.unwrap_or_default();
@@ -123,18 +124,18 @@ impl History {
 
     /// Notes that an HTTP client has met the limit of connections or of waiting calls.
     pub(crate) fn note_refusal(&self) {
-        self.lock().refused_at_ms = Some(unix_ms());
+        self.0.lock().refused_at_ms = Some(unix_ms());
     }
 
     /// Whether that has happened lately.
     pub(crate) fn has_refused_clients(&self) -> bool {
-        let refused_at_ms = self.lock().refused_at_ms;
+        let refused_at_ms = self.0.lock().refused_at_ms;
         refused_at_ms.is_some_and(|at_ms| at_ms.abs_diff(unix_ms()) < REFUSAL_REMEMBERED_MS)
     }
 
     /// The addresses whose last dial was refused, with the reasons.
     pub(crate) fn refused_dials(&self) -> Vec<(SocketAddr, DialError)> {
-        let records = self.lock();
+        let records = self.0.lock();
         let refusals = records.refused_dials.iter();
         refusals
             .map(|(addr, (why, _))| (*addr, why.clone()))
@@ -144,7 +145,7 @@ impl History {
     /// Notes the queues' counts.
     pub(crate) fn sample(&self, queues: &[QueueInfo]) {
         let now_ms = unix_ms();
-        let mut records = self.lock();
+        let mut records = self.0.lock();
         records.prune(now_ms);
         let is_recent = |last: &Sample| last.at_ms.abs_diff(now_ms) < SAMPLE_INTERVAL_MS;
         if !records.samples.back().is_some_and(is_recent) {
@@ -166,7 +167,7 @@ impl History {
 
     /// The queues' counts in the oldest sample.
     pub(crate) fn earlier_attempts(&self) -> BTreeMap<String, Attempts> {
-        let records = self.lock();
+        let records = self.0.lock();
         let oldest = records.samples.front();
         oldest
             .map(|sample| sample.queues.clone())
@@ -176,7 +177,7 @@ impl History {
     /// Starts over from the list of members. It is unknown whether those that are missing from it have failed.
     async fn catch_up(&self, node: &Node) {
         let members = node.members().await;
-        let mut records = self.lock();
+        let mut records = self.0.lock();
         let mut missing = std::mem::take(&mut records.present);
         for member in &members {
             missing.remove(&member.id);
@@ -187,11 +188,6 @@ impl History {
         for member in &members {
             records.on_present(Known::from(member));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Records> {
-        // Each field is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,12 +16,12 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hyper::StatusCode;
 use rolecast::internal::{
-    AttemptOutcome, ForeignAttempt, JobExt as _, NodeExt as _, Share, WorkerExt as _, watch,
+    AttemptOutcome, ForeignAttempt, JobExt as _, Mutex, NodeExt as _, Share, WorkerExt as _, watch,
 };
 use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot};
@@ -374,7 +374,7 @@ impl Jobs {
             is_disowned: Arc::clone(&is_disowned),
             parts: Arc::new(PartReader::new(offer.job())),
         };
-        self.taken().insert(number, taken);
+        self.taken.lock().insert(number, taken);
         let share = self.shares.add(&worker.queue);
         let jobs = Arc::clone(self);
         let mut supervisor = Supervisor {
@@ -407,7 +407,7 @@ impl Jobs {
                 Some((job, cause)) => Box::pin(supervisor.wind_up(job, cause)).await,
                 None => {}
             }
-            jobs.taken().remove(&number);
+            jobs.taken.lock().remove(&number);
             drop(share);
         });
         let handoff = Handoff {
@@ -504,8 +504,7 @@ impl Jobs {
     }
 
     fn part_readers_of(&self, queue: &RoleName) -> Arc<PartReaders> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        let mut all = (self.part_readers.lock()).unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.part_readers.lock();
         all.retain(|_, readers| readers.strong_count() > 0);
         let readers = all.get(queue).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(queue.clone(), Arc::downgrade(&readers));
@@ -553,17 +552,12 @@ impl Jobs {
     }
 
     fn find(&self, number: u64) -> Result<TakenJob, Problem> {
-        self.taken().get(&number).cloned().ok_or_else(gone)
+        self.taken.lock().get(&number).cloned().ok_or_else(gone)
     }
 
     async fn send_update(&self, number: u64, update: JobUpdate) -> Result<(), Problem> {
         let updates = self.find(number)?.updates;
         updates.send(update).await.map_err(|_| gone())
-    }
-
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, TakenJob>> {
-        // A panic while the lock is held leaves a map that is still well-formed.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

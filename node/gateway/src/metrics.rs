@@ -10,10 +10,9 @@ pub(crate) mod recorder;
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rolecast::internal::{Memory, NodeExt as _, Share};
+use rolecast::internal::{Memory, Mutex, NodeExt as _, Share};
 use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleName};
 use serde_json::Value;
 
@@ -47,8 +46,7 @@ impl Counters {
 
     /// Adds the queues that recent scrapes have shown, so that a restart of their workers makes no counter fall or vanish, and no unknown gauge shows as 0.
     fn merge_with_previous(&self, now: Instant, present: Vec<QueueInfo>) -> Vec<QueueInfo> {
-        // The map is well-formed at every point.
-        let mut known = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.queues.lock();
         let mut earlier = std::mem::take(&mut *known);
         for mut queue in present {
             let before = earlier.remove(&queue.name);
@@ -94,8 +92,7 @@ impl Losses {
     pub(crate) fn count_skipped(&self, role: &RoleName, events: u64, lagged: u64) {
         self.lagged.fetch_add(lagged, Ordering::Relaxed);
         self.skipped.fetch_add(events, Ordering::Relaxed);
-        // The option is well-formed at every point.
-        let mut logged_at = (self.logged_at.lock()).unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = self.logged_at.lock();
         if logged_at.is_none_or(|at| at.elapsed() >= SKIPS_LOGGED_EVERY) {
             *logged_at = Some(Instant::now());
             tracing::warn!(%role, events, "a reader over HTTP has missed events, because it is too slow or has gone; with slow=wait, the senders wait for a slow reader");

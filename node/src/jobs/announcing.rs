@@ -4,7 +4,7 @@
 //! Registering a role changes the node's gossiped record, so the role is held only while the dispatcher is missing.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::BACKLOG_PREFIX;
@@ -16,6 +16,7 @@ use super::backlog::Backlog;
 use crate::InboxItem;
 use crate::node::layer::Core;
 use crate::runtime::encode;
+use crate::runtime::mutex::Mutex;
 
 /// While jobs wait, a query fails at least this often if there is no dispatcher.
 const ASKED_WITHIN: Duration = Duration::from_secs(3);
@@ -63,17 +64,10 @@ struct AnnouncementState {
     has_task: bool,
 }
 
-impl Announcement {
-    fn state(&self) -> MutexGuard<'_, AnnouncementState> {
-        // The state is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Backlog {
     /// Records whether a dispatcher has answered, and announces the backlog if none has.
     pub(super) fn record_query(self: &Arc<Self>, core: &Core, has_answered: bool) {
-        let mut state = self.announcement.state();
+        let mut state = self.announcement.0.lock();
         state.failed_at = (!has_answered).then(Instant::now);
         if !has_answered && !std::mem::replace(&mut state.has_task, true) {
             drop(state);
@@ -81,13 +75,13 @@ impl Backlog {
             let node = core.clone();
             core.spawn(async move {
                 announce(&backlog, &node).await;
-                backlog.announcement.state().has_task = false;
+                backlog.announcement.0.lock().has_task = false;
             });
         }
     }
 
     fn is_unserved(&self) -> bool {
-        let failed_at = self.announcement.state().failed_at;
+        let failed_at = self.announcement.0.lock().failed_at;
         failed_at.is_some_and(|at| at.elapsed() < ASKED_WITHIN) && !self.summary().is_empty()
     }
 }

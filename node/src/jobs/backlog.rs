@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ use crate::Channel;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
+use crate::runtime::mutex::Mutex;
 
 /// How long the task of an empty queue waits for the next job.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -64,7 +65,7 @@ pub(crate) struct Backlogs {
 impl Backlogs {
     /// Whether a job of this size would find room in a queue's backlog.
     pub(super) fn has_room(&self, core: &Core, queue: &RoleName, bytes: usize) -> bool {
-        let backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let backlogs = self.queues.lock();
         match backlogs.get(queue).and_then(Weak::upgrade) {
             Some(backlog) => backlog.capacity.admits(bytes),
             None => Capacity::new(core.memory()).admits(bytes),
@@ -73,13 +74,13 @@ impl Backlogs {
 
     /// The backlogs that are in use.
     pub(super) fn all(&self) -> Vec<Arc<Backlog>> {
-        let backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let backlogs = self.queues.lock();
         backlogs.values().filter_map(Weak::upgrade).collect()
     }
 
     /// The backlog of a queue.
     pub(crate) fn of(&self, core: &Core, queue: &RoleName) -> Arc<Backlog> {
-        let mut backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backlogs = self.queues.lock();
         if let Some(backlog) = backlogs.get(queue).and_then(Weak::upgrade) {
             return backlog;
         }
@@ -233,7 +234,7 @@ struct BacklogState {
 impl Backlog {
     /// A slot that a new job may use at once, because no other job waits.
     pub(super) fn take_free(&self) -> Option<Slot> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.waiting == 0).then(|| state.take_free())?
     }
 
@@ -277,7 +278,7 @@ impl Backlog {
     /// Takes a job out, unless it has got a slot.
     pub(crate) fn remove(&self, restriction: &Restriction, key: BacklogKey) {
         // Dropping a waiter may wake a task, so the lock is released first.
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let waiter = state.remove(restriction, key);
         let was_last = waiter.is_some() && state.waiting == 0;
         drop(state);
@@ -294,7 +295,7 @@ impl Backlog {
         restriction: Option<&Restriction>,
         slot_sender: SlotSender,
     ) -> BacklogKey {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.jobs += 1;
         let key = BacklogKey {
             priority: Reverse(priority),
@@ -400,7 +401,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                     }
                     // The pending query may list only the jobs that have just left, and then no grant answers it.
                     if has_got_slots {
-                        backlog.state().reported = None;
+                        backlog.state.lock().reported = None;
                         if backlog.has_more_urgent() {
                             break;
                         }
@@ -408,7 +409,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                 }
                 () = backlog.changed.notified() => {
                     // A node that stops could not return a slot that is granted for a withdrawn job.
-                    let is_withdrawn = reported_jobs > 0 && backlog.state().is_empty();
+                    let is_withdrawn = reported_jobs > 0 && backlog.state.lock().is_empty();
                     if is_withdrawn || backlog.has_more_urgent() || queries_in_flight == 0 {
                         break;
                     }
@@ -428,7 +429,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
 impl Backlog {
     /// Builds the next demand for the dispatcher: the priority and age of the most urgent jobs, without their payloads.
     fn demand(&self, now: Instant) -> Demand {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
         let mut heads: Vec<Head<'_>> = state.subqueues_heads(now).flatten().collect();
         heads.sort_by_key(|head| head.key);
@@ -474,7 +475,7 @@ impl Backlog {
 
     /// Whether a waiting job is more urgent than all reported ones.
     fn has_more_urgent(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let mut firsts = state
             .subqueues
             .values()
@@ -506,7 +507,7 @@ impl Backlog {
             .chain(for_suspects.map(|(index, worker)| slot(worker, true, index < shared)))
             .collect();
         if !slots.is_empty() {
-            self.state().alternatives = grants.alternatives;
+            self.state.lock().alternatives = grants.alternatives;
         }
         slots
     }
@@ -514,7 +515,7 @@ impl Backlog {
     /// Gives a slot to the most urgent job; returns false if none takes it.
     fn grant(&self, slot: Slot) -> bool {
         loop {
-            let next = self.state().take_next(slot);
+            let next = self.state.lock().take_next(slot);
             let Some((key, waiter)) = next else {
                 return false;
             };
@@ -531,7 +532,7 @@ impl Backlog {
         if slot.until <= now {
             return;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let until = slot.until.max(state.renewed_until.unwrap_or(now));
         let needs_renewal = !slot.is_granted
             && until < now + RENEWED_AHEAD
@@ -565,7 +566,7 @@ impl Backlog {
         core.spawn(async move {
             if let Some(time) = request_renewal(&dispatcher).await {
                 // The time counts from the request, so a slow answer does not prolong the reuse.
-                backlog.state().renewed_until = Some(asked_at + time);
+                backlog.state.lock().renewed_until = Some(asked_at + time);
             }
         });
     }
@@ -573,7 +574,7 @@ impl Backlog {
     /// Gives a slot to the next job, or keeps it for reuse until it expires.
     pub(crate) fn offer(&self, slot: Slot) {
         if !self.grant(slot) && slot.may_be_used_again() && !slot.is_for_suspect {
-            self.state().free.push(slot);
+            self.state.lock().free.push(slot);
         }
     }
 
@@ -586,7 +587,7 @@ impl Backlog {
     ) -> Decision {
         match outcome {
             Outcome::Done(_) => lifecycle.on_outcome(outcome, &[], 0),
-            _ => lifecycle.on_outcome(outcome, &self.state().alternatives, jitter(core)),
+            _ => lifecycle.on_outcome(outcome, &self.state.lock().alternatives, jitter(core)),
         }
     }
 
@@ -597,7 +598,7 @@ impl Backlog {
             return;
         }
         let _counted = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.retrying += 1;
             state.jobs += 1;
             let number = state.jobs;
@@ -618,7 +619,7 @@ impl Backlog {
 
     /// Counts a keyed job as waiting, until the guard is dropped.
     pub(super) fn count_keyed(&self, key: JobKey, since: Instant) -> CountGuard<'_> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.jobs += 1;
         let number = state.jobs;
         state.keyed.insert(number, (key, since));
@@ -631,7 +632,7 @@ impl Backlog {
 
     /// Summarises the waiting jobs.
     pub(super) fn summary(&self) -> BacklogSummary {
-        let state = self.state();
+        let state = self.state.lock();
         let keyed = state.keyed.values();
         let oldest = keyed.clone().map(|(_, since)| *since).chain(state.oldest());
         BacklogSummary {
@@ -651,7 +652,7 @@ impl Backlog {
 
     /// Ends the task if no job waits.
     fn end_if_idle(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.has_task = !state.is_empty();
         state.reported = None;
         !state.has_task
@@ -659,17 +660,12 @@ impl Backlog {
 
     /// Fails all waiting jobs, because the node is closed.
     fn end(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.has_task = false;
         state.waiting = 0;
         let waiting = std::mem::take(&mut state.subqueues);
         drop(state);
         drop(waiting);
-    }
-
-    fn state(&self) -> MutexGuard<'_, BacklogState> {
-        // A panic while the lock is held leaves a list that is still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -782,7 +778,7 @@ pub(super) struct CountGuard<'a> {
 
 impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.backlog.state();
+        let mut state = self.backlog.state.lock();
         if self.is_keyed {
             state.keyed.remove(&self.number);
         } else {

@@ -4,7 +4,7 @@
 //! One task reads the role's inbox, and hands each job to the worker for which it was granted.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Right, RoleName};
@@ -22,6 +22,7 @@ use super::worker::{Client, ReadyJob, WorkerState};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::encode;
+use crate::runtime::mutex::Mutex;
 use crate::{Inbox, InboxItem, Message, Responder};
 
 /// The most inbox items that one turn handles.
@@ -55,7 +56,7 @@ impl Crews {
         queue: &RoleName,
         create: impl FnOnce(Arc<Crew>, u16) -> WorkerState,
     ) -> Result<Member, RegisterError> {
-        let mut crews = self.lock();
+        let mut crews = self.0.lock();
         let crew = crews.entry(queue.clone()).or_insert_with(|| {
             Arc::new(Crew {
                 core: core.clone(),
@@ -67,7 +68,7 @@ impl Crews {
                 inbox: OnceLock::new(),
             })
         });
-        let mut workers = crew.workers();
+        let mut workers = crew.workers.lock();
         // If the numbers have no gap, the search skips them,
         // or starting many workers would take quadratic time.
         let is_dense = workers
@@ -86,14 +87,9 @@ impl Crews {
 
     /// Whether a worker of this queue takes jobs, other than the one with this number.
     pub(super) fn has_open_worker(&self, queue: &RoleName, except: u16) -> bool {
-        let crew = self.lock().get(queue).cloned();
+        let crew = self.0.lock().get(queue).cloned();
         let workers = crew.map(|crew| crew.all()).unwrap_or_default();
         (workers.iter()).any(|worker| worker.id.number != except && worker.is_open())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<RoleName, Arc<Crew>>> {
-        // The map is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -102,8 +98,8 @@ impl Drop for Member {
         let Member(worker) = self;
         worker.stop();
         let crew = &worker.crew;
-        let mut crews = crew.core.backlogs().crews.lock();
-        let mut workers = crew.workers();
+        let mut crews = crew.core.backlogs().crews.0.lock();
+        let mut workers = crew.workers.lock();
         workers.remove(&worker.id.number);
         if workers.is_empty() {
             crews.remove(&crew.queue);
@@ -204,7 +200,8 @@ impl Crew {
     /// The worker with this number. For any other, the one that the dispatcher would have chosen.
     fn choose(&self, number: u16, now: Instant) -> Option<Arc<WorkerState>> {
         if let Some(worker) = self
-            .workers()
+            .workers
+            .lock()
             .get(&number)
             .filter(|_| number != WorkerId::ANY)
         {
@@ -228,12 +225,7 @@ impl Crew {
     }
 
     fn all(&self) -> Vec<Arc<WorkerState>> {
-        self.workers().values().cloned().collect()
-    }
-
-    fn workers(&self) -> MutexGuard<'_, BTreeMap<u16, Arc<WorkerState>>> {
-        // The map is well-formed at every point.
-        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.workers.lock().values().cloned().collect()
     }
 }
 
@@ -287,7 +279,7 @@ impl WorkerState {
                     Err(responder) => {
                         // The dispatcher counts a grant as in flight
                         // until its job arrives, even if refused.
-                        self.lock().on_arrived(header, &content);
+                        self.inner.lock().on_arrived(header, &content);
                         self.changed.notify_one();
                         send_reply(responder, &JobReply::Busy);
                     }

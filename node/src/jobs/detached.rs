@@ -222,7 +222,7 @@ impl WorkerState {
     ) {
         let from = retries.origin;
         let Some(detached) = Detached::new(self, header, retries, content.clone()) else {
-            self.lock().on_arrived(header, &content);
+            self.inner.lock().on_arrived(header, &content);
             self.changed.notify_one();
             return send_reply(responder, &JobReply::Busy);
         };

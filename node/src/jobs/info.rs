@@ -1,7 +1,6 @@
 //! The state of queues and their workers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use super::dispatching::dispatcher_channel;
 use super::packet::WorkerRequest;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
+use crate::runtime::mutex::Mutex;
 use crate::runtime::{decode, encode};
 use crate::{Channel, Node};
 
@@ -176,8 +176,7 @@ pub(super) struct SeenTotals(Mutex<BTreeMap<RoleName, (Totals, Instant)>>);
 impl SeenTotals {
     /// Adds a status to the totals, and returns the numbers of completed and of failed jobs.
     fn observe(&self, queue: &RoleName, status: &QueueStatus) -> (u64, u64) {
-        // A panic while the lock is held leaves counts that are still well-formed.
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.0.lock();
         let (mut totals, _) = queues
             .remove(queue)
             .unwrap_or((Totals::default(), Instant::now()));

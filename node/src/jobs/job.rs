@@ -1,7 +1,7 @@
 //! A running job, from when the worker's program takes it until its outcome is sent.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use super::worker::WorkerState;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard, header_getter};
 use crate::runtime::clock::deadline_in;
+use crate::runtime::mutex::Mutex;
 use crate::{Headers, Replying, Responder};
 
 /// The grace period after the time limit, after which the job fails without the program. A program that stops within it does not overlap with the retry.
@@ -83,7 +84,7 @@ impl Job {
             ReplyTo::Leased(lease) => Some(Arc::clone(lease)),
             _ => None,
         };
-        let reply_to = Arc::new(SharedReplyTo(Mutex::new(Some(reply_to))));
+        let reply_to = Arc::new(Mutex::new(Some(reply_to)));
         Job {
             _busy: worker.core.mark_busy(),
             _unfinished: (!header.is_awaited).then(|| worker.core.delay_shutdown()),
@@ -522,7 +523,7 @@ fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: Outcome) {
 impl WorkerState {
     /// Frees the slot of a finished job, and counts its outcome.
     pub(super) fn record_outcome(&self, outcome: &Outcome, reserves_slot: bool) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if reserves_slot {
             inner.reserved.push_back(Instant::now() + SLOT_RESERVED_FOR);
         }
@@ -543,12 +544,12 @@ impl WorkerState {
 
     /// Keeps the slot of a timed-out job occupied while the program runs it, until [`WorkerState::release_slot`].
     fn hold_slot(&self) {
-        self.lock().report.running += 1;
+        self.inner.lock().report.running += 1;
     }
 
     /// Frees the slot of a running job, and requeues the job.
     fn release_slot(self: &Arc<Self>, job: ReplyTo, outcome: Outcome) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.report.running = inner.report.running.saturating_sub(1);
         drop(inner);
         self.send_outcome(job, outcome);
@@ -587,14 +588,7 @@ pub(super) enum ReplyTo {
 }
 
 /// `None` once the job has ended. Shared, because either the program or the time limit may end it.
-struct SharedReplyTo(Mutex<Option<ReplyTo>>);
-
-impl SharedReplyTo {
-    fn lock(&self) -> MutexGuard<'_, Option<ReplyTo>> {
-        // The option is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+type SharedReplyTo = Mutex<Option<ReplyTo>>;
 
 /// The time limit of one job.
 struct TimeLimit {

@@ -16,7 +16,7 @@ mod worker;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -28,7 +28,6 @@ use rolecast_queue::{
     Lifecycle, Locate, Location, Outcome, QueueHead, Restriction, RetryPolicy, RunId, WorkerId,
 };
 use tokio::io::AsyncRead;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::attempt::jitter;
@@ -42,6 +41,7 @@ use super::workers_channel;
 use crate::error::NotSent;
 use crate::node::layer::Draft;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::mutex::Mutex;
 use crate::{Envelope, Headers, Outgoing};
 
 pub(super) use assembly::Assembly;
@@ -136,9 +136,9 @@ pub struct KeyedJob {
     timeout: Duration,
     /// Whether the parts count only while this client waits for the result.
     is_conditional: bool,
-    state: Arc<Mutex<ClientState>>,
+    state: Arc<tokio::sync::Mutex<ClientState>>,
     /// Apart from `state`, which is locked while a part is sent. `None` until this client takes part in a job.
-    lifecycle: Arc<std::sync::Mutex<Option<ShownLifecycle>>>,
+    lifecycle: Arc<Mutex<Option<ShownLifecycle>>>,
 }
 
 /// The pause after a dispatcher has found no worker.
@@ -423,10 +423,7 @@ impl KeyedJob {
     /// Where the job is in its lifecycle, as far as this client has taken part in it.
     #[must_use]
     pub fn job_status(&self) -> JobStatus {
-        let lifecycle = self
-            .lifecycle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let lifecycle = self.lifecycle.lock();
         lifecycle
             .as_ref()
             .map(ShownLifecycle::status)
@@ -556,11 +553,7 @@ impl KeyedJob {
     }
 
     fn with_shown_lifecycle<T>(&self, act: impl FnOnce(&mut ShownLifecycle) -> T) -> T {
-        // A lifecycle is well-formed at every point.
-        let mut shown = self
-            .lifecycle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut shown = self.lifecycle.lock();
         act(shown.get_or_insert_with(|| ShownLifecycle {
             lifecycle: Lifecycle::new(self.policy()),
             due: None,

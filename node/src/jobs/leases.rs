@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use crate::Responder;
 use crate::error::ReplyError;
 use crate::node::layer::ShutdownGuard;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::mutex::Mutex;
 
 /// How long a worker that drains waits for an outcome to be stored.
 const DRAINS_WITHIN: Duration = Duration::from_secs(10);
@@ -61,6 +62,7 @@ pub(crate) struct Lease {
     worker: Arc<WorkerState>,
     /// See [`Worker::set_margin`](super::Worker::set_margin).
     margin: Option<Duration>,
+    /// No other lock is taken while this one is held.
     state: Mutex<State>,
     changed: Notify,
 }
@@ -104,12 +106,12 @@ impl Leases {
         responder: Responder,
     ) -> Result<Arc<Lease>, Responder> {
         let key = (terms.attempt, terms.secret);
-        let margin = worker.lock().margin;
-        let mut table = self.table();
+        let margin = worker.inner.lock().margin;
+        let mut table = self.table.lock();
         // This node may be about to hand in the result of an earlier attempt.
         let is_done = terms.attempt.number > 1
             && at_position(&table.ended, terms.attempt.position)
-                .any(|own| own.consumer == consumer && own.state().has_result());
+                .any(|own| own.consumer == consumer && own.state.lock().has_result());
         if is_done || table.is_closed || table.running.contains_key(&key) {
             return Err(responder);
         }
@@ -151,7 +153,7 @@ impl Leases {
     pub(super) fn cancel(&self, queue: &RoleName, attempt: AttemptId) -> bool {
         let is_meant =
             |own: &&Arc<Lease>| own.terms.attempt == attempt && own.worker.queue == *queue;
-        let lease = at_position(&self.table().running, attempt.position)
+        let lease = at_position(&self.table.lock().running, attempt.position)
             .find(is_meant)
             .cloned();
         lease
@@ -160,12 +162,12 @@ impl Leases {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.table().guard.is_none()
+        self.table.lock().guard.is_none()
     }
 
     /// Does what time alone calls for. It must not wait for the keepers.
     pub(crate) fn review(&self, now: Time) {
-        let table = self.table();
+        let table = self.table.lock();
         let all = Vec::from_iter(table.running.values().chain(table.ended.values()).cloned());
         // A review may end its lease, which locks the table.
         drop(table);
@@ -174,7 +176,7 @@ impl Leases {
 
     /// The claims and the renewals that are due.
     pub(crate) fn renewals(&self, now: Time) -> Vec<(Arc<Lease>, News)> {
-        let table = self.table();
+        let table = self.table.lock();
         let all = table.running.values();
         all.filter_map(|own| own.renewal(now).map(|news| (Arc::clone(own), news)))
             .collect()
@@ -182,7 +184,7 @@ impl Leases {
 
     /// The outcomes that are not known to be stored.
     pub(crate) fn outcomes(&self) -> Vec<Arc<Lease>> {
-        self.table().ended.values().cloned().collect()
+        self.table.lock().ended.values().cloned().collect()
     }
 
     /// The node has closed.
@@ -191,7 +193,7 @@ impl Leases {
             is_closed: true,
             ..Table::default()
         };
-        let table = std::mem::replace(&mut *self.table(), closed);
+        let table = std::mem::replace(&mut *self.table.lock(), closed);
         table
             .running
             .values()
@@ -212,10 +214,11 @@ impl Leases {
     /// Moves a lease that does not run any more to the outcomes, or forgets it.
     fn file(&self, lease: &Arc<Lease>) {
         let key = (lease.terms.attempt, lease.terms.secret);
-        let mut table = self.table();
+        let mut table = self.table.lock();
         table.running.remove(&key);
         let is_waiting = lease
-            .state()
+            .state
+            .lock()
             .ending
             .as_ref()
             .is_some_and(|own| own.answer.is_none());
@@ -235,34 +238,29 @@ impl Leases {
             }
         }
     }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        // The maps are well-formed at every point.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The program's side.
 impl Lease {
     pub(super) fn may_begin(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         !state.is_claiming
             && state.ends_at.is_none()
             && (!self.terms.needs_claim() || self.now() < state.valid_until)
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.state().ends_at.is_some()
+        self.state.lock().ends_at.is_some()
     }
 
     pub(super) fn is_disowned(&self) -> bool {
-        self.state().is_disowned
+        self.state.lock().is_disowned
     }
 
     /// The secret, for a program in another process. The leader has to learn of that before this node can die.
     pub(super) fn share(&self, time_limit: Option<Duration>) -> u64 {
         let now = self.now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_known = true;
         state.renew_at = now;
         state.time_limit = time_limit.map(|limit| (now, limit));
@@ -272,12 +270,12 @@ impl Lease {
     /// Leaves the attempt to a program in another process, which renews and ends it through any node. Cancel safe.
     pub(super) async fn detach(self: &Arc<Self>) {
         let is_known = self.wait_for(|| {
-            let state = self.state();
+            let state = self.state.lock();
             (state.outlives_node || state.ends_at.is_some()).then_some(())
         });
         let deadline = deadline_in(DETACHES_WITHIN);
         self.worker.core.timeout_at(deadline, is_known).await;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.ending.get_or_insert(Ending {
             outcome: Outcome::Lost,
             at: self.now(),
@@ -342,14 +340,14 @@ impl Lease {
         };
         tokio::select! {
             biased;
-            answer = self.wait_for(|| self.state().ending.as_ref()?.answer.clone()) => answer,
+            answer = self.wait_for(|| self.state.lock().ending.as_ref()?.answer.clone()) => answer,
             () = drained => Err(ReplyError::NotStored),
         }
     }
 
     /// Records the outcome, and returns the reply to send. Only a result replaces an end without the program.
     fn end(self: &Arc<Self>, outcome: Outcome) -> Option<(Responder, Bytes)> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let outcome = match outcome {
             // The keepers would drop the rest.
             Outcome::Done(_) if self.consumer.name != DEFAULT_CONSUMER => {
@@ -407,7 +405,7 @@ impl Lease {
 /// The keepers' side.
 impl Lease {
     fn renewal(&self, now: Time) -> Option<News> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.ending.is_some() || !state.is_claiming && now < state.renew_at {
             return None;
         }
@@ -436,7 +434,7 @@ impl Lease {
 
     /// The report of an attempt that has ended.
     pub(crate) fn outcome(&self) -> Option<News> {
-        let state = self.state();
+        let state = self.state.lock();
         let ending = state.ending.as_ref().filter(|own| own.answer.is_none())?;
         Some(if ending.is_replied {
             News::Replied {
@@ -458,7 +456,7 @@ impl Lease {
             // Nothing is granted, so the report stays due and is sent again.
             Verdict::Missing if is_renewal => {}
             Verdict::Over if is_renewal => {
-                self.state().is_disowned = true;
+                self.state.lock().is_disowned = true;
                 self.stop(Duration::ZERO);
             }
             _ if is_renewal => {
@@ -467,7 +465,7 @@ impl Lease {
                 }
                 self.on_renewed(sent_at);
                 if matches!(news, News::Renew { outlives_node, .. } if *outlives_node) {
-                    self.state().outlives_node = true;
+                    self.state.lock().outlives_node = true;
                     self.changed.notify_waiters();
                 }
             }
@@ -479,7 +477,7 @@ impl Lease {
 
     /// The keepers will never take its reports.
     pub(crate) fn give_up(self: &Arc<Self>, cause: &str) {
-        let is_result = self.state().has_result();
+        let is_result = self.state.lock().has_result();
         if is_result {
             let node = self.worker.core.id().to_string();
             metrics::counter!("rolecast_kept_results_lost_total", "node" => node).increment(1);
@@ -493,7 +491,7 @@ impl Lease {
     }
 
     fn on_renewed(&self, sent_at: Time) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let had_lapsed = self.now() >= state.valid_until;
         state.valid_until = sent_at + self.terms.valid_for();
         let was_claiming = std::mem::take(&mut state.is_claiming);
@@ -510,7 +508,8 @@ impl Lease {
 
     fn note_unreplied(&self) {
         if self
-            .state()
+            .state
+            .lock()
             .ending
             .as_mut()
             .is_some_and(|own| std::mem::take(&mut own.is_replied))
@@ -521,7 +520,7 @@ impl Lease {
 
     /// Ends the wait of an outcome, unless a result has replaced that since it was reported.
     fn answer(self: &Arc<Self>, is_result: bool, answer: Result<(), ReplyError>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_current = state.has_result() == is_result;
         let Some(ending) = state.ending.as_mut().filter(|_| is_current) else {
             return;
@@ -538,7 +537,7 @@ impl Lease {
     }
 
     fn review(self: &Arc<Self>, now: Time) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(ending) = &mut state.ending {
             let is_overdue = ending.answer.is_none() && now >= ending.at + OCCUPIES_AFTER;
             if is_overdue && !std::mem::replace(&mut ending.occupies_slot, true) {
@@ -561,7 +560,7 @@ impl Lease {
     /// Tells the program to stop within this time.
     fn stop(&self, within: Duration) {
         let at = self.now() + within;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.ends_at = Some(state.ends_at.map_or(at, |earlier| earlier.min(at)));
         drop(state);
         self.changed.notify_waiters();
@@ -575,12 +574,6 @@ impl Lease {
 
     fn leases(&self) -> &Leases {
         self.worker.core.leases()
-    }
-
-    /// No other lock is taken while this one is held.
-    fn state(&self) -> MutexGuard<'_, State> {
-        // The state is well-formed at every point.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,7 +7,7 @@
 mod handle;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ use super::reporting;
 use super::timing::Timing;
 use crate::error::RegisterError;
 use crate::node::layer::Core;
+use crate::runtime::mutex::Mutex;
 use crate::runtime::watch;
 use crate::{Channel, Responder};
 
@@ -72,7 +73,7 @@ pub(super) struct WorkerState {
     pub(super) runs: Timing,
     /// Whether the worker has stopped.
     pub(super) is_stopped: watch::Sender<bool>,
-    inner: Mutex<Inner>,
+    pub(super) inner: Mutex<Inner>,
     /// Signalled when the next report may have changed.
     pub(super) changed: Notify,
 }
@@ -193,7 +194,7 @@ impl WorkerState {
         let member = core.backlogs().crews.join(core, &queue, create)?;
         let worker = Arc::clone(&member.0);
         worker.crew.start(role).await?;
-        let mut inner = worker.lock();
+        let mut inner = worker.inner.lock();
         // The worker has had no slots so far, so a start that is cancelled takes no jobs.
         inner.at_once = config.at_once;
         // A worker starts on the assumption that the program wants jobs.
@@ -207,7 +208,7 @@ impl WorkerState {
 impl WorkerState {
     /// Queues a job for the program, or refuses it if no slot is free.
     pub(super) fn admit(self: &Arc<Self>, job: ReadyJob, now: Instant) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.on_arrived(job.header, &job.content);
         if inner.free(now) == 0 || job.content.has_lost_worker {
             drop(inner);
@@ -230,7 +231,7 @@ impl WorkerState {
 
     /// A job that has waited for its lease is ready.
     pub(super) fn on_claimed(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Polling::Asked { away_at } = &mut inner.polling {
             away_at.get_or_insert(Instant::now() + POLL_GRACE);
         }
@@ -239,7 +240,7 @@ impl WorkerState {
     }
 
     pub(super) fn count_unstored(&self, change: i32) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         // A lease calls this outside its lock, so a decrement can overtake its increment.
         inner.unstored = inner.unstored.wrapping_add_signed(change);
         drop(inner);
@@ -249,7 +250,7 @@ impl WorkerState {
     /// Takes the next job that is ready. If there is none, the program counts as `polling`.
     fn poll_job(self: &Arc<Self>, cx: &Context<'_>, polling: Polling) -> Poll<Option<Job>> {
         let now = Instant::now();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if inner.attention(now) != Attention::Waiting {
             self.changed.notify_one();
         }
@@ -295,7 +296,7 @@ impl WorkerState {
 
     /// The program has dropped a job.
     pub(super) fn forget_job(&self, number: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let job = inner.taken.remove(&number);
         let was_suspect = job.as_ref().is_some_and(|job| job.is_suspect);
         inner.isolated -= u32::from(job.is_some_and(|job| job.is_isolated));
@@ -311,7 +312,7 @@ impl WorkerState {
 
     /// The keepers list the kept jobs.
     pub(super) fn running_jobs(&self, count_max: usize) -> Vec<JobInfo> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let in_memory = inner.taken.values().filter(|job| !job.is_kept);
         let listed = in_memory.take(count_max).map(|taken| {
             let mut job = JobInfo::default();
@@ -333,7 +334,7 @@ impl WorkerState {
 
     /// Requeues the ready jobs that the program is not about to take.
     pub(super) fn requeue_unclaimed(self: &Arc<Self>, now: Instant) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let has_slot = inner.report.running < inner.at_once && !inner.is_gated;
         let is_held = has_slot && inner.held_until.is_some_and(|until| now < until);
         if inner.attention(now) != Attention::Waiting && !is_held {
@@ -353,13 +354,13 @@ impl WorkerState {
 
     /// Whether it takes jobs when its program asks.
     pub(super) fn is_open(&self) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         !inner.is_stopped && !inner.is_gated
     }
 
     /// Orders the workers of a crew for a job that names none. The best one is the greatest.
     pub(super) fn rank(&self, now: Instant) -> impl Ord + use<> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let free = inner.free(now);
         let is_waiting = free > 0 && inner.attention(now) == Attention::Waiting;
         (
@@ -372,7 +373,7 @@ impl WorkerState {
 
     /// The free slots that are not reserved for a client.
     fn unreserved(&self, now: Instant) -> u32 {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         while inner.reserved.front().is_some_and(|until| *until <= now) {
             inner.reserved.pop_front();
         }
@@ -391,7 +392,7 @@ impl WorkerState {
 
     /// Stops accepting jobs, and requeues those that the program has not taken.
     pub(super) fn stop(self: &Arc<Self>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.is_stopped = true;
         let waiting = std::mem::take(&mut inner.waiting);
         wake(inner);
@@ -402,7 +403,7 @@ impl WorkerState {
 
     pub(super) fn report(&self, now: Instant) -> (WorkerReport, ReportDetails) {
         let free = self.unreserved(now);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.details.is_away = inner.attention(now) == Attention::Away;
         let report = WorkerReport {
             free,
@@ -426,7 +427,7 @@ impl WorkerState {
 
     /// When the report may change without any event.
     pub(super) fn changes_at(&self, now: Instant) -> Option<Instant> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let reserved = inner.reserved.front().copied();
         let times = [inner.grace_ends_at(), inner.held_until, reserved];
         times.into_iter().flatten().filter(|at| *at > now).min()
@@ -434,12 +435,7 @@ impl WorkerState {
 
     /// Whether the worker has stopped, and all its jobs have ended.
     pub(super) fn is_drained(&self) -> bool {
-        self.lock().is_drained()
-    }
-
-    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic while the lock is held leaves a list that is still well-formed.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().is_drained()
     }
 }
 

@@ -350,7 +350,7 @@ impl DeliveryTask {
             return backlog.offer(slot);
         };
         // A leader that has stalled may have been replaced, and the message finished since.
-        if !core.keepers().pulse().has_run_since(offer.offered_at) {
+        if !core.keepers().pulse.lock().has_run_since(offer.offered_at) {
             backlog.offer(slot);
             return self.retract(position);
         }

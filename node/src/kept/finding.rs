@@ -4,12 +4,10 @@
 //! So while the keepers are down, a message is known not to be stored.
 //! A node keeps using the same store while any keeper has it, or while another store's leader remembers it as a rival.
 
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_kept::{Affiliation, KeeperStatus, Participation, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::client::ask;
@@ -19,6 +17,7 @@ use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::encode;
 use crate::runtime::future_set::FutureSet;
+use crate::runtime::mutex::Mutex;
 
 /// The timeout of a query for a keeper's status.
 const STATUS_WITHIN: Duration = Duration::from_millis(750);
@@ -37,9 +36,9 @@ pub(super) struct Probe {
 /// What a node knows of the leader.
 #[derive(Default)]
 pub(super) struct KnownLeader {
-    known: std::sync::Mutex<Known>,
+    known: Mutex<Known>,
     /// Locked during a search. It holds the last failure, which is also returned to the queries that waited for that search.
-    search: Mutex<Option<(Instant, KeptError)>>,
+    search: tokio::sync::Mutex<Option<(Instant, KeptError)>>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -54,12 +53,12 @@ struct Known {
 impl KnownLeader {
     pub(super) fn of_store(store: u64) -> Self {
         let leader = KnownLeader::default();
-        leader.known().store = Some(store);
+        leader.known.lock().store = Some(store);
         leader
     }
 
     pub(super) async fn find(&self, core: &Core, deadline: Instant) -> Result<NodeId, KeptError> {
-        let known = || self.known().node;
+        let known = || self.known.lock().node;
         if let Some(node) = known() {
             return Ok(node);
         }
@@ -76,7 +75,7 @@ impl KnownLeader {
             let own = self.store().or_else(|| store_of_own_keeper(core));
             match search(core, own).await {
                 Ok(leader) => {
-                    *self.known() = Known {
+                    *self.known.lock() = Known {
                         node: Some(leader.node),
                         store: leader.store().or(own),
                         delay: leader.delay(),
@@ -98,27 +97,22 @@ impl KnownLeader {
 
     /// The id of the last store that this node has used.
     pub(super) fn store(&self) -> Option<u64> {
-        self.known().store
+        self.known.lock().store
     }
 
     /// How much later than usual the leader may answer.
     pub(super) fn delay(&self) -> Duration {
-        self.known().delay
+        self.known.lock().delay
     }
 
     /// Halves the delay, because the disks may have recovered. If they have not, a query times out, and the next search restores the delay.
     pub(super) fn on_quick_answer(&self) {
-        self.known().delay /= 2;
+        self.known.lock().delay /= 2;
     }
 
     /// Stops using a keeper, unless another query has found the next leader already.
     pub(super) fn forget(&self, node: NodeId) {
-        self.known().node.take_if(|known| *known == node);
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        // Its fields are well-formed at every point.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock().node.take_if(|known| *known == node);
     }
 }
 
@@ -153,7 +147,7 @@ impl Probe {
 
 /// The store of a working keeper on this node, if it has held messages.
 fn store_of_own_keeper(core: &Core) -> Option<u64> {
-    let own = core.keepers().own();
+    let own = core.keepers().own.lock();
     let status = own.as_ref().filter(|status| status.trouble.is_none())?;
     status
         .affiliation

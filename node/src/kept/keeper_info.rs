@@ -128,8 +128,8 @@ impl Node {
     #[must_use]
     pub fn own_keeper(&self) -> Option<KeeperInfo> {
         let core = self.core();
-        let mut status = core.keepers().own().clone()?;
-        let pulse = core.keepers().pulse();
+        let mut status = core.keepers().own.lock().clone()?;
+        let pulse = core.keepers().pulse.lock();
         if pulse.hangs() {
             pulse.mark_stalled(&mut status);
         }

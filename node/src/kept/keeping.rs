@@ -195,8 +195,8 @@ impl KeeperTask {
     /// The last published status, if the disk is too slow for the thread to answer in time.
     fn status_if_slow(&self) -> Option<KeeperStatus> {
         let keepers = self.core.keepers();
-        let mut status = keepers.own().clone()?;
-        let pulse = keepers.pulse();
+        let mut status = keepers.own.lock().clone()?;
+        let pulse = keepers.pulse.lock();
         if pulse.is_stalled() {
             pulse.mark_stalled(&mut status);
         }
@@ -205,7 +205,7 @@ impl KeeperTask {
 
     /// Logs once that the keeper's thread hangs, which the thread cannot do itself.
     fn log_hang(&mut self) {
-        let pulse = self.core.keepers().pulse();
+        let pulse = self.core.keepers().pulse.lock();
         let cause = pulse.hangs().then(|| pulse.cause());
         drop(pulse);
         if !std::mem::replace(&mut self.is_hang_logged, cause.is_some())

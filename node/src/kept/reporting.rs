@@ -3,7 +3,7 @@
 //! Renewals and outcomes travel separately, so that a large result delays no lease.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_kept::{
@@ -181,12 +181,7 @@ async fn ask(core: &Core, reports: Reports, is_urgent: bool) -> Result<Vec<Verdi
     let mut attempts = Attempts::new();
     attempts.is_urgent = is_urgent;
     attempts.leader = Some({
-        // The map is well-formed at every point.
-        let mut known = core
-            .keepers()
-            .leaders_by_store
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut known = core.keepers().leaders_by_store.lock();
         Arc::clone(
             known
                 .entry(store)

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +31,7 @@ use crate::electors::{KeeperNeeds, OwnSeat, Seating};
 use crate::error::StartError;
 use crate::node::layer::{Core, check_directory};
 use crate::runtime::memory::{Charge, Share};
+use crate::runtime::mutex::Mutex;
 use crate::runtime::{decode, encode};
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
@@ -253,7 +254,7 @@ impl Inputs {
         id: &ConsumerId,
         events: &mut Vec<(AttemptId, AttemptEvent)>,
     ) -> usize {
-        let mut deferred = self.deferred();
+        let mut deferred = self.deferred.lock();
         let held = deferred.entry(id.clone()).or_default();
         held.append(events);
         held.len()
@@ -261,15 +262,10 @@ impl Inputs {
 
     pub(super) fn send_deferred(&self) {
         // The lock is held until all are sent, so that no other task's input overtakes them.
-        let mut deferred = self.deferred();
+        let mut deferred = self.deferred.lock();
         while let Some((id, events)) = deferred.pop_first() {
             self.push(Input::Attempts(id, events));
         }
-    }
-
-    fn deferred(&self) -> MutexGuard<'_, DeferredEvents> {
-        // The map is well-formed at every point.
-        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn push(&self, input: Input) {
@@ -299,7 +295,7 @@ pub(super) fn spawn(
 ) -> io::Result<Inputs> {
     let (sender, inputs) = mpsc::channel();
     let waiting_bytes = Arc::new(AtomicUsize::new(0));
-    core.keepers().pulse().meter = Arc::clone(&store.meter);
+    core.keepers().pulse.lock().meter = Arc::clone(&store.meter);
     let mut thread = KeeperThread {
         store,
         memory: core.memory().charge(Share::Store, 0),
@@ -590,7 +586,7 @@ impl KeeperThread {
 
     fn carry_out(&mut self) {
         let longest_turn = self.store.keeper.as_ref().map(Keeper::longest_turn);
-        (self.core.keepers().pulse()).on_turn(longest_turn.unwrap_or_default());
+        (self.core.keepers().pulse.lock()).on_turn(longest_turn.unwrap_or_default());
         let mut packets: BTreeMap<NodeId, Packet> = BTreeMap::new();
         // The task ends only with its node.
         let tell = |event| drop(self.events.send(event));
@@ -715,7 +711,7 @@ impl KeeperThread {
             is_retired: participation == Some(Participation::Retired),
             delays_shutdown: keeper.is_some_and(Keeper::is_needed_to_shrink),
         });
-        *self.core.keepers().own() = Some(status);
+        *self.core.keepers().own.lock() = Some(status);
     }
 }
 

@@ -14,7 +14,7 @@ pub(crate) mod upload;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::{fmt, io};
 
@@ -27,6 +27,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use crate::messaging::headers::header_getter;
 use crate::messaging::inbox::message::{Message, MessageId, Source};
 use crate::node::shared::Shared;
+use crate::runtime::mutex::Mutex;
 
 /// Why a large payload did not arrive completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -265,7 +266,7 @@ pub struct PayloadReader {
 
 impl PayloadReader {
     pub(crate) fn new(source: Arc<Source>, download: Arc<Download>) -> Self {
-        download.lock().role = Some(source.role().clone());
+        download.state.lock().role = Some(source.role().clone());
         let rest = Bytes::new();
         PayloadReader {
             source,
@@ -426,7 +427,7 @@ pub(crate) enum DownloadWait {
 impl Download {
     /// Appends a chunk. Returns a ticket to give back at once, if any: this chunk's if the reader has gone, or the previous chunk's.
     pub(crate) fn push(&self, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.abandoned {
             return Some(ticket);
         }
@@ -441,7 +442,7 @@ impl Download {
 
     /// Keeps the payload flowing before it is read: from here on, all chunks but the last count as taken.
     fn gather(&self, shared: &Shared) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if std::mem::replace(&mut state.gathers, true) {
             return;
         }
@@ -456,7 +457,7 @@ impl Download {
 
     /// Lets the last chunk that has arrived count as taken.
     fn take_last_chunk(&self, shared: &Shared) {
-        let ticket = (self.lock().chunks.back_mut()).and_then(|(_, ticket)| ticket.take());
+        let ticket = (self.state.lock().chunks.back_mut()).and_then(|(_, ticket)| ticket.take());
         if let Some(ticket) = ticket {
             shared.consume(ticket);
         }
@@ -471,7 +472,7 @@ impl Download {
         bytes_max: u64,
         skip: impl FnOnce(),
     ) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.abandoned && state.bytes.max(length.unwrap_or(0)) > bytes_max {
             state.end = Some(Err(PayloadError::TooLarge { max: bytes_max }));
             drop(state);
@@ -491,7 +492,7 @@ impl Download {
 
     /// What the download waits for, unless it is gathered or discarded, which needs nothing of the program.
     pub(crate) fn waits_for(&self) -> Option<DownloadWait> {
-        let state = self.lock();
+        let state = self.state.lock();
         if state.gathers || state.abandoned {
             return None;
         }
@@ -506,14 +507,14 @@ impl Download {
 
     /// Records how the payload ended; only the first call has an effect.
     pub(crate) fn end(&self, end: Result<(), PayloadError>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.end.get_or_insert(end);
         wake(state);
     }
 
     /// The next chunk; `None` after the last one of a complete payload.
     fn poll_chunk(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Chunk, PayloadError>>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(chunk) = state.chunks.pop_front() {
             return Poll::Ready(Some(Ok(chunk)));
         }
@@ -532,23 +533,18 @@ impl Download {
 
     /// Discards all current and future chunks, which count as taken.
     pub(crate) fn abandon(&self, shared: &Shared) {
-        self.lock().abandoned = true;
+        self.state.lock().abandoned = true;
         self.forget(shared);
     }
 
     /// Discards the unread chunks, which count as taken.
     pub(crate) fn forget(&self, shared: &Shared) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let chunks = std::mem::take(&mut state.chunks);
         drop(state);
         for ticket in chunks.into_iter().filter_map(|(_, ticket)| ticket) {
             shared.consume(ticket);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DownloadState> {
-        // The state is well-formed at every point.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use crate::messaging::channel::Channel;
 use crate::messaging::role::Role;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::mutex::Mutex;
 
 /// The roles for which some daemon would start a program.
 #[derive(Debug, Default)]
@@ -36,9 +37,9 @@ impl Startable {
         if let Some(started) = role.as_str().strip_prefix(START_PREFIX) {
             self.any.store(true, Ordering::Release);
             if is_held() {
-                self.roles().insert(started.to_owned())
+                self.roles.lock().insert(started.to_owned())
             } else {
-                self.roles().remove(started)
+                self.roles.lock().remove(started)
             };
         }
     }
@@ -51,9 +52,9 @@ impl Startable {
     ) -> Option<NodeId> {
         let node = role.as_str().strip_prefix(STOP_PREFIX)?.parse().ok()?;
         if is_held() {
-            self.retiring().insert(node)
+            self.retiring.lock().insert(node)
         } else {
-            self.retiring().remove(&node)
+            self.retiring.lock().remove(&node)
         };
         Some(node)
     }
@@ -61,25 +62,15 @@ impl Startable {
     /// The nodes that are about to be stopped, and do not count as holders of this role.
     pub(crate) fn retiring_from(&self, role: &RoleName) -> BTreeSet<NodeId> {
         if self.has(role) {
-            self.retiring().clone()
+            self.retiring.lock().clone()
         } else {
             BTreeSet::new()
         }
     }
 
-    fn retiring(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        // A panic while the lock is held leaves a set that is still well-formed.
-        self.retiring.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a daemon would start a holder of this role, in some place.
     pub(crate) fn has(&self, role: &RoleName) -> bool {
-        self.any.load(Ordering::Acquire) && self.roles().contains(role.base().as_str())
-    }
-
-    fn roles(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        // A panic while the lock is held leaves a set that is still well-formed.
-        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
+        self.any.load(Ordering::Acquire) && self.roles.lock().contains(role.base().as_str())
     }
 }
 

@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::{fmt, io, thread};
 
 use tokio::sync::oneshot;
+
+use crate::runtime::mutex::Mutex;
 
 /// Looks names up; the one place at which this crate asks the system's resolver.
 #[derive(Clone)]
@@ -135,7 +137,7 @@ impl ThreadPool {
     /// Queues a lookup, or joins the one in progress for this name.
     fn submit(self: &Arc<Self>, name: String) -> io::Result<oneshot::Receiver<LookupResult>> {
         let (sender, receiver) = oneshot::channel();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(others) = state.waiters.get_mut(&name) {
             others.push(sender);
             return Ok(receiver);
@@ -159,7 +161,7 @@ impl ThreadPool {
     fn work(&self) {
         while let Some(name) = self.take() {
             let found = (self.resolve)(&name).map_err(|error| (error.kind(), error.to_string()));
-            let waiters = self.state().waiters.remove(&name);
+            let waiters = self.state.lock().waiters.remove(&name);
             for sender in waiters.into_iter().flatten() {
                 // Some callers may have given up.
                 let _ = sender.send(found.clone());
@@ -169,7 +171,7 @@ impl ThreadPool {
 
     /// The next name that a caller waits for; if there is none, the calling thread ends.
     fn take(&self) -> Option<String> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         while let Some(name) = state.waiting.pop_front() {
             let waiters = state.waiters.get(&name);
             if waiters.is_some_and(|waiters| waiters.iter().any(|sender| !sender.is_closed())) {
@@ -179,11 +181,6 @@ impl ThreadPool {
         }
         state.threads -= 1;
         None
-    }
-
-    // A panic while the lock is held leaves lists that are still well-formed.
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -242,8 +239,7 @@ mod tests {
         let gone = Mutex::new(gone);
         let threads = ThreadPool::new(move |name| {
             sender.send(name.to_owned()).map_err(io::Error::other)?;
-            let gone = gone.lock().map_err(|_| io::ErrorKind::Other)?;
-            gone.recv().map_err(io::Error::other)?;
+            gone.lock().recv().map_err(io::Error::other)?;
             Ok(vec![SocketAddr::from(([10, 0, 0, 1], 7400))])
         });
         (threads, asked, go)
@@ -284,7 +280,7 @@ mod tests {
         first.sort();
         expected.sort();
         assert_eq!(first, expected);
-        assert_eq!(threads.state().threads, THREADS_MAX);
+        assert_eq!(threads.state.lock().threads, THREADS_MAX);
         assert!(asked.try_recv().is_err(), "the last one waits for its turn");
 
         // The first thread to finish takes the waiting name.

@@ -1,13 +1,13 @@
 //! What restricted processes may do, for the parts of the library that are not in the engine.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_membership::{May, NodeId, Right, RoleName};
 use tokio::time::Instant;
 
 use crate::error::{Forbidden, NotSent};
+use crate::runtime::mutex::Mutex;
 
 /// This node's own restriction, and those of its peers as the driver last saw them.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Restrictions {
     /// Refuses a message that other nodes would refuse.
     #[inline]
     pub(crate) fn check_sending(&self, role: &RoleName) -> Result<(), NotSent> {
-        if self.is_unrestricted || self.state().own.send_to(role) {
+        if self.is_unrestricted || self.state.lock().own.send_to(role) {
             Ok(())
         } else {
             Err(self.forbidden(Right::Send, role).into())
@@ -50,7 +50,7 @@ impl Restrictions {
 
     /// Refuses a registration that other nodes would ignore.
     pub(crate) fn check_holding(&self, role: &RoleName) -> Result<(), Forbidden> {
-        if self.is_unrestricted || self.state().own.hold(role) {
+        if self.is_unrestricted || self.state.lock().own.hold(role) {
             Ok(())
         } else {
             Err(self.forbidden(Right::Hold, role))
@@ -59,7 +59,12 @@ impl Restrictions {
 
     /// What a peer may do.
     pub(crate) fn of(&self, node: NodeId) -> May {
-        let known = self.state().peers.get(&node).map(|(may, _)| may.clone());
+        let known = self
+            .state
+            .lock()
+            .peers
+            .get(&node)
+            .map(|(may, _)| may.clone());
         known.unwrap_or_default()
     }
 
@@ -70,21 +75,21 @@ impl Restrictions {
 
     /// This process has another credential.
     pub(crate) fn set_own(&self, may: May) {
-        self.state().own = may;
+        self.state.lock().own = may;
     }
 
     /// The driver reports what a peer may do.
     pub(crate) fn set(&self, node: NodeId, may: &May) {
         if may.is_all() {
-            self.state().peers.remove(&node)
+            self.state.lock().peers.remove(&node)
         } else {
-            self.state().peers.insert(node, (may.clone(), false))
+            self.state.lock().peers.insert(node, (may.clone(), false))
         };
     }
 
     /// A peer is neither a member nor linked.
     pub(crate) fn on_departed(&self, node: NodeId) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         if let Some((_, has_departed @ false)) = state.peers.get_mut(&node) {
             *has_departed = true;
             state.departed.push_back(node);
@@ -104,7 +109,7 @@ impl Restrictions {
     pub(crate) fn log_refusal(&self, peer: NodeId, right: Right, role: &str) {
         let may = self.of(peer);
         let credential = may.credential().map(|credential| credential.name.as_str());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state
             .logged_at
             .retain(|at| at.elapsed() < Duration::from_secs(10));
@@ -119,7 +124,7 @@ impl Restrictions {
     }
 
     fn forbidden(&self, right: Right, role: &RoleName) -> Forbidden {
-        let own = &self.state().own;
+        let own = &self.state.lock().own;
         match own.credential() {
             Some(credential) => Forbidden {
                 role: May::subject_of(role),
@@ -132,11 +137,6 @@ impl Restrictions {
                 right: None,
             },
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic while the lock is held leaves a state that is still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,8 +15,8 @@ mod registry;
 mod work;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use rolecast_membership::{Epoch, NodeId, Record};
 use rolecast_protocol::Limits;
@@ -41,6 +41,7 @@ use crate::node::trust::OwnTrust;
 use crate::runtime::clock::Clock;
 use crate::runtime::line::Line;
 use crate::runtime::memory::Memory;
+use crate::runtime::mutex::Mutex;
 use crate::runtime::watch;
 
 pub(crate) struct Shared {

@@ -12,8 +12,6 @@ use std::fmt;
 #[cfg(feature = "simulation")]
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-#[cfg(feature = "simulation")]
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 #[cfg(feature = "simulation")]
@@ -30,6 +28,8 @@ use rolecast_protocol::{
 use crate::node::Node;
 #[cfg(feature = "simulation")]
 use crate::node::driver::command::Command;
+#[cfg(feature = "simulation")]
+use crate::runtime::mutex::Mutex;
 
 pub use crate::runtime::clock::OwnClock;
 #[cfg(feature = "qlog")]
@@ -88,12 +88,12 @@ impl Disk {
     /// What the elector with this state directory has stored.
     #[must_use]
     pub fn read(&self, directory: &Path) -> Option<String> {
-        self.files().electors.get(directory).cloned()
+        self.files.lock().electors.get(directory).cloned()
     }
 
     /// Replaces it; `None` empties the directory.
     pub fn write(&self, directory: &Path, text: Option<String>) {
-        let electors = &mut self.files().electors;
+        let electors = &mut self.files.lock().electors;
         match text {
             Some(text) => drop(electors.insert(directory.to_owned(), text)),
             None => electors.retain(|path, _| !path.starts_with(directory)),
@@ -110,14 +110,9 @@ impl Disk {
     /// The store with this path. If there is none, it is an empty one whose faults follow from the seed.
     #[must_use]
     pub fn store(&self, directory: &Path, seed: u64) -> SimDisk {
-        let stores = &mut self.files().stores;
+        let stores = &mut self.files.lock().stores;
         let store = stores.entry((self.machine, directory.to_owned()));
         store.or_insert_with(|| SimDisk::new(seed)).clone()
-    }
-
-    fn files(&self) -> MutexGuard<'_, Files> {
-        // The maps are well-formed at every point.
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

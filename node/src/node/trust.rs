@@ -2,7 +2,7 @@
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
@@ -19,6 +19,7 @@ use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
 use crate::node::state_dir::beside_the_runtime;
 use crate::runtime::clock::wall_clock_ms;
+use crate::runtime::mutex::Mutex;
 
 /// Where a node's trust comes from.
 #[derive(Debug)]
@@ -72,7 +73,7 @@ impl Node {
     pub async fn reload_trust(&self) -> Result<bool, StartError> {
         let shared = Arc::clone(self.shared());
         beside_the_runtime(move || {
-            let _alone = (shared.trust.reloading.lock()).unwrap_or_else(PoisonError::into_inner);
+            let _alone = shared.trust.reloading.lock();
             match shared.trust.source.read()? {
                 texts if texts.is_empty() => Ok(false),
                 texts => apply(&shared, &shared.trust.source, &texts),
@@ -100,8 +101,7 @@ impl Node {
     /// Why the node does not use what its secret, certificate or credential files hold, if it does not. It would not start with them.
     #[must_use]
     pub(crate) fn trust_refusal(&self) -> Option<String> {
-        let refusal = self.shared().trust.refusal.lock();
-        refusal.unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared().trust.refusal.lock().clone()
     }
 
     /// Tells the mesh when the first of these certificates expires, with which this node serves HTTPS. Each is in DER.
@@ -239,7 +239,7 @@ type Seen = Option<Result<Vec<String>, String>>;
 
 /// Applies the files if they differ from what was seen before; returns what they hold.
 fn poll(shared: &Shared, before: Seen) -> Seen {
-    let _alone = (shared.trust.reloading.lock()).unwrap_or_else(PoisonError::into_inner);
+    let _alone = shared.trust.reloading.lock();
     let source = &shared.trust.source;
     let read = || source.read().map_err(|error| error.to_string());
     let found = read();
@@ -259,7 +259,7 @@ fn poll(shared: &Shared, before: Seen) -> Seen {
     }
     let names = Vec::from_iter(files.iter().map(|file| file.to_string_lossy())).join(", ");
     let refusal = applied.err().map(|error| format!("{names}: {error}"));
-    *(shared.trust.refusal.lock()).unwrap_or_else(PoisonError::into_inner) = refusal;
+    *shared.trust.refusal.lock() = refusal;
     Some(found)
 }
 

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::runtime::mutex::Mutex;
 
 /// A future that is not polled for this long after it was woken is dormant. A guess: longer than a runtime's usual delay.
 const POLLED_WITHIN: Duration = Duration::from_millis(50);
@@ -96,16 +97,11 @@ impl Line {
 
     fn join(&self) -> Turn<'_> {
         self.length.fetch_add(1, Ordering::AcqRel);
-        let mut waiters = self.waiters();
+        let mut waiters = self.waiters.lock();
         waiters.last_number += 1;
         let number = waiters.last_number;
         waiters.by_number.insert(number, Waiter::default());
         Turn(WaiterPlace { line: self, number })
-    }
-
-    fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        // The map is well-formed at every point.
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,7 +116,7 @@ impl WaiterPlace<'_> {
     pub(crate) async fn during<T>(self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|cx| {
-            if let Some(own) = self.line.waiters().by_number.get_mut(&self.number) {
+            if let Some(own) = self.line.waiters.lock().by_number.get_mut(&self.number) {
                 *own = Waiter {
                     waker: Some(cx.waker().clone()),
                     ..Waiter::default()
@@ -132,14 +128,14 @@ impl WaiterPlace<'_> {
     }
 
     fn follows_only_dormant(self) -> bool {
-        let waiters = self.line.waiters();
+        let waiters = self.line.waiters.lock();
         let mut ahead = waiters.by_number.range(..self.number);
         ahead.all(|(_, other)| other.is_dormant)
     }
 
     /// Whether all waiters ahead have been dormant since this one last looked. It cannot rely on others for that, since it may have been dormant too.
     fn is_first(self, looked_at: Option<Instant>) -> bool {
-        let mut waiters = self.line.waiters();
+        let mut waiters = self.line.waiters.lock();
         let mut ahead = waiters.by_number.range_mut(..self.number);
         let Some(looked_at) = looked_at else {
             return ahead.next().is_none();
@@ -154,7 +150,7 @@ impl WaiterPlace<'_> {
 
     /// Wakes the first waiter or, if that is dormant, all that are ahead. Returns whether it is.
     fn wake_those_ahead(self, now: Instant) -> bool {
-        let mut waiters = self.line.waiters();
+        let mut waiters = self.line.waiters.lock();
         let first = waiters.by_number.values().next();
         let is_stuck = first.is_some_and(|first| first.is_dormant);
         let ahead = waiters.by_number.range_mut(..self.number);
@@ -177,7 +173,7 @@ impl Waiter {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let WaiterPlace { line, number } = self.0;
-        let mut waiters = line.waiters();
+        let mut waiters = line.waiters.lock();
         let own = waiters.by_number.remove(&number);
         let mut behind = waiters.by_number.range_mut(number..);
         // A dormant waiter would not use the turn.

@@ -4,8 +4,10 @@
 //! The producer bounds the queue: windows for inboxes, the number of holders for answers, a length for watchers.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::task::{Context, Poll, Waker};
+
+use crate::runtime::mutex::Mutex;
 
 pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
@@ -46,7 +48,7 @@ impl<T> Queue<T> {
     /// The place for a further item, unless the queue is closed or sealed.
     #[inline]
     pub(crate) fn end(&self) -> Option<QueueEnd<'_, T>> {
-        let state = self.lock();
+        let state = self.state.lock();
         (!state.closed && !state.is_sealed).then_some(QueueEnd(state))
     }
 
@@ -81,7 +83,7 @@ impl<T> Queue<T> {
 
     #[inline]
     fn push_unless(&self, item: T, is_refused: impl FnOnce(&State<T>) -> bool) -> Result<(), T> {
-        let state = self.lock();
+        let state = self.state.lock();
         if state.closed || is_refused(&state) {
             return Err(item);
         }
@@ -91,16 +93,16 @@ impl<T> Queue<T> {
 
     /// Refuses further items, while the consumer goes on waiting for the end.
     pub(crate) fn seal(&self) {
-        self.lock().is_sealed = true;
+        self.state.lock().is_sealed = true;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().items.is_empty()
+        self.state.lock().items.is_empty()
     }
 
     /// Appends an item unless `max` are waiting; then replaces the last one by what `overflow` makes of it.
     pub(crate) fn push_bounded(&self, item: T, max: usize, overflow: impl FnOnce(&mut T)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed {
             return;
         }
@@ -114,19 +116,19 @@ impl<T> Queue<T> {
 
     /// Refuses further items; queued items can still be taken.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.closed = true;
         wake(state);
     }
 
     /// Whether the queue refuses further items.
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
+        self.state.lock().closed
     }
 
     /// Closes the queue, and returns the unread items.
     pub(crate) fn close_and_drain(&self) -> VecDeque<T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.closed = true;
         std::mem::take(&mut state.items)
     }
@@ -137,7 +139,7 @@ impl<T> Queue<T> {
             into.is_empty(),
             "items left from the previous call would be reordered"
         );
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.items.is_empty() {
             std::mem::swap(&mut state.items, into);
             return Poll::Ready(true);
@@ -150,11 +152,6 @@ impl<T> Queue<T> {
             none => *none = Some(cx.waker().clone()),
         }
         Poll::Pending
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        // A panic while the lock is held leaves a queue that is still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

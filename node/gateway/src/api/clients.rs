@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hyper::header::{HeaderName, USER_AGENT};
 use hyper::http::request::Parts;
+use rolecast::internal::Mutex;
 
 use crate::describe::mesh::{ConnectedProgram, Connection};
 use crate::describe::unix_ms;
@@ -63,7 +64,7 @@ impl Clients {
             forwarded_for: Vec::new(),
             program: None,
         }));
-        let mut open = lock(&self.0);
+        let mut open = self.0.lock();
         open.last_number += 1;
         let number = open.last_number;
         open.by_number.insert(number, Arc::clone(&client));
@@ -75,15 +76,15 @@ impl Clients {
     }
 
     pub(crate) fn count(&self) -> usize {
-        lock(&self.0).by_number.len()
+        self.0.lock().by_number.len()
     }
 
     pub(crate) fn describe(&self) -> Vec<Connection> {
-        let all: Vec<_> = lock(&self.0).by_number.values().cloned().collect();
+        let all: Vec<_> = self.0.lock().by_number.values().cloned().collect();
         let text =
             |bytes: &[u8]| (!bytes.is_empty()).then(|| String::from_utf8_lossy(bytes).into_owned());
         let describe = |client: &Arc<Mutex<Client>>| {
-            let client = lock(client);
+            let client = client.lock();
             Connection {
                 address: client.address.to_string(),
                 forwarded_for: text(&client.forwarded_for),
@@ -120,7 +121,7 @@ impl ClientEntry<'_> {
         agent: Option<&str>,
         transport: &'static str,
     ) {
-        let mut client = lock(&self.client);
+        let mut client = self.client.lock();
         if let Some(agent) = agent {
             overwrite(&mut client.agent, &[agent.as_bytes()]);
         }
@@ -133,13 +134,13 @@ impl ClientEntry<'_> {
     }
 
     pub(crate) fn end_program(&self) {
-        lock(&self.client).program = None;
+        self.client.lock().program = None;
     }
 
     /// Records a call of its program, whose first frame has this content.
     pub(crate) fn begin_call(&self, exchange: &Arc<Exchange>, content: &[u8]) {
         let line = content.split(|byte| *byte == b'\n').next();
-        let mut client = lock(&self.client);
+        let mut client = self.client.lock();
         client.requests += 1;
         overwrite(&mut client.last_request, line.as_slice());
         if let Some(program) = &mut client.program {
@@ -148,7 +149,7 @@ impl ClientEntry<'_> {
     }
 
     pub(crate) fn end_call(&self, id: u32) {
-        if let Some(program) = &mut lock(&self.client).program
+        if let Some(program) = &mut self.client.lock().program
             && let Some(call) = program.calls.remove(&id)
             && call.has_jobs()
         {
@@ -167,7 +168,7 @@ impl ClientEntry<'_> {
         };
         let target = parts.uri.path_and_query().map_or("", |path| path.as_str());
         let request = [parts.method.as_str(), " ", target].map(str::as_bytes);
-        let mut client = lock(&self.client);
+        let mut client = self.client.lock();
         client.requests += 1;
         overwrite(&mut client.last_request, &request);
         overwrite(&mut client.agent, &[header(USER_AGENT)]);
@@ -177,7 +178,7 @@ impl ClientEntry<'_> {
 
 impl Drop for ClientEntry<'_> {
     fn drop(&mut self) {
-        lock(&self.clients.0).by_number.remove(&self.number);
+        self.clients.0.lock().by_number.remove(&self.number);
     }
 }
 
@@ -186,9 +187,4 @@ fn overwrite(text: &mut Vec<u8>, pieces: &[&[u8]]) {
     for piece in pieces {
         text.extend_from_slice(&piece[..piece.len().min(TEXT_BYTES_MAX - text.len())]);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while a lock is held leaves its data well-formed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

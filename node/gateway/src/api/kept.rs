@@ -16,11 +16,11 @@ mod resources;
 mod schedules;
 mod storing;
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::header::{HeaderMap, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use rolecast::internal::Mutex;
 use rolecast::{Kept, KeptError};
 use tokio::time::{Instant, timeout};
 
@@ -74,13 +74,7 @@ impl Api {
 
     /// Checks that the keepers answer. An error says that nothing was changed, which a change that is given up halfway could not.
     async fn reach_keepers(&self, kept: &Kept, within: Duration) -> Result<(), KeptError> {
-        // The option is well-formed at every point.
-        let answered_at = || {
-            self.kept
-                .answered_at
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let answered_at = || self.kept.answered_at.lock();
         if answered_at().is_none_or(|at| at.elapsed() > ANSWER_VALID_FOR) {
             self.ask_keepers(within.min(PATIENCE), kept.info()).await?;
             *answered_at() = Some(Instant::now());

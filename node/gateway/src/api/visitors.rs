@@ -1,11 +1,11 @@
 //! The resource with which a web server gets tokens for its visitors, and the limits on their streams and sends.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use rolecast::internal::{NodeExt as _, Share};
+use rolecast::internal::{Mutex, NodeExt as _, Share};
 use rolecast::{Right, VisitorToken};
 use rolecast_usage::units::parse_rate;
 use schemars::JsonSchema;
@@ -68,7 +68,7 @@ impl Visitors {
         connection: Option<OwnedSemaphorePermit>,
     ) -> Result<Admitted, Problem> {
         let token = token.to_string();
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         // One token must leave room for others, however few connections the node has.
         let own_max = TOKEN_STREAMS_MAX.min(self.connections_max.div_ceil(2));
         if counts
@@ -105,7 +105,7 @@ impl Visitors {
         let interval = token.send_interval();
         // The key covers only the signed claims, since a visitor could vary the rest of its token to get a fresh rate.
         let key = ring::digest::digest(&ring::digest::SHA256, token.claims().as_bytes());
-        let senders = &mut self.counts().sent_until;
+        let senders = &mut self.counts.lock().sent_until;
         if senders.len() >= SENDERS_MAX && !senders.contains_key(key.as_ref()) {
             return Err(busy());
         }
@@ -125,18 +125,16 @@ impl Visitors {
 
     pub(super) fn prune(&self) {
         let now = Instant::now();
-        self.counts().sent_until.retain(|_, until| *until > now);
-    }
-
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        // The counts are well-formed at every point.
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts
+            .lock()
+            .sent_until
+            .retain(|_, until| *until > now);
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        let mut counts = self.visitors.counts();
+        let mut counts = self.visitors.counts.lock();
         counts.connections -= usize::from(self.connection.is_some());
         let own = counts
             .by_token

@@ -1,12 +1,13 @@
 //! One call on a connection: what its client has granted, and the way back to that client.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use rolecast::internal::Mutex;
 use rolecast::{Receipt, RoleName};
 use tokio::time::timeout;
 
@@ -100,7 +101,7 @@ impl Exchange {
         &self,
         activity: impl Fn(&mut ConnectedProgram) + Send + Sync + 'static,
     ) {
-        *lock(&self.activity) = Some(Arc::new(activity));
+        *self.activity.lock() = Some(Arc::new(activity));
     }
 
     /// Whether it is the call of a worker that is running jobs.
@@ -112,7 +113,7 @@ impl Exchange {
 
     pub(crate) fn describe(&self, program: &mut ConnectedProgram) {
         // The activity may take other locks, so it runs after this one is released.
-        let activity = lock(&self.activity).clone();
+        let activity = self.activity.lock().clone();
         if let Some(activity) = activity {
             activity(program);
         }
@@ -136,7 +137,7 @@ impl Allowance {
     }
 
     fn poll_beyond(&self, amount: usize, waker: &Waker) -> Poll<usize> {
-        let mut balance = lock(&self.0);
+        let mut balance = self.0.lock();
         let left = usize::try_from(balance.left.max(0)).unwrap_or(usize::MAX);
         if left > amount {
             return Poll::Ready(left);
@@ -146,19 +147,14 @@ impl Allowance {
     }
 
     pub(crate) fn spend(&self, amount: usize) {
-        lock(&self.0).left -= amount as i64;
+        self.0.lock().left -= amount as i64;
     }
 
     pub(crate) fn grant(&self, amount: u32) {
-        let mut balance = lock(&self.0);
+        let mut balance = self.0.lock();
         balance.left = balance.left.saturating_add(amount.into());
         if let Some(waiter) = balance.waiter.take() {
             waiter.wake();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The data is well-formed at every point.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,11 +4,11 @@
 //! Its requests and its running jobs finish here.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rolecast::internal::watch;
+use rolecast::internal::{Mutex, watch};
 use tokio::time::timeout;
 
 /// How long a node that stops waits for a client to move. It leaves time to stop within 10 s.
@@ -83,7 +83,7 @@ enum Phase {
 impl Movers {
     pub(crate) fn register(&self) -> Registration<'_> {
         let mover = Mover(watch::Sender::default());
-        let mut table = self.table();
+        let mut table = self.0.lock();
         table.last_number += 1;
         let number = table.last_number;
         table.by_number.insert(number, mover.clone());
@@ -96,14 +96,14 @@ impl Movers {
 
     /// Waits until each client has moved or cannot move, and returns whether any has switched. Cancel safe.
     pub(crate) async fn moved(&self) -> bool {
-        let all = Vec::from_iter(self.table().by_number.values().cloned());
+        let all = Vec::from_iter(self.0.lock().by_number.values().cloned());
         let outcomes = join_all(all.iter().map(Mover::moved)).await;
         outcomes.contains(&true)
     }
 
     /// Ends the connections of the clients that have switched, so that none of their calls waits for a node that is leaving.
     pub(crate) fn dismiss(&self) {
-        for Mover(state) in self.table().by_number.values() {
+        for Mover(state) in self.0.lock().by_number.values() {
             state.send_modify(|state| {
                 if state.phase == Phase::Switched {
                     state.phase = Phase::Dismissed;
@@ -111,16 +111,11 @@ impl Movers {
             });
         }
     }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        // The table is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.movers.table().by_number.remove(&self.number);
+        self.movers.0.lock().by_number.remove(&self.number);
         self.mover.stay();
     }
 }

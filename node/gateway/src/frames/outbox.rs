@@ -4,10 +4,10 @@
 //! So long frames wait for a window, which the client's pongs open, and short ones pass them.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use rolecast::internal::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -67,7 +67,7 @@ impl Outbox {
 
     /// Adds a short frame that may wait for others, because writing it alone would wake the client for nothing.
     pub(crate) fn push_unhurried(&self, frame: &Frame) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.is_closed {
             return;
         }
@@ -96,13 +96,13 @@ impl Outbox {
 
     /// Tells an idle client that the node is there.
     pub(crate) fn push_heartbeat(&self) {
-        if self.state().frames.is_empty() {
+        if self.state.lock().frames.is_empty() {
             self.push(&Frame::new(Kind::Pong, 0, ""));
         }
     }
 
     pub(crate) fn on_pong(&self) {
-        if let Some(bytes) = self.state().pings.pop_front() {
+        if let Some(bytes) = self.state.lock().pings.pop_front() {
             self.window.add_permits(bytes);
         }
     }
@@ -116,7 +116,7 @@ impl Outbox {
 
     /// Makes the present frames the last ones.
     pub(crate) fn close(&self) {
-        self.state().is_closed = true;
+        self.state.lock().is_closed = true;
         self.filled.notify_one();
     }
 
@@ -124,7 +124,7 @@ impl Outbox {
     pub(crate) async fn next(&self) -> Option<Bytes> {
         loop {
             let due_at = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 let may_wait = |at: &Instant| !state.is_closed && Instant::now() < *at;
                 let due_at = state.due_at.filter(may_wait);
                 if due_at.is_none() && !state.frames.is_empty() {
@@ -168,7 +168,7 @@ impl Outbox {
     }
 
     fn append(&self, frame: &Frame, window_bytes: usize) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.is_closed {
             state.write(frame);
             state.unpinged_bytes += window_bytes;
@@ -179,11 +179,6 @@ impl Outbox {
     }
 
     fn is_full(&self) -> bool {
-        self.state().frames.len() >= FULL_BYTES
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // The state is well-formed at every point.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().frames.len() >= FULL_BYTES
     }
 }

@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
+
+use rolecast::internal::Mutex;
 
 /// A line for each role or queue.
 #[derive(Clone, Default)]
@@ -25,16 +27,11 @@ pub(crate) struct Turn(Option<(Turns, TurnKey)>);
 
 impl Turns {
     pub(crate) fn enter(&self, name: &str) -> Turn {
-        let mut lines = self.lock();
+        let mut lines = self.0.lock();
         lines.last_number += 1;
         let key = (Arc::from(name), lines.last_number);
         lines.waiting.insert(key.clone(), None);
         Turn(Some((self.clone(), key)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Lines> {
-        // The lines are well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -50,7 +47,7 @@ impl Turn {
             return;
         };
         poll_fn(|cx| {
-            let waiting = &mut turns.lock().waiting;
+            let waiting = &mut turns.0.lock().waiting;
             let before = waiting.range::<TurnKey, _>(..key).next_back();
             // Keys sort by name first, so a predecessor with another name is in another line.
             if before.is_none_or(|((name, _), _)| *name != key.0) {
@@ -66,7 +63,7 @@ impl Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         if let Some((turns, key)) = self.0.take() {
-            let waiting = &mut turns.lock().waiting;
+            let waiting = &mut turns.0.lock().waiting;
             waiting.remove(&key);
             // The successor checks for itself whether it is first, so waking it in vain is harmless.
             if let Some((_, Some(next))) = waiting.range(key..).next() {

@@ -3,8 +3,9 @@
 //! A closed connection does not tell which of them have arrived. The worker says so, on that connection or on its next one.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use rolecast::internal::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use super::Handoff;
@@ -36,16 +37,16 @@ impl Feeds {
             state: Mutex::default(),
             stopped: Notify::new(),
         });
-        lock(&self.0).insert(feed.id, Arc::clone(&feed));
+        self.0.lock().insert(feed.id, Arc::clone(&feed));
         feed
     }
 
     /// Ends a feed, and requeues its jobs but for the first `received`. Returns false if it is unknown.
     pub(crate) fn stop(&self, id: u64, received: u64) -> bool {
-        let Some(feed) = lock(&self.0).remove(&id) else {
+        let Some(feed) = self.0.lock().remove(&id) else {
             return false;
         };
-        let mut state = lock(&feed.state);
+        let mut state = feed.state.lock();
         state.is_stopped = true;
         for (_, job) in state.jobs.iter().filter(|(number, _)| *number > received) {
             // It has had no heartbeat, so its channel has room unless it is over.
@@ -57,14 +58,16 @@ impl Feeds {
 
     pub(crate) fn prune(&self) {
         // The call of an open feed holds a second reference.
-        lock(&self.0).retain(|_, feed| feed.unfinished() > 0 || Arc::strong_count(feed) > 1);
+        self.0
+            .lock()
+            .retain(|_, feed| feed.unfinished() > 0 || Arc::strong_count(feed) > 1);
     }
 }
 
 impl Feed {
     /// Records a job that is about to be sent. Returns false if the feed has stopped.
     pub(crate) fn add(&self, handoff: &Handoff) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while state.jobs.front().is_some_and(|(_, job)| job.is_closed()) {
             state.jobs.pop_front();
         }
@@ -76,7 +79,7 @@ impl Feed {
 
     /// Forgets the jobs that have ended, and counts the others.
     pub(crate) fn unfinished(&self) -> usize {
-        let jobs = &mut lock(&self.state).jobs;
+        let jobs = &mut self.state.lock().jobs;
         jobs.retain(|(_, job)| !job.is_closed());
         jobs.len()
     }
@@ -85,9 +88,4 @@ impl Feed {
     pub(crate) async fn stopped(&self) {
         self.stopped.notified().await;
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The data is well-formed at every point.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,10 +4,10 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use rolecast::internal::{Charge, JobExt as _, Share, WorkerExt as _};
+use rolecast::internal::{Charge, JobExt as _, Mutex, Share, WorkerExt as _};
 use rolecast::{Job, Worker};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
@@ -98,8 +98,7 @@ impl PartReaders {
     }
 
     fn open(&self) -> MutexGuard<'_, VecDeque<mpsc::UnboundedSender<Job>>> {
-        // A panic while the lock is held leaves a list that is still well-formed.
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|own| !own.is_closed());
         all
     }

@@ -4,9 +4,10 @@
 //! Switches share their buffers in this way (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use rolecast::RoleName;
+use rolecast::internal::Mutex;
 
 /// The limit on jobs that the workers of one queue hold.
 pub(super) const QUEUE_JOBS_MAX: usize = 4_096;
@@ -30,14 +31,14 @@ pub(super) struct Share {
 impl Shares {
     /// How many further jobs the workers of a queue may take.
     pub(super) fn room_for(&self, queue: &RoleName) -> usize {
-        let counts = self.counts();
+        let counts = self.0.lock();
         let free = (2 * QUEUE_JOBS_MAX).saturating_sub(counts.all);
         let own = counts.by_queue.get(queue).copied().unwrap_or(0);
         free.saturating_sub(own).div_ceil(2)
     }
 
     pub(super) fn add(&self, queue: &RoleName) -> Share {
-        let mut counts = self.counts();
+        let mut counts = self.0.lock();
         counts.all += 1;
         *counts.by_queue.entry(queue.clone()).or_default() += 1;
         Share {
@@ -45,16 +46,11 @@ impl Shares {
             queue: queue.clone(),
         }
     }
-
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        // The counts are well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let mut counts = self.shares.counts();
+        let mut counts = self.shares.0.lock();
         counts.all -= 1;
         let own = counts.by_queue.get_mut(&self.queue);
         let own = own.expect("a queue has a count while one of its jobs is held");
@@ -81,7 +77,7 @@ mod tests {
             let held = ["bulk", "video", "mail"].map(fill);
             assert_eq!(held.each_ref().map(Vec::len), [4_096, 2_048, 1_024]);
             drop(held);
-            assert!(shares.counts().by_queue.is_empty());
+            assert!(shares.0.lock().by_queue.is_empty());
         }
     }
 }

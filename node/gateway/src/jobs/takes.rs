@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use rolecast::internal::Mutex;
 use tokio::sync::watch;
 
 use super::WorkerKey;
@@ -31,18 +32,13 @@ impl Takes {
         Take(id.map(|id| {
             let key = (worker.clone(), id.to_owned());
             let (sender, latest) = watch::channel(());
-            self.lock().insert(key.clone(), sender);
+            self.0.lock().insert(key.clone(), sender);
             Arc::new(Identified {
                 takes: Arc::clone(self),
                 key,
                 latest,
             })
         }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Sender<()>>> {
-        // The map is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -58,7 +54,7 @@ impl Take {
 
 impl Drop for Identified {
     fn drop(&mut self) {
-        let mut takes = self.takes.lock();
+        let mut takes = self.takes.0.lock();
         // This fails if a repeat has replaced the sender, and the entry then belongs to that repeat.
         if self.latest.has_changed().is_ok() {
             takes.remove(&self.key);

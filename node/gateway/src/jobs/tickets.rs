@@ -3,13 +3,13 @@
 //! They live in this node's memory, so they end with it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
-use rolecast::internal::{Charge, Memory, Share};
+use rolecast::internal::{Charge, Memory, Mutex, Share};
 use rolecast::{JobError, JobPhase, JobResult, JobStatus, KeyedJob, Ticket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -117,13 +117,13 @@ impl Tickets {
 
     /// Marks the start of the node's shutdown; returns how many jobs are unfinished.
     pub(crate) fn close(&self) -> usize {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         table.is_closed = true;
         table.unfinished.len()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.table().is_closed
+        self.0.lock().is_closed
     }
 
     /// Keeps a job until it has ended, and then its outcome; returns the ticket's number.
@@ -131,10 +131,10 @@ impl Tickets {
         let number = next_id();
         let tickets = Arc::clone(self);
         // The task waits for this lock, so it finds its entry.
-        let mut table = self.table();
+        let mut table = self.0.lock();
         let task = tokio::spawn(async move {
             let outcome = job.outcome.await;
-            tickets.table().end(Instant::now(), number, outcome);
+            tickets.0.lock().end(Instant::now(), number, outcome);
         });
         let unfinished = Unfinished {
             handle: job.handle,
@@ -148,11 +148,11 @@ impl Tickets {
 
     /// Looks a ticket up, and waits this long for its job to end. Cancel safe.
     pub(crate) async fn find(&self, number: u64, wait: Duration) -> Result<TicketStatus, Problem> {
-        let waiter = (self.table().unfinished.get(&number)).map(|job| job.waiters.subscribe());
+        let waiter = (self.0.lock().unfinished.get(&number)).map(|job| job.waiters.subscribe());
         if let Some(mut waiter) = waiter.filter(|_| !wait.is_zero()) {
             drop(timeout(wait, waiter.changed()).await);
         }
-        let table = self.table();
+        let table = self.0.lock();
         match (table.unfinished.get(&number), table.outcomes.get(&number)) {
             (Some(job), _) => Ok(TicketStatus::Unfinished(job.status())),
             (None, Some(Ended { outcome, phase })) => match outcome {
@@ -165,7 +165,7 @@ impl Tickets {
 
     /// The progress of a ticket's job. Unlike its outcome, that is known of a cancelled job too.
     pub(crate) fn status(&self, number: u64) -> Result<JobStatus, Problem> {
-        let table = self.table();
+        let table = self.0.lock();
         let unfinished = table.unfinished.get(&number).map(Unfinished::status);
         let ended = || Some(JobStatus::of(table.outcomes.get(&number)?.phase));
         unfinished.or_else(ended).ok_or_else(gone)
@@ -173,7 +173,7 @@ impl Tickets {
 
     /// Cancels a ticket's job, or forgets its outcome.
     pub(crate) fn delete(&self, number: u64) -> Result<(), Problem> {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         if table.unfinished.remove(&number).is_some() {
             let cancelled = Ended {
                 outcome: None,
@@ -189,17 +189,17 @@ impl Tickets {
     }
 
     pub(crate) fn unfinished(&self) -> usize {
-        self.table().unfinished.len()
+        self.0.lock().unfinished.len()
     }
 
     /// How many outcomes were dropped for lack of memory.
     pub(crate) fn evicted(&self) -> u64 {
-        self.table().evicted
+        self.0.lock().evicted
     }
 
     /// Forgets old outcomes.
     pub(crate) fn prune(&self) {
-        self.table().trim(Instant::now());
+        self.0.lock().trim(Instant::now());
     }
 
     /// Waits for the jobs while workers are doing them. Cancel safe.
@@ -209,7 +209,7 @@ impl Tickets {
         let mut progress_at = began;
         while left > 0 && began.elapsed() < DRAIN_TIMEOUT && progress_at.elapsed() < STALL_TIMEOUT {
             sleep(POLL_INTERVAL).await;
-            let table = self.table();
+            let table = self.0.lock();
             let is_running = |job: &Unfinished| match &job.handle {
                 JobHandle::Plain(ticket) => ticket.job_status().phase == JobPhase::Running,
                 // Its other parts may never come.
@@ -220,11 +220,6 @@ impl Tickets {
             }
             left = table.unfinished.len();
         }
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        // A panic while the lock is held leaves maps that are still well-formed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -359,14 +354,14 @@ mod tests {
             ));
             number
         };
-        let is_kept = |number| tickets.table().outcomes.contains_key(&number);
+        let is_kept = |number| tickets.0.lock().outcomes.contains_key(&number);
         let first = end(1).await;
         let second = end(1).await;
         let large = end((256 << 20) - 2 * OUTCOME_BYTES - 1).await;
         assert_eq!([first, second, large].map(is_kept), [false, true, true]);
-        tickets.table().trim(Instant::now() + RETENTION);
+        tickets.0.lock().trim(Instant::now() + RETENTION);
         assert_eq!(tickets.evicted(), 1);
         assert_eq!([second, large].map(is_kept), [false, false]);
-        assert_eq!(tickets.table().results.bytes(), 0);
+        assert_eq!(tickets.0.lock().results.bytes(), 0);
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rolecast::internal::Mutex;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -70,7 +70,7 @@ pub(crate) struct RateHistory {
 impl Rates {
     /// Adds a sample, if the interval is over.
     pub(crate) fn sample(&self, losses: &Losses) {
-        self.history().record(Instant::now(), || Totals {
+        self.0.lock().record(Instant::now(), || Totals {
             sent: GLOBAL.total("rolecast_messages_sent_total"),
             delivered: GLOBAL.total("rolecast_messages_delivered_total"),
             requests: GLOBAL.total("rolecast_calls_total"),
@@ -83,17 +83,12 @@ impl Rates {
 
     /// The samples that are later than this time.
     pub(crate) fn since(&self, unix_ms: u64) -> RateHistory {
-        let history = self.history();
+        let history = self.0.lock();
         let samples = history.samples.iter().copied();
         RateHistory {
             interval_ms: ms(INTERVAL),
             samples: samples.filter(|sample| sample.unix_ms > unix_ms).collect(),
         }
-    }
-
-    fn history(&self) -> MutexGuard<'_, History> {
-        // The list is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

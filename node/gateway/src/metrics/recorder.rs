@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use rolecast::NodeId;
-use rolecast::internal::label_jobs_by_queue;
+use rolecast::internal::{Mutex, label_jobs_by_queue};
 
 use super::histograms::{self, Sample};
 use super::process::STARTED_AT;
@@ -73,7 +73,7 @@ impl Registry {
 
     /// Reads all counters and gauges, sorted by name.
     pub(crate) fn families(&self) -> Vec<Family> {
-        let cells = self.cells();
+        let cells = self.cells.lock();
         let families = cells.iter().map(|((name, kind), series)| {
             let samples = series.iter().map(|(labels, cell)| {
                 let bits = cell.load(Ordering::Acquire);
@@ -86,7 +86,7 @@ impl Registry {
             Family {
                 name: name.clone(),
                 kind: *kind,
-                help: self.helps().get(name).cloned().unwrap_or_default(),
+                help: self.helps.lock().get(name).cloned().unwrap_or_default(),
                 samples: samples.collect(),
             }
         });
@@ -95,12 +95,12 @@ impl Registry {
 
     /// Reads all histograms, sorted by name.
     pub(super) fn histogram_samples(&self) -> Vec<HistogramSamples> {
-        let mut histograms = self.histograms();
+        let mut histograms = self.histograms.lock();
         let all = histograms
             .iter_mut()
             .map(|(name, family)| HistogramSamples {
                 name: name.clone(),
-                help: self.helps().get(name).cloned().unwrap_or_default(),
+                help: self.helps.lock().get(name).cloned().unwrap_or_default(),
                 samples: family.samples(Instant::now()),
             });
         all.collect()
@@ -109,54 +109,39 @@ impl Registry {
     /// Drops the series of a node that has ended.
     pub(crate) fn forget(&self, node: NodeId) {
         let label = ("node".to_owned(), node.to_string());
-        for ((name, kind), series) in self.cells().iter_mut() {
+        for ((name, kind), series) in self.cells.lock().iter_mut() {
             let own = series.iter().filter(|(labels, _)| labels.contains(&label));
             if *kind == Kind::Counter {
                 let sum: u64 = own.map(|(_, cell)| cell.load(Ordering::Acquire)).sum();
-                *self.forgotten().entry(name.clone()).or_default() += sum;
+                *self.forgotten.lock().entry(name.clone()).or_default() += sum;
             }
             series.retain(|labels, _| !labels.contains(&label));
         }
-        for family in self.histograms().values_mut() {
+        for family in self.histograms.lock().values_mut() {
             family.forget(&label);
         }
     }
 
     /// The sum of a counter over all nodes that this process has had.
     pub(crate) fn total(&self, name: &str) -> u64 {
-        let cells = self.cells();
+        let cells = self.cells.lock();
         let series = cells.get(&(name.to_owned(), Kind::Counter));
         let cells = series.into_iter().flat_map(BTreeMap::values);
         let present: u64 = cells.map(|cell| cell.load(Ordering::Acquire)).sum();
-        present + self.forgotten().get(name).unwrap_or(&0)
-    }
-
-    fn forgotten(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        (self.forgotten.lock()).unwrap_or_else(PoisonError::into_inner)
+        present + self.forgotten.lock().get(name).unwrap_or(&0)
     }
 
     fn cell(&self, key: &Key, kind: Kind) -> Arc<AtomicU64> {
-        let mut cells = self.cells();
+        let mut cells = self.cells.lock();
         let series = cells.entry((key.name().to_owned(), kind)).or_default();
         Arc::clone(series.entry(labels_of(key)).or_default())
-    }
-
-    fn cells(&self) -> MutexGuard<'_, Cells> {
-        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn histograms(&self) -> MutexGuard<'_, BTreeMap<String, histograms::Family>> {
-        (self.histograms.lock()).unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn helps(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.helps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Recorder for Registry {
     fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
-        self.helps()
+        self.helps
+            .lock()
             .insert(name.as_str().to_owned(), help.into_owned());
     }
 
@@ -177,7 +162,7 @@ impl Recorder for Registry {
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        let mut histograms = self.histograms();
+        let mut histograms = self.histograms.lock();
         let family = histograms.entry(key.name().to_owned()).or_default();
         Histogram::from_arc(family.register(Instant::now(), labels_of(key)))
     }

@@ -7,10 +7,10 @@
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::Context;
 use std::time::Duration;
 
+use rolecast::internal::Mutex;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
@@ -106,7 +106,7 @@ fn tcp_state(stream: &TcpStream) -> io::Result<TcpState> {
     /// It stays open, so that a shortage of descriptors cuts off no reader.
     static NETLINK: Mutex<Option<Socket>> = Mutex::new(None);
     let request = diag_request(stream.local_addr()?, stream.peer_addr()?);
-    let mut slot = NETLINK.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut slot = NETLINK.lock();
     let mut socket = match slot.take() {
         Some(socket) => socket,
         None => Socket::new(

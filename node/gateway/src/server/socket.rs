@@ -2,11 +2,12 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use rolecast::internal::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -45,17 +46,12 @@ struct ResponseState {
 impl Responding {
     /// Records the next response, with the jobs that it carries.
     pub(crate) fn begin(&self, handoffs: impl IntoIterator<Item = Handoff>, is_event_stream: bool) {
-        self.handoffs().extend(handoffs);
+        self.0.handoffs.lock().extend(handoffs);
         (self.0.is_event_stream).store(is_event_stream, Ordering::Relaxed);
     }
 
     fn is_event_stream(&self) -> bool {
         self.0.is_event_stream.load(Ordering::Relaxed)
-    }
-
-    fn handoffs(&self) -> MutexGuard<'_, Vec<Handoff>> {
-        // The list is well-formed at every point.
-        (self.0.handoffs.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -203,7 +199,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         if let Poll::Ready(Ok(())) = flushed {
-            (self.responding.handoffs().drain(..)).for_each(Handoff::confirm);
+            (self.responding.0.handoffs.lock().drain(..)).for_each(Handoff::confirm);
         }
         self.with_timeout(cx, flushed)
     }

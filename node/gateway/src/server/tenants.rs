@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use rolecast::Node;
-use rolecast::internal::{NodeBuilderExt as _, NodeExt as _};
+use rolecast::internal::{Mutex, NodeBuilderExt as _, NodeExt as _};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ impl Tenants {
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Api>> {
-        self.by_mark().values().cloned().collect()
+        self.by_mark.lock().values().cloned().collect()
     }
 
     /// The instance at the other end of a connection. Cancel safe.
@@ -80,11 +80,11 @@ impl Tenants {
         tenant: &Tenant,
         main: &Api,
     ) -> Result<Arc<Api>, Problem> {
-        if let Some(api) = self.by_mark().get(&tenant.mark) {
+        if let Some(api) = self.by_mark.lock().get(&tenant.mark) {
             return Ok(Arc::clone(api));
         }
         let _starting = self.starting.lock().await;
-        if let Some(api) = self.by_mark().get(&tenant.mark) {
+        if let Some(api) = self.by_mark.lock().get(&tenant.mark) {
             return Ok(Arc::clone(api));
         }
         if main.jobs.is_draining() {
@@ -95,9 +95,11 @@ impl Tenants {
         let node = started
             .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
             .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
-        let former = lock(&self.former).get(&tenant.mark).cloned();
+        let former = self.former.lock().get(&tenant.mark).cloned();
         let api = Arc::new(main.for_tenant(node, tenant.clone(), former));
-        self.by_mark().insert(tenant.mark.clone(), Arc::clone(&api));
+        self.by_mark
+            .lock()
+            .insert(tenant.mark.clone(), Arc::clone(&api));
         tokio::spawn(Arc::clone(self).supervise(tenant.clone(), Arc::clone(&api)));
         Ok(api)
     }
@@ -109,26 +111,18 @@ impl Tenants {
             _ = api.node.closed() => {}
             () = ended() => {}
         }
-        lock(&self.former)
+        self.former
+            .lock()
             .entry(tenant.mark.clone())
             .or_insert_with(|| Arc::clone(&api));
-        self.by_mark().remove(&tenant.mark);
+        self.by_mark.lock().remove(&tenant.mark);
         api.abandon();
         api.node.shutdown_within(SHUTDOWN_TIMEOUT).await;
         recorder::GLOBAL.forget(api.node.id());
         drop(api);
         ended().await;
-        lock(&self.former).remove(&tenant.mark);
+        self.former.lock().remove(&tenant.mark);
     }
-
-    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Api>>> {
-        lock(&self.by_mark)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while a lock is held leaves a map that is still well-formed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use rolecast::internal::Mutex;
 use rustls::server::ResolvesServerCert;
 use rustls::version::{TLS12, TLS13};
 use rustls::{AlertDescription, Error, InvalidMessage, ServerConfig};
@@ -65,8 +66,7 @@ impl Tls {
             return;
         };
         let cause = cause_of(error);
-        // The counts are well-formed at every point.
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures.lock();
         let admitted = failures.admit(Instant::now(), client.ip(), cause);
         drop(failures);
         if let Some(unlogged) = admitted {

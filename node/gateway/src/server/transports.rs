@@ -1,7 +1,7 @@
 //! What carries the frames of the client protocol: a WebSocket, or a streaming GET with POSTs.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
@@ -9,7 +9,7 @@ use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Response, StatusCode};
-use rolecast::internal::{Memory, Share};
+use rolecast::internal::{Memory, Mutex, Share};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::connection::Connection;
@@ -177,7 +177,7 @@ impl Sessions {
             .header(CONTENT_TYPE, "application/vnd.rolecast.frames")
             .header(CACHE_CONTROL, "no-store, no-transform")
             .header("x-accel-buffering", "no");
-        self.streams().insert(key.clone(), posts);
+        self.streams.lock().insert(key.clone(), posts);
         // Proxies hold the headers back until the body begins.
         outbox.push_heartbeat();
         let (ending, ended) = oneshot::channel();
@@ -197,7 +197,7 @@ impl Sessions {
     }
 
     async fn post(&self, key: &HeaderValue, message: Bytes) -> ApiResult {
-        let session = self.streams().get(key).cloned();
+        let session = self.streams.lock().get(key).cloned();
         if let Some(session) = session
             && session.send(message).await.is_ok()
         {
@@ -206,15 +206,10 @@ impl Sessions {
         let detail = "this connection has ended, or belongs to another node: a load balancer has to pass WebSocket on, or keep each client at one node";
         Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail))
     }
-
-    fn streams(&self) -> MutexGuard<'_, HashMap<HeaderValue, mpsc::Sender<Bytes>>> {
-        // The map is well-formed at every point.
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Responding {
     fn drop(&mut self) {
-        self.sessions.streams().remove(&self.key);
+        self.sessions.streams.lock().remove(&self.key);
     }
 }

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture, join, join_all, try_join};
 use hyper::StatusCode;
-use rolecast::internal::{Handover, LockExt as _, LockWait, NodeExt as _, Relayed};
+use rolecast::internal::{Handover, LockExt as _, LockWait, Mutex, NodeExt as _, Relayed};
 use rolecast::{Inbox, LockGuard, Lost, Node, RegisterError, RoleName};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -233,7 +233,7 @@ impl Claims {
             let detail = "this claim lasts as long as its connection: to renew one, open its stream with renew=true";
             return Err(Problem::malformed(detail));
         }
-        let mut state = lock(&claim.state);
+        let mut state = claim.state.lock();
         if state.is_closed || state.expires_at <= Instant::now() {
             return Err(gone());
         }
@@ -252,9 +252,9 @@ impl Claims {
 
     /// Releases a claim's role, or withdraws the claim. The calls after the event `last_id` are left to the next owner.
     pub(crate) fn release(&self, number: u64, last_id: Option<EventId>) -> Result<(), Problem> {
-        let claim = lock(&self.table).by_number.get(&number).cloned();
+        let claim = self.table.lock().by_number.get(&number).cloned();
         let claim = claim.ok_or_else(gone)?;
-        let mut state = lock(&claim.state);
+        let mut state = claim.state.lock();
         // A node that stops has closed its claims, and waits for this.
         if std::mem::replace(&mut state.is_closed, true) && state.delays_stop.is_none() {
             return Err(gone());
@@ -270,12 +270,12 @@ impl Claims {
     pub(crate) async fn surrender(&self) {
         let end = |claim: &Arc<Claim>| {
             let (delay, ended) = oneshot::channel();
-            lock(&claim.state).delays_stop = Some(delay);
+            claim.state.lock().delays_stop = Some(delay);
             claim.node_stops.notify_one();
             ended
         };
         let ending = {
-            let mut table = lock(&self.table);
+            let mut table = self.table.lock();
             table.is_closed = true;
             let mut claims = Vec::from_iter(table.by_number.values());
             claims.sort_by_key(|claim| claim.serial);
@@ -299,19 +299,19 @@ impl Claims {
     /// Whether one of its claimants owns this role.
     pub(crate) fn owns(&self, role: &RoleName) -> bool {
         let owns =
-            |claim: &Arc<Claim>| claim.hub.role == *role && lock(&claim.state).lock.is_some();
-        lock(&self.table).by_number.values().any(owns)
+            |claim: &Arc<Claim>| claim.hub.role == *role && claim.state.lock().lock.is_some();
+        self.table.lock().by_number.values().any(owns)
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let hubs = table.by_number.values().map(|claim| Arc::clone(&claim.hub));
         hubs.collect()
     }
 
     /// The table, if it takes another claim.
     fn admit(&self) -> Result<MutexGuard<'_, Table>, Problem> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         if table.is_closed {
             return Err(Problem::draining());
         }
@@ -323,8 +323,8 @@ impl Claims {
     }
 
     fn find(&self, number: u64) -> Result<Arc<Claim>, Problem> {
-        let claim = lock(&self.table).by_number.get(&number).cloned();
-        let claim = claim.filter(|claim| !lock(&claim.state).is_closed);
+        let claim = self.table.lock().by_number.get(&number).cloned();
+        let claim = claim.filter(|claim| !claim.state.lock().is_closed);
         claim.ok_or_else(gone)
     }
 
@@ -360,10 +360,10 @@ impl Claims {
         let hub = Arc::clone(hub);
         let tell = move |wait| {
             // Dropping the sender resolves `queued`.
-            lock(&queuing).take();
+            queuing.lock().take();
             let notice = match wait {
                 LockWait::Queued => return,
-                _ if std::mem::replace(&mut *lock(&told), wait) == wait => return,
+                _ if std::mem::replace(&mut *told.lock(), wait) == wait => return,
                 LockWait::Taken { by, fence } => NoticeKind::Taken { by: Hex(by), fence },
                 LockWait::NoQuorum => NoticeKind::NoQuorum,
             };
@@ -381,7 +381,7 @@ impl Claims {
             () = claim.expired() => EndReason::Expired,
             error = self.serve(&claim, start) => EndReason::Refused(error),
         };
-        lock(&claim.state).is_closed = true;
+        claim.state.lock().is_closed = true;
         let (reason, detail) = match &end {
             EndReason::Released => ("released", "the claim was released".to_owned()),
             EndReason::Expired => ("expired", "the claim has expired".to_owned()),
@@ -396,7 +396,7 @@ impl Claims {
             self.arrivals.set_unread(&claim.hub.role, false);
             if matches!(end, EndReason::NodeStops) {
                 // Its program may still be acting on its last renewal, here or at its old node.
-                let inherited_until = lock(&claim.state).inherited_until;
+                let inherited_until = claim.state.lock().inherited_until;
                 let run_out = join(
                     timeout(owned.remaining().min(claim.options.lease), owned.lost()),
                     OptionFuture::from(inherited_until.map(sleep_until)),
@@ -411,8 +411,8 @@ impl Claims {
                 owned.release().await;
             }
         }
-        lock(&self.table).by_number.remove(&claim.number);
-        let mut state = lock(&claim.state);
+        self.table.lock().by_number.remove(&claim.number);
+        let mut state = claim.state.lock();
         state.delays_stop = None;
         state.hold = None;
     }
@@ -444,7 +444,7 @@ impl Claims {
         if let Some(lost) = lost {
             claim.lose(&describe::lost_reason(lost.await));
         }
-        if lock(&claim.state).is_cut {
+        if claim.state.lock().is_cut {
             return pending().boxed();
         }
         self.lock(&claim.hub, claim.options, None).0
@@ -462,7 +462,7 @@ impl Claim {
     fn own(&self, owned: LockGuard, subscriptions: Option<(Inbox, Inbox)>) -> Option<Lost> {
         let owned = Arc::new(owned);
         let lost = owned.lost();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.is_cut {
             return None;
         }
@@ -483,14 +483,14 @@ impl Claim {
         let Some(exchange) = reading.exchange else {
             return;
         };
-        lock(&self.state).hold = exchange.hold(Stake::Stream);
+        self.state.lock().hold = exchange.hold(Stake::Stream);
         let claim = Arc::downgrade(self);
         exchange.set_activity(move |program| {
             program
                 .locks
                 .extend(claim.upgrade().map(|claim| ProgramLock {
                     role: claim.hub.role.to_string(),
-                    fence: lock(&claim.state).lock.as_deref().map(LockGuard::fence),
+                    fence: claim.state.lock().lock.as_deref().map(LockGuard::fence),
                 }));
         });
     }
@@ -500,7 +500,7 @@ impl Claim {
         let mut status = Status::default();
         loop {
             let ends_at = if self.options.is_renewed {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 if state.activation.is_some() {
                     state.expires_at = match status.deserted_at {
                         Some(at) => at,
@@ -534,7 +534,7 @@ impl Claim {
 
     /// Ends its ownership, if it has one, and returns the lock.
     fn lose(&self, reason: &str) -> Option<Arc<LockGuard>> {
-        let owned = lock(&self.state).lock.take()?;
+        let owned = self.state.lock().lock.take()?;
         self.hub.detach();
         let lost = NoticeKind::Lost {
             fence: owned.fence(),
@@ -552,9 +552,4 @@ fn announce(hub: &Hub, kind: NoticeKind) {
 fn gone() -> Problem {
     let detail = "this claim was released or has expired, or the node has restarted: open the role's stream for another one";
     Problem::new(StatusCode::NOT_FOUND, "gone", detail)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while a lock is held leaves its data well-formed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,14 +11,14 @@ mod upkeep;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use rolecast::internal::{Charge, InboxExt as _, Share};
+use rolecast::internal::{Charge, InboxExt as _, Mutex, Share};
 use rolecast::{Inbox, LockGuard, RoleName};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
@@ -173,7 +173,7 @@ impl Hub {
 
     /// Begins to add a reader of the program with this name.
     pub(super) fn enter(self: &Arc<Self>, name: &str) -> Joiner {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let known = state
             .programs
             .iter()
@@ -217,7 +217,7 @@ impl Hub {
         greeting: &Serialized,
     ) -> Option<Events> {
         let id = EventId::parse(reading.last_id?)?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let program = state.program_with(id)?;
         if matches!(self.audience, Audience::Claimant(_)) {
             program.backlog.select(id.reader, reading.selection);
@@ -239,7 +239,7 @@ impl Hub {
 
     /// Records that a reader has handled all events up to this id. Returns false if the id is unknown.
     pub(crate) fn confirm(&self, id: EventId) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(program) = state.program_with(id) else {
             return false;
         };
@@ -263,7 +263,7 @@ impl Hub {
 
     /// Disconnects a reader that has handled this event and begun no later one. Returns false if the id is unknown.
     pub(crate) fn hand_back(&self, id: EventId, releases: bool) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(program) = state.program_with(id) else {
             return false;
         };
@@ -279,14 +279,14 @@ impl Hub {
 
     /// Ends all readers that are away; with `from_now_on`, also those that leave later.
     pub(crate) fn stop_waiting(&self, from_now_on: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_draining |= from_now_on;
         self.remove_absent(&mut state, |_| true);
     }
 
     /// Gives a claimant the lock of its role, and the subscriptions unless it has them from its time as a standby.
     pub(crate) fn attach(&self, lock: Arc<LockGuard>, subscriptions: Option<(Inbox, Inbox)>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.lock = Some(lock);
         let Some((multicasts, calls)) = subscriptions else {
             return;
@@ -305,7 +305,7 @@ impl Hub {
 
     /// Ends those subscriptions. The calls that the claimant has not got are left to the next owner.
     pub(crate) fn detach(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.lock = None;
         for program in state.programs.values_mut() {
             program.unsubscribe(&self.arrivals.requests);
@@ -314,7 +314,7 @@ impl Hub {
 
     /// Takes the calls after this event away from a claimant that stops, and has begun none of them.
     pub(crate) fn put_back_after(&self, id: EventId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(program) = state.program_with(id)
             && let Some(calls) = program.calls.get_mut(&id.reader)
         {
@@ -326,14 +326,14 @@ impl Hub {
 
     /// Keeps a claimant's requests open although its connection has ended, because it has said that it stops.
     pub(crate) fn note_sign(&self) {
-        let state = self.state();
+        let state = self.state.lock();
         let all = state.programs.values().flat_map(|own| own.calls.values());
         all.for_each(|calls| calls.note_sign());
     }
 
     /// Adds an event for all readers, however far they lag.
     pub(crate) fn announce(&self, notice: &Serialized) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_at_rest = false;
         for program in state.programs.values_mut() {
             program.backlog.announce(notice.clone());
@@ -342,22 +342,22 @@ impl Hub {
 
     /// Ends each stream after its last event.
     pub(crate) fn close(&self) {
-        for program in self.state().programs.values_mut() {
+        for program in self.state.lock().programs.values_mut() {
             program.backlog.close();
         }
     }
 
     pub(crate) fn was_closed(&self) -> bool {
-        self.state().was_closed
+        self.state.lock().was_closed
     }
 
     pub(crate) fn status(&self) -> Status {
-        self.state().status()
+        self.state.lock().status()
     }
 
     /// How many readers are connected.
     pub(crate) fn readers(&self) -> usize {
-        self.state().connected_readers()
+        self.state.lock().connected_readers()
     }
 
     fn connect(
@@ -439,7 +439,7 @@ impl Hub {
         let before = signs.load(Ordering::Relaxed);
         let waiting = async move {
             sleep(CALLS_GRACE).await;
-            let mut state = hub.state();
+            let mut state = hub.state.lock();
             if signs.load(Ordering::Relaxed) != before {
                 return;
             }
@@ -458,7 +458,7 @@ impl Hub {
         let hub = Arc::clone(self);
         let waiting = async move {
             sleep(LINGER).await;
-            let mut state = hub.state();
+            let mut state = hub.state.lock();
             let program = state.program_of(cursor.reader);
             if program.is_some_and(|own| own.backlog.is_current(cursor)) {
                 hub.remove(&mut state, cursor.reader);
@@ -516,17 +516,12 @@ impl Hub {
             self.remove(state, reader);
         }
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic while the lock is held leaves lists that are still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Joiner {
     /// Whether the program has a subscription for its multicasts.
     pub(super) fn is_subscribed(&self) -> bool {
-        self.hub.state().programs[&self.program]
+        self.hub.state.lock().programs[&self.program]
             .multicasts
             .is_some()
     }
@@ -540,7 +535,7 @@ impl Joiner {
         calls: Option<Inbox>,
     ) -> (u64, Events) {
         let hub = &self.hub;
-        let mut state = hub.state();
+        let mut state = hub.state.lock();
         if !state.programs[&self.program]
             .backlog
             .shares_log_for(reading.selection)
@@ -596,7 +591,7 @@ impl Joiner {
 
 impl Drop for Joiner {
     fn drop(&mut self) {
-        let mut state = self.hub.state();
+        let mut state = self.hub.state.lock();
         let program = state
             .programs
             .get_mut(&self.program)
@@ -696,7 +691,7 @@ struct Connection {
 impl Connection {
     fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Bytes>> {
         let reader = self.cursor.reader;
-        let mut state = self.hub.state();
+        let mut state = self.hub.state.lock();
         let Some(program) = state.program_of(reader) else {
             return Poll::Ready(None);
         };
@@ -738,7 +733,7 @@ impl AsRef<[u8]> for CountedChunk {
 impl Drop for Connection {
     fn drop(&mut self) {
         let reader = self.cursor.reader;
-        let mut state = self.hub.state();
+        let mut state = self.hub.state.lock();
         let program = state.program_of(reader);
         // A reader that has resumed or handed back its events is no longer served by this connection.
         let Some(program) = program.filter(|own| own.backlog.is_current(self.cursor)) else {

@@ -1,13 +1,13 @@
 //! Payloads that are too long for an event, which readers fetch as a stream.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode, Version};
-use rolecast::internal::Memory;
+use rolecast::internal::{Memory, Mutex};
 use rolecast::{Headers, LargeMessage, PayloadError};
 
 use crate::http::body::BODY_BYTES_MAX;
@@ -50,10 +50,10 @@ impl Payload {
     pub(crate) fn url_for(self: &Arc<Self>, reader: u64) -> String {
         let issue = || {
             let number = next_id();
-            lock(&self.payloads.open).insert(number, Arc::clone(self));
+            self.payloads.open.lock().insert(number, Arc::clone(self));
             number
         };
-        let mut numbers = lock(&self.numbers);
+        let mut numbers = self.numbers.lock();
         let own = numbers
             .as_mut()
             .map(|all| *all.entry(reader).or_insert_with(issue));
@@ -62,9 +62,9 @@ impl Payload {
     }
 
     fn expire(&self) {
-        let numbers = lock(&self.numbers).take().unwrap_or_default();
+        let numbers = self.numbers.lock().take().unwrap_or_default();
         for number in numbers.values() {
-            lock(&self.payloads.open).remove(number);
+            self.payloads.open.lock().remove(number);
         }
     }
 }
@@ -79,7 +79,7 @@ impl Payloads {
 
     /// Whether a reader has got the event of a payload, and may yet fetch it.
     pub(crate) fn has_unfetched(&self) -> bool {
-        !lock(&self.open).is_empty()
+        !self.open.lock().is_empty()
     }
 
     /// Begins to receive a payload. The time to fetch it begins when `reached` resolves.
@@ -119,7 +119,7 @@ impl Payloads {
     }
 
     pub(crate) fn has(&self, number: u64) -> bool {
-        lock(&self.open).contains_key(&number)
+        self.open.lock().contains_key(&number)
     }
 
     /// Streams a payload.
@@ -133,7 +133,7 @@ impl Payloads {
             let detail = "this payload was already fetched, or has expired: after 30 s, or sooner if the node had no room for it";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
-        let payload = lock(&self.open).remove(&number).ok_or_else(gone)?;
+        let payload = self.open.lock().remove(&number).ok_or_else(gone)?;
         let large = payload.spool.read().ok_or_else(gone)?;
         let length = payload.length;
         let mut response = Response::new(match (length, version) {
@@ -149,11 +149,6 @@ impl Payloads {
         }
         Ok(response)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while a lock is held leaves a map that is still well-formed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads a whole payload. HTTP/1.0 has no chunks, so without a length a reader could not tell a part from the whole.

@@ -3,13 +3,13 @@
 //! Each has a [`Hub`] for its holders, one for its visitors and one for its observers, as far as there are any.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
 use hyper::StatusCode;
-use rolecast::internal::{InboxExt as _, NodeExt as _, Relayed, Share};
+use rolecast::internal::{InboxExt as _, Mutex, NodeExt as _, Relayed, Share};
 use rolecast::{Inbox, Node, RegisterError, RoleName};
 use tokio::time::timeout;
 
@@ -76,7 +76,7 @@ impl Readers {
                 Err(error) => error,
             };
             let is_full = matches!(error, RegisterError::Record(_));
-            if !is_full || !self.evict_oldest(&mut self.roles()) {
+            if !is_full || !self.evict_oldest(&mut self.roles.lock()) {
                 return Err(error.into());
             }
         };
@@ -92,16 +92,16 @@ impl Readers {
     }
 
     pub(crate) fn hub(&self, key: &HubKey) -> Option<Arc<Hub>> {
-        self.roles().hubs.get(key).cloned()
+        self.roles.lock().hubs.get(key).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
-        self.roles().hubs.values().cloned().collect()
+        self.roles.lock().hubs.values().cloned().collect()
     }
 
     /// Gives up roles as soon as they have no reader, so that unread messages do not delay the node's shutdown.
     pub(crate) fn begin_drain(&self) {
-        let mut roles = self.roles();
+        let mut roles = self.roles.lock();
         roles.is_draining = true;
         roles.hubs.values().for_each(|hub| hub.stop_waiting(true));
     }
@@ -117,7 +117,7 @@ impl Readers {
 
     /// Finds or starts a hub. At the limit, a role without a reader makes room.
     fn enter(self: &Arc<Self>, key: &HubKey, program: &str) -> Result<Joiner, Problem> {
-        let mut roles = self.roles();
+        let mut roles = self.roles.lock();
         if let Some(hub) = roles.hubs.get(key) {
             return Ok(hub.enter(program));
         }
@@ -190,7 +190,7 @@ impl Readers {
         let mut waiting = None;
         loop {
             status = hub.pump(status).await;
-            let mut roles = self.roles();
+            let mut roles = self.roles.lock();
             if !status.keeps_senders_waiting {
                 waiting
                     .take()
@@ -226,11 +226,6 @@ impl Readers {
             self.evict(&oldest);
         }
         roles.last_waiting
-    }
-
-    fn roles(&self) -> MutexGuard<'_, Roles> {
-        // A panic while the lock is held leaves maps that are still well-formed.
-        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,14 +1,14 @@
 //! Requests that were delivered as events and await a reply.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
 use rolecast::Headers;
-use rolecast::internal::RelayedCall;
+use rolecast::internal::{Mutex, RelayedCall};
 use tokio::time::Instant;
 
 use crate::frames::mover::Hold;
@@ -79,7 +79,7 @@ pub(crate) struct Workload {
 impl Load {
     /// A reader that `is_stalled` grants no credit, so one unanswered request is proof enough.
     pub(crate) fn get(&self, hub: &Waker, is_stalled: bool) -> Workload {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.hub.get_or_insert_with(|| hub.clone()).clone_from(hub);
         let hangs = state.unanswered_count >= HANGS_AFTER
             && (state.unanswered).is_some_and(|(_, at)| at.elapsed() < HANGS_FOR);
@@ -94,11 +94,11 @@ impl Load {
     }
 
     pub(crate) fn has_requests(&self) -> bool {
-        !lock(&self.0).open.is_empty()
+        !self.0.lock().open.is_empty()
     }
 
     fn on_reply(&self, number: u64) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let now = Instant::now();
         state.progress_at = Some(now);
         if let Some((_, since)) = state.timed.take_if(|(timed, _)| *timed == number) {
@@ -121,13 +121,13 @@ impl Requests {
         load: &Arc<Load>,
         hold: Option<Hold>,
     ) -> bool {
-        let mut tables = lock(&self.0);
+        let mut tables = self.0.lock();
         if tables.open.len() >= REQUESTS_MAX {
             call.hand_back();
             return false;
         }
         let ended = call.ended();
-        let mut state = lock(&load.0);
+        let mut state = load.0.lock();
         if state.open.is_empty() {
             let now = Instant::now();
             state.timed = Some((number, now));
@@ -159,7 +159,7 @@ impl Requests {
         headers: Headers,
     ) -> Result<(), Problem> {
         let Some(OpenRequest { call, load, .. }) = self.remove(number) else {
-            let late = lock(&self.0).unanswered.remove(&number);
+            let late = self.0.lock().unanswered.remove(&number);
             late.and_then(|load| load.upgrade())
                 .inspect(|load| load.on_reply(number));
             let detail = "this request has been answered, or its sender has stopped waiting";
@@ -177,7 +177,7 @@ impl Requests {
 
     /// How many requests wait for an answer.
     pub(crate) fn count(&self) -> usize {
-        lock(&self.0).open.len()
+        self.0.lock().open.len()
     }
 
     /// Takes a request away from its reader, unless it has ended.
@@ -188,27 +188,27 @@ impl Requests {
     /// Fails the requests of a reader that has gone.
     pub(crate) fn fail_all_of(&self, load: &Load) {
         // `remove` takes the same lock, so the loop runs over a copy.
-        let open = lock(&load.0).open.clone();
+        let open = load.0.lock().open.clone();
         open.into_iter()
             .for_each(|number| drop(self.remove(number)));
     }
 
     pub(crate) fn fail_all(&self) {
-        lock(&self.0).open.clear();
+        self.0.lock().open.clear();
     }
 
     /// Forgets the readers that have ended or work again.
     pub(crate) fn prune(&self) {
-        let hangs = |load: Arc<Load>| lock(&load.0).unanswered.is_some();
-        (lock(&self.0).unanswered).retain(|_, load| load.upgrade().is_some_and(hangs));
+        let hangs = |load: Arc<Load>| load.0.lock().unanswered.is_some();
+        (self.0.lock().unanswered).retain(|_, load| load.upgrade().is_some_and(hangs));
     }
 
     fn on_ended(&self, number: u64) {
         let Some(OpenRequest { load, replies, .. }) = self.remove(number) else {
             return;
         };
-        let mut tables = lock(&self.0);
-        let mut state = lock(&load.0);
+        let mut tables = self.0.lock();
+        let mut state = load.0.lock();
         // A reader that has answered anything else meanwhile is alive, and has only ignored this request.
         if state.replies == replies {
             state.unanswered_count = state.unanswered_count.saturating_add(1);
@@ -221,13 +221,8 @@ impl Requests {
     }
 
     fn remove(&self, number: u64) -> Option<OpenRequest> {
-        let request = lock(&self.0).open.remove(&number)?;
-        lock(&request.load.0).open.remove(&number);
+        let request = self.0.lock().open.remove(&number)?;
+        request.load.0.lock().open.remove(&number);
         Some(*request)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while a lock is held leaves maps that are still well-formed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use crate::jobs::dispatching::query_as_worker;
 use crate::jobs::packet::{
     ChunkHeader, ChunkReply, HEADER_BYTES_MAX, JobReply, Join, PartName, reply_of, send_reply,
 };
+use crate::runtime::mutex::Mutex;
 use crate::runtime::{encode, watch};
 use crate::{Channel, Responder};
 
@@ -279,7 +280,7 @@ impl Assembly {
         header: &Join,
         responder: Responder,
     ) -> Option<Connection> {
-        let mut guard = self.state();
+        let mut guard = self.state.lock();
         let state = &mut *guard;
         let is_known = state.participants.contains_key(&submission);
         if *self.is_lost.borrow() {
@@ -328,7 +329,7 @@ impl Assembly {
 
     /// Handles the end of a client's request. Returns whether the job waits for that client to reconnect.
     pub(super) fn on_disconnect(&self, connection: &Connection) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let contribution = connection
             .participant(&mut state)
             .map(|participant| participant.contribution);
@@ -341,7 +342,7 @@ impl Assembly {
 
     /// Aborts the open part of a client that did not reconnect, and abandons the run if it depends on that client.
     pub(super) fn on_reconnect_timeout(&self, connection: &Connection) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(participant) = connection.participant(&mut state) else {
             return;
         };
@@ -368,7 +369,7 @@ impl Assembly {
     pub(super) async fn end_if_orphaned(&self) {
         let mut before = None;
         loop {
-            let waits_with = self.state().orphaned_parts();
+            let waits_with = self.state.lock().orphaned_parts();
             if waits_with.is_some() && waits_with == before {
                 break;
             }
@@ -377,7 +378,7 @@ impl Assembly {
         }
         let reason = "the other clients have not sent their parts again, so the job has probably ended before, and its result is lost";
         let reply = reply_of(&Outcome::Rejected(reason.to_owned()));
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for client in state
             .participants
             .values_mut()
@@ -391,7 +392,7 @@ impl Assembly {
 
     /// Withdraws a client's parts, which abandons the run.
     pub(super) fn withdraw(&self, submission: SubmissionId) {
-        let state = self.state();
+        let state = self.state.lock();
         let participant = state.participants.get(&submission);
         let has_parts = participant
             .is_some_and(|participant| participant.contribution != Contribution::Nothing);
@@ -421,7 +422,7 @@ impl Assembly {
             number: header.submission,
         };
         let sizer = &self.sizer;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_open = !state.is_ending && (name.is_none() || state.names.len() < PARTICIPANTS_MAX);
         let participant = state.participants.get_mut(&submission);
         let participant =
@@ -508,7 +509,7 @@ impl Assembly {
     /// Waits until all conditional parts are confirmed, or the job is lost. Cancel safe.
     async fn confirm(&self) {
         {
-            let mut guard = self.state();
+            let mut guard = self.state.lock();
             let state = &mut *guard;
             if !std::mem::replace(&mut state.is_confirming, true) {
                 for (submission, participant) in &mut state.participants {
@@ -532,14 +533,14 @@ impl Assembly {
 
     /// Whether the parts have ended because all of them had come.
     pub(super) fn is_complete(&self) -> bool {
-        self.state().is_complete
+        self.state.lock().is_complete
     }
 
     /// The next part; `None` if all expected parts have arrived, or the job is lost. Cancel safe.
     pub(super) async fn next_part(&self) -> Option<IncomingPart> {
         loop {
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 let has_all = state
                     .expected
                     .is_some_and(|expected| state.taken >= expected);
@@ -557,10 +558,10 @@ impl Assembly {
             self.changed.notified().await;
         }
         self.changed.notify_one();
-        if !self.state().is_ending {
+        if !self.state.lock().is_ending {
             self.confirm().await;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_complete |= !state.is_ending && !*self.is_lost.borrow();
         None
     }
@@ -583,10 +584,10 @@ impl Assembly {
     pub(super) async fn end(&self, dispatcher: &Channel, outcome: &Outcome) -> bool {
         let has_ended = *outcome != Outcome::Returned;
         if matches!(outcome, Outcome::Done(_)) {
-            self.state().is_complete = true;
+            self.state.lock().is_complete = true;
             self.confirm().await;
         }
-        self.state().is_ending = true;
+        self.state.lock().is_ending = true;
         self.changed.notify_one();
         let may_end = tokio::select! {
             biased;
@@ -622,7 +623,7 @@ impl Assembly {
     ///
     /// Resending costs no attempt, so a program that fails before it reads would get the job again at once, and for ever.
     fn notify_clients(&self, outcome: &Outcome) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_ending = true;
         let again = state.again();
         let end = match outcome {
@@ -657,7 +658,7 @@ impl Assembly {
 
     /// Whether the job needs a further request from a client on another node: a part, a chunk or a confirmation.
     pub(super) fn needs_other_node_than(&self, own: NodeId) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let lacks_parts = state
             .expected
             .is_some_and(|expected| state.begun < expected);
@@ -672,17 +673,12 @@ impl Assembly {
 
     /// Whether parts have come, and the program has taken none.
     pub(super) fn is_unread(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.taken == 0 && !state.parts.is_empty()
     }
 
     /// All submissions to this job.
     pub(super) fn submissions(&self) -> Vec<SubmissionId> {
-        self.state().participants.keys().copied().collect()
-    }
-
-    fn state(&self) -> MutexGuard<'_, AssemblyState> {
-        // A panic while the lock is held leaves a list that is still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().participants.keys().copied().collect()
     }
 }

@@ -1,7 +1,7 @@
 //! The keyed jobs of one node's workers: routes each client's requests to the job's [`Assembly`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
@@ -18,6 +18,7 @@ use crate::jobs::packet::{
 };
 use crate::jobs::worker::{Client, ReadyJob, WorkerState};
 use crate::runtime::encode;
+use crate::runtime::mutex::Mutex;
 
 /// How many ended keyed jobs are remembered, because requests of clients may still be in flight to them.
 const ENDED_MAX: usize = 1_024;
@@ -244,11 +245,6 @@ impl WorkerState {
     }
 
     fn assemblies(&self) -> MutexGuard<'_, Assemblies> {
-        // A panic while the lock is held leaves lists that are still well-formed.
-        self.crew
-            .keyed
-            .assemblies
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.crew.keyed.assemblies.lock()
     }
 }

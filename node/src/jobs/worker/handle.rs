@@ -147,7 +147,7 @@ impl Worker {
 
     /// Changes how many jobs are taken at once. Running jobs continue, even above the limit.
     pub fn at_once(&self, jobs: u32) {
-        let before = std::mem::replace(&mut self.state.lock().at_once, jobs);
+        let before = std::mem::replace(&mut self.state.inner.lock().at_once, jobs);
         if before != jobs {
             self.state.changed.notify_one();
         }
@@ -155,7 +155,7 @@ impl Worker {
 
     /// Changes this worker's [rate](StartWorker::rate_per) to one job in each `interval`; `None` lifts it.
     pub fn pace(&self, interval: Option<Duration>) {
-        let before = std::mem::replace(&mut self.state.lock().details.interval, interval);
+        let before = std::mem::replace(&mut self.state.inner.lock().details.interval, interval);
         if before != interval {
             self.state.changed.notify_one();
         }
@@ -163,7 +163,7 @@ impl Worker {
 
     /// For a gateway: its client may go on with a job for this long after the node has gone.
     pub(crate) fn set_margin(&self, margin: Duration) {
-        self.state.lock().margin = Some(margin);
+        self.state.inner.lock().margin = Some(margin);
     }
 
     /// Takes no more jobs; running jobs continue.
@@ -181,7 +181,7 @@ pub(crate) struct Gate(Arc<WorkerState>);
 
 impl Gate {
     pub(crate) fn set_open(&self, is_open: bool) {
-        if std::mem::replace(&mut self.0.lock().is_gated, !is_open) == is_open {
+        if std::mem::replace(&mut self.0.inner.lock().is_gated, !is_open) == is_open {
             self.0.changed.notify_one();
         }
     }
@@ -223,7 +223,7 @@ impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
         if let Some(worker) = self.0 {
             let away_at = Some(Instant::now() + POLL_GRACE);
-            let mut inner = worker.lock();
+            let mut inner = worker.inner.lock();
             inner.polling = Polling::Asked { away_at };
             if !inner.waiting.is_empty() {
                 worker.changed.notify_one();

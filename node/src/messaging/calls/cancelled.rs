@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rolecast_protocol::ReplyTo;
+
+use crate::runtime::mutex::Mutex;
 
 /// Only the driver changes it. While it is empty, reading it takes no lock.
 #[derive(Default)]
@@ -25,11 +26,11 @@ impl CancelledRequests {
 
     #[inline]
     pub(crate) fn contains(&self, to: &ReplyTo) -> bool {
-        !self.is_empty() && self.lock().0.contains_key(to)
+        !self.is_empty() && self.requests.lock().0.contains_key(to)
     }
 
     pub(crate) fn insert(&self, to: ReplyTo) {
-        self.lock().insert(to);
+        self.requests.lock().insert(to);
         self.has_any.store(true, Ordering::Release);
     }
 
@@ -39,15 +40,10 @@ impl CancelledRequests {
         if self.is_empty() {
             return false;
         }
-        let mut requests = self.lock();
+        let mut requests = self.requests.lock();
         let was_cancelled = requests.remove(to);
         self.has_any.store(!requests.is_empty(), Ordering::Release);
         was_cancelled
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RequestCopies> {
-        // The set is well-formed at every point.
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

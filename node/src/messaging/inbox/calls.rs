@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::task::Waker;
 
 use rolecast_membership::Time;
 use rolecast_protocol::{CallQueue, Delivery, InboxId};
 
 use super::arrival::Arrival;
+use crate::runtime::mutex::Mutex;
 
 pub(crate) struct WaitingCalls {
     /// The engine's inbox for them.
@@ -44,14 +45,14 @@ impl WaitingCalls {
     /// Appends a call without a sticky key.
     #[inline]
     pub(crate) fn push(&self, call: Arrival) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.calls.push(None, call);
         wake_all(state);
     }
 
     /// Appends a call with a sticky key. Returns the expired requests that waited for the same subscription.
     pub(crate) fn push_keyed(&self, key: NonZeroU32, call: Arrival, now: Time) -> Vec<Arrival> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(owner) = state.calls.push(Some(key), call) else {
             return Vec::new();
         };
@@ -66,10 +67,10 @@ impl WaitingCalls {
     /// The oldest call for a subscription. If there is none, the next one wakes it.
     #[inline]
     pub(super) fn take(&self, subscription: InboxId, waker: &Waker) -> Result<Arrival, KeyedCalls> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.calls.release(subscription) {
             wake_all(state);
-            state = self.lock();
+            state = self.state.lock();
         }
         if let Some(call) = state.calls.take(subscription) {
             return Ok(call);
@@ -81,16 +82,16 @@ impl WaitingCalls {
     }
 
     pub(crate) fn keyed(&self) -> KeyedCalls {
-        self.lock().keyed()
+        self.state.lock().keyed()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().calls.is_empty()
+        self.state.lock().calls.is_empty()
     }
 
     /// Lets a subscription take calls.
     pub(crate) fn add(&self, subscription: InboxId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.calls.add(subscription);
         // The new subscription may have taken over sticky keys whose calls are waiting.
         if state.calls.has_keyed() {
@@ -100,14 +101,14 @@ impl WaitingCalls {
 
     /// See [`CallQueue::set_hanging`].
     pub(crate) fn set_hanging(&self, subscription: InboxId, hangs: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.calls.set_hanging(subscription, hangs);
         wake_all(state);
     }
 
     /// Forgets a subscription that takes no more calls.
     pub(crate) fn remove(&self, subscription: InboxId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.idle.remove(&subscription);
         state.calls.remove(subscription);
         // Its sticky keys move to the other subscriptions, which may be idle.
@@ -118,7 +119,7 @@ impl WaitingCalls {
 
     /// Puts calls back in front of the others, in this order.
     pub(crate) fn put_back(&self, calls: Vec<Arrival>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for mut call in calls.into_iter().rev() {
             let key = match &mut call {
                 Arrival::Delivery(Delivery::Call { sticky_key, .. }) => *sticky_key,
@@ -135,12 +136,7 @@ impl WaitingCalls {
 
     /// Takes calls out, so that no subscription begins them.
     pub(crate) fn withdraw(&self, is_withdrawn: impl Fn(&Arrival) -> bool) -> Vec<Arrival> {
-        self.lock().calls.withdraw(is_withdrawn)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Both collections are well-formed at every point.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().calls.withdraw(is_withdrawn)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A semaphore of bytes bounds the buffered chunks. Its permits return when the engine takes a chunk, so the window of the payload's flow holds the program back.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
@@ -13,6 +13,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use crate::error::{ClosedReason, CutShort, NotSent};
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::multicast::settlement::KnownOutcomes;
+use crate::runtime::mutex::Mutex;
 
 pub(crate) struct Upload {
     pub(crate) length: Option<u64>,
@@ -149,7 +150,7 @@ impl Upload {
     pub(crate) async fn push(&self, chunk: Bytes) -> Option<bool> {
         let bytes = chunk.len().min(CAPACITY_BYTES) as u32;
         let room = self.room.acquire_many(bytes).await.ok()?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.taken {
             return None;
         }
@@ -163,7 +164,7 @@ impl Upload {
     /// Ends the payload; returns whether the driver has to be woken.
     /// A complete payload may still be cut short until the engine has its end.
     pub(crate) fn end(&self, complete: bool) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_final = state.end.is_some_and(|before| complete || !before);
         if is_final || state.ending || state.taken {
             return false;
@@ -183,12 +184,12 @@ impl Upload {
 
     /// Notes that the driver is taking the buffered chunks.
     pub(crate) fn unschedule(&self) {
-        self.lock().scheduled = false;
+        self.state.lock().scheduled = false;
     }
 
     /// The next item for the engine, which stays buffered until the engine has taken it.
     pub(crate) fn next(&self) -> Option<UploadItem> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.taken {
             return None;
         }
@@ -202,14 +203,14 @@ impl Upload {
 
     /// The engine has taken the chunk.
     pub(crate) fn chunk_taken(&self) {
-        let chunk = self.lock().chunks.pop_front();
+        let chunk = self.state.lock().chunks.pop_front();
         let bytes = chunk.map_or(0, |chunk| chunk.len().min(CAPACITY_BYTES));
         self.room.add_permits(bytes);
     }
 
     /// The engine has taken the end, or takes nothing more.
     pub(crate) fn all_taken(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.taken = true;
         state.chunks.clear();
         drop(state);
@@ -219,7 +220,7 @@ impl Upload {
 
     /// The driver is about to announce the payload; returns whether it still should.
     pub(crate) fn begin(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // A payload that was aborted before its first chunk is not announced.
         state.begun = state.has_chunks || state.end != Some(false);
         state.begun
@@ -227,13 +228,13 @@ impl Upload {
 
     /// The engine had no room for the announcement.
     pub(crate) fn defer(&self) {
-        self.lock().begun = false;
+        self.state.lock().begun = false;
     }
 
     /// Ends the payload as [`Upload::end`] does, and also returns the effect of that.
     pub(crate) fn cut(&self) -> (bool, AbortOutcome) {
         let wake = self.end(false);
-        let state = self.lock();
+        let state = self.state.lock();
         let cut = match state.end {
             Some(true) => AbortOutcome::TooLate,
             _ if state.begun || state.has_chunks => AbortOutcome::Short,
@@ -244,7 +245,7 @@ impl Upload {
 
     /// Records the payload's flow and destination set after its announcement.
     pub(crate) fn announced(&self, flow: FlowId, members: Arc<[NodeId]>) {
-        self.lock().members = members;
+        self.state.lock().members = members;
         // There is one announcement.
         let _ = self.flow.set(flow);
     }
@@ -255,27 +256,27 @@ impl Upload {
 
     /// Whether the engine has its end, or takes nothing more.
     pub(crate) fn is_taken(&self) -> bool {
-        self.lock().taken
+        self.state.lock().taken
     }
 
     pub(crate) fn lost(&self, node: NodeId, why: HolderOutcome) {
-        self.lock().lost.push((node, why));
+        self.state.lock().lost.push((node, why));
         self.changed.notify_waiters();
     }
 
     pub(crate) fn refused(&self, node: NodeId) {
-        self.lock().refused.push(node);
+        self.state.lock().refused.push(node);
         self.changed.notify_waiters();
     }
 
     pub(crate) fn evicted(&self, node: NodeId) {
-        self.lock().evicted.push(node);
+        self.state.lock().evicted.push(node);
         self.changed.notify_waiters();
     }
 
     /// A holder may report its skip more than once.
     pub(crate) fn skipped(&self, node: NodeId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.skipped.contains(&node) {
             state.skipped.push(node);
         }
@@ -285,7 +286,7 @@ impl Upload {
 
     /// Stops counting the payload against its channel's limit, because it waits for a silent holder.
     pub(crate) fn set_aside(&self) {
-        self.lock()._permit = None;
+        self.state.lock()._permit = None;
     }
 
     /// Every holder has the whole payload, or has another known outcome.
@@ -307,7 +308,7 @@ impl Upload {
     }
 
     fn settle(&self, status: UploadStatus) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.status == UploadStatus::InProgress {
             state.status = status;
         }
@@ -318,7 +319,7 @@ impl Upload {
 
     /// How many chunks the engine has not taken.
     pub(crate) fn chunks_left(&self) -> usize {
-        self.lock().chunks.len()
+        self.state.lock().chunks.len()
     }
 
     /// Waits until the engine has taken the whole payload, or accepts no more of it.
@@ -327,7 +328,7 @@ impl Upload {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
-                let state = self.lock();
+                let state = self.state.lock();
                 match &state.status {
                     UploadStatus::NotSent(why) => return Err(UploadError::NotSent(why.clone())),
                     // The whole payload was sent before the node closed; the receipt says whether it arrived.
@@ -351,7 +352,7 @@ impl Upload {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
-                let state = self.lock();
+                let state = self.state.lock();
                 match &state.status {
                     UploadStatus::Over => return Ok(state.outcome()),
                     UploadStatus::Closed(reason) => return Err(Some(*reason)),
@@ -369,7 +370,7 @@ impl Upload {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
-                let state = self.lock();
+                let state = self.state.lock();
                 match &state.status {
                     UploadStatus::Over => {
                         return Some(KnownOutcomes::complete(
@@ -387,11 +388,6 @@ impl Upload {
             }
             changed.await;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, UploadState> {
-        // The state is well-formed at every point.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
@@ -27,6 +27,7 @@ use crate::messaging::role::Role;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
 use crate::runtime::line::Line;
+use crate::runtime::mutex::Mutex;
 
 /// The way to the driver for all channels with one role, mode and policy. It outlives the engine's flows.
 pub(crate) struct Outbox {
@@ -128,11 +129,11 @@ impl Outbox {
     }
 
     pub(crate) fn stage(&self) -> Stage {
-        self.lock().stage.clone()
+        self.buffered.lock().stage.clone()
     }
 
     pub(crate) fn set_stage(&self, stage: Stage) {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         let is_open = matches!(stage, Stage::Open(_)) && buffered.refused.is_none();
         self.open.store(is_open, Ordering::Release);
         buffered.stage = stage;
@@ -140,7 +141,7 @@ impl Outbox {
 
     /// Notes that the driver is asked to open the flow; returns false if that is not needed.
     pub(crate) fn begin_opening(&self) -> bool {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         let is_needed = matches!(buffered.stage, Stage::Unchecked | Stage::Idle);
         if is_needed {
             buffered.stage = Stage::Opening;
@@ -150,12 +151,12 @@ impl Outbox {
 
     /// The slowest holder of a full window, as the driver last reported it.
     pub(crate) fn slowest(&self) -> Option<NodeId> {
-        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.slowest.lock()
     }
 
     /// The driver reports the slowest holder of a full window.
     pub(crate) fn set_slowest(&self, slowest: Option<NodeId>) {
-        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner) = slowest;
+        *self.slowest.lock() = slowest;
     }
 
     /// Reserves room for a payload, without waiting.
@@ -201,7 +202,7 @@ impl Outbox {
     ) -> Result<(Arc<Sequence>, Seq), NotSent> {
         let keeps_last = self.policy == SlowMembers::KeepLast;
         let key = keeps_last.then_some(key);
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
@@ -282,7 +283,7 @@ impl Outbox {
         content: impl FnOnce() -> Content,
         room: SemaphorePermit<'_>,
     ) -> Result<Receipt, NotSent> {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
@@ -317,7 +318,7 @@ impl Outbox {
 
     /// Takes everything out, in order.
     pub(crate) fn take(&self, into: &mut VecDeque<OutboxEntry>) {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         buffered.scheduled = false;
         into.append(&mut buffered.entries);
         // An outbox that never has more than one batch thus allocates no queue.
@@ -348,7 +349,7 @@ impl Outbox {
 
     /// The flow of the engine, while it is open.
     pub(crate) fn flow(&self) -> Option<FlowId> {
-        match self.lock().stage {
+        match self.buffered.lock().stage {
             Stage::Open(flow) => Some(flow),
             _ => None,
         }
@@ -356,7 +357,7 @@ impl Outbox {
 
     /// The sequence that the next message joins.
     pub(crate) fn sequence(&self) -> Arc<Sequence> {
-        self.sequence_of(&mut self.lock())
+        self.sequence_of(&mut self.buffered.lock())
     }
 
     #[inline]
@@ -370,12 +371,12 @@ impl Outbox {
 
     /// Whether messages wait for the driver.
     pub(crate) fn has_messages(&self) -> bool {
-        self.lock().scheduled
+        self.buffered.lock().scheduled
     }
 
     /// Ends the sequence, unless messages wait for the driver; returns whether it did. The next message needs another flow.
     pub(crate) fn end_sequence(&self) -> bool {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         if buffered.scheduled {
             return false;
         }
@@ -391,7 +392,7 @@ impl Outbox {
 
     /// Accepts no more messages, and fails the waiting senders. Messages that were accepted stay.
     pub(crate) fn refuse(&self, why: NotSent) {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         buffered.refused.get_or_insert(why);
         drop(buffered);
         self.open.store(false, Ordering::Release);
@@ -401,7 +402,7 @@ impl Outbox {
 
     /// Drops the unsent messages, and fails the receipts that wait for acknowledgements.
     pub(crate) fn close(&self) {
-        let mut buffered = self.lock();
+        let mut buffered = self.buffered.lock();
         buffered.seal();
         let dropped = std::mem::take(&mut buffered.entries);
         let sequence = buffered.sequence.clone();
@@ -414,7 +415,7 @@ impl Outbox {
 
     /// Fails if the outbox refuses messages.
     pub(crate) fn check(&self) -> Result<(), NotSent> {
-        match &self.lock().refused {
+        match &self.buffered.lock().refused {
             Some(why) => Err(why.clone()),
             None => Ok(()),
         }
@@ -430,12 +431,6 @@ impl Outbox {
 
     fn failure(&self) -> NotSent {
         self.check().err().unwrap_or(NotSent::Full)
-    }
-
-    #[inline]
-    fn lock(&self) -> MutexGuard<'_, Buffered> {
-        // A panic while the lock is held can only have come from an allocation, which leaves the lists well-formed.
-        self.buffered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

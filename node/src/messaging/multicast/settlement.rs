@@ -7,8 +7,8 @@ mod history;
 mod numbers;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rolecast_membership::NodeId;
 use rolecast_protocol::Seq;
@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use super::receipt::HolderOutcome;
 use super::settlement::history::History;
 use super::settlement::numbers::Numbers;
+use crate::runtime::mutex::Mutex;
 
 /// What the driver knows of a flow's acknowledgements.
 #[derive(Default)]
@@ -84,7 +85,9 @@ impl Settlement {
         members: MemberCount,
         nodes: impl FnOnce() -> Addressees,
     ) {
-        self.history().on_sent(first, last, version, members, nodes);
+        self.history
+            .lock()
+            .on_sent(first, last, version, members, nodes);
     }
 
     /// Whether a stream follows each holder's acknowledgements.
@@ -97,13 +100,13 @@ impl Settlement {
         if follows {
             self.followers.fetch_add(1, Ordering::AcqRel);
         } else if self.followers.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.history().forget_acknowledged();
+            self.history.lock().forget_acknowledged();
         }
     }
 
     /// Records each member's cumulative acknowledgement.
     pub(crate) fn acknowledged(&self, members: impl Iterator<Item = (NodeId, Seq)>) {
-        if self.history().on_acknowledged(members) {
+        if self.history.lock().on_acknowledged(members) {
             self.changed.notify_waiters();
         }
     }
@@ -116,13 +119,13 @@ impl Settlement {
             Some(WaitOutcome::Refused) => return KnownOutcomes::complete(Vec::new()),
             settled => settled.is_some() && is_stability_known,
         };
-        if !self.history().is_sent(seq) {
+        if !self.history.lock().is_sent(seq) {
             return KnownOutcomes::partial(Vec::new());
         }
         let Some(outcome) = self.outcome(seq) else {
             return KnownOutcomes::complete(Vec::new());
         };
-        let history = self.history();
+        let history = self.history.lock();
         let has_taken = |node| settled || is_stability_known && history.has_acknowledged(node, seq);
         let outcome_at = |&node: &NodeId| {
             let taken = || has_taken(node).then_some(HolderOutcome::Acknowledged);
@@ -160,25 +163,25 @@ impl Settlement {
 
     /// Records that a member was lost before it took the messages above `after` and up to `upto`.
     pub(crate) fn lost(&self, node: NodeId, how: HolderOutcome, after: Seq, upto: Seq) {
-        self.history().on_lost(node, how, after, upto);
+        self.history.lock().on_lost(node, how, after, upto);
         self.changed.notify_waiters();
     }
 
     /// Records that a member was evicted before it took the messages above `after` and up to `upto`.
     pub(crate) fn evicted(&self, node: NodeId, after: Seq, upto: Seq) {
-        self.history().on_evicted(node, after, upto);
+        self.history.lock().on_evicted(node, after, upto);
         self.changed.notify_waiters();
     }
 
     /// Records that a member gets later messages instead of these.
     pub(crate) fn superseded(&self, node: NodeId, first: Seq, last: Seq) {
-        self.history().on_superseded(node, first, last);
+        self.history.lock().on_superseded(node, first, last);
         self.changed.notify_waiters();
     }
 
     /// Records that a member has skipped these messages, which it acknowledges next.
     pub(crate) fn skipped(&self, node: NodeId, first: Seq, last: Seq) {
-        self.history().on_skipped(node, first, last);
+        self.history.lock().on_skipped(node, first, last);
         self.changed.notify_waiters();
     }
 
@@ -196,13 +199,13 @@ impl Settlement {
 
     /// Records that these messages were given up before enough members held them.
     pub(crate) fn unstable(&self, first: Seq, upto: Seq) {
-        self.history().on_unstable(first, upto);
+        self.history.lock().on_unstable(first, upto);
         self.changed.notify_waiters();
     }
 
     /// Records that these messages were never sent.
     pub(crate) fn refused(&self, first: Seq, last: Seq) {
-        self.history().on_refused(first, last);
+        self.history.lock().on_refused(first, last);
         self.numbers.skipped(last);
         self.changed.notify_waiters();
     }
@@ -220,7 +223,7 @@ impl Settlement {
     }
 
     fn settlement_of(&self, seq: Seq) -> Option<WaitOutcome> {
-        let history = self.history();
+        let history = self.history.lock();
         if history.is_refused(seq) {
             return Some(WaitOutcome::Refused);
         }
@@ -242,7 +245,7 @@ impl Settlement {
         if matches!(settled, Some(WaitOutcome::Refused | WaitOutcome::Forgotten)) {
             return settled;
         }
-        if self.history().is_unstable(seq) {
+        if self.history.lock().is_unstable(seq) {
             return Some(WaitOutcome::GivenUp);
         }
         if (k_safe > 1 || settled.is_none()) && !stable {
@@ -286,24 +289,19 @@ impl Settlement {
 
     /// How many holders message `seq` was for, once it is sent and while that is remembered.
     pub(crate) fn holder_count(&self, seq: Seq) -> Option<usize> {
-        let history = self.history();
+        let history = self.history.lock();
         let nodes = history.nodes(seq).filter(|_| history.is_sent(seq))?;
         Some(nodes.len())
     }
 
     /// The members that message `seq` went to, if that is remembered.
     pub(crate) fn nodes(&self, seq: Seq) -> Option<Arc<[NodeId]>> {
-        self.history().nodes(seq)
+        self.history.lock().nodes(seq)
     }
 
     /// How many members message `seq` went to, and what became of those that have not taken it; `None` if not all of that is remembered.
     pub(crate) fn outcome(&self, seq: Seq) -> Option<MessageOutcome> {
-        self.history().outcome(seq)
-    }
-
-    fn history(&self) -> MutexGuard<'_, History> {
-        // The lists are well-formed at every point.
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock().outcome(seq)
     }
 }
 

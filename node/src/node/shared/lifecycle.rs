@@ -42,7 +42,7 @@ impl Shared {
     pub(crate) fn refuse_all(&self, reason: ClosedReason) {
         // The reason is set first, so that a caller that finds the queue closed finds the reason too.
         let _ = self.lifecycle.closing.set(reason);
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.closed = true;
         let dropped = std::mem::take(&mut queue.work);
         drop(queue);
@@ -54,7 +54,7 @@ impl Shared {
         for outbox in self.refuse_multicasts(reason) {
             outbox.close();
         }
-        self.registry().outboxes.clear();
+        self.registry.lock().outboxes.clear();
     }
 
     /// Marks the node as closed, after [`Shared::refuse_all`].

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use rolecast_membership::RoleName;
 use rolecast_protocol::{Mode, SlowMembers};
@@ -28,7 +28,7 @@ pub(super) struct Registry {
 impl Shared {
     /// The states in use for this role, its scoped roles and the patterns that match it; for a pattern, those of the roles that it matches.
     pub(crate) fn roles_in_use(&self, name: &RoleName) -> Vec<Arc<Role>> {
-        let registry = self.registry();
+        let registry = self.registry.lock();
         // A scoped role sorts directly after its base role.
         let first = Bound::Included(name.prefix().unwrap_or(name.as_str()));
         let within = registry.roles.range::<str, _>((first, Bound::Unbounded));
@@ -49,7 +49,7 @@ impl Shared {
         mode: Mode,
         policy: SlowMembers,
     ) -> Arc<Outbox> {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         registry.prune();
         let role = registry.role(&name);
         let create = || Arc::new(Outbox::new(role, mode, policy, Arc::downgrade(self)));
@@ -65,7 +65,7 @@ impl Shared {
 
     /// Closes all outboxes to further messages. Returns them, in a fixed order.
     pub(crate) fn refuse_multicasts(&self, reason: ClosedReason) -> Vec<Arc<Outbox>> {
-        let mut registry = self.registry();
+        let mut registry = self.registry.lock();
         registry.closing.get_or_insert(reason);
         let outboxes: Vec<_> = registry.outboxes.values().cloned().collect();
         drop(registry);
@@ -73,11 +73,6 @@ impl Shared {
             outbox.refuse(NotSent::Closed(reason));
         }
         outboxes
-    }
-
-    // A panic while the lock is held leaves lists that are still well-formed.
-    pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

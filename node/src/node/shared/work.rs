@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use rolecast_protocol::{FlowId, Origin, SEND_NOTED_FOR, Seq, Ticket};
@@ -41,7 +41,7 @@ impl Shared {
     /// Hands a command to the driver.
     #[inline]
     pub(crate) fn submit(&self, command: Command) -> Result<(), ClosedReason> {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.closed {
             drop(queue);
             return Err(self.closed_reason());
@@ -53,7 +53,7 @@ impl Shared {
 
     /// Tells the driver that an outbox is no longer empty.
     pub(crate) fn schedule(&self, outbox: Arc<Outbox>) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if !queue.closed {
             queue.work.outboxes.push(outbox);
             wake(queue);
@@ -62,7 +62,7 @@ impl Shared {
 
     /// Tells the driver that an upload has buffered chunks.
     pub(crate) fn schedule_upload(&self, upload: Arc<Upload>) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if !queue.closed {
             queue.work.uploads.push(upload);
             wake(queue);
@@ -71,7 +71,7 @@ impl Shared {
 
     /// Returns a ticket to the engine.
     pub(crate) fn consume(&self, ticket: Ticket) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if !queue.closed {
             queue.work.tickets.push(ticket);
             wake(queue);
@@ -80,7 +80,7 @@ impl Shared {
 
     /// Tells the driver that a multicast was skipped.
     pub(crate) fn skip(&self, origin: Origin, flow: FlowId, seq: Seq) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if !queue.closed {
             queue.work.skips.push((origin, flow, seq));
             wake(queue);
@@ -101,7 +101,7 @@ impl Shared {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.queue().work.is_empty()
+        !self.queue.lock().work.is_empty()
     }
 
     /// Swaps everything that waits into `into`, which must be empty.
@@ -110,7 +110,7 @@ impl Shared {
             into.is_empty(),
             "items left from the previous call would be reordered"
         );
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if !queue.work.is_empty() {
             std::mem::swap(&mut queue.work, into);
             return Poll::Ready(());
@@ -124,17 +124,12 @@ impl Shared {
 
     /// Appends everything that waits to `into`.
     pub(crate) fn take_more_work(&self, into: &mut Work) {
-        let work = &mut self.queue().work;
+        let work = &mut self.queue.lock().work;
         into.commands.append(&mut work.commands);
         into.outboxes.append(&mut work.outboxes);
         into.uploads.append(&mut work.uploads);
         into.tickets.append(&mut work.tickets);
         into.skips.append(&mut work.skips);
-    }
-
-    // A panic while the lock is held leaves lists that are still well-formed.
-    pub(super) fn queue(&self) -> MutexGuard<'_, WorkQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::pending;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::{HeaderMap, HeaderValue};
-use rolecast::internal::{Admission, SubscribeExt as _};
+use rolecast::internal::{Admission, Mutex, SubscribeExt as _};
 use rolecast::{Filter, Kept, KeptError, KeptStart, RoleName, Subscribe};
 use rolecast_usage::units::{DefaultZone, parse_back_off, parse_since};
 use tokio::time::{Instant, sleep, timeout};
@@ -221,7 +221,7 @@ impl ConsumerTake {
         if self.presence.is_none() {
             fields.insert("rolecast-warning", HeaderValue::from_static(OTHER_FILTER));
         }
-        let standing = lock(&self.subscription.standing);
+        let standing = self.subscription.standing.lock();
         if let Some(era) = standing.era {
             fields.insert("rolecast-era", era.into());
         }
@@ -257,7 +257,7 @@ impl ConsumerTake {
                 .try_into()
                 .ok()
         });
-        let mut standing = lock(&subscription.standing);
+        let mut standing = subscription.standing.lock();
         standing.admitted_at = is_admitted.then(Instant::now);
         standing.notice = notice;
         standing.era = admission.era();
@@ -270,7 +270,7 @@ impl ConsumerTake {
 
     /// Counts as admitted if the leader has admitted its worker a moment ago.
     fn enter_if_fresh(&mut self) -> bool {
-        let mut standing = lock(&self.subscription.standing);
+        let mut standing = self.subscription.standing.lock();
         let is_fresh = is_within(standing.admitted_at, SUBSCRIBED_FOR);
         if is_fresh && self.presence.is_none() {
             standing.active += 1;
@@ -282,15 +282,15 @@ impl ConsumerTake {
 
 impl Drop for ConsumerTake {
     fn drop(&mut self) {
-        lock(&self.subscription.standing).seen_at = Some(Instant::now());
+        self.subscription.standing.lock().seen_at = Some(Instant::now());
     }
 }
 
 impl Consumers {
     /// Lets a `take` without an id create the consumer again, unless its worker is at work.
     pub(super) fn forget(&self, role: RoleName, name: &str) {
-        if let Some(consumer) = lock(&self.0).get(&(role, name.to_owned()))
-            && let Some(unnamed) = lock(&consumer.workers).get_mut(&None)
+        if let Some(consumer) = self.0.lock().get(&(role, name.to_owned()))
+            && let Some(unnamed) = consumer.workers.lock().get_mut(&None)
         {
             // Each take and each running job holds a reference.
             unnamed.retain(|own| Arc::strong_count(own) > 1);
@@ -299,7 +299,7 @@ impl Consumers {
 
     fn entry(&self, role: &RoleName, name: &str) -> Arc<Consumer> {
         let key = (role.clone(), name.to_owned());
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if !all.contains_key(&key) {
             let is_crowded = all.len() > IDLE_MAX;
             all.retain(|_, consumer| {
@@ -312,7 +312,7 @@ impl Consumers {
 
 impl Consumer {
     fn find(&self, worker: &WorkerKey, settings: &Settings) -> Option<Arc<Subscription>> {
-        let workers = lock(&self.workers);
+        let workers = self.workers.lock();
         let mut known = workers.get(&worker.id)?.iter();
         known
             .find(|own| own.settings == *settings && own.is_remembered(worker.id.is_some()))
@@ -327,7 +327,8 @@ impl Consumer {
         self.find(worker, &subscription.settings)
             .unwrap_or_else(|| {
                 let subscription = Arc::new(subscription);
-                lock(&self.workers)
+                self.workers
+                    .lock()
                     .entry(worker.id.clone())
                     .or_default()
                     .push(Arc::clone(&subscription));
@@ -337,7 +338,7 @@ impl Consumer {
 
     /// Forgets the workers that have ended; returns how many are left.
     fn forget_idle(&self, is_crowded: bool) -> usize {
-        let mut workers = lock(&self.workers);
+        let mut workers = self.workers.lock();
         workers.retain(|id, all| {
             all.retain(|own| own.is_remembered(id.is_some() && !is_crowded));
             !all.is_empty()
@@ -347,7 +348,7 @@ impl Consumer {
 
     /// A client that names no filter is a rival too, because it relies on the filter that the consumer has.
     fn has_rival(&self, filter: Option<&Filter>) -> bool {
-        let workers = lock(&self.workers);
+        let workers = self.workers.lock();
         workers
             .values()
             .flatten()
@@ -357,19 +358,19 @@ impl Consumer {
 
 impl Subscription {
     fn is_live(&self) -> bool {
-        let standing = lock(&self.standing);
+        let standing = self.standing.lock();
         standing.active > 0 || is_within(standing.active_at, LIVE_FOR)
     }
 
     fn is_remembered(self: &Arc<Self>, has_id: bool) -> bool {
         let time = if has_id { REMEMBERED_FOR } else { LIVE_FOR };
-        Arc::strong_count(self) > 1 || is_within(lock(&self.standing).seen_at, time)
+        Arc::strong_count(self) > 1 || is_within(self.standing.lock().seen_at, time)
     }
 }
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        let mut standing = lock(&self.0.standing);
+        let mut standing = self.0.standing.lock();
         standing.active -= 1;
         standing.active_at = Some(Instant::now());
     }
@@ -433,9 +434,4 @@ pub(super) fn parse_start(query: &Query) -> Result<Option<KeptStart>, Problem> {
 
 fn is_within(at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| at.elapsed() < time)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while a lock is held leaves its data well-formed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,7 +13,7 @@ use rolecast::internal::{InboxExt as _, NodeExt as _};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
 
-use super::{Claim, ClaimOptions, Claims, Locking, lock};
+use super::{Claim, ClaimOptions, Claims, Locking};
 use crate::http::problem::Problem;
 use crate::streams::event::Serialized;
 use crate::streams::event_log::EventId;
@@ -71,9 +71,9 @@ impl Claims {
 
     /// Ends the stream of a claim that moves away. The claim lasts until it is released or expires. Cancel safe.
     pub(crate) async fn cut(&self, claim: &Claim, id: EventId) -> Option<Cut> {
-        lock(&claim.state).is_cut = true;
+        claim.state.lock().is_cut = true;
         let mut cut = claim.hub.cut(id).await?;
-        let owned = lock(&claim.state).lock.clone();
+        let owned = claim.state.lock().lock.clone();
         // Without a signature, the ticket still tells the new node that the claim is an owner's.
         let ticket = |owned: Arc<_>| self.node.handover_ticket(&owned).unwrap_or_default();
         cut.bookmark.ticket = owned.map(ticket);
@@ -85,7 +85,7 @@ impl Claims {
         let (done, outcome) = oneshot::channel();
         let activation = Activation { id, bookmark, done };
         let is_sent = {
-            let mut state = lock(&claim.state);
+            let mut state = claim.state.lock();
             let standby = state.activation.take();
             if standby.is_some() {
                 state.expires_at = claim.options.expiry();

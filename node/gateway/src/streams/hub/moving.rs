@@ -51,7 +51,7 @@ impl Hub {
 
     /// Ends a reader's stream after all messages that have been sent so far. Returns `None` if the id is unknown. Cancel safe.
     pub(crate) async fn cut(self: &Arc<Self>, id: EventId) -> Option<Cut> {
-        self.state().program_with(id)?;
+        self.state.lock().program_with(id)?;
         let cut = |program: &mut Program, is_complete| {
             let messages = program.backlog.cut(id.reader);
             let requests = program.calls.get_mut(&id.reader).map(|calls| {
@@ -73,7 +73,7 @@ impl Hub {
 
     /// Lets a standby continue from a bookmark, or without one from the next event. Returns false if the id is no standby's.
     pub(crate) fn activate(&self, id: EventId, mut bookmark: Option<Bookmark>) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let program = state.program_with(id);
         let Some(program) = program.filter(|own| own.backlog.is_standby(id.reader)) else {
             return false;
@@ -111,7 +111,7 @@ impl Hub {
         then: impl FnOnce(&mut Program, bool) -> T,
     ) -> Option<T> {
         let (mut catching_up, caught_up) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let number = *state.readers.get(&reader)?;
             let program = state.program_of(reader)?;
             program.catching_up += 1;
@@ -129,7 +129,8 @@ impl Hub {
             let is_complete = caught_up.await.unwrap_or(true);
             catching_up.stop_pump();
             while self
-                .state()
+                .state
+                .lock()
                 .program_of(reader)
                 .is_some_and(|own| own.backlog.is_loading())
             {
@@ -138,7 +139,7 @@ impl Hub {
             is_complete
         };
         let is_complete = timeout(CAUGHT_UP_WITHIN, waiting).await == Ok(true);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let program = state.program_of(reader)?;
         // Dropping `catching_up` wakes the pump, which then polls with its own waker.
         self.take_requests_to_all(program, &mut Context::from_waker(Waker::noop()));

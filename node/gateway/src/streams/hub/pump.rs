@@ -40,7 +40,7 @@ impl Hub {
     /// Serves the readers until the status is no longer this one. Cancel safe.
     pub(crate) async fn pump(self: &Arc<Self>, known: Status) -> Status {
         poll_fn(|cx| {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.is_at_rest = false;
             if self.pass(&mut state, cx) {
                 cx.waker().wake_by_ref();
@@ -197,7 +197,7 @@ impl Hub {
 
     /// Changes a program, unless it has ended.
     pub(super) fn change(&self, number: u64, change: impl FnOnce(&mut Program)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(program) = state.programs.get_mut(&number) {
             change(program);
         }

@@ -17,12 +17,12 @@ const RESUMABLE_FOR: Duration = Duration::from_secs(60);
 impl Hub {
     /// Whether nothing has happened since [`Self::expire`] found nothing to wait for.
     pub(crate) fn is_at_rest(&self) -> bool {
-        self.state().is_at_rest
+        self.state.lock().is_at_rest
     }
 
     /// Ends the readers that have not reconnected in time, and frees the events from which none can resume.
     pub(crate) fn expire(&self, now: Instant) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // A claim has its own deadline, and its reader lasts as long as the claim.
         if !matches!(self.audience, Audience::Claimant(_)) {
             self.remove_absent(&mut state, |since| now >= since + RECONNECT_GRACE);
@@ -49,13 +49,13 @@ impl Hub {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let state = self.state();
+        let state = self.state.lock();
         state.programs.values().map(|own| own.backlog.bytes()).sum()
     }
 
     /// Drops old events until the programs together are within this limit.
     pub(crate) fn trim(&self, bytes_max: usize, which: Trimmed) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let sizes = state.programs.values().map(|own| own.backlog.bytes());
         let share = fair_share(sizes.collect(), bytes_max);
         if share < usize::MAX {
@@ -68,7 +68,7 @@ impl Hub {
 
     /// Counts the events that readers have missed.
     pub(crate) fn count_losses(&self) {
-        for program in self.state().programs.values_mut() {
+        for program in self.state.lock().programs.values_mut() {
             self.count_losses_of(program);
         }
     }

@@ -429,7 +429,7 @@ mod tests {
                 settlement.superseded(NodeId::from_bytes([holder; 32]), Seq(seq), Seq(seq));
             }
         }
-        let history = settlement.history();
+        let history = settlement.history.lock();
         let kept = history
             .superseded
             .values()

@@ -3,11 +3,12 @@
 //! The engine numbers the messages that it takes, within its current epoch. An outbox numbers every message, including those that are never sent.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rolecast_membership::Epoch;
 use rolecast_protocol::Seq;
 use tokio::sync::Notify;
+
+use crate::runtime::mutex::Mutex;
 
 /// The mapping, as the driver reports it.
 #[derive(Default)]
@@ -38,7 +39,7 @@ struct Run {
 impl Numbers {
     /// Messages `first..=last` of the outbox were sent in this epoch, the first one under this number.
     pub(crate) fn sent(&self, first: Seq, last: Seq, epoch: Epoch, sent_as: Seq) {
-        let mut mapping = self.mapping();
+        let mut mapping = self.mapping.lock();
         mapping.decided = last;
         match mapping.runs.back_mut() {
             Some(run) if run.is_continued_by(first, epoch, sent_as) => run.last = last,
@@ -58,7 +59,7 @@ impl Numbers {
 
     /// Records that the unsent messages up to this one will never be sent.
     pub(crate) fn skipped(&self, last: Seq) {
-        let mut mapping = self.mapping();
+        let mut mapping = self.mapping.lock();
         mapping.decided = last.max(mapping.decided);
         drop(mapping);
         self.changed.notify_waiters();
@@ -66,7 +67,7 @@ impl Numbers {
 
     /// No further message will be sent.
     pub(crate) fn close(&self) {
-        self.mapping().closed = true;
+        self.mapping.lock().closed = true;
         self.changed.notify_waiters();
     }
 
@@ -75,16 +76,11 @@ impl Numbers {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(number) = self.mapping().number(seq) {
+            if let Some(number) = self.mapping.lock().number(seq) {
                 return number;
             }
             changed.await;
         }
-    }
-
-    fn mapping(&self) -> MutexGuard<'_, Mapping> {
-        // The list is well-formed at every point.
-        self.mapping.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -125,7 +121,7 @@ mod tests {
         numbers.skipped(Seq(6));
         numbers.sent(Seq(7), Seq(8), epoch, Seq(5));
         numbers.sent(Seq(9), Seq(9), Epoch(8), Seq(7));
-        assert_eq!(numbers.mapping().runs.len(), 3);
+        assert_eq!(numbers.mapping.lock().runs.len(), 3);
         for (seq, number) in [
             (1, Some((epoch, Seq(1)))),
             (4, Some((epoch, Seq(4)))),
@@ -136,7 +132,10 @@ mod tests {
         ] {
             assert_eq!(numbers.of(Seq(seq)).await, number, "{seq}");
         }
-        assert!(numbers.mapping().number(Seq(10)).is_none(), "it may come");
+        assert!(
+            numbers.mapping.lock().number(Seq(10)).is_none(),
+            "it may come"
+        );
         numbers.close();
         assert_eq!(numbers.of(Seq(10)).await, None);
     }
