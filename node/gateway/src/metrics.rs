@@ -8,7 +8,7 @@ pub(crate) mod rates;
 pub(crate) mod recorder;
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write as _};
+use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use rolecast::internal::{Memory, Mutex, NodeExt as _, Share};
 use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleName};
 use serde_json::Value;
 
-use self::recorder::{Family, HistogramSamples, Kind, Labels, Registry};
+use self::recorder::{Family, Registry, Sample};
 use crate::findings::Seating;
 use crate::history::History;
 
@@ -121,15 +121,13 @@ pub(crate) async fn text(
     gauges: Gauges<'_>,
     programs: &[Value],
 ) -> String {
-    let mut text = render(&recorder::GLOBAL);
-    let me = node.id();
+    let mut writer = MetricWriter {
+        text: render(&recorder::GLOBAL),
+        node: node.id().to_string(),
+    };
     let queues = node.queues().await;
     history.sample(&queues);
     let queues = counters.merge_with_previous(Instant::now(), queues);
-    let mut writer = MetricWriter {
-        text: &mut text,
-        node: me,
-    };
     add_queues(&mut writer, &queues);
     add_programs(&mut writer, programs);
     add_memory(&mut writer, node.memory());
@@ -144,11 +142,7 @@ pub(crate) async fn text(
     let changes = node
         .own_elector()
         .map(|own| (vec![], own.leader_changes as f64));
-    writer.add(
-        "rolecast_electors_leader_changes_total",
-        Kind::Counter,
-        changes,
-    );
+    writer.add("rolecast_electors_leader_changes_total", changes);
     kept::add(&mut writer, node, &keepers, &seating, counters, lost.keeper).await;
     let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
@@ -157,41 +151,41 @@ pub(crate) async fn text(
             count.load(Ordering::Relaxed) as f64,
         )
     });
-    writer.add("rolecast_http_requests_total", Kind::Counter, requests);
+    writer.add("rolecast_http_requests_total", requests);
     let Losses { roles, filters, .. } = gauges.losses;
     let skipped = gauges.losses.skipped.load(Ordering::Relaxed) as f64;
-    writer.add(
-        "rolecast_http_events_skipped_total",
-        Kind::Counter,
-        [(vec![], skipped)],
-    );
+    writer.add("rolecast_http_events_skipped_total", [(vec![], skipped)]);
     let lagged = gauges.losses.lagged.load(Ordering::Relaxed) as f64;
-    writer.add(
-        "rolecast_http_events_lagged_total",
-        Kind::Counter,
-        [(vec![], lagged)],
-    );
+    writer.add("rolecast_http_events_lagged_total", [(vec![], lagged)]);
     let evictions = [
         ("role", roles.load(Ordering::Relaxed)),
         ("filter", filters.load(Ordering::Relaxed)),
         ("result", gauges.evicted_results),
     ];
     let evictions = evictions.map(|(kind, count)| (vec![("kind", kind.to_owned())], count as f64));
-    writer.add("rolecast_http_evictions_total", Kind::Counter, evictions);
+    writer.add("rolecast_http_evictions_total", evictions);
     for (name, value) in [
         ("rolecast_http_connections", gauges.connections),
         ("rolecast_http_readers", gauges.readers),
         ("rolecast_http_requests_waiting", gauges.requests),
         ("rolecast_http_tickets_waiting", gauges.tickets),
     ] {
-        writer.add(name, Kind::Gauge, [(vec![], value as f64)]);
+        writer.add(name, [(vec![], value as f64)]);
     }
-    text
+    writer.text
+}
+
+/// How many seats to show. While nobody leads, the seats that the last scrape has shown remain.
+fn seats_to_show(shown: &AtomicU8, known: u8, leads: bool) -> u8 {
+    let before = shown.load(Ordering::Relaxed);
+    let seats = if leads { known } else { known.max(before) };
+    shown.store(seats, Ordering::Relaxed);
+    seats
 }
 
 /// A seat whose elector is gone has the value 0, so that an alert on it fires.
 fn add_electors(
-    writer: &mut MetricWriter<'_, impl Display>,
+    writer: &mut MetricWriter,
     electors: &[ElectorInfo],
     seating: &Seating,
     counters: &Counters,
@@ -200,13 +194,7 @@ fn add_electors(
     let leads = electors
         .iter()
         .any(|elector| elector.state == ElectorState::Leads);
-    let before = if leads {
-        0
-    } else {
-        counters.seats.load(Ordering::Relaxed)
-    };
-    let seats = seating.electors.max(before);
-    counters.seats.store(seats, Ordering::Relaxed);
+    let seats = seats_to_show(&counters.seats, seating.electors, leads);
     let states = (1..=seats).map(|seat| {
         let votes = electors.iter().any(|elector| {
             elector.seat == seat
@@ -214,38 +202,38 @@ fn add_electors(
         });
         (vec![("seat", seat.to_string())], f64::from(u8::from(votes)))
     });
-    writer.add("rolecast_elector_state", Kind::Gauge, states);
+    writer.add("rolecast_elector_state", states);
     let leader = (seats > 0 || has_lost_one).then(|| (vec![], f64::from(u8::from(leads))));
-    writer.add("rolecast_electors_leader", Kind::Gauge, leader);
+    writer.add("rolecast_electors_leader", leader);
     let cut = seating.cut_links.iter().map(|(from, to)| {
         (
             vec![("from", from.to_string()), ("to", to.to_string())],
             1.0,
         )
     });
-    writer.add("rolecast_elector_link_cut", Kind::Gauge, cut);
+    writer.add("rolecast_elector_link_cut", cut);
 }
 
-fn add_memory(writer: &mut MetricWriter<'_, impl Display>, memory: &Memory) {
+fn add_memory(writer: &mut MetricWriter, memory: &Memory) {
     let row = |share: Share| {
         (
             vec![("share", share.name().to_owned())],
             memory.used(share) as f64,
         )
     };
-    writer.add("rolecast_memory_bytes", Kind::Gauge, Share::ALL.map(row));
+    writer.add("rolecast_memory_bytes", Share::ALL.map(row));
     let limit = memory.limit().map(|bytes| (vec![], bytes as f64));
-    writer.add("rolecast_memory_limit_bytes", Kind::Gauge, limit);
+    writer.add("rolecast_memory_limit_bytes", limit);
 }
 
 /// Adds the metrics of the daemon's programs.
-fn add_programs(writer: &mut MetricWriter<'_, impl Display>, programs: &[Value]) {
+fn add_programs(writer: &mut MetricWriter, programs: &[Value]) {
     let label = |program: &Value, key| (key, program[key].as_str().unwrap_or_default().to_owned());
-    for (name, kind, field) in [
-        ("rolecast_program_instances", Kind::Gauge, "instances"),
-        ("rolecast_program_ready", Kind::Gauge, "ready"),
-        ("rolecast_program_version", Kind::Gauge, "version"),
-        ("rolecast_program_restarts_total", Kind::Counter, "restarts"),
+    for (name, field) in [
+        ("rolecast_program_instances", "instances"),
+        ("rolecast_program_ready", "ready"),
+        ("rolecast_program_version", "version"),
+        ("rolecast_program_restarts_total", "restarts"),
     ] {
         let row = |program: &Value| {
             (
@@ -253,7 +241,7 @@ fn add_programs(writer: &mut MetricWriter<'_, impl Display>, programs: &[Value])
                 program[field].as_f64().unwrap_or_default(),
             )
         };
-        writer.add(name, kind, programs.iter().map(row));
+        writer.add(name, programs.iter().map(row));
     }
     let state = |program| {
         (
@@ -261,41 +249,27 @@ fn add_programs(writer: &mut MetricWriter<'_, impl Display>, programs: &[Value])
             1.0,
         )
     };
-    writer.add(
-        "rolecast_program_state",
-        Kind::Gauge,
-        programs.iter().map(state),
-    );
+    writer.add("rolecast_program_state", programs.iter().map(state));
 }
 
 /// Adds the metrics of the queues.
-fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo]) {
-    let mut add = |name, kind, value: fn(&QueueInfo) -> f64| {
+fn add_queues(writer: &mut MetricWriter, queues: &[QueueInfo]) {
+    let mut add = |name, value: fn(&QueueInfo) -> f64| {
         let row = |queue: &QueueInfo| (vec![("queue", queue.name.clone())], value(queue));
-        writer.add(name, kind, queues.iter().map(row));
+        writer.add(name, queues.iter().map(row));
     };
-    add("rolecast_queue_waiting", Kind::Gauge, |queue| {
-        queue.waiting as f64
-    });
-    add("rolecast_queue_retrying", Kind::Gauge, |queue| {
-        queue.retrying as f64
-    });
-    add("rolecast_queue_running", Kind::Gauge, |queue| {
-        queue.running as f64
-    });
-    add("rolecast_queue_workers", Kind::Gauge, |queue| {
-        queue.workers.len() as f64
-    });
-    add("rolecast_queue_oldest_seconds", Kind::Gauge, |queue| {
+    add("rolecast_queue_waiting", |queue| queue.waiting as f64);
+    add("rolecast_queue_retrying", |queue| queue.retrying as f64);
+    add("rolecast_queue_running", |queue| queue.running as f64);
+    add("rolecast_queue_workers", |queue| queue.workers.len() as f64);
+    add("rolecast_queue_oldest_seconds", |queue| {
         queue.oldest.as_secs_f64()
     });
-    add("rolecast_queue_partial", Kind::Gauge, |queue| {
+    add("rolecast_queue_partial", |queue| {
         u8::from(queue.is_partial).into()
     });
-    add("rolecast_queue_done_total", Kind::Counter, |queue| {
-        queue.done_total as f64
-    });
-    add("rolecast_queue_failed_total", Kind::Counter, |queue| {
+    add("rolecast_queue_done_total", |queue| queue.done_total as f64);
+    add("rolecast_queue_failed_total", |queue| {
         queue.failed_total as f64
     });
     let mut add_kept = |name, value: fn(&KeptQueueInfo) -> u64| {
@@ -305,7 +279,7 @@ fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo])
                 value(&queue.kept?) as f64,
             ))
         };
-        writer.add(name, Kind::Gauge, queues.iter().filter_map(row));
+        writer.add(name, queues.iter().filter_map(row));
     };
     add_kept("rolecast_queue_kept_waiting", |kept| kept.waiting);
     add_kept("rolecast_queue_kept_scheduled", |kept| kept.scheduled);
@@ -315,30 +289,31 @@ fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo])
 }
 
 /// Writes metrics, each labelled with the node's id.
-struct MetricWriter<'a, Id> {
-    text: &'a mut String,
-    node: Id,
+struct MetricWriter {
+    text: String,
+    node: String,
 }
 
-impl<Id: Display> MetricWriter<'_, Id> {
+impl MetricWriter {
+    /// Adds a counter if the name ends in `_total`, as is Prometheus's convention, and a gauge otherwise.
     fn add(
         &mut self,
         name: &str,
-        kind: Kind,
         rows: impl IntoIterator<Item = (Vec<(&'static str, String)>, f64)>,
     ) {
         let samples = rows.into_iter().map(|(labels, value)| {
-            let labels = [("node", self.node.to_string())].into_iter().chain(labels);
+            let labels = [("node", self.node.clone())].into_iter().chain(labels);
             let labels = labels.map(|(label, text)| (label.to_owned(), text));
-            (labels.collect(), value)
+            Sample::new(labels.collect(), value)
         });
+        let is_counter = name.ends_with("_total");
         let family = Family {
             name: name.to_owned(),
-            kind,
+            kind: if is_counter { "counter" } else { "gauge" },
             help: help(name).to_owned(),
             samples: samples.collect(),
         };
-        write_family(self.text, &family);
+        write_family(&mut self.text, &family);
     }
 }
 
@@ -456,9 +431,6 @@ fn render(registry: &Registry) -> String {
     for family in registry.families() {
         write_family(&mut text, &family);
     }
-    for histogram in registry.histogram_samples() {
-        write_histogram(&mut text, &histogram);
-    }
     text
 }
 
@@ -468,43 +440,17 @@ fn write_family(text: &mut String, family: &Family) {
         return;
     }
     let name = &family.name;
-    let kind = match family.kind {
-        Kind::Counter => "counter",
-        Kind::Gauge => "gauge",
-    };
-    write_head(text, name, kind, &family.help);
-    for (labels, value) in &family.samples {
-        write_sample(text, name, labels, *value);
-    }
-}
-
-/// Appends a histogram in Prometheus's text format, unless it has no samples.
-fn write_histogram(text: &mut String, histogram: &HistogramSamples) {
-    let name = &histogram.name;
-    if !histogram.samples.is_empty() {
-        write_head(text, name, "histogram", &histogram.help);
-    }
-    for sample in &histogram.samples {
-        let name = format!("{name}{}", sample.suffix);
-        write_sample(text, &name, &sample.labels, sample.value);
-    }
-}
-
-fn write_head(text: &mut String, name: &str, kind: &str, help: &str) {
     // Writing to a string cannot fail.
-    if !help.is_empty() {
-        let _ = writeln!(text, "# HELP {name} {help}");
+    if !family.help.is_empty() {
+        let _ = writeln!(text, "# HELP {name} {}", family.help);
     }
-    let _ = writeln!(text, "# TYPE {name} {kind}");
-}
-
-fn write_sample(text: &mut String, name: &str, labels: &Labels, value: f64) {
-    let labels: Vec<String> = labels
-        .iter()
-        .map(|(label, text)| format!("{label}=\"{}\"", escape(text)))
-        .collect();
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "{name}{{{}}} {value}", labels.join(","));
+    let _ = writeln!(text, "# TYPE {name} {}", family.kind);
+    for sample in &family.samples {
+        let labels = sample.labels.iter();
+        let labels = labels.map(|(label, text)| format!("{label}=\"{}\"", escape(text)));
+        let labels = Vec::from_iter(labels).join(",");
+        let _ = writeln!(text, "{name}{}{{{labels}}} {}", sample.suffix, sample.value);
+    }
 }
 
 /// Escapes a label's value, which another node may have chosen.
@@ -561,16 +507,15 @@ mod tests {
 
     #[test]
     fn labels_stay_text() {
-        let mut text = String::new();
         let mut writer = MetricWriter {
-            text: &mut text,
-            node: 7,
+            text: String::new(),
+            node: "7".to_owned(),
         };
         let rows = [(vec![("queue", "a\"} 1\n\\".to_owned())], 2.5)];
-        writer.add("waiting", Kind::Gauge, rows);
-        writer.add("nothing", Kind::Gauge, []);
+        writer.add("waiting", rows);
+        writer.add("nothing", []);
         assert_eq!(
-            text,
+            writer.text,
             "# TYPE waiting gauge\nwaiting{node=\"7\",queue=\"a\\\"} 1\\n\\\\\"} 2.5\n"
         );
     }

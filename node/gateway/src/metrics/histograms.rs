@@ -8,7 +8,7 @@ use std::time::Instant;
 use metrics::HistogramFn;
 
 use super::GONE_SHOWN_FOR;
-use super::recorder::Labels;
+use super::recorder::{Labels, Sample};
 
 /// The upper bounds of the buckets. Jobs take anything from a millisecond to hours.
 const BOUNDS_S: [f64; 16] = [
@@ -36,14 +36,6 @@ pub(super) struct Buckets {
     /// They are not cumulative, and the last one has no bound.
     counts: [AtomicU64; BOUNDS_S.len() + 1],
     sum_us: AtomicU64,
-}
-
-/// One line of the text format.
-pub(super) struct Sample {
-    /// What follows the histogram's name.
-    pub(super) suffix: &'static str,
-    pub(super) labels: Labels,
-    pub(super) value: f64,
 }
 
 impl Family {

@@ -1,22 +1,16 @@
 //! The metrics of what the members' records say, which also cover programs that nobody scrapes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 
 use rolecast::{CredentialInfo, MemberInfo};
 
 use super::MetricWriter;
-use super::recorder::Kind;
 
 /// Attached processes come and go with ever new ids, so no series names one unless something is wrong with it.
-pub(super) fn add(
-    writer: &mut MetricWriter<'_, impl Display>,
-    members: &[MemberInfo],
-    expired: &[CredentialInfo],
-) {
+pub(super) fn add(writer: &mut MetricWriter, members: &[MemberInfo], expired: &[CredentialInfo]) {
     let own = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
-    writer.add("rolecast_build_info", Kind::Gauge, [(own, 1.0)]);
+    writer.add("rolecast_build_info", [(own, 1.0)]);
 
     let mut versions = BTreeMap::<_, f64>::new();
     for version in members
@@ -26,11 +20,7 @@ pub(super) fn add(
         *versions.entry(version).or_default() += 1.0;
     }
     let row = |(version, count): (&str, f64)| (vec![("version", version.to_owned())], count);
-    writer.add(
-        "rolecast_members_by_version",
-        Kind::Gauge,
-        versions.into_iter().map(row),
-    );
+    writer.add("rolecast_members_by_version", versions.into_iter().map(row));
 
     let stuck = members
         .iter()
@@ -42,7 +32,7 @@ pub(super) fn add(
             1.0,
         )
     });
-    writer.add("rolecast_stuck_holder", Kind::Gauge, rows);
+    writer.add("rolecast_stuck_holder", rows);
 
     let lossy = members.iter().filter_map(|member| {
         let to = member.loses_packets_to?;
@@ -51,7 +41,7 @@ pub(super) fn add(
             1.0,
         ))
     });
-    writer.add("rolecast_packet_loss", Kind::Gauge, lossy);
+    writer.add("rolecast_packet_loss", lossy);
 
     let short = members.iter().filter_map(|member| {
         let share = member.short_of_memory.clone()?;
@@ -60,7 +50,7 @@ pub(super) fn add(
             1.0,
         ))
     });
-    writer.add("rolecast_short_of_memory", Kind::Gauge, short);
+    writer.add("rolecast_short_of_memory", short);
 
     let now = SystemTime::now();
     let mut expiries = expiries(members);
@@ -77,7 +67,7 @@ pub(super) fn add(
             left.as_secs() as f64,
         )
     });
-    writer.add("rolecast_expiry_seconds", Kind::Gauge, rows);
+    writer.add("rolecast_expiry_seconds", rows);
 }
 
 /// The earliest expiry of each credential by its name, and of each certificate by its node's IP address.

@@ -2,7 +2,6 @@
 //!
 //! A metric that the system does not tell is left out. Only Linux tells the sizes of memory and the threads.
 
-use std::fmt::Display;
 use std::fs;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,14 +10,13 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike as _;
 
 use super::MetricWriter;
-use super::recorder::Kind;
 
 /// When the process began to collect metrics, which it does as it starts.
 pub(super) static STARTED_AT: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
 
-pub(super) fn add(writer: &mut MetricWriter<'_, impl Display>) {
+pub(super) fn add(writer: &mut MetricWriter) {
     let row = |value: f64| (vec![], value);
-    writer.add("process_cpu_seconds_total", Kind::Counter, cpu_s().map(row));
+    writer.add("process_cpu_seconds_total", cpu_s().map(row));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bytes = |field| number_in(&status, field).map(|kib| kib * 1024.0);
     let limit = |resource| getrlimit(resource).ok().map(|(soft, _)| soft as f64);
@@ -36,7 +34,7 @@ pub(super) fn add(writer: &mut MetricWriter<'_, impl Display>) {
             limit(Resource::RLIMIT_AS),
         ),
     ] {
-        writer.add(name, Kind::Gauge, value.map(row));
+        writer.add(name, value.map(row));
     }
 }
 

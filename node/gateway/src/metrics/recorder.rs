@@ -10,7 +10,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use rolecast::NodeId;
 use rolecast::internal::{Mutex, label_jobs_by_queue};
 
-use super::histograms::{self, Sample};
+use super::histograms;
 use super::process::STARTED_AT;
 
 /// The metrics of this process, once [`collect_metrics`] has installed it.
@@ -25,9 +25,9 @@ pub fn collect_metrics() {
     }
 }
 
-/// The type of a metric.
+/// What a cell holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+enum Kind {
     Counter,
     Gauge,
 }
@@ -35,16 +35,28 @@ pub(crate) enum Kind {
 /// A metric with its present value for each set of labels.
 pub(crate) struct Family {
     pub(crate) name: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: &'static str,
     pub(crate) help: String,
-    pub(crate) samples: Vec<(Labels, f64)>,
+    pub(crate) samples: Vec<Sample>,
 }
 
-/// A histogram with the present samples of all its series.
-pub(super) struct HistogramSamples {
-    pub(super) name: String,
-    pub(super) help: String,
-    pub(super) samples: Vec<Sample>,
+/// One line of the text format.
+pub(crate) struct Sample {
+    /// What follows the name, in a histogram.
+    pub(crate) suffix: &'static str,
+    pub(crate) labels: Labels,
+    pub(crate) value: f64,
+}
+
+impl Sample {
+    /// The sample of a counter or a gauge.
+    pub(crate) fn new(labels: Labels, value: f64) -> Self {
+        Sample {
+            suffix: "",
+            labels,
+            value,
+        }
+    }
 }
 
 /// The names and values of a sample's labels.
@@ -71,39 +83,31 @@ impl Registry {
         }
     }
 
-    /// Reads all counters and gauges, sorted by name.
+    /// Reads all counters and gauges, then all histograms, each sorted by name.
     pub(crate) fn families(&self) -> Vec<Family> {
-        let cells = self.cells.lock();
-        let families = cells.iter().map(|((name, kind), series)| {
+        let mut families = Vec::new();
+        let mut add = |name: &String, kind, samples| {
+            families.push(Family {
+                name: name.clone(),
+                kind,
+                help: self.helps.lock().get(name).cloned().unwrap_or_default(),
+                samples,
+            });
+        };
+        for ((name, kind), series) in self.cells.lock().iter() {
+            let (kind, value): (_, fn(u64) -> f64) = match kind {
+                Kind::Counter => ("counter", |bits| bits as f64),
+                Kind::Gauge => ("gauge", f64::from_bits),
+            };
             let samples = series.iter().map(|(labels, cell)| {
-                let bits = cell.load(Ordering::Acquire);
-                let value = match kind {
-                    Kind::Counter => bits as f64,
-                    Kind::Gauge => f64::from_bits(bits),
-                };
-                (labels.clone(), value)
+                Sample::new(labels.clone(), value(cell.load(Ordering::Acquire)))
             });
-            Family {
-                name: name.clone(),
-                kind: *kind,
-                help: self.helps.lock().get(name).cloned().unwrap_or_default(),
-                samples: samples.collect(),
-            }
-        });
-        families.collect()
-    }
-
-    /// Reads all histograms, sorted by name.
-    pub(super) fn histogram_samples(&self) -> Vec<HistogramSamples> {
-        let mut histograms = self.histograms.lock();
-        let all = histograms
-            .iter_mut()
-            .map(|(name, family)| HistogramSamples {
-                name: name.clone(),
-                help: self.helps.lock().get(name).cloned().unwrap_or_default(),
-                samples: family.samples(Instant::now()),
-            });
-        all.collect()
+            add(name, kind, samples.collect());
+        }
+        for (name, histogram) in self.histograms.lock().iter_mut() {
+            add(name, "histogram", histogram.samples(Instant::now()));
+        }
+        families
     }
 
     /// Drops the series of a node that has ended.
