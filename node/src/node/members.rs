@@ -10,8 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_core::Stream;
 use rolecast_membership::{
-    CredentialInfo, Epoch, Liveness, Member, NodeId, Profile, Record, RoleName, SecretId, Service,
-    Vitals,
+    CredentialInfo, Epoch, Liveness, Member, NodeId, Profile, RoleName, SecretId, Service, Vitals,
 };
 use rolecast_transport::DialError;
 use tokio::sync::oneshot;
@@ -137,13 +136,7 @@ pub enum LinkState {
 
 impl MemberInfo {
     pub(crate) fn new(member: Member, link: LinkState) -> Self {
-        MemberInfo {
-            liveness: member.liveness,
-            ..MemberInfo::from_record(member.record, link)
-        }
-    }
-
-    pub(crate) fn from_record(mut record: Record, link: LinkState) -> Self {
+        let mut record = member.record;
         let everyone = RoleName::everyone();
         let service = RoleName::service();
         let vitals = record.vitals.take();
@@ -179,7 +172,7 @@ impl MemberInfo {
                 .into_keys()
                 .filter(|role| *role != everyone && *role != service)
                 .collect(),
-            liveness: Liveness::Alive,
+            liveness: member.liveness,
             link,
         }
     }
