@@ -293,7 +293,7 @@ impl Node {
     /// Cancel safe.
     ///
     /// # Errors
-    /// The keepers do not answer, or run that release.
+    /// The keepers do not answer.
     pub(crate) async fn schedules_unlike_cron(&self) -> Result<Vec<ScheduleInfo>, KeptError> {
         Ok(select(&self.core(), ScheduleSelection::UnlikeCron).await?.0)
     }
