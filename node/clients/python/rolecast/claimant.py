@@ -25,7 +25,7 @@ from typing import Any, Literal
 from .caller import Caller, Watched
 from .calls import Answer, Call, Query
 from .connection import Connection, Outcome
-from .errors import NotSent, RolecastError
+from .errors import MayHaveArrived, NotSent, RolecastError
 from .events import MESSAGE_EVENTS
 from .frames import Item
 from .greenlets import native_rlock
@@ -513,27 +513,40 @@ class BaseOwnership:
         weakref.finalize(self, claimant.close)
 
     def __repr__(self) -> str:
-        return f"Ownership(role={self.role!r}, fence={self.fence}, lost={self.lost})"
+        return f"Ownership(role={self.role!r}, fence={self.fence}, lost={self._lease.lost})"
 
     @property
     def lost(self) -> bool:
         """Whether the program has to stop acting as the owner, by the clock at this moment.
 
         It is true before another program can own the role, and then stays true.
+        A program that has seen it true gets no error at the end of its block.
         """
-        self._knows_loss = is_lost = self._lease.lost
-        return is_lost
+        if not self._lease.lost:
+            return False
+        self._knows_loss = True
+        return True
 
     def _poll(self) -> Item | Literal[False] | None:
-        return False if self.lost else self._claimant.poll_owned(self._lease)
+        item = self._claimant.poll_owned(self._lease)
+        if item is False:
+            self._knows_loss = True
+        return item
 
-    def _warn_of_unseen_loss(self) -> None:
-        if not self._knows_loss and self.lost and self._lease.reason != "released":
-            logger.warning(
-                "role %s was lost (%s) before the program released it, so another program may "
-                "have owned it meanwhile; check `owner.lost`",
-                self.role,
-                self._lease.reason,
+    @contextlib.contextmanager
+    def _releasing(self, raised: object = None) -> Iterator[None]:
+        """Surround a release, and then raise an error if the program has not noticed a loss.
+
+        `raised` is the exception that ends the program's block. Only a successful exit is replaced.
+        """
+        has_succeeded = raised is None or (isinstance(raised, SystemExit) and not raised.code)
+        is_unnoticed = not self._knows_loss and self.lost and self._lease.reason != "released"
+        yield
+        if has_succeeded and is_unnoticed:
+            raise MayHaveArrived(
+                f"role {self.role} was lost ({self._lease.reason}) before the program released it, "
+                "so another program may have owned it meanwhile; check `owner.lost` while you work",
+                type="lock-lost",
             )
 
 

@@ -90,8 +90,9 @@ class Ownership(BaseOwnership):
     def __enter__(self) -> Ownership:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _kind: object = None, raised: object = None, *_: object) -> None:
+        with self._releasing(raised):
+            self._claimant.close()
 
     def wait(self, seconds: Seconds | None = None) -> bool:
         """Sleep until the role is lost, or for so many seconds; give `lost`."""
@@ -111,9 +112,11 @@ class Ownership(BaseOwnership):
                     log_event(self.role, event)
 
     def close(self) -> None:
-        """Make `lost` true, and then release the role."""
-        self._warn_of_unseen_loss()
-        self._claimant.close()
+        """Make `lost` true, and then release the role.
+
+        `MayHaveArrived` with the type `lock-lost` says that it was lost, unnoticed by the program.
+        """
+        self.__exit__()
 
 
 class _Source(Iterator[Item]):

@@ -331,6 +331,8 @@ class Mesh(BaseMesh):
 
         A thread renews the `lease`, which is as for `listen`.
         After `timeout` seconds without the role, `NotSent` has the type `timeout`.
+        If the role is lost and the program has not noticed that, the block ends with a
+        `MayHaveArrived` of the type `lock-lost`.
         """
         return listening.own(self._blocking, role, seconds_of(lease), seconds_of(timeout))
 

@@ -59,8 +59,8 @@ class Blocking:
     def __enter__(self):
         return self
 
-    def __exit__(self, *_):
-        on_loop(self._inner.__aexit__)
+    def __exit__(self, *ending):
+        on_loop(self._inner.__aexit__, *ending)
 
 
 def in_thread(function, *arguments, **options):

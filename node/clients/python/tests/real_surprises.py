@@ -77,10 +77,20 @@ for job in rolecast.Mesh(url).work(name, alive=2):
         self.mesh.submit(self.name, "x", wait=False)
         self.assertEqual(worker.expect("is_lost"), "is_lost True")
 
-    def test_a_role_that_was_lost_unnoticed_is_warned_of(self):
-        owner = self.program("with rolecast.Mesh(url).own(name): stall(3)")
-        self.assertEqual(owner.wait(), 0)
-        self.assertIn("was lost", owner.tail())
+    def test_a_role_that_was_lost_unnoticed_fails_the_program(self):
+        programs = [
+            "with rolecast.Mesh(url).own(name): stall(3)",
+            "import rolecast.aio\nwith rolecast.aio.Mesh(url).own(name + '-2'): stall(3)",
+            """
+import asyncio, rolecast.aio
+async def main():
+    async with rolecast.aio.Mesh(url).own(name + "-3"):
+        stall(3)
+asyncio.run(main())""",
+        ]
+        for owner in [self.program(source) for source in programs]:
+            self.assertEqual(owner.wait(), 1)
+            self.assertIn("was lost", owner.tail())
 
     def test_a_blocked_loop_keeps_its_role(self):
         owner = self.program("""

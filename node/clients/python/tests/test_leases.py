@@ -8,7 +8,7 @@ import unittest
 from dataclasses import dataclass, field
 from unittest import mock
 
-from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped, lease
+from rolecast import Holding, Lost, MayHaveArrived, Message, NotSent, Owner, Skipped, lease
 
 from .clients import ClientCase, in_thread, next_of
 from .harness import PATIENCE_S, eventually
@@ -96,6 +96,40 @@ class Leases(ClientCase):
         self.node.on(RENEW, valid(LEASE_MS), Late(Unfinished(), 2 * LEASE_S))
         with self.mesh.own("cron") as owner, owner._claimant._lock:
             eventually(lambda: owner.lost)
+
+    def own_and_lose(self):
+        """Give an ownership whose role is lost, which the program has not noticed."""
+        self.node.on(READ, Stream([holding()]))
+        self.node.on(RENEW, valid(60_000))
+        owner = self.mesh.own("cron")
+        owner._lease.valid_until = lease.now()
+        return owner
+
+    def test_a_block_whose_lock_was_lost_ends_with_an_error(self):
+        with self.assertRaises(MayHaveArrived) as caught, self.own_and_lose() as owner:
+            self.assertIn("lost=True", repr(getattr(owner, "_inner", owner)))
+        self.assertEqual(caught.exception.type, "lock-lost")
+        self.node.wait_for(RELEASE)
+        owner.close()
+
+    def test_close_reports_an_unnoticed_loss(self):
+        with self.assertRaisesRegex(MayHaveArrived, r"cron was lost \(expired\)"):
+            self.own_and_lose().close()
+        self.node.wait_for(RELEASE)
+
+    def test_a_noticed_loss_is_no_error(self):
+        for notice in (lambda it: it.lost, lambda it: it.wait(), lambda it: not [*it.messages()]):
+            with self.own_and_lose() as owner:
+                self.assertTrue(notice(owner))
+
+    def test_a_loss_replaces_only_a_successful_exit(self):
+        for raised, expected in [
+            (KeyError(), KeyError),
+            (SystemExit(3), SystemExit),
+            (SystemExit(0), MayHaveArrived),
+        ]:
+            with self.assertRaises(expected), self.own_and_lose():
+                raise raised
 
     def test_a_handler_that_interrupts_an_owner_can_make_calls(self):
         self.node.on(READ, Stream([holding()]))

@@ -13,12 +13,15 @@ const CHECK_EVERY_MS = 250;
 
 /** A right that expires unless it is extended. Once it is lost, it stays lost. */
 export class Lease {
+  /** Whether the signal has told the program to stop, by `aborted` or by `throwIfAborted`. */
+  isNoticed = false;
   readonly #what: string;
   readonly #onLost: (reason: string) => void;
   #since: Instant;
   #validMs: number;
   #reason: string | undefined;
   #controller: AbortController | undefined;
+  #isDispatching = false;
   #stopTimer: (() => void) | undefined;
 
   /** `what` names the right in the signal's reason. */
@@ -67,9 +70,10 @@ export class Lease {
     this.#abort();
   }
 
-  /** Aborts the signal, so that the program stops, although the lease is still valid. */
+  /** Aborts the signal, if it has been read, so that the program stops, although the lease is still valid. */
   interrupt(reason: unknown): void {
-    if (!this.signal.aborted) this.#controller?.abort(reason);
+    this.checkLost();
+    this.#dispatch(reason);
   }
 
   /** Stops the clock of a right that was used up in time, and so is never lost. */
@@ -84,21 +88,34 @@ export class Lease {
 
   #abort(): void {
     const message = `${this.#what} is lost: ${this.#reason}`;
-    this.#controller?.abort(new DOMException(message, "AbortError"));
+    this.#dispatch(new DOMException(message, "AbortError"));
+  }
+
+  #dispatch(reason: unknown): void {
+    this.#isDispatching = true;
+    this.#controller?.abort(reason);
+    this.#isDispatching = false;
   }
 
   /** Code that has blocked the event loop reads the signal before any timer can abort it. */
   #checkOnRead(signal: AbortSignal): void {
-    const checked = (name: keyof AbortSignal) => ({
-      get: () => {
-        this.checkLost();
-        return Reflect.get(AbortSignal.prototype, name, signal);
-      },
-    });
+    const read = (name: keyof AbortSignal) => {
+      this.checkLost();
+      return Reflect.get(AbortSignal.prototype, name, signal);
+    };
+    const isAborted = () => {
+      const aborted = read("aborted");
+      // A listener may have been left behind by work that has long ended, as that of `fetch` is.
+      if (aborted && !this.#isDispatching) this.isNoticed = true;
+      return aborted;
+    };
+    const throwIfAborted = () => {
+      if (isAborted()) throw read("reason");
+    };
     Object.defineProperties(signal, {
-      aborted: checked("aborted"),
-      reason: checked("reason"),
-      throwIfAborted: checked("throwIfAborted"),
+      aborted: { get: isAborted },
+      reason: { get: () => read("reason") },
+      throwIfAborted: { value: throwIfAborted },
     });
   }
 }

@@ -173,6 +173,7 @@ export class Mesh implements AsyncDisposable {
    * Waits until this program is the only owner of a role, runs a function, and releases the role.
    *
    * It returns what the function returns. The function has to stop when its `signal` aborts.
+   * If the role was lost and the function has not noticed that, it rejects with the type `lock-lost`.
    * After `close`, and if that ends the wait, it rejects with `Closed`.
    */
   own<T>(role: string, lead: (owner: Ownership) => T, options?: OwnOptions): Promise<Awaited<T>>;

@@ -3,8 +3,9 @@
 import type { Caller } from "./caller.js";
 import { CLAIM_AGAIN_AFTER_MS, Claim, type Grant } from "./claim.js";
 import { type Duration, toMs } from "./durations.js";
-import { NotSent } from "./errors.js";
+import { MayHaveArrived, NotSent } from "./errors.js";
 import { type Message, messageOf } from "./events.js";
+import type { Lease } from "./lease.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import type { Closable } from "./stream.js";
 import { type Abortable, now, onAbort, sleep } from "./time.js";
@@ -46,6 +47,7 @@ export class Ownership implements AsyncDisposable {
   readonly signal: AbortSignal;
   readonly #caller: Caller;
   readonly #claim: Claim;
+  readonly #lease: Lease;
   readonly #entry: Closable;
 
   constructor(caller: Caller, claim: Claim, grant: Grant, entry: Closable) {
@@ -54,6 +56,7 @@ export class Ownership implements AsyncDisposable {
     this.signal = grant.lease.signal;
     this.#caller = caller;
     this.#claim = claim;
+    this.#lease = grant.lease;
     this.#entry = entry;
   }
 
@@ -61,10 +64,13 @@ export class Ownership implements AsyncDisposable {
    * Whether the program has to stop acting as the owner, by the clock at this moment.
    *
    * It is true before another program can own the role, and then stays true. `Mesh.close` also
-   * makes it true.
+   * makes it true. A program that has seen it true gets no error when it releases the role.
    */
   get lost(): boolean {
-    return this.signal.aborted;
+    const isLost = this.signal.aborted;
+    // Unlike the signal, it also counts in a listener, because only the program reads it.
+    this.#lease.isNoticed ||= isLost;
+    return isLost;
   }
 
   /** Sleeps until the role is lost, or for this long, and returns `lost`. */
@@ -79,9 +85,15 @@ export class Ownership implements AsyncDisposable {
     return this.#messages();
   }
 
-  /** Makes `lost` true at once, and resolves when the role is free for its next owner. */
-  close(): Promise<void> {
-    return this.#entry.close();
+  /**
+   * Makes `lost` true at once, and resolves when the role is free for its next owner.
+   *
+   * It rejects with the type `lock-lost` if the role was lost, unnoticed by the program.
+   */
+  async close(): Promise<void> {
+    const error = reportLoss(this.#claim, this.#lease);
+    await this.#entry.close();
+    if (error) throw error;
   }
 
   /** Releases the role, as `close` does. */
@@ -158,19 +170,13 @@ export class Owners {
     try {
       stopping.throwIfAborted();
       const entry = { close: () => claim.release() };
-      return await lead(new Ownership(this.#caller, claim, grant, entry));
+      const owner = new Ownership(this.#caller, claim, grant, entry);
+      const result = await lead(owner);
+      await owner.close();
+      return result;
     } finally {
-      await this.#release(claim);
+      await claim.release();
     }
-  }
-
-  /** A program that never looks at `lost` must hear that it may not have been the only owner. */
-  #release(claim: Claim): Promise<void> {
-    if (claim.checkOver() && claim.endReason !== "released" && !claim.failure) {
-      const loss = `role ${claim.role} was lost before its release (${claim.endReason})`;
-      this.#caller.warn(`${loss}; another program may have owned it meanwhile`);
-    }
-    return claim.release();
   }
 
   #hold({ claim, grant }: Won, signal: AbortSignal | undefined): Ownership {
@@ -178,7 +184,7 @@ export class Owners {
     const entry = {
       close: async () => {
         unsubscribe();
-        await this.#release(claim);
+        await claim.release();
         this.#held.delete(entry);
       },
     };
@@ -186,6 +192,20 @@ export class Owners {
     unsubscribe = onAbort(signal, () => void entry.close());
     return new Ownership(this.#caller, claim, grant, entry);
   }
+}
+
+/** Makes the error for a program that has not noticed the loss of its role, which it gets once. */
+function reportLoss(claim: Claim, lease: Lease): MayHaveArrived | undefined {
+  if (lease.isNoticed || !claim.checkOver() || claim.endReason === "released") return undefined;
+  lease.isNoticed = true;
+  const error = new MayHaveArrived(
+    `role ${claim.role} was lost (${claim.endReason}) before the program released it, so another ` +
+      "program may have owned it meanwhile; check owner.lost while you work",
+    { type: "lock-lost", cause: claim.failure?.error },
+  );
+  // Work that heeds the signal fails with this name too, so one check covers every loss.
+  error.name = "AbortError";
+  return error;
 }
 
 /** Claims a role until a claim wins. It releases the claim if it fails or the signal aborts. */

@@ -73,14 +73,47 @@ test("a job's lease counts from when its heartbeat was sent", async (t) => {
   assert.deepEqual(seen, [false, true]);
 });
 
-test("own warns if its function has outlasted the lease", async (t) => {
+const LOCK_LOST = { name: "AbortError", type: "lock-lost", mayHaveArrived: true };
+
+test("own rejects if its function has outlasted the lease, and releases the role", async (t) => {
   const skip = skippingClock(t);
-  const warnings = [];
-  const url = await mockNode(t, simpleNode());
-  const mesh = new Mesh({ url, onWarning: (message) => warnings.push(message) });
-  await mesh.own("quick", () => {});
-  await mesh.own("slow", () => skip(60_000));
-  assert.match(warnings.join(), /^role slow was lost/);
+  const calls = [];
+  const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
+  assert.equal(await mesh.own("quick", () => 17), 17);
+  const slow = ({ signal }) => {
+    // Such a listener is what a finished `fetch` leaves behind.
+    signal.addEventListener("abort", () => signal.aborted && signal.reason);
+    skip(60_000);
+  };
+  await assert.rejects(mesh.own("slow", slow), LOCK_LOST);
+  assert.equal(calls.filter((call) => call.startsWith("DELETE /v1/claims/")).length, 2);
+});
+
+test("close and dispose reject once if the role was lost unnoticed", async (t) => {
+  const skip = skippingClock(t);
+  const mesh = new Mesh(await mockNode(t, simpleNode()));
+  for (const method of ["close", Symbol.asyncDispose]) {
+    const owner = await mesh.own("leader");
+    skip(60_000);
+    await assert.rejects(owner[method](), LOCK_LOST);
+    await owner[method]();
+  }
+});
+
+test("own keeps the outcome of a function that has noticed the loss, or has failed", async (t) => {
+  const skip = skippingClock(t);
+  const mesh = new Mesh(await mockNode(t, simpleNode()));
+  const afterLoss = (then) =>
+    mesh.own("leader", (owner) => {
+      skip(60_000);
+      return then(owner);
+    });
+  assert.equal(await afterLoss((owner) => owner.wait()), true);
+  assert.equal(await afterLoss(async (owner) => (await owner.messages().next()).done), true);
+  await assert.rejects(
+    afterLoss(() => Promise.reject(new RangeError())),
+    RangeError,
+  );
 });
 
 const KEPT_JOBS = {

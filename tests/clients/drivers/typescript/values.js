@@ -58,8 +58,10 @@ export function describe(value) {
 
 /** Converts what a call has thrown to the protocol's JSON. */
 export function describeError(error) {
-  if (error.name === "AbortError") return { kind: "cancelled" };
-  if (!(error instanceof RolecastError)) return { kind: "other", detail: error.stack };
+  if (!(error instanceof RolecastError)) {
+    if (error.name === "AbortError") return { kind: "cancelled" };
+    return { kind: "other", detail: error.stack };
+  }
   const { type, status, message: detail, reason, attempts, node } = error;
   let kind = error.mayHaveArrived ? "may-have-arrived" : "not-sent";
   if (error instanceof JobFailed) kind = "job-failed";

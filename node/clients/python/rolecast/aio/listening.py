@@ -252,13 +252,13 @@ class Ownership(BaseOwnership):
     async def __aenter__(self) -> Ownership:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        self._warn_of_unseen_loss()
-        self._claimant.abandon()
-        try:
-            await self._caller.flush()
-        finally:
-            await self.close()
+    async def __aexit__(self, _kind: object = None, raised: object = None, *_: object) -> None:
+        with self._releasing(raised):
+            self._claimant.abandon()
+            try:
+                await self._caller.flush()
+            finally:
+                await _release(self._caller, self._claimant)
 
     async def wait(self, seconds: Seconds | None = None) -> bool:
         """Sleep until the role is lost, or for so many seconds; give `lost`."""
@@ -279,9 +279,12 @@ class Ownership(BaseOwnership):
                     log_event(self.role, event)
 
     def close(self) -> Awaitable[None]:
-        """Make `lost` true, and then release the role. Await the result to know that it is free."""
-        self._warn_of_unseen_loss()
-        return _release(self._caller, self._claimant)
+        """Make `lost` true, and then release the role. Await the result to know that it is free.
+
+        `MayHaveArrived` with the type `lock-lost` says that it was lost, unnoticed by the program.
+        """
+        with self._releasing():
+            return _release(self._caller, self._claimant)
 
 
 class Owning:
@@ -301,8 +304,8 @@ class Owning:
         self._ownership = await self._acquire()
         return self._ownership
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._ownership.__aexit__()
+    async def __aexit__(self, *ending: object) -> None:
+        await self._ownership.__aexit__(*ending)
 
     def __enter__(self) -> Ownership:
         self._claimant = self._claim()
@@ -310,9 +313,9 @@ class Owning:
         self._ownership = Ownership(self._caller, self._claimant, lease)
         return self._ownership
 
-    def __exit__(self, *_: object) -> None:
-        self._ownership._warn_of_unseen_loss()
-        self._claimant.close()
+    def __exit__(self, _kind: object = None, raised: object = None, *_: object) -> None:
+        with self._ownership._releasing(raised):
+            self._claimant.close()
 
     async def _acquire(self) -> Ownership:
         claimant = self._claim()

@@ -26,7 +26,7 @@ async function contend(onOwner) {
     traffic.report("got", "lock", owner.fence);
     onOwner();
     await once(owner.signal, "abort");
-    traffic.report("failed", "lock", owner.fence);
+    if (owner.lost) traffic.report("failed", "lock", owner.fence);
     await owner.close();
   }
 }
