@@ -13,7 +13,7 @@ from typing import Any, TypeAlias, TypedDict
 
 from .calls import Answer, Call, CallKind, Endpoint, Steps
 from .connection import Connection
-from .errors import NotSent, RolecastError, error_of
+from .errors import MayHaveArrived, NotSent, RolecastError, error_of
 from .frames import batch_of, each_with_fields, lines_of
 from .headers import from_fields, json_field
 from .operations import Place, Sent, check_keywords, published, query_of, sent_of
@@ -53,15 +53,14 @@ class BatchOptions(Place, total=False):
 
 
 Batch: TypeAlias = Iterable[bytes | str | Outgoing]
-Outcomes: TypeAlias = list[Sent | RolecastError]
 Said: TypeAlias = dict[str, Any]
 """What the node says of one message of a batch. Only a failure has a `status`."""
 
 
 def send_many(
     endpoint: Endpoint, call: Call, messages: Batch, ack: bool, options: BatchOptions
-) -> Steps[Outcomes]:
-    """Send messages with a call from `role_call`, and give what became of each."""
+) -> Steps[list[Sent]]:
+    """Send messages with a call from `role_call`, and raise an error unless all have succeeded."""
     if isinstance(messages, (str, bytes, Mapping)):
         raise TypeError("give a list of messages, and not one")
     listed = list(messages)
@@ -82,18 +81,22 @@ def send_many(
     # Usually each has only its `id` and `holders`.
     if set(map(len, results)) == {2}:
         return list(each_with_fields(Sent, results))
-    return [failure_of(said) if "status" in said else sent_of(said) for said in results]
+    outcomes = [failure_of(said) if "status" in said else sent_of(said) for said in results]
+    sent = [outcome for outcome in outcomes if isinstance(outcome, Sent)]
+    if len(sent) < len(outcomes):
+        raise _batch_error(outcomes)
+    return sent
 
 
 def publish_many(
     endpoint: Endpoint, role: str, call: Call, messages: Batch, ack: bool, place: Place
-) -> Steps[Outcomes]:
+) -> Steps[list[Sent]]:
     """Do the same for messages that need no receiver."""
     query = {**call.query, "if_nobody": "drop", **query_of("publish_many", place, Place)}
-    outcomes = yield from send_many(endpoint, replace(call, query=query), messages, ack, {})
-    if outcomes and isinstance(first := outcomes[0], Sent):
-        published(role, first)
-    return outcomes
+    sent = yield from send_many(endpoint, replace(call, query=query), messages, ack, {})
+    if sent:
+        published(role, sent[0])
+    return sent
 
 
 def results_of(endpoint: Endpoint, answer: Answer, count: int) -> list[Said]:
@@ -181,6 +184,21 @@ def reply_many(
         for request, body in replies
     ]
     return _tell_many(endpoint, via, "/v1/requests/batch", f'{{"replies":[{",".join(items)}]}}')
+
+
+def _batch_error(outcomes: list[Sent | RolecastError]) -> RolecastError:
+    """Make the error of a batch, which is a `NotSent` only if all of it can be sent again."""
+    failures = [outcome for outcome in outcomes if isinstance(outcome, RolecastError)]
+    first = failures[0]
+    is_unsent = all(isinstance(outcome, NotSent) for outcome in outcomes)
+    error = (NotSent if is_unsent else MayHaveArrived)(
+        f"{len(failures)} of {len(outcomes)} messages failed, "
+        f"the first at index {outcomes.index(first)}: {first.detail}",
+        type=first.type,
+        status=first.status,
+    )
+    error.outcomes = outcomes
+    return error
 
 
 def _tell_many(

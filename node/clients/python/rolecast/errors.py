@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
+
+if TYPE_CHECKING:
+    from .operations import Sent
 
 _TYPE_PREFIX = "urn:rolecast:"
 
@@ -32,6 +35,12 @@ class RolecastError(Exception):
 
     is_duplicate: bool = False
     """If it is the end of a kept job: whether that is an earlier job with the same `id`."""
+
+    outcomes: list[Sent | RolecastError] | None = None
+    """If messages of a batch have failed: a result or an error for each message, in their order.
+
+    None says that the call has failed as a whole, so this error applies to every message.
+    """
 
     def __init__(self, detail: str, *, type: str = "unknown", status: int | None = None) -> None:
         super().__init__(detail)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from . import batches, listening, operations
-from .batches import Batch, BatchOptions, Outcomes
+from .batches import Batch, BatchOptions
 from .caller import Caller, can_wait, flush_outbox
 from .client import BaseMesh
 from .headers import conditions_of
@@ -210,13 +210,14 @@ class Mesh(BaseMesh):
         *,
         ack: bool = False,
         **options: Unpack[BatchOptions],
-    ) -> Outcomes:
+    ) -> list[Sent]:
         """Send up to 10,000 messages to every holder in one call, in order.
 
         A message is a payload, or a dict with `payload` or `json`, and any of `headers`, `id`, `key`
         and `group`. The options are those of `send`.
-        The result has a `Sent` or an error for each message, which is not raised. Without `keep`,
-        nothing is sent after a message that has failed.
+        If any message fails, this raises an error whose `outcomes` has a `Sent` or an error for each.
+        It is a `NotSent` only if no message has arrived. Without `keep`, nothing is sent after a
+        message that has failed.
         """
         call = self._role_call(role, "messages", None, timeout)
         return self._blocking.run(batches.send_many(self._endpoint, call, messages, ack, options))
@@ -229,7 +230,7 @@ class Mesh(BaseMesh):
         *,
         ack: bool = False,
         **place: Unpack[Place],
-    ) -> Outcomes:
+    ) -> list[Sent]:
         """Do what `send_many` does, but drop the messages if the role has no receiver."""
         call = self._role_call(role, "messages", None, timeout)
         return self._blocking.run(

@@ -53,14 +53,14 @@ def sending(method: Method) -> Method:
         call = _Call(operation, is_batch, arguments, options)
         with _ending(call.span):
             call.add_context()
-            return call.note(method(mesh, *call.arguments, **call.options))
+            return method(mesh, *call.arguments, **call.options)
 
     @functools.wraps(method)
     async def send_async(mesh: object, *arguments: Any, **options: Any) -> Any:
         call = _Call(operation, is_batch, arguments, options)
         with _ending(call.span):
             call.add_context()
-            return call.note(await method(mesh, *call.arguments, **call.options))
+            return await method(mesh, *call.arguments, **call.options)
 
     return cast(Method, send_async if inspect.iscoroutinefunction(method) else send)
 
@@ -102,24 +102,19 @@ class _Call:
         elif "messages" in self.options:
             self.options["messages"] = self._batch(self.options["messages"], carrier)
 
-    def note(self, result: Any) -> Any:
-        if self._is_batch:
-            self.span.set_attribute("messaging.batch.message_count", len(result))
-            if error := next((one for one in result if isinstance(one, RolecastError)), None):
-                _fail(self.span, error.type, str(error))
-        return result
-
     def _batch(self, messages: Any, carrier: dict[str, str]) -> Any:
         # The client refuses these, and says why.
         if isinstance(messages, (str, bytes, Mapping)):
             return messages
         shared = self._headers(None, carrier)
-        return [
+        traced = [
             {**one, "headers": self._headers(one.get("headers"), carrier)}
             if isinstance(one, Mapping)
             else {"payload": one, "headers": shared}
             for one in messages
         ]
+        self.span.set_attribute("messaging.batch.message_count", len(traced))
+        return traced
 
     def _headers(
         self, headers: Mapping[str, str] | None, carrier: dict[str, str]

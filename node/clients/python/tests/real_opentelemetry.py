@@ -145,6 +145,13 @@ class Spans(RealCase):
         )
         self.assertEqual(self.spans("submit")[0].attributes["error.type"], "failed")
 
+    def test_a_failed_batch_fails_its_span(self):
+        with self.assertRaises(NotSent):
+            self.mesh.send_many(self.name, ["a", "b"])
+        [span] = self.spans("send")
+        self.assertEqual(span.attributes["error.type"], "no-holder")
+        self.assertEqual(span.attributes["messaging.batch.message_count"], 2)
+
     def test_templates_name_the_spans(self):
         table = json.loads(TEMPLATES.read_bytes())
         set_span_templates(table["templates"])

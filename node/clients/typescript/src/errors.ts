@@ -1,6 +1,7 @@
 /** The errors of the client, told apart by whether anything may have arrived. */
 
 import { nodeProcess, tagOf } from "./runtime.js";
+import type { Sent } from "./sent.js";
 
 /** An error as the node writes it, in `application/problem+json`. */
 export interface Problem {
@@ -22,6 +23,7 @@ interface Details {
   status?: number | undefined;
   phase?: string | undefined;
   isDuplicate?: boolean | undefined;
+  outcomes?: (Sent | RolecastError)[] | undefined;
   cause?: unknown;
 }
 
@@ -45,6 +47,12 @@ export abstract class RolecastError extends Error {
   readonly phase: string | undefined;
   /** For the end of a kept job: whether that is an earlier job with the same `id`. */
   isDuplicate: boolean;
+  /**
+   * If messages of a batch have failed: a result or an error for each message, in their order.
+   *
+   * It is undefined if the call has failed as a whole, so that this error applies to every message.
+   */
+  readonly outcomes: (Sent | RolecastError)[] | undefined;
 
   constructor(message: string, details: Details) {
     super(message, details.cause === undefined ? {} : { cause: details.cause });
@@ -52,6 +60,7 @@ export abstract class RolecastError extends Error {
     this.status = details.status;
     this.phase = details.phase;
     this.isDuplicate = details.isDuplicate ?? false;
+    this.outcomes = details.outcomes;
   }
 
   /** Whether the same call may work soon, because the node or a holder was only away or busy. */

@@ -3,7 +3,7 @@
 import { type Call, segment } from "./call.js";
 import { type Addresses, Caller, type MeshOptions } from "./caller.js";
 import { type Duration, toSeconds } from "./durations.js";
-import { Closed, type RolecastError } from "./errors.js";
+import { Closed } from "./errors.js";
 import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
 import type { Job } from "./job.js";
@@ -112,12 +112,17 @@ export class Mesh implements AsyncDisposable {
     return publish(this.#caller, role, payload, options);
   }
 
-  /** Sends up to 10,000 messages in order and in one call, and returns a result or an error for each. */
+  /**
+   * Sends up to 10,000 messages in order and in one call, and returns a result for each.
+   *
+   * If any message fails, it rejects with an error whose `outcomes` has a result or an error for
+   * each. That is a `NotSent` only if no message has arrived.
+   */
   sendMany(
     role: string,
     messages: Iterable<string | Uint8Array | Outgoing>,
     options: SendManyOptions = {},
-  ): Promise<(Sent | RolecastError)[]> {
+  ): Promise<Sent[]> {
     return sendMany(this.#caller, role, messages, options);
   }
 
@@ -126,7 +131,7 @@ export class Mesh implements AsyncDisposable {
     role: string,
     messages: Iterable<string | Uint8Array | Outgoing>,
     options: PublishManyOptions = {},
-  ): Promise<(Sent | RolecastError)[]> {
+  ): Promise<Sent[]> {
     return sendMany(this.#caller, role, messages, options, "drop");
   }
 

@@ -45,7 +45,6 @@ import { templateFor } from "./span-names.js";
 export { setSpanTemplates } from "./span-names.js";
 
 type BatchItem = string | Uint8Array | Outgoing;
-type Outcomes = (Sent | RolecastError)[];
 
 interface TracedOptions {
   headers?: MessageHeaders | undefined;
@@ -179,27 +178,24 @@ function sendBatch(
   destination: string,
   messages: Iterable<BatchItem>,
   delay: Moment | undefined,
-  send: (messages: Iterable<BatchItem>) => Promise<Outcomes>,
-): Promise<Outcomes> {
+  send: (messages: Iterable<BatchItem>) => Promise<Sent[]>,
+): Promise<Sent[]> {
   if (typeof messages === "string") return send(messages);
   const span = start(context.active(), { operation, destination, kind: SpanKind.PRODUCER });
   const carrier = injected(span);
   // It stays lazy, because a generator may reuse its buffer for the next message.
   function* traced(): Generator<Outgoing> {
     const shared = withContext(undefined, carrier, delay);
+    let count = 0;
     for (const item of messages) {
+      count++;
       const isBare = typeof item === "string" || ArrayBuffer.isView(item);
       if (isBare) yield { payload: item, headers: shared };
       else yield { ...item, headers: withContext(item.headers, carrier, delay) };
     }
+    span.setAttribute("messaging.batch.message_count", count);
   }
-  return endAfter(span, async () => {
-    const outcomes = await send(traced());
-    span.setAttribute("messaging.batch.message_count", outcomes.length);
-    const error = outcomes.find((outcome) => outcome instanceof RolecastError);
-    if (error) fail(span, error.type, error.message);
-    return outcomes;
-  });
+  return endAfter(span, () => send(traced()));
 }
 
 function injected(span: Span): MessageHeaders {

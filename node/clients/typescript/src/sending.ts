@@ -4,7 +4,7 @@ import { bytesOf } from "./bytes.js";
 import { type Call, parse, type Query, secondsLeft, segment, setBatch } from "./call.js";
 import type { Caller } from "./caller.js";
 import { type Duration, type Moment, toDelay, toMs, toSeconds } from "./durations.js";
-import type { Problem, RolecastError } from "./errors.js";
+import type { Problem } from "./errors.js";
 import { headersOfReply, type MessageHeaders } from "./headers.js";
 import { checkOptions, type OptionNames } from "./options.js";
 import {
@@ -18,7 +18,7 @@ import {
   type WirePayload,
 } from "./payload.js";
 import { isBatchable } from "./publisher.js";
-import { outcomesOf, type Sent, sentOf, type WireSent } from "./sent.js";
+import { allSent, outcomesOf, type Sent, sentOf, type WireSent } from "./sent.js";
 import type { Abortable } from "./time.js";
 
 /** Which holders of a role a call is for, and how long it may take. */
@@ -220,14 +220,14 @@ export function publish(
   }
 }
 
-/** Sends a batch, and returns a result or an error for each message. */
+/** Sends a batch, and rejects unless every message has succeeded. */
 export async function sendMany(
   caller: Caller,
   role: string,
   messages: Iterable<string | Uint8Array | Outgoing>,
   options: SendManyOptions,
   ifNobody?: IfNobody,
-): Promise<(Sent | RolecastError)[]> {
+): Promise<Sent[]> {
   if (ifNobody === "drop") checkOptions("publishMany", options, PUBLISH_MANY_OPTIONS);
   else checkOptions("sendMany", options, SEND_MANY_OPTIONS);
   if (typeof messages === "string") throw new TypeError("a batch is a list of messages");
@@ -246,7 +246,7 @@ export async function sendMany(
   setBatch(call, items, payloads);
   const { results } = await caller.json<{ results: (WireSent | Problem)[] }>(call);
   if ((results[0] as WireSent | undefined)?.holders === 0) warnOfPattern(caller, role);
-  return outcomesOf(results);
+  return allSent(outcomesOf(results));
 }
 
 /** Asks one holder. */

@@ -1,6 +1,6 @@
 /** The result of a message, and how it is read from a response. */
 
-import { errorOfProblem, type Problem, type RolecastError } from "./errors.js";
+import { errorOfProblem, MayHaveArrived, NotSent, type Problem, RolecastError } from "./errors.js";
 
 /** What became of a message. */
 export interface Sent {
@@ -48,6 +48,19 @@ export function outcomesOf(results: (WireSent | Problem)[]): (Sent | RolecastErr
     else addRun(outcomes, result);
   }
   return outcomes;
+}
+
+/** Returns the results of a batch, or throws its error if any message has failed. */
+export function allSent(outcomes: (Sent | RolecastError)[]): Sent[] {
+  const failures = outcomes.filter((outcome) => outcome instanceof RolecastError);
+  const [first] = failures;
+  if (first === undefined) return outcomes as Sent[];
+  const count = `${failures.length} of ${outcomes.length} messages failed`;
+  const message = `${count}, the first at index ${outcomes.indexOf(first)}: ${first.message}`;
+  const details = { type: first.type, status: first.status, outcomes };
+  // `NotSent` invites sending the whole batch again.
+  const isUnsent = outcomes.every((outcome) => outcome instanceof NotSent);
+  throw isUnsent ? new NotSent(message, details) : new MayHaveArrived(message, details);
 }
 
 /** Converts one result. */

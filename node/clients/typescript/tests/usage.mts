@@ -1,6 +1,6 @@
 /** What an application writes. `.ci/release npm` checks it against the installed package's types. */
 
-import { JobFailed, Mesh, type Result, type Ticket } from "rolecast";
+import { Mesh, type Result, RolecastError, type Ticket } from "rolecast";
 
 declare const signal: AbortSignal;
 declare const order: { id: number };
@@ -24,8 +24,12 @@ for await (const event of events) {
   if (event.event === "skipped") event.events satisfies number | null;
 }
 
-for (const sent of await mesh.sendMany("chat", ["a", { payload: order }])) {
-  if (sent instanceof JobFailed) sent.reason satisfies string;
+try {
+  for (const sent of await mesh.sendMany("chat", ["a", { payload: order }])) {
+    sent.holders satisfies number;
+  }
+} catch (error) {
+  if (error instanceof RolecastError) error.outcomes?.length satisfies number | undefined;
 }
 
 // @ts-expect-error A duration needs a unit that the node knows.

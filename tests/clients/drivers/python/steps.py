@@ -183,7 +183,7 @@ def describe_error(error: Exception) -> Table:
     """Write an exception as the protocol's JSON."""
     if not isinstance(error, rolecast.RolecastError):
         return {"kind": "other", "detail": repr(error)}
-    described = _attributes(error, ["type", "status", "detail"])
+    described = _attributes(error, ["type", "status", "detail", "outcomes"])
     if isinstance(error, rolecast.JobFailed):
         return (
             {"kind": "job-failed"} | described | _attributes(error, ["reason", "attempts", "node"])

@@ -65,7 +65,7 @@ export function describeError(error) {
   const { type, status, message: detail, reason, attempts, node } = error;
   let kind = error.mayHaveArrived ? "may-have-arrived" : "not-sent";
   if (error instanceof JobFailed) kind = "job-failed";
-  return { kind, type, status, detail, reason, attempts, node };
+  return { kind, type, status, detail, reason, attempts, node, outcomes: describe(error.outcomes) };
 }
 
 /** Converts received bytes to the protocol's JSON. */

@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from .. import batches, operations
-from ..batches import Batch, BatchOptions, Outcomes
+from ..batches import Batch, BatchOptions
 from ..claimant import Claimant
 from ..client import BaseMesh
 from ..events import RoleParser, mesh_event
@@ -160,8 +160,8 @@ class Mesh(BaseMesh):
         *,
         ack: bool = False,
         **options: Unpack[BatchOptions],
-    ) -> Outcomes:
-        """Send many messages to every holder in one call, and give a `Sent` or an error for each."""
+    ) -> list[Sent]:
+        """Send many messages to every holder in one call; see `rolecast.Mesh.send_many`."""
         call = self._role_call(role, "messages", None, timeout)
         return await self._caller.run(
             batches.send_many(self._endpoint, call, messages, ack, options)
@@ -175,7 +175,7 @@ class Mesh(BaseMesh):
         *,
         ack: bool = False,
         **place: Unpack[Place],
-    ) -> Outcomes:
+    ) -> list[Sent]:
         """Do what `send_many` does, but drop the messages if the role has no receiver."""
         call = self._role_call(role, "messages", None, timeout)
         return await self._caller.run(

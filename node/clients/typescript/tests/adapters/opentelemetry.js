@@ -93,6 +93,13 @@ test("a delayed or scheduled job links to its origin", async (t) => {
   );
 });
 
+test("a failed batch fails its span", async (t) => {
+  await assert.rejects(tracedMesh(t).sendMany("nobody", ["a", "b"]), { name: "NotSent" });
+  const [{ attributes }] = spans("send nobody");
+  assert.equal(attributes["error.type"], "no-holder");
+  assert.equal(attributes["messaging.batch.message_count"], 2);
+});
+
 test("errors fail their spans", async (t) => {
   const mesh = tracedMesh(t);
   work(mesh, "print", (job) => {
