@@ -350,7 +350,7 @@ def tokens_and_tls(lab: Lab) -> None:
     assert token not in worker.output()
     assert "shop:queue:celery" in it.stored_roles()
     for url, error in {
-        f"rolecasts://:wrong@{HOST}:{port}/{trusting}": "token",
+        f"rolecasts://:wrong@{HOST}:{port}/{trusting}": "here: rolecast://:TOKEN@HOST",
         f"rolecasts://:{token}@{HOST}:{port}": "not trusted",
         f"rolecasts://{token}@{HOST}:{port}": ":TOKEN@HOST",
         f"rolecasts://{HOST}:{port}?ssl_cert_reqs=none": "remove the TLS option cert_reqs",

@@ -189,6 +189,12 @@ def shuffled_nodes(it: Deployment) -> None:
         assert [mesh._endpoint.shuffle for mesh in meshes] == [strategy == "shuffle"] * 2
 
 
+def transport_options_are_numbers(it: Deployment) -> None:
+    app = make_app(it.url, broker_transport_options={"attempts": "3"})
+    with raises(TypeError, "the transport option attempts must be a number, not str"):
+        app.connection_for_write().connect()
+
+
 def dead_letters(it: Deployment) -> None:
     node = it.nodes[0]
     it.task("refuse").delay()
@@ -277,6 +283,7 @@ TESTS: list[Callable[[Deployment], None]] = [
     chords,
     routing,
     shuffled_nodes,
+    transport_options_are_numbers,
     events,
     old_versions_are_refused,
     a_worker_dies,

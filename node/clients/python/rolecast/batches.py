@@ -15,8 +15,9 @@ from .calls import Answer, Call, CallKind, Endpoint, Steps
 from .connection import Connection
 from .errors import MayHaveArrived, NotSent, RolecastError, error_of
 from .frames import batch_of, each_with_fields, lines_of
-from .headers import from_fields, json_field
-from .operations import Place, Sent, check_keywords, published, query_of, sent_of
+from .headers import check_headers, from_fields, json_field
+from .operations import Place, Sent, published, query_of, sent_of
+from .options import check_keywords, check_types
 from .payload import NO_JSON, Body, body_of
 from .times import Moment, Seconds
 
@@ -63,6 +64,7 @@ def send_many(
     """Send messages with a call from `role_call`, and raise an error unless all have succeeded."""
     if isinstance(messages, (str, bytes, Mapping)):
         raise TypeError("give a list of messages, and not one")
+    check_types(ack=ack)
     listed = list(messages)
     body = Body(_batch_of(listed))
     have_ids = all(isinstance(one, Mapping) and one.get("id") is not None for one in listed)
@@ -249,6 +251,7 @@ def _outgoing_of(message: bytes | str | Outgoing) -> tuple[dict[str, Any], bytes
     item: dict[str, Any] = dict(message)
     body = body_of(item.pop("payload", None), item.pop("json", NO_JSON))
     item["headers"] = headers = dict(message.get("headers") or {})
+    check_headers(headers)
     if body.is_json and json_field(headers, message.get("group")):
         headers["content-type"] = "application/json"
     return item, _bytes_of(body.data)

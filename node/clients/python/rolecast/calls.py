@@ -158,9 +158,9 @@ class Answer:
     said: dict[str, Any] | None = None
     """For a message that has shared a call: its result, which stands in for the body."""
 
-    def error(self) -> RolecastError:
-        """Make an error of an answer whose status is not a success."""
-        return error_of(self.status, self.headers.get("content-type", ""), self.body)
+    def error(self, path: str = "") -> RolecastError:
+        """Make an error of an answer whose status is not a success, given the path of its call."""
+        return error_of(self.status, self.headers.get("content-type", ""), self.body, path)
 
 
 Steps: TypeAlias = Generator[Call, Answer, T]
@@ -297,6 +297,9 @@ def _own_name() -> str | None:
 
 
 def _text(value: str | int | float | bool | timedelta | None) -> str:
+    if isinstance(value, str):
+        # For a member of an enum, `str` would give its name instead of its value.
+        return str.__str__(value)
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool):

@@ -9,6 +9,7 @@ from .caller import Caller
 from .calls import Call, Endpoint
 from .jobs import Workers
 from .operations import role_call
+from .options import check_types
 from .times import Seconds, seconds_of
 
 
@@ -28,6 +29,9 @@ class BaseMesh:
         program: str | None = None,
         drain_on_sigterm: bool = True,
     ) -> None:
+        check_types(
+            shuffle=shuffle, token=token, program=program, drain_on_sigterm=drain_on_sigterm
+        )
         self._endpoint = Endpoint(
             url, token, seconds_of(timeout), seconds_of(patience), tls, program, shuffle, proxy
         )

@@ -375,7 +375,7 @@ class Connection:
         status, fields = frames.parse_head(head)
         if exchange := self._forget(number):
             answer = Answer(status, fields, body, self)
-            self._on_outcome(exchange, answer if status < 300 else answer.error())
+            self._on_outcome(exchange, answer if status < 300 else answer.error(exchange.call.path))
 
     def _forget(self, number: int) -> Exchange | None:
         if self._partial:

@@ -82,7 +82,7 @@ class Detached(Connection):
             with contextlib.suppress(ConnectionError):
                 self._write(channel, exchange, body)
             answer = answer_of(channel.response())
-            outcome = answer if answer.status < 300 else answer.error()
+            outcome = answer if answer.status < 300 else answer.error(exchange.call.path)
         except (OSError, HTTPException) as error:
             outcome = error if error is body.problem else self.cut_off(reason_of(error))
         except Exception as error:

@@ -6,8 +6,13 @@ import contextlib
 import json
 from typing import TYPE_CHECKING, ClassVar
 
+from .spelling import respelled
+
 if TYPE_CHECKING:
     from .operations import Sent
+
+TOKEN_HINT = "; here: Mesh(..., token=...)"
+"""How the error about a missing token ends."""
 
 _TYPE_PREFIX = "urn:rolecast:"
 
@@ -89,7 +94,7 @@ _TEMPORARY_STATUSES = {429, 502, 503, 504}
 _LASTING_TYPES = frozenset({"failed", "too-many-roles", "needs-upgrade"})
 
 
-def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
+def error_of(status: int, content_type: str, body: bytes, path: str = "") -> RolecastError:
     """Make an error of an answer, which is `application/problem+json` if a node gave it."""
     problem: object = None
     if "json" in content_type:
@@ -106,9 +111,11 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
         return kind(detail, type="foreign", status=status)
     detail = str(problem.get("detail") or problem.get("title") or f"status {status}")
     if status == 401:
-        detail += "; here: Mesh(..., token=...)"
+        detail += TOKEN_HINT
     kind = MayHaveArrived if problem.get("may_have_arrived", status >= 500) else NotSent
     name = problem["type"].removeprefix(_TYPE_PREFIX)
+    if name == "malformed":
+        detail = respelled(detail, path)
     error = (JobFailed if name == "failed" else kind)(detail, type=name, status=status)
     error.phase = problem.get("phase")
     error.is_duplicate = problem.get("duplicate", False)

@@ -71,13 +71,19 @@ def to_fields(headers: Mapping[str, str]) -> dict[str, str]:
     return {_ENCODED: urlencode(encoded)}
 
 
+def check_headers(headers: Mapping[str, str]) -> None:
+    """Check the name and the value of each header."""
+    for name, value in headers.items():
+        _check(name, value)
+
+
 def json_field(headers: Mapping[str, str], group: str | None) -> dict[str, str]:
     """Give the field that marks JSON, unless these valid headers name a type or leave no room."""
     if any(name.lower() == _CONTENT_TYPE for name in headers):
         return {}
     together = [*headers.items(), (_CONTENT_TYPE, _JSON)]
     if group is not None:
-        together.append((_GROUP, str(group)))
+        together.append((_GROUP, group))
     return {_PREFIX + _CONTENT_TYPE: _JSON} if _fit(together) else {}
 
 
@@ -118,8 +124,7 @@ def conditions_of(where: Mapping[str, str] | None) -> list[str]:
     if where is None:
         return []
     _check_mapping("where", where)
-    for name, value in where.items():
-        _check(name, value)
+    check_headers(where)
     return [f"{name}={value}" for name, value in where.items()]
 
 

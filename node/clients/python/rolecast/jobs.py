@@ -23,6 +23,7 @@ from .errors import MayHaveArrived, RolecastError
 from .frames import Item
 from .headers import NO_HEADERS, Headers, conditions_of
 from .lease import now
+from .options import check_keywords, check_types
 from .payload import Body, Readable, body_of_result
 from .times import BackOff, Moment, Seconds, moment_of, range_of, seconds_of
 
@@ -90,7 +91,8 @@ class WorkerConfig:
         return cls(queue, seconds_of(alive), seconds_of(time_limit), rate, consumer)
 
     def __post_init__(self) -> None:
-        operations.check_keywords("work", self.consumer, ConsumerOptions)
+        check_keywords("work", self.consumer, ConsumerOptions)
+        check_types(rate=self.rate)
         segment(self.queue)
 
     @property

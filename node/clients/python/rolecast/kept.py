@@ -11,7 +11,7 @@ from .calls import Call, Endpoint, Query, Steps, segment
 from .errors import RolecastError
 from .headers import Headers, conditions_of
 from .jobs import ConsumerSettings, query_of_settings
-from .operations import check_keywords
+from .options import check_keywords, check_types
 from .payload import Readable, payload_of
 from .times import Moment, Seconds, moment_of
 
@@ -67,6 +67,7 @@ class BaseKept:
         return next(iter(self._endpoint.parse((yield call))["kept"]), None)
 
     def _read(self, start: int) -> Steps[tuple[list[KeptMessage], int | None]]:
+        check_types(start=start)
         said = yield from self._ask("GET", "messages", {"from": start})
         return [KeptMessage(*_fields(one)) for one in said["messages"]], said["next"]
 
@@ -81,6 +82,7 @@ class BaseKept:
         return letters, said["next"]
 
     def _last(self, key: str) -> Steps[KeptMessage | None]:
+        check_types(key=key)
         try:
             return KeptMessage(*_fields((yield from self._ask("GET", "last", {"key": key}))))
         except RolecastError as error:
@@ -96,11 +98,13 @@ class BaseKept:
         dead: bool,
         dry_run: bool,
     ) -> Steps[int]:
+        check_types(older=older, finished=finished, dead=dead, dry_run=dry_run)
         query: Query = {"older": older, "finished": finished or None, "where": conditions_of(where)}
         query = {**query, "dead": dead or None, "dry_run": dry_run or None}
         return int((yield from self._ask("POST", "purge", query))["purged"])
 
     def _again(self, consumer: str | None, position: int | None) -> Steps[int]:
+        check_types(consumer=consumer, position=position)
         query: Query = {"as": consumer, "position": position}
         return int((yield from self._ask("POST", "again", query))["again"])
 
@@ -118,11 +122,13 @@ class BaseKept:
     def _rewind(self, consumer: str, start: int | None, since: Moment | None) -> Steps[int]:
         if (start is None) == (since is None):
             raise TypeError("rewind() takes either start or since")
+        check_types(start=start, since=since)
         query: Query = {"from": start, "since": moment_of(since)}
         said = yield from self._ask("POST", f"consumers/{segment(consumer)}/rewind", query)
         return int(said["rewound"])
 
     def _limit(self, bytes_max: int | str | None) -> Steps[None]:
+        check_types(bytes_max=bytes_max)
         method = "DELETE" if bytes_max is None else "POST"
         yield self._call(method, f"{self._path}/limit", {"bytes_max": bytes_max})
 
@@ -235,12 +241,14 @@ def keepers(endpoint: Endpoint) -> Steps[list[dict[str, Any]]]:
 
 def readmit(endpoint: Endpoint, seat: int) -> Steps[str]:
     """Add the retired keeper of a seat again, and give its node."""
+    check_types(seat=seat)
     call = Call("POST", f"/v1/keepers/{seat:d}/readmit", timeout=_RECOVERED_WITHIN_S)
     return str(endpoint.parse((yield call))["node"])
 
 
 def recover(endpoint: Endpoint, dry_run: bool) -> Steps[dict[str, Any]]:
     """Make a stopped or restored store go on with what is left."""
+    check_types(dry_run=dry_run)
     call = Call("POST", "/v1/kept/recover", {"dry_run": dry_run}, timeout=_RECOVERED_WITHIN_S)
     return endpoint.parse((yield call))
 

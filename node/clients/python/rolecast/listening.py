@@ -10,6 +10,7 @@ from .claimant import BaseOwnership, Claimant
 from .events import Event, Message, RoleParser, log_event, mesh_event
 from .frames import Item
 from .lease import Lease
+from .options import check_types
 from .subscription import Slow, Subscription, waits_if
 from .times import Seconds, seconds_of
 
@@ -200,6 +201,7 @@ def events_of_role(
     slow: Slow,
 ) -> Events:
     """Hold a role, and read all that comes."""
+    check_types(unique=unique, release=release)
     parse = RoleParser(Message, caller.reply)
     confirms = waits_if(slow, unique)
     if unique:

@@ -28,6 +28,7 @@ from .operations import (
     Submission,
     VisitorToken,
 )
+from .options import check_types
 from .outbox import buffered
 from .payload import NO_JSON, Payload, body_of, with_headers
 from .prefetching import Prefetcher
@@ -150,8 +151,9 @@ class Mesh(BaseMesh):
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """
         call = self._role_call(role, "messages", to, timeout)
+        call = operations.send(call, order, ack, options)
         body = with_headers(body_of(payload, json), headers, options.get("group"))
-        answer = self._blocking.call(operations.send(call, order, ack, options), body)
+        answer = self._blocking.call(call, body)
         return operations.sent_of(self._endpoint.parse(answer))
 
     def publish(
@@ -391,6 +393,7 @@ class Mesh(BaseMesh):
         `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.
         `JobFailed` tells why the workers could not do it.
         """
+        check_types(wait=wait)
         job = Submission.of(queue, payload, options)
         if wait:
             return self._blocking.run(job.result(self._endpoint))

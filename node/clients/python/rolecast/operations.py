@@ -22,6 +22,7 @@ from .errors import (
 )
 from .frames import with_fields
 from .headers import NO_HEADERS, Headers, from_fields
+from .options import check_keywords, check_types
 from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of, with_headers
 from .retry import Retry
 from .times import BackOff, Moment, Seconds, delay_of, range_of, seconds_of
@@ -342,6 +343,8 @@ class BaseTicket:
     """A job that waits at a node, and whose result can be fetched later."""
 
     def __init__(self, endpoint: Endpoint, id: int | str) -> None:
+        if isinstance(id, bool) or not isinstance(id, int | str):
+            raise TypeError(f"the id of a ticket is an int or a str, not {type(id).__name__}")
         self.id: int | str = int(id) if str(id).isdecimal() else id
         """With this, `Mesh.ticket` finds the job: a number at the same node, a kept job's text at any."""
         self.is_duplicate = False
@@ -472,6 +475,7 @@ def send(call: Call, order: str | None, ack: bool, options: SendOptions) -> Call
     """Add the options of a message to a call from `role_call`."""
     if not (order or ack or options):
         return call
+    check_types(order=order, ack=ack)
     query = {**call.query, "order": order, "ack": ack or None}
     query |= query_of("send", options, SendOptions)
     has_id = options.get("id") is not None
@@ -533,12 +537,6 @@ def addressed(call: Call, function: str, given: Mapping[str, object], known: typ
     return replace(call, query=call.query | query_of(function, given, known)) if given else call
 
 
-def check_keywords(function: str, given: Mapping[str, object], known: type) -> None:
-    """Refuse a keyword argument that a `TypedDict` lacks, as Python does for a signature."""
-    if unknown := given.keys() - known.__annotations__.keys():
-        raise TypeError(f"{function}() got an unexpected keyword argument {min(unknown)!r}")
-
-
 def request_all(endpoint: Endpoint, call: Call, body: Body) -> Steps[list[Reply | NoReply]]:
     """Ask every holder with a call from `role_call`."""
     said = endpoint.parse((yield replace(call, body=body, fields={"accept": "application/json"})))
@@ -562,6 +560,7 @@ def reply_of(answer: Answer) -> Reply:
 @lru_cache(maxsize=1024)
 def role_call(role: str, resource: str, to: str | None, timeout: float, is_default: bool) -> Call:
     """Describe a call to the `messages` or `requests` of a role. It is shared: do not change it."""
+    check_types(to=to)
     path = f"/v1/roles/{segment(role)}/{resource}"
     warn_of_foreign_wildcard(role)
     query: Query = {"to": to, "timeout": float(timeout)}
@@ -650,6 +649,7 @@ def jobs_of(endpoint: Endpoint, queue: str) -> Steps[list[dict[str, Any]]]:
 
 def resize_electors(endpoint: Endpoint, seats: int) -> Steps[dict[str, Any]]:
     """Change the number of electors and keepers. It takes as long as a copy of the store."""
+    check_types(seats=seats)
     return endpoint.parse((yield Call("POST", "/v1/electors/resize", {"seats": seats})))
 
 
@@ -667,6 +667,7 @@ def visitor_token(
     send_rate: float | str | None,
 ) -> Steps[VisitorToken]:
     """Have the node issue a token for a visitor."""
+    check_types(valid_for=valid_for, send_rate=send_rate)
     rights: dict[str, object] = {"subscribe": _names(subscribe)}
     if names := _names(send):
         rights["send"] = names
@@ -682,6 +683,7 @@ def visitor_token(
 
 def revoke(endpoint: Endpoint, credential_id: str) -> Steps[list[str]]:
     """Revoke a credential, and give the nodes that have not confirmed that."""
+    check_types(credential_id=credential_id)
     if not (credential_id.isascii() and credential_id.isalnum()):
         raise ValueError("the id of a credential has 32 hexadecimal digits")
     answer = yield Call("POST", f"/v1/revocations/{credential_id}")

@@ -12,7 +12,8 @@ from .caller import Caller
 from .calls import Answer, Call, Endpoint, Query, Steps, segment
 from .errors import RolecastError
 from .headers import Headers
-from .operations import JobStatus, TicketT, check_keywords, status_of
+from .operations import JobStatus, TicketT, status_of
+from .options import check_keywords, check_types
 from .payload import NO_JSON, Payload, Readable, body_of, payload_of, with_headers
 from .times import BackOff, Seconds, range_of
 
@@ -121,6 +122,7 @@ class BaseSchedule:
         self, queue: str, payload: Payload | None, options: ScheduleOptions
     ) -> Steps[ScheduleInfo]:
         check_keywords("set", options, ScheduleOptions)
+        check_types(queue=queue)
         body = body_of(payload, options.get("json", NO_JSON), b"")
         timeout = options.get("timeout")
         query: Query = {

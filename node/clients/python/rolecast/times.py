@@ -31,6 +31,7 @@ _UNIT_S = {
     ]
     for name in names.split()
 }
+_EXPECTED = 'seconds, a timedelta, or a text in units up to weeks such as "1h30m"'
 _NUMBER = r"(?:\d+(?:\.\d*)?|\.\d+)"
 _TERM = re.compile(rf"({_NUMBER})\s*([A-Za-zµ]+)(?:,\s)?\s*")
 _CLOCK = re.compile(rf"(\d+):(\d+):({_NUMBER})$")
@@ -51,6 +52,8 @@ def seconds_of(duration: Seconds | None) -> float | None:
     """Convert a duration to seconds, and raise a `ValueError` or a `TypeError` if it is none."""
     if isinstance(duration, timedelta):
         return duration.total_seconds()
+    if isinstance(duration, bool):
+        raise TypeError(f"a duration is {_EXPECTED}, not {duration!r}")
     if duration is None or isinstance(duration, int | float):
         return duration
     is_text = isinstance(duration, str)
@@ -59,8 +62,7 @@ def seconds_of(duration: Seconds | None) -> float | None:
     # Such as a `Decimal`, or a number of NumPy.
     if not is_text and isinstance(duration, SupportsFloat):
         return float(duration)
-    expected = 'seconds, a timedelta, or a text in units up to weeks such as "1h30m"'
-    raise (ValueError if is_text else TypeError)(f"a duration is {expected}, not {duration!r}")
+    raise (ValueError if is_text else TypeError)(f"a duration is {_EXPECTED}, not {duration!r}")
 
 
 def range_of(back_off: BackOff | None) -> str | None:

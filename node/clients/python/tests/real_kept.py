@@ -93,6 +93,20 @@ class KeptMessages(RealCase):
         with self.assertRaisesRegex(TypeError, "start or since"):
             kept.rewind("billing")
 
+    def test_errors_name_options_as_this_client_does(self):
+        mesh, name = self.mesh, self.name
+        for call, expected in [
+            (lambda: mesh.send(name, "x", keep=60, replace=True), "add `key`$"),
+            (lambda: mesh.submit(name, "x", keep=60, replace=True), "add `message_key`$"),
+            (lambda: mesh.send(name, "x", instance=1), "add service=True$"),
+            (lambda: mesh.send(name, "x", sticky="a"), 'needs to="one"$'),
+            (lambda: next(self.jobs(start=1)), '^start is .* kept_as=NAME, or kept_as="default"$'),
+            (lambda: mesh.kept(name).consumer("a", start=1, since=60), "^start and since each"),
+            (lambda: mesh.kept(name).consumer("a", start="as=true"), "^start=as=true: "),
+        ]:
+            with self.subTest(expected), self.assertRaisesRegex(NotSent, expected):
+                call()
+
     def test_options_without_keep_are_refused(self):
         with self.assertRaisesRegex(NotSent, "keep="):
             self.mesh.send(self.name, "x", id="order-17")

@@ -6,7 +6,7 @@ import { type Duration, toMs } from "./durations.js";
 import { RolecastError, StreamEnded } from "./errors.js";
 import type { Credit } from "./frames.js";
 import type { Answer } from "./link.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import { checkNames, checkTypes, type OptionType, type OptionTypes } from "./options.js";
 import { Publisher } from "./publisher.js";
 import { env, nodeProcess, refusePrerender, scriptName } from "./runtime.js";
 import { Scheduler } from "./scheduler.js";
@@ -52,17 +52,17 @@ export interface MeshOptions {
   onWarning?: ((message: string, cause?: unknown) => void) | undefined;
 }
 
-const OPTIONS: OptionNames<MeshOptions> = {
-  url: true,
-  shuffle: true,
-  proxy: true,
-  token: true,
-  program: true,
-  timeout: true,
-  patience: true,
-  connections: true,
-  drainOnSigterm: true,
-  onWarning: true,
+const OPTIONS: OptionTypes<MeshOptions> = {
+  url: "other",
+  shuffle: "boolean",
+  proxy: "boolean",
+  token: "string or function",
+  program: "string",
+  timeout: "other",
+  patience: "other",
+  connections: "number",
+  drainOnSigterm: "boolean",
+  onWarning: "function",
 };
 /** A node admits 4,096 calls that wait, and 512 open calls of a visitor. */
 const CALLS_MAX = nodeProcess ? 1536 : 384;
@@ -211,9 +211,10 @@ export class Caller {
   }
 
   /** Warns of an unknown option, where programs that pass one have to keep working. */
-  warnOfOptions(method: string, options: object, known: Record<string, true>): void {
+  warnOfOptions(method: string, options: object, known: Record<string, OptionType>): void {
+    checkTypes(options, known);
     try {
-      checkOptions(method, options, known);
+      checkNames(method, options, known);
     } catch (error) {
       this.warnOnce(method, (error as TypeError).message);
     }

@@ -50,7 +50,8 @@ export function toMs(duration: Duration | undefined): number | undefined;
 export function toMs(duration: Duration | undefined): number | undefined {
   if (duration === undefined) return undefined;
   if (typeof duration === "number" && duration >= 0 && duration < Infinity) return duration;
-  const ms = parseDuration(String(duration).trim());
+  // A list of one text would pass for that text.
+  const ms = Array.isArray(duration) ? NaN : parseDuration(String(duration).trim());
   if (!Number.isFinite(ms)) {
     throw new RangeError(
       `a duration is milliseconds, or a text in units up to weeks such as "1h30m", not ${duration}`,

@@ -2,6 +2,7 @@
 
 import { nodeProcess, tagOf } from "./runtime.js";
 import type { Sent } from "./sent.js";
+import { respelled } from "./spelling.js";
 
 /** An error as the node writes it, in `application/problem+json`. */
 export interface Problem {
@@ -118,12 +119,13 @@ export class JobFailed extends MayHaveArrived {
   }
 }
 
-/** Converts an error of the node. */
-export function errorOfProblem(problem: Problem): RolecastError {
+/** Converts an error of the node. `path` is that of the call. */
+export function errorOfProblem(problem: Problem, path = ""): RolecastError {
   const { status, phase } = problem;
   const type = String(problem.type ?? "unknown").replace(TYPE_PREFIX, "");
   const hint = status === 401 ? "; here: new Mesh({ token })" : "";
-  const message = `${problem.detail ?? problem.title ?? `status ${status}`}${hint}`;
+  const detail = `${problem.detail ?? problem.title ?? `status ${status}`}${hint}`;
+  const message = type === "malformed" ? respelled(detail, path) : detail;
   const details = { type, status, phase, isDuplicate: problem.duplicate };
   if (type === "failed") return new JobFailed(message, details, problem);
   const mayHaveArrived = problem.may_have_arrived ?? status >= 500;
@@ -131,10 +133,11 @@ export function errorOfProblem(problem: Problem): RolecastError {
 }
 
 /** Converts a response that is not a success, which may come from a proxy. */
-export function errorOfResponse(status: number, body: string): RolecastError {
+export function errorOfResponse(status: number, body: string, path = ""): RolecastError {
   const problem = parseObject(body);
   // A proxy may send JSON too.
-  if (String(problem?.type).startsWith(TYPE_PREFIX)) return errorOfProblem({ ...problem, status });
+  if (String(problem?.type).startsWith(TYPE_PREFIX))
+    return errorOfProblem({ ...problem, status }, path);
   if (status === 413) {
     const message = "a proxy refuses a body of this length; in nginx, raise client_max_body_size";
     return new NotSent(message, { type: "too-large", status });

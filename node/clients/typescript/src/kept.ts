@@ -12,7 +12,13 @@ import {
 } from "./durations.js";
 import { hasType } from "./errors.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import {
+  checkOptions,
+  checkType,
+  checkTypes,
+  type OptionType,
+  type OptionTypes,
+} from "./options.js";
 import { contentOf, Received, type WirePayload } from "./payload.js";
 import type { Abortable } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
@@ -41,16 +47,16 @@ export interface ConsumerSettings {
 }
 
 /** The names of a consumer's settings. */
-export const CONSUMER_OPTIONS: OptionNames<ConsumerSettings & Abortable> = {
-  where: true,
-  attempts: true,
-  backOff: true,
-  inOrder: true,
-  lease: true,
-  keepResults: true,
-  from: true,
-  since: true,
-  signal: true,
+export const CONSUMER_OPTIONS: OptionTypes<ConsumerSettings & Abortable> = {
+  where: "other",
+  attempts: "number",
+  backOff: "other",
+  inOrder: "boolean",
+  lease: "other",
+  keepResults: "other",
+  from: "number or string",
+  since: "other",
+  signal: "other",
 };
 
 interface WireKept extends WirePayload {
@@ -136,7 +142,7 @@ export class Kept {
 
   /** Yields the stored messages, from the oldest or from a position. */
   async *read(options: Abortable & { from?: number } = {}): AsyncGenerator<KeptMessage, void> {
-    this.#caller.warnOfOptions("read", options, { from: true, signal: true });
+    this.#caller.warnOfOptions("read", options, { from: "number or string", signal: "other" });
     for await (const wire of this.#pages<WireKept>("messages", options)) {
       yield new KeptMessage(wire);
     }
@@ -149,6 +155,7 @@ export class Kept {
 
   /** Returns the newest message with this key, if one is stored. */
   async last(key: string, { signal }: Abortable = {}): Promise<KeptMessage | undefined> {
+    checkType("key", key, "string");
     try {
       return new KeptMessage(await this.#caller.lookUp(`${this.#path}/last`, signal, { key }));
     } catch (error) {
@@ -159,7 +166,7 @@ export class Kept {
 
   /** Retries all dead letters, or those of a consumer or at a position, and counts them. */
   async again(options: Abortable & { consumer?: string; position?: number } = {}): Promise<number> {
-    checkSelection("again", options, ["consumer", "position", "signal"]);
+    checkSelection("again", options, { consumer: "string", position: "number", signal: "other" });
     const query = { as: options.consumer, position: options.position };
     return (await this.#post<{ again: number }>("again", query, options)).again;
   }
@@ -178,7 +185,14 @@ export class Kept {
       dryRun?: boolean;
     } = {},
   ): Promise<number> {
-    checkSelection("purge", options, ["older", "where", "finished", "dead", "dryRun", "signal"]);
+    checkSelection("purge", options, {
+      older: "other",
+      where: "other",
+      finished: "boolean",
+      dead: "boolean",
+      dryRun: "boolean",
+      signal: "other",
+    });
     const query = {
       older: toSeconds(options.older),
       where: conditionsOf(options.where),
@@ -218,6 +232,7 @@ export class Kept {
     consumer: string,
     start: Abortable & ({ from: number; since?: never } | { from?: never; since: Moment }),
   ): Promise<number> {
+    checkTypes(start, CONSUMER_OPTIONS);
     const resource = `consumers/${segment(consumer)}/rewind`;
     const query = { from: start.from, since: toMoment(start.since) };
     return (await this.#post<{ rewound: number }>(resource, query, start)).rewound;
@@ -225,6 +240,7 @@ export class Kept {
 
   /** Refuses new messages while the role has this size, such as `"1G"`. Null lifts the limit. */
   async limit(bytesMax: number | string | null, { signal }: Abortable = {}): Promise<void> {
+    if (bytesMax !== null) checkType("bytesMax", bytesMax, "number or string");
     const method = bytesMax === null ? "DELETE" : "POST";
     const query = { bytes_max: bytesMax ?? undefined };
     await this.#caller.call({ method, path: `${this.#path}/limit`, query, signal });
@@ -284,11 +300,13 @@ export function consumerQuery(settings: ConsumerSettings): Query {
 }
 
 /** Refuses options that would be ignored, since the call would then apply to all messages. */
-function checkSelection(method: string, options: unknown, names: string[]): void {
+function checkSelection(method: string, options: unknown, known: Record<string, OptionType>): void {
+  const names = Object.keys(known);
   const takes = `it takes an object with ${names.join(", ")}`;
   if (typeof options !== "object" || options === null || options instanceof Date) {
     throw new TypeError(`${method} cannot use ${String(options)}: ${takes}`);
   }
   const unknown = Object.keys(options).find((name) => !names.includes(name));
   if (unknown !== undefined) throw new TypeError(`${method} has no option "${unknown}": ${takes}`);
+  checkTypes(options, known);
 }

@@ -8,7 +8,7 @@ import { type Arrival, EventReader } from "./event-reader.js";
 import { type MeshEvent, type Message, messageOf, type RoleEvent, roleEventOf } from "./events.js";
 import type { Job } from "./job.js";
 import { type ApiObject, Kept } from "./kept.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import { checkOptions, checkType, type OptionTypes } from "./options.js";
 import { Owners, type Ownership, type OwnOptions } from "./ownership.js";
 import { documentOf, type Payload } from "./payload.js";
 import { LISTEN_OPTIONS, type ListenOptions, RoleReader } from "./role-reader.js";
@@ -62,11 +62,11 @@ export interface VisitorOptions extends Abortable {
   sendRate?: number | string | undefined;
 }
 
-const VISITOR_OPTIONS: OptionNames<VisitorOptions> = {
-  validFor: true,
-  send: true,
-  sendRate: true,
-  signal: true,
+const VISITOR_OPTIONS: OptionTypes<VisitorOptions> = {
+  validFor: "other",
+  send: "other",
+  sendRate: "number or string",
+  signal: "other",
 };
 /** The node waits 30 s for dead electors to be declared failed, and 30 s for the new group. */
 const ELECTORS_RECOVERED_WITHIN_MS = 65_000;
@@ -385,7 +385,8 @@ export class Mesh implements AsyncDisposable {
   }
 
   /** Changes the number of electors and keepers, as `rolecast electors resize` does. It needs a token. */
-  resizeElectors(seats: number, { signal }: Abortable = {}): Promise<ApiObject> {
+  async resizeElectors(seats: number, { signal }: Abortable = {}): Promise<ApiObject> {
+    checkType("seats", seats, "number");
     const path = "/v1/electors/resize";
     return this.#caller.json({
       method: "POST",
@@ -398,7 +399,8 @@ export class Mesh implements AsyncDisposable {
 
   /** Adds the retired keeper of a seat again, and returns its node. It needs a token. */
   async readmitKeeper(seat: number, { signal }: Abortable = {}): Promise<string> {
-    const path = `/v1/keepers/${segment(String(seat))}/readmit`;
+    checkType("seat", seat, "number");
+    const path = `/v1/keepers/${seat}/readmit`;
     const call: Call = { method: "POST", path, timeoutMs: STORE_RECOVERED_WITHIN_MS, signal };
     return (await this.#caller.json<{ node: string }>(call)).node;
   }
@@ -414,7 +416,7 @@ export class Mesh implements AsyncDisposable {
   async recoverKept(
     options: Abortable & { dryRun?: boolean | undefined } = {},
   ): Promise<ApiObject> {
-    checkOptions("recoverKept", options, { dryRun: true, signal: true });
+    checkOptions("recoverKept", options, { dryRun: "boolean", signal: "other" });
     return this.#caller.json({
       method: "POST",
       path: "/v1/kept/recover",

@@ -6,7 +6,7 @@ import { type Duration, toMs } from "./durations.js";
 import { MayHaveArrived, NotSent } from "./errors.js";
 import { type Message, messageOf } from "./events.js";
 import type { Lease } from "./lease.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import { checkOptions, type OptionTypes } from "./options.js";
 import type { Closable } from "./stream.js";
 import { type Abortable, now, onAbort, sleep } from "./time.js";
 import { duePause, noteBusy } from "./turns.js";
@@ -28,10 +28,10 @@ interface Won {
   grant: Grant;
 }
 
-const OPTIONS: OptionNames<OwnOptions> = {
-  lease: true,
-  timeout: true,
-  signal: true,
+const OPTIONS: OptionTypes<OwnOptions> = {
+  lease: "other",
+  timeout: "other",
+  signal: "other",
 };
 
 /** Even `timeout: 0` waits this long for the electors to say whether the role is free. */

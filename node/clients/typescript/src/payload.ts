@@ -148,5 +148,21 @@ function rawDataOf(payload: unknown): Body["data"] | undefined {
 function encodeJson(value: unknown): Uint8Array {
   const text: string | undefined = JSON.stringify(value);
   if (text === undefined) throw new TypeError(`JSON cannot encode this ${typeof value}`);
+  if (text.includes("null") || text.includes("{}")) checkJson(value);
   return bytesOf(text);
+}
+
+/** Refuses the values that `JSON.stringify` silently writes as `null` or `{}`. */
+function checkJson(given: unknown): void {
+  const toJSON = (given as { toJSON?: unknown } | null | undefined)?.toJSON;
+  const value: unknown = typeof toJSON === "function" ? toJSON.call(given) : given;
+  if (typeof value === "number" && !Number.isFinite(value)) {
+    throw new TypeError(`JSON cannot encode ${value}`);
+  }
+  if (typeof value !== "object" || value === null) return;
+  const items = Array.isArray(value) ? value : Object.values(value);
+  if (items.length === 0 && ["Map", "Set", "Promise"].includes(tagOf(value))) {
+    throw new TypeError(`JSON cannot encode a ${tagOf(value)}`);
+  }
+  for (const item of items) checkJson(item);
 }

@@ -7,7 +7,7 @@ import { hasType } from "./errors.js";
 import { type Arrival, EventReader, type Source } from "./event-reader.js";
 import { isMessage } from "./events.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
-import type { OptionNames } from "./options.js";
+import type { OptionTypes } from "./options.js";
 import { Retry } from "./retry.js";
 import { rolePath } from "./sending.js";
 import { type Abortable, sleep } from "./time.js";
@@ -32,14 +32,14 @@ export interface ListenOptions extends Abortable {
 }
 
 /** The names of the options of `listen` and `events`. */
-export const LISTEN_OPTIONS: OptionNames<ListenOptions> = {
-  where: true,
-  slow: true,
-  release: true,
-  observe: true,
-  unique: true,
-  lease: true,
-  signal: true,
+export const LISTEN_OPTIONS: OptionTypes<ListenOptions> = {
+  where: "other",
+  slow: "string",
+  release: "boolean",
+  observe: "boolean",
+  unique: "boolean",
+  lease: "other",
+  signal: "other",
 };
 
 /** The key of an option for this package's adapters: a program's name that no other reader has. */

@@ -222,7 +222,7 @@ class PendingCall implements Receiver {
       return;
     }
     const { dialer } = this.#scheduler;
-    const error = errorOfResponse(status, textOf(answer.body));
+    const error = errorOfResponse(status, textOf(answer.body), this.call.path);
     if (error.type === "closed") dialer.leave(link);
     // The next token may have more rights, as when a visitor has joined a room.
     const needsToken = status === 401 || (status === 403 && this.call.via === undefined);

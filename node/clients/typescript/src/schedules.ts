@@ -5,7 +5,7 @@ import type { Caller } from "./caller.js";
 import { type BackOff, type Duration, toRange, toSeconds } from "./durations.js";
 import { hasType, malformed } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import { checkOptions, checkType, type OptionTypes } from "./options.js";
 import { bodyOf, contentOf, type Payload, Received, type WirePayload } from "./payload.js";
 import { type JobStatus, statusOf, Ticket, type WireTicket } from "./ticket.js";
 import type { Abortable } from "./time.js";
@@ -88,20 +88,20 @@ interface WireSchedule extends WirePayload {
   changed?: boolean;
 }
 
-const OPTIONS: OptionNames<ScheduleOptions> = {
-  cron: true,
-  zone: true,
-  every: true,
-  skipMissed: true,
-  overlap: true,
-  headers: true,
-  priority: true,
-  attempts: true,
-  backOff: true,
-  timeout: true,
-  keep: true,
-  group: true,
-  signal: true,
+const OPTIONS: OptionTypes<ScheduleOptions> = {
+  cron: "string",
+  zone: "string",
+  every: "other",
+  skipMissed: "boolean",
+  overlap: "boolean",
+  headers: "other",
+  priority: "number",
+  attempts: "number",
+  backOff: "other",
+  timeout: "other",
+  keep: "other",
+  group: "string",
+  signal: "other",
 };
 /** What to write instead of the options of BullMQ. */
 const INSTEAD = new Map([
@@ -213,6 +213,7 @@ export class Schedule {
       throw new TypeError("set needs its times after the payload: set(queue, payload, { cron })");
     }
     checkOptions("set", options, OPTIONS, INSTEAD);
+    checkType("queue", queue, "string");
     const { cron, zone, priority, attempts, group, signal } = options;
     const query = {
       ...{ queue, cron, zone, priority, attempts, group },

@@ -6,7 +6,7 @@ import type { Caller } from "./caller.js";
 import { type Duration, type Moment, toDelay, toMs, toSeconds } from "./durations.js";
 import type { Problem } from "./errors.js";
 import { headersOfReply, type MessageHeaders } from "./headers.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import { checkOptions, checkTypes, type OptionTypes } from "./options.js";
 import {
   type Body,
   bodyOf,
@@ -142,47 +142,47 @@ interface BatchItem {
 /** What happens to a message to a role that has no receiver. */
 type IfNobody = "drop" | undefined;
 
-const ROLE_OPTIONS: OptionNames<RoleOptions> = {
-  timeout: true,
-  exact: true,
-  site: true,
-  host: true,
-  service: true,
-  instance: true,
-  signal: true,
+const ROLE_OPTIONS: OptionTypes<RoleOptions> = {
+  timeout: "other",
+  exact: "boolean",
+  site: "string",
+  host: "string",
+  service: "boolean",
+  instance: "number",
+  signal: "other",
 };
-const REQUEST_ALL_OPTIONS: OptionNames<RequestAllOptions> = {
+const REQUEST_ALL_OPTIONS: OptionTypes<RequestAllOptions> = {
   ...ROLE_OPTIONS,
-  headers: true,
+  headers: "other",
 };
-const REQUEST_OPTIONS: OptionNames<RequestOptions> = {
+const REQUEST_OPTIONS: OptionTypes<RequestOptions> = {
   ...REQUEST_ALL_OPTIONS,
-  to: true,
-  preferSite: true,
-  sticky: true,
+  to: "string",
+  preferSite: "string",
+  sticky: "string",
 };
-const PUBLISH_MANY_OPTIONS: OptionNames<PublishManyOptions> = {
+const PUBLISH_MANY_OPTIONS: OptionTypes<PublishManyOptions> = {
   ...ROLE_OPTIONS,
-  ack: true,
+  ack: "boolean",
 };
-const PUBLISH_OPTIONS: OptionNames<PublishOptions> = {
+const PUBLISH_OPTIONS: OptionTypes<PublishOptions> = {
   ...PUBLISH_MANY_OPTIONS,
-  headers: true,
+  headers: "other",
 };
-const SEND_MANY_OPTIONS: OptionNames<SendManyOptions> = {
+const SEND_MANY_OPTIONS: OptionTypes<SendManyOptions> = {
   ...PUBLISH_MANY_OPTIONS,
-  keep: true,
-  delay: true,
-  replace: true,
-  history: true,
+  keep: "other",
+  delay: "other",
+  replace: "boolean",
+  history: "boolean",
 };
-const SEND_OPTIONS: OptionNames<SendOptions> = {
+const SEND_OPTIONS: OptionTypes<SendOptions> = {
   ...SEND_MANY_OPTIONS,
   ...REQUEST_OPTIONS,
-  id: true,
-  key: true,
-  group: true,
-  order: true,
+  id: "string",
+  key: "string",
+  group: "string",
+  order: "string",
 };
 
 /** Sends one message, which needs a receiver. */
@@ -412,6 +412,7 @@ function itemOf(message: string | Uint8Array | Outgoing): BatchItem {
   if (!("payload" in message) || Object.keys(unknown).length > 0) {
     throw new TypeError("a message of a batch is text, bytes, or { payload, headers, id, … }");
   }
+  checkTypes({ id, key, group }, SEND_OPTIONS);
   const body = bodyOf(payload, { headers, group });
   if (!ArrayBuffer.isView(body.data)) throw new TypeError("a batch takes no stream or Blob");
   const item = { payload: body.length, headers: Object.fromEntries(body.headers), id, key, group };

@@ -6,7 +6,7 @@ import { type BackOff, type Duration, toMs, toRange } from "./durations.js";
 import { hasType, MayHaveArrived, RolecastError } from "./errors.js";
 import type { MessageHeaders } from "./headers.js";
 import type { Answer } from "./link.js";
-import { checkOptions, type OptionNames } from "./options.js";
+import { checkOptions, type OptionTypes } from "./options.js";
 import { type Body, bodyOf, type Payload } from "./payload.js";
 import { type KeepOptions, keepQuery } from "./sending.js";
 import { asUnknown, Result, Ticket, type WireTicket } from "./ticket.js";
@@ -51,26 +51,26 @@ const ATTEMPTS = 3;
 /** A node reads a longer part only as fast as the worker does. */
 const BUFFERED_PART_BYTES_MAX = 1 << 20;
 
-const OPTIONS: OptionNames<SubmitOptions> = {
-  wait: true,
-  headers: true,
-  priority: true,
-  attempts: true,
-  backOff: true,
-  deadline: true,
-  timeout: true,
-  key: true,
-  parts: true,
-  part: true,
-  keep: true,
-  delay: true,
-  id: true,
-  reschedule: true,
-  freeId: true,
-  messageKey: true,
-  replace: true,
-  group: true,
-  signal: true,
+const OPTIONS: OptionTypes<SubmitOptions> = {
+  wait: "boolean",
+  headers: "other",
+  priority: "number",
+  attempts: "number",
+  backOff: "other",
+  deadline: "other",
+  timeout: "other",
+  key: "string",
+  parts: "number",
+  part: "string",
+  keep: "other",
+  delay: "other",
+  id: "string",
+  reschedule: "boolean",
+  freeId: "boolean",
+  messageKey: "string",
+  replace: "boolean",
+  group: "string",
+  signal: "other",
 };
 /** What to write instead of the options of BullMQ. */
 const INSTEAD = new Map([

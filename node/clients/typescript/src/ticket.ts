@@ -5,6 +5,7 @@ import type { Caller } from "./caller.js";
 import { type Duration, toMs } from "./durations.js";
 import { hasType, JobFailed, MayHaveArrived, RolecastError, Unreachable } from "./errors.js";
 import type { Answer, Link } from "./link.js";
+import { checkType } from "./options.js";
 import { Received } from "./payload.js";
 import { Retry } from "./retry.js";
 import { type Abortable, now, sleep } from "./time.js";
@@ -86,6 +87,7 @@ export class Ticket {
   readonly #patienceMs: number;
 
   constructor(caller: Caller, id: number | string, issued?: WireTicket, link?: Link) {
+    checkType("the id of a ticket", id, "number or string");
     this.id = /^\d+$/.test(String(id)) ? Number(id) : id;
     this.isDuplicate = issued?.duplicate ?? false;
     this.duplicateOf = issued?.duplicate && issued.phase ? statusOf(issued) : undefined;
@@ -103,7 +105,7 @@ export class Ticket {
    * Neither the timeout nor the signal ends the job.
    */
   async result(options: Abortable & { timeout?: Duration | undefined } = {}): Promise<Result> {
-    this.#caller.warnOfOptions("result", options, { timeout: true, signal: true });
+    this.#caller.warnOfOptions("result", options, { timeout: "other", signal: "other" });
     const { signal } = options;
     const timeoutMs = toMs(options.timeout) ?? Infinity;
     const until = now() + timeoutMs;

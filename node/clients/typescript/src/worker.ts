@@ -8,7 +8,7 @@ import { Attempt, type Job, type WireJob, type WorkerState } from "./job.js";
 import { JobEnds } from "./job-ends.js";
 import { CONSUMER_OPTIONS, type ConsumerSettings, consumerQuery } from "./kept.js";
 import type { Link } from "./link.js";
-import type { OptionNames } from "./options.js";
+import type { OptionTypes } from "./options.js";
 import type { Payload } from "./payload.js";
 import { Retry } from "./retry.js";
 import { endOfTurn, pollSockets } from "./runtime.js";
@@ -40,15 +40,15 @@ export interface WorkOptions extends ConsumerSettings {
 }
 
 /** The names of the options of `work` without a handler. */
-export const JOB_LOOP_OPTIONS: OptionNames<Omit<WorkOptions, "atOnce">> = {
-  alive: true,
-  timeLimit: true,
-  rate: true,
-  keptAs: true,
+export const JOB_LOOP_OPTIONS: OptionTypes<Omit<WorkOptions, "atOnce">> = {
+  alive: "other",
+  timeLimit: "other",
+  rate: "number or string",
+  keptAs: "string",
   ...CONSUMER_OPTIONS,
 };
 /** The names of the options of `work` with a handler. */
-export const WORK_OPTIONS: OptionNames<WorkOptions> = { atOnce: true, ...JOB_LOOP_OPTIONS };
+export const WORK_OPTIONS: OptionTypes<WorkOptions> = { atOnce: "number", ...JOB_LOOP_OPTIONS };
 
 /** The first event of a worker's stream. */
 interface Working {

@@ -30,6 +30,7 @@ from ..operations import (
     Submission,
     VisitorToken,
 )
+from ..options import check_types
 from ..outbox import buffered
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from ..schedules import ScheduleInfo, list_schedules
@@ -108,8 +109,9 @@ class Mesh(BaseMesh):
     ) -> Sent:
         """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
         call = self._role_call(role, "messages", to, timeout)
+        call = operations.send(call, order, ack, options)
         body = with_headers(body_of(payload, json), headers, options.get("group"))
-        answer = await self._caller.call(operations.send(call, order, ack, options), body)
+        answer = await self._caller.call(call, body)
         return operations.sent_of(self._endpoint.parse(answer))
 
     async def publish(
@@ -287,6 +289,7 @@ class Mesh(BaseMesh):
         **options: Unpack[JobOptions],
     ) -> Result | Ticket:
         """Have a job done, and wait for its result; with `wait=False`, give a ticket for it."""
+        check_types(wait=wait)
         job = Submission.of(queue, payload, options)
         if wait:
             return await self._caller.run(job.result(self._endpoint))
@@ -451,6 +454,7 @@ class Mesh(BaseMesh):
         release: bool,
         slow: Slow,
     ) -> EventSource | ClaimSource:
+        check_types(unique=unique, release=release)
         confirms = waits_if(slow, unique)
         if unique:
             return ClaimSource(

@@ -20,6 +20,7 @@ from kombu.transport import virtual
 from kombu.transport.virtual.exchange import TopicExchange
 
 from .. import RolecastError
+from ..errors import TOKEN_HINT
 from .bindings import Bindings
 from .channel import Channel
 from .mailbox import Mailbox
@@ -62,7 +63,12 @@ class Options:
                 f"Rolecast's are {', '.join(names)}",
                 stacklevel=1,
             )
-        return cls(**{name: given[name] for name in names if name in given})
+        own = {name: given[name] for name in names if name in given}
+        for name, value in own.items():
+            if isinstance(value, bool) or not isinstance(value, int | float):
+                kind = type(value).__name__
+                raise TypeError(f"the transport option {name} must be a number, not {kind}")
+        return cls(**own)
 
 
 class Transport(virtual.Transport):
@@ -105,7 +111,12 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Transport:
         """Check that a node answers and accepts the token."""
-        self.mesh.node()
+        try:
+            self.mesh.node()
+        except RolecastError as error:
+            error.detail = error.detail.replace(TOKEN_HINT, "; here: rolecast://:TOKEN@HOST")
+            error.args = (error.detail,)
+            raise
         self._bell = socket.socketpair()
         self._bell[1].setblocking(False)
         self._is_rung = False

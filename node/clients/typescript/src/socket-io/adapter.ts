@@ -49,6 +49,7 @@ export async function createAdapter(
 ): Promise<(namespace: Namespace) => Adapter> {
   const [option] = Object.keys(unknown);
   if (option) throw new TypeError(`createAdapter has no option "${option}": it takes name`);
+  if (typeof name !== "string") throw new TypeError(`name must be a string, not ${typeof name}`);
   const cluster = new Cluster(mesh, name);
   const adapters = new Map<string, RolecastAdapter>();
   await cluster.join((packet) => {

@@ -230,6 +230,7 @@ await step("namespaces are apart, and need not exist everywhere", async () => {
 await step("another application is apart, and wrong uses are refused", async () => {
   const mesh = new Mesh(firstNode);
   const required = createRequire(import.meta.url)("rolecast/socket.io");
+  await assert.rejects(createAdapter(mesh, { name: {} }), /name must be a string/);
   const adapter = await required.createAdapter(mesh, { name: "other" });
   const io = new Server({ adapter });
   assert.equal(await io.of("/").adapter.serverCount(), 1);
