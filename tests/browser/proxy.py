@@ -210,17 +210,21 @@ def check_proxy(lab: Lab, browser_name: str) -> None:
 
     listener, _ = mesh.start("listener", "node", "--role", "chat")
     (lab.folder / "token").write_text(TOKEN)
-    at_root = node("root", "--http-public-url", root)
-    at_path = node("path", "--http-public-url", f"{below}/mesh/")
-    tuned = node("tuned", "--http-public-url", f"{recommended}/mesh/")
+    with_token = ("--http-token-file", str(lab.folder / "token"))
+    at_root = node("root", *with_token, "--http-public-url", root)
+    at_path = node("path", *with_token, "--http-public-url", f"{below}/mesh/")
+    tuned = node("tuned", *with_token, "--http-public-url", f"{recommended}/mesh/")
     plain = node("plain")
-    locked = node("locked", "--http-token-file", str(lab.folder / "token"))
-    location = RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", f"{tuned.rstrip('/')};")
+    locked = node("locked", *with_token)
+    # The proxy adds the token, as it would after a login of its own.
+    login = f'proxy_set_header Authorization "Bearer {TOKEN}";'
+    upstream = f"{tuned.rstrip('/')}; {login}"
+    location = RECOMMENDED.read_text().replace("http://127.0.0.1:7480;", upstream)
     servers = [
-        f"location / {{ proxy_pass {at_root.rstrip('/')}; }}",
+        f"location / {{ proxy_pass {at_root.rstrip('/')}; {login} }}",
         f"""
-        location /mesh/ {{ proxy_pass {at_path}; }}
-        location /no-slash {{ proxy_pass {at_path}; }}
+        location /mesh/ {{ proxy_pass {at_path}; {login} }}
+        location /no-slash {{ proxy_pass {at_path}; {login} }}
         location /plain/ {{ proxy_pass {plain}; }}
         location /one/ {{ proxy_pass {locked}; }}
         location /other/ {{ proxy_pass {locked}; }}

@@ -20,6 +20,7 @@ mod streams;
 pub use auth::origins::Origin;
 pub use auth::tokens::{Token, TokenList};
 pub use daemon::programs::{AskDaemon, LogRefusal};
+pub use daemon::sockets::ClientSocket;
 pub use daemon::tenant::{Host, Tenant};
 pub use http::public_url::PublicUrl;
 pub use metrics::recorder::collect_metrics;

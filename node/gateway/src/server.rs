@@ -94,8 +94,8 @@ impl Gateway {
         let address = socket.local_addr().map_err(failed)?;
         let guard =
             Guard::new(keys.tokens.clone(), public_url.clone()).with_origins(allowed_origins);
-        settings.check_exposure(address)?;
         let listener = Listener {
+            client_sockets: settings.check_exposure(address)?,
             socket,
             address,
             guard,
@@ -174,6 +174,7 @@ impl Gateway {
             address: listener.local_addr()?,
             socket: TcpListener::from_std(listener)?,
             guard: Guard::new(Tokens::default(), None),
+            client_sockets: None,
             tls: None,
             is_private: true,
         };

@@ -186,6 +186,19 @@ fn may_of_user(uids: &Uids, uid: u32, programs: &Programs) -> May {
     widest.cloned().unwrap_or_else(May::nothing)
 }
 
+/// The users that may attach, each with whether all of that user's processes are restricted.
+pub(crate) fn admitted_users(
+    users: &BTreeSet<u32>,
+    uids: &Uids,
+    programs: &Programs,
+) -> BTreeMap<u32, bool> {
+    let names = programs.values().flat_map(Supervised::users);
+    let of_programs = BTreeSet::from_iter(names.filter_map(|name| uids.get(name).copied()));
+    let is_restricted = |uid| !users.contains(&uid) && !may_of_user(uids, uid, programs).is_all();
+    let all = users.union(&of_programs);
+    all.map(|&uid| (uid, is_restricted(uid))).collect()
+}
+
 fn is_user(uids: &Uids, name: &str, uid: u32) -> bool {
     uids.get(name) == Some(&uid)
 }

@@ -33,7 +33,7 @@ use tokio::time::{sleep, timeout};
 
 use self::reload::Reloads;
 pub use self::reload::{Reloaded, ReloadedKeys};
-use crate::admission::{Admissions, Identity, Mesh, Uids, uids_of, users_of};
+use crate::admission::{Admissions, Identity, Mesh, Uids, admitted_users, uids_of, users_of};
 use crate::background::Background;
 use crate::checks::Probe;
 use crate::control::{
@@ -267,8 +267,10 @@ impl Daemon {
         for program in programs.values_mut() {
             program.register_tenants(&tenants);
         }
+        let uids = uids_of(&settings, &programs);
+        tenants.set_users(admitted_users(&users, &uids, &programs));
         let daemon = Daemon {
-            uids: uids_of(&settings, &programs),
+            uids,
             settings,
             programs,
             users,
@@ -468,6 +470,9 @@ impl Supervisor {
                 .spawn(check(self.node.clone(), probe, self.inputs.clone()));
         }
         self.update_demand();
+        let Admissions { users, uids, .. } = &self.admissions;
+        self.tenants
+            .set_users(admitted_users(users, uids, &self.programs));
     }
 
     /// Starts the on-demand programs that others wait for, and listens for what the mesh wants.

@@ -4,12 +4,10 @@
 //! So readiness, checks, restrictions, scaling and draining work as for a program that attaches itself.
 //! An instance is known by its token, or else by the process that owns its end of a connection.
 
-mod sockets;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
 
-use self::sockets::{ClientSocket, find_socket};
 use crate::daemon::Input;
 use crate::guardian::service::find_user;
 use crate::guardian::tree::ProcessTable;
@@ -41,6 +38,7 @@ struct Inner {
     key: hmac::Key,
     inputs: mpsc::Sender<Input>,
     by_mark: Mutex<BTreeMap<String, Entry>>,
+    users: watch::Sender<BTreeMap<u32, bool>>,
 }
 
 #[derive(Debug)]
@@ -103,6 +101,7 @@ impl Tenants {
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             inputs,
             by_mark: Mutex::default(),
+            users: watch::Sender::default(),
         };
         Ok((Tenants(Arc::new(tenants)), listener))
     }
@@ -127,6 +126,18 @@ impl Tenants {
         if entry.run != *run {
             entry.run.clone_from(run);
             entry.is_stopping.send_replace(run.is_stopping);
+        }
+    }
+
+    /// The ids of the users that may attach, each with whether a `may` list restricts all of that user's processes.
+    #[must_use]
+    pub fn users(&self) -> watch::Receiver<BTreeMap<u32, bool>> {
+        self.0.users.subscribe()
+    }
+
+    pub(crate) fn set_users(&self, users: BTreeMap<u32, bool>) {
+        if *self.0.users.borrow() != users {
+            self.0.users.send_replace(users);
         }
     }
 
@@ -161,12 +172,13 @@ impl Tenants {
 
     /// The instance to which the client of a connection on this machine belongs. This blocks for some milliseconds.
     ///
+    /// `find_socket` gives the user and the inode of the client's socket.
+    ///
     /// # Errors
     /// The client may be a restricted instance, and cannot be identified.
     pub fn by_connection(
         &self,
-        client: SocketAddr,
-        server: SocketAddr,
+        find_socket: impl FnOnce() -> io::Result<(u32, u64)>,
     ) -> io::Result<Option<Tenant>> {
         let mut runs: Vec<Run> = self
             .by_mark()
@@ -177,7 +189,7 @@ impl Tenants {
             return Ok(None);
         }
         let is_any_restricted = runs.iter().any(|run| run.launch.may.is_some());
-        let ClientSocket { uid, inode } = match find_socket(client, server) {
+        let (uid, inode) = match find_socket() {
             Err(error) if is_any_restricted => return Err(error),
             Err(_) => return Ok(None),
             Ok(socket) => socket,

@@ -1,5 +1,6 @@
 //! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,14 +10,14 @@ use futures_util::future::BoxFuture;
 use rolecast::internal::NodeExt as _;
 use rolecast::{MemberInfo, Node, NodeBuilder, NodeId};
 use rolecast_gateway::findings::Examiner;
-use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
+use rolecast_gateway::{AskDaemon, ClientSocket, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, HttpPlaces, Request};
 use rolecast_host::{
     Daemon, Event, Hooks, Mesh, Refusals, Reloaded, ReloadedKeys, Settings, Tenants,
 };
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::host::reload::{KeyFiles, show_applied};
@@ -52,7 +53,10 @@ pub(crate) async fn start(
     } = plan;
     let socket = settings.socket.clone();
     let (daemon, listener) = Daemon::open(settings).await.map_err(Failure::failed)?;
-    let instances = Arc::new(Instances(daemon.tenants()));
+    let instances = Arc::new(Instances {
+        tenants: daemon.tenants(),
+        users: daemon.tenants().users(),
+    });
     gateway
         .serve_instances(listener, instances)
         .map_err(|error| {
@@ -214,7 +218,10 @@ pub(crate) struct Started {
 }
 
 /// The daemon's instances, as the gateway knows them.
-struct Instances(Tenants);
+struct Instances {
+    tenants: Tenants,
+    users: watch::Receiver<BTreeMap<u32, bool>>,
+}
 
 fn tenant(known: rolecast_host::Tenant) -> Tenant {
     Tenant {
@@ -227,11 +234,19 @@ fn tenant(known: rolecast_host::Tenant) -> Tenant {
 
 impl Host for Instances {
     fn by_token(&self, token: &str) -> Option<Tenant> {
-        self.0.by_token(token).map(tenant)
+        self.tenants.by_token(token).map(tenant)
     }
 
-    fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>> {
-        Ok(self.0.by_connection(client, server)?.map(tenant))
+    fn by_connection(
+        &self,
+        find: &dyn Fn() -> io::Result<ClientSocket>,
+    ) -> io::Result<Option<Tenant>> {
+        let find = || find().map(|socket| (socket.uid, socket.inode));
+        Ok(self.tenants.by_connection(find)?.map(tenant))
+    }
+
+    fn users(&self) -> &watch::Receiver<BTreeMap<u32, bool>> {
+        &self.users
     }
 
     fn start_node<'a>(
@@ -239,7 +254,7 @@ impl Host for Instances {
         tenant: &'a Tenant,
         builder: NodeBuilder,
     ) -> BoxFuture<'a, Result<Node, String>> {
-        Box::pin(self.0.start_node(&tenant.mark, builder))
+        Box::pin(self.tenants.start_node(&tenant.mark, builder))
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct DevArgs {
     /// The address of the live page and the HTTP API
     #[arg(long, value_name = "HOST:PORT", default_value = USUAL_HTTP)]
     http: String,
-    /// A file with the token for HTTP requests; required if other machines can reach the address
+    /// A file with the token for HTTP requests; required for other machines and other users
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
 }
@@ -73,6 +73,19 @@ pub(crate) fn run(args: DevArgs, output: &Output) -> Result<(), Failure> {
         token_file: args.http_token_file,
         ..HttpOptions::default()
     };
+    if settings.http.lacks_token_on_this_system() {
+        let file = dir.join(TOKEN_FILE);
+        if !file.exists() {
+            write_new(&file, MeshSecret::generate()).map_err(|error| {
+                Failure::failed(format!("{} cannot be written: {error}", file.display()))
+            })?;
+        }
+        output.note(format_args!(
+            "on this system, HTTP needs a token; for the clients, run: export ROLECAST_TOKEN=\"$(cat {})\"",
+            shell_word(&file.to_string_lossy())
+        ));
+        settings.http.token_file = Some(file);
+    }
     let config = args.config.unwrap_or_else(|| dir.join(PROGRAMS_FILE));
     let socket = development_socket().filter(|usual| !is_served(usual));
     let socket = socket.unwrap_or_else(|| dir.join("host.sock"));
@@ -145,6 +158,7 @@ fn prepare(dir: &Path) -> io::Result<Flock<File>> {
 /// Where the Python client looks for a node.
 const USUAL_HTTP: &str = "127.0.0.1:7480";
 const SECRET_FILE: &str = "mesh.secret";
+const TOKEN_FILE: &str = "http.token";
 const PROGRAMS_FILE: &str = "programs.toml";
 
 const PROGRAMS_TEMPLATE: &str = r#"# The programs that `rolecast dev` runs. After a change, run `rolecast reload`.

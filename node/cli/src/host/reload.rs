@@ -51,7 +51,7 @@ impl KeyFiles {
             return Err(problem);
         }
         let has_tokens = admin.is_some() || !list.limited.is_empty();
-        // A node without tokens serves every program of its machine, and any other if it listens there.
+        // A node without tokens admits clients by their users, which a node that has started with tokens does not look up.
         if !has_tokens && keys.has_tokens() {
             return Err("the files have no token".to_owned());
         }

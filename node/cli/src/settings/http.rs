@@ -17,7 +17,7 @@ pub(crate) struct HttpOptions {
     /// Serve the API, the live page and metrics at this address, such as 127.0.0.1:7480 [default: none]
     #[arg(id = "http", long = "http", value_name = "HOST:PORT")]
     pub(crate) address: Option<String>,
-    /// The file with the token that requests must present; empty lines and # comments are skipped. Required if other machines can reach the address
+    /// The file with the token that requests must present; empty lines and # comments are skipped. Required for other machines, for a proxy, and for users that may not attach
     #[arg(id = "http_token_file", long = "http-token-file", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// A TOML file of further tokens with limited rights: one table each, with `token` and the lists `send` and `hold`
@@ -29,7 +29,7 @@ pub(crate) struct HttpOptions {
     /// The private key of the HTTPS certificate (PEM)
     #[arg(id = "http_key", long = "http-key", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// The public URL behind a reverse proxy, such as https://ops.example.com/mesh/. The form on the live page needs it
+    /// The public URL behind a reverse proxy, such as https://ops.example.com/mesh/. Needs a token
     #[arg(id = "http_public_url", long = "http-public-url", value_name = "URL")]
     #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
     pub(crate) public_url: Option<String>,
@@ -74,6 +74,17 @@ impl HttpOptions {
     pub(crate) fn files(&self) -> impl Iterator<Item = &Path> {
         let files = [&self.token_file, &self.tokens, &self.cert, &self.key];
         files.into_iter().filter_map(Option::as_deref)
+    }
+
+    /// Whether the node would not start only because it has no token, and the system does not tell who a client is.
+    pub(crate) fn lacks_token_on_this_system(&self) -> bool {
+        let without_token = Settings {
+            address: address_of(self.address.as_deref().unwrap_or_default()),
+            ..Settings::default()
+        };
+        self.token_file.is_none()
+            && self.tokens.is_none()
+            && matches!(without_token.check(), Err(OpenError::UnknownUsers(_)))
     }
 
     /// The operator's token, and those with limited rights.

@@ -16,6 +16,7 @@ mod slow;
 mod stalled_output;
 mod tickets;
 mod tokens;
+mod users;
 mod views;
 mod visitors;
 mod websocket;
@@ -88,17 +89,7 @@ impl Served {
     /// Asks for something, and waits for all of the answer.
     #[track_caller]
     fn get(&self, path: &str, args: &[&str]) -> Got {
-        let text = output(self.begin(path, &[&["-i"], args].concat()));
-        // Before a long body, the server says that it may come.
-        let text = text.trim_start_matches("HTTP/1.1 100 Continue\r\n\r\n");
-        let (headers, body) = text
-            .split_once("\r\n\r\n")
-            .unwrap_or_else(|| panic!("{text:?}"));
-        Got {
-            status: headers.split(' ').nth(1).unwrap().parse().unwrap(),
-            headers: headers.to_ascii_lowercase(),
-            body: body.to_owned(),
-        }
+        Got::of(self.begin(path, &[&["-i"], args].concat()))
     }
 
     /// What a metric without labels of its own says.
@@ -162,6 +153,22 @@ impl Served {
 }
 
 impl Got {
+    /// Waits for a `curl -i`.
+    #[track_caller]
+    fn of(curl: Process) -> Self {
+        let text = output(curl);
+        // Before a long body, the server says that it may come.
+        let text = text.trim_start_matches("HTTP/1.1 100 Continue\r\n\r\n");
+        let (headers, body) = text
+            .split_once("\r\n\r\n")
+            .unwrap_or_else(|| panic!("{text:?}"));
+        Got {
+            status: headers.split(' ').nth(1).unwrap().parse().unwrap(),
+            headers: headers.to_ascii_lowercase(),
+            body: body.to_owned(),
+        }
+    }
+
     #[track_caller]
     fn is_problem(&self, status: u16, kind: &str, may_have_arrived: bool) {
         let problem: Value =

@@ -13,12 +13,14 @@ use crate::http::problem::Problem;
 
 pub(super) const VISITOR_BYTES_MAX: usize = 64 << 10;
 
-/// Who a request's token says that its client is.
+/// Who a request's client is, by its token or its user.
 pub(crate) enum Client {
     Instance(Box<Tenant>),
     Limited(Arc<Token>),
     Visitor(VisitorToken),
-    /// The operator, or anyone where no token is needed.
+    /// A user without a token that may attach only for programs with `may`. It acts only as one of their instances.
+    RestrictedUser,
+    /// The operator, or where no token is needed, a user that may attach.
     Other,
 }
 

@@ -1,9 +1,10 @@
-//! Which requests are allowed: those of programs on this machine, those with the token, and those of the gateway's own page.
+//! Which requests are allowed: those with a token, those of the users that may attach, and of web pages only those of allowed origins.
 
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
+use nix::unistd::geteuid;
 
 use crate::auth::origins::Origin;
 use crate::auth::tokens::{Grant, Tokens};
@@ -20,6 +21,8 @@ pub(crate) struct Guard {
     public_url: Option<PublicUrl>,
     /// The other sites whose pages may use the API.
     origins: Arc<[Origin]>,
+    /// The user of this process.
+    own_user: u32,
 }
 
 impl Guard {
@@ -28,6 +31,7 @@ impl Guard {
             tokens,
             public_url,
             origins: Arc::default(),
+            own_user: geteuid().as_raw(),
         }
     }
 
@@ -78,12 +82,19 @@ impl Guard {
         let Some(host) = text(headers, HOST) else {
             return Err(Problem::malformed("the request names no Host"));
         };
-        let is_public = (self.public_url.as_ref()).is_some_and(|url| url.is_host(host));
         // With a token, DNS rebinding gains an attacker nothing.
-        if !self.needs_token() && !is_loopback(host) && !is_public {
-            return Err(foreign(&format!("the request is for the host {host:?}")));
+        if !self.needs_token() && !is_loopback(host) {
+            let detail = format!(
+                "the request is for the host {host:?}, and a node without a token serves only localhost: behind a proxy, pass --http-token-file and --http-public-url"
+            );
+            return Err(Problem::new(StatusCode::FORBIDDEN, "foreign-page", detail));
         }
         Ok(host)
+    }
+
+    /// Whether a user is root or the node's own, who need no daemon's permission.
+    pub(crate) fn is_own_user(&self, user: u32) -> bool {
+        user == 0 || user == self.own_user
     }
 
     /// Refuses a request without one of the tokens, if there are any.
@@ -113,6 +124,13 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let (kind, token) = given.split_at_checked(BEARER.len())?;
     kind.eq_ignore_ascii_case(BEARER)
         .then(|| token.trim_ascii())
+}
+
+/// Whether a proxy says that it has forwarded a request. The user of the connection is then the proxy's, and not the client's.
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.keys().map(HeaderName::as_str).any(|name| {
+        matches!(name, "forwarded" | "via" | "x-real-ip") || name.starts_with("x-forwarded-")
+    })
 }
 
 const BEARER: &[u8] = b"bearer ";

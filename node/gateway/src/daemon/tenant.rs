@@ -1,23 +1,30 @@
 //! An instance of a daemon's program, and what the gateway asks the daemon about it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
 use rolecast::{Node, NodeBuilder, RoleName};
 use tokio::sync::watch;
+
+use super::sockets::ClientSocket;
 
 /// What the gateway needs of a daemon to serve its instances.
 pub trait Host: Send + Sync + 'static {
     /// The instance that has this token.
     fn by_token(&self, token: &str) -> Option<Tenant>;
 
-    /// The instance that owns the client's end of a connection on this machine. It may block.
+    /// The instance that owns the client's end of a connection on this machine, which `find` looks up. It may block.
     ///
     /// # Errors
     /// The client may be a restricted instance, and cannot be identified.
-    fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>>;
+    fn by_connection(
+        &self,
+        find: &dyn Fn() -> io::Result<ClientSocket>,
+    ) -> io::Result<Option<Tenant>>;
+
+    /// The ids of the users that may attach, each with whether a `may` list restricts all of that user's processes.
+    fn users(&self) -> &watch::Receiver<BTreeMap<u32, bool>>;
 
     /// Starts a node that acts for an instance, or returns an error message.
     fn start_node<'a>(

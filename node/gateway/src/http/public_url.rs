@@ -10,7 +10,6 @@ use hyper::Uri;
 pub struct PublicUrl {
     /// As a browser writes it: in lower case, and without the scheme's default port.
     origin: String,
-    host: String,
     /// Without a slash at its end, so it may be empty.
     path: String,
 }
@@ -22,12 +21,6 @@ impl PublicUrl {
 
     pub(crate) fn is_origin(&self, origin: &str) -> bool {
         origin.eq_ignore_ascii_case(&self.origin)
-    }
-
-    /// Whether a `Host` header names it. Proxies differ in which port they pass on.
-    pub(crate) fn is_host(&self, host: &str) -> bool {
-        let named = host.parse::<hyper::http::uri::Authority>();
-        named.is_ok_and(|named| named.host().eq_ignore_ascii_case(&self.host))
     }
 
     /// A request's target without this URL's path, if the proxy has left that in front.
@@ -68,7 +61,7 @@ impl FromStr for PublicUrl {
             Some(port) => format!("{scheme}://{host}:{port}"),
             None => format!("{scheme}://{host}"),
         };
-        Ok(PublicUrl { origin, host, path })
+        Ok(PublicUrl { origin, path })
     }
 }
 

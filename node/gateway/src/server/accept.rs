@@ -17,6 +17,7 @@ use super::socket::{ClientSocket, Responding, enable_keepalive};
 use super::tls::Tls;
 use crate::api::ConnectionLimits;
 use crate::auth::guard::Guard;
+use crate::daemon::sockets::SocketTable;
 use crate::history::History;
 use crate::http::budget::out_of_memory;
 use crate::http::problem::Problem;
@@ -43,6 +44,8 @@ pub(super) struct Listener {
     pub(super) socket: TcpListener,
     pub(super) address: SocketAddr,
     pub(super) guard: Guard,
+    /// Present if it has started without a token, and so admits clients by their users.
+    pub(super) client_sockets: Option<SocketTable>,
     pub(super) tls: Option<Tls>,
     pub(super) is_private: bool,
 }
@@ -78,6 +81,14 @@ impl Listener {
         }
     }
 
+    /// The user at the other end of a connection, if that matters and is known.
+    fn user_of(&self, stream: &TcpStream, client: SocketAddr) -> Option<u32> {
+        let table = self.client_sockets.as_ref()?;
+        let user = table.user_of(client, stream.local_addr().ok()?)?;
+        // After a reset, the same addresses may belong to a later connection of another user.
+        stream.peer_addr().is_ok().then_some(user)
+    }
+
     fn connection_bytes(&self) -> usize {
         CONNECTION_BYTES + self.tls.as_ref().map_or(0, |_| TLS_BYTES)
     }
@@ -98,6 +109,7 @@ impl Listener {
         let _ = enable_keepalive(&stream);
         let connection = Connection {
             client,
+            user: self.user_of(&stream, client),
             server: stream.local_addr().unwrap_or(self.address),
             api: Arc::clone(&shared.api),
             tenants: shared.tenants.clone(),

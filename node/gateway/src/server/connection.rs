@@ -1,6 +1,7 @@
 //! Serves one connection: identifies the client and authorizes its requests.
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -23,7 +24,7 @@ use crate::api::clients::ClientEntry;
 use crate::api::route::{Need, Route, Scope};
 use crate::api::routes::resolve;
 use crate::api::{Api, ApiResult, Call, EVENT_STREAM, no_content};
-use crate::auth::guard::{Guard, bearer};
+use crate::auth::guard::{Guard, bearer, is_forwarded};
 use crate::auth::origins;
 use crate::auth::tokens::Accepted;
 use crate::daemon::tenant::Tenant;
@@ -45,6 +46,8 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// One connection.
 pub(crate) struct Connection {
     pub(crate) client: SocketAddr,
+    /// The user that owned the client's socket when it was accepted. It is looked up only where no token is needed.
+    pub(crate) user: Option<u32>,
     pub(crate) server: SocketAddr,
     pub(crate) api: Arc<Api>,
     pub(crate) tenants: Option<Arc<Tenants>>,
@@ -101,12 +104,30 @@ impl Connection {
             _ = join(served, sessions) => {}
             // A stream must not outlive the token with which it was opened.
             () = self.guard.tokens.withdrawn(|| self.last_grant().clone()) => {}
+            () = self.user_removed() => {}
             () = self.expired() => {}
         }
         if let Some(websocket) = websocket {
             entry.end_program();
             Box::pin(websocket.close()).await;
         }
+    }
+
+    /// Resolves when the client's user loses the permission to attach, or becomes restricted.
+    async fn user_removed(&self) {
+        let user = self.user.filter(|user| !self.guard.is_own_user(*user));
+        if let Some((user, tenants)) = user.zip(self.tenants.as_ref()) {
+            let mut users = tenants.host.users().clone();
+            let mut before = users.borrow_and_update().get(&user).copied();
+            while users.changed().await.is_ok() {
+                let now = users.borrow_and_update().get(&user).copied();
+                if let (Some(_), None) | (Some(false), Some(true)) = (before, now) {
+                    return;
+                }
+                before = now;
+            }
+        }
+        pending::<()>().await;
     }
 
     /// Resolves when a visitor's token has expired, and its page has not read the end of its stream.
@@ -231,7 +252,7 @@ impl Connection {
         scope: Scope,
     ) -> Result<Option<Arc<Api>>, Problem> {
         let tenant = match (scope, client) {
-            (Scope::Operator, Client::Instance(_)) => {
+            (Scope::Operator, Client::Instance(_) | Client::RestrictedUser) => {
                 let detail = "a program's token does not allow that: it needs the token of `http-token-file`, at the address of `http`";
                 return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
             }
@@ -240,7 +261,13 @@ impl Connection {
             // An instance that does not send its own token is recognized by the process that owns the client's socket.
             (Scope::Instance, _) if self.server.ip().to_canonical().is_loopback() => {
                 let find = || tenants.by_connection(self.client, self.server);
-                self.owner.get_or_try_init(find).await?.as_ref()
+                let owner = self.owner.get_or_try_init(find).await?.as_ref();
+                if owner.is_none() && matches!(client, Client::RestrictedUser) {
+                    return Err(Problem::bad_token(
+                        "this user may attach only for programs with `may`, and the client is none of their instances: a program uses ROLECAST_URL and ROLECAST_TOKEN",
+                    ));
+                }
+                owner
             }
             _ => None,
         };
@@ -276,11 +303,15 @@ impl Connection {
         if is_page && !self.is_private {
             return Ok(Client::Other);
         }
-        self.identify(bearer(&parts.headers))
+        self.identify(bearer(&parts.headers), is_forwarded(&parts.headers))
     }
 
-    /// The client that has this token.
-    pub(super) fn identify(&self, token: Option<&[u8]>) -> Result<Client, Problem> {
+    /// The client that has this token, or where none is needed, that has this connection's user.
+    pub(super) fn identify(
+        &self,
+        token: Option<&[u8]>,
+        is_forwarded: bool,
+    ) -> Result<Client, Problem> {
         let given = token.and_then(|token| str::from_utf8(token).ok());
         let tenant = self
             .tenants
@@ -297,10 +328,37 @@ impl Connection {
             self.note_visitor(&token);
             return Ok(Client::Visitor(token));
         }
-        let grant = self.guard.check_token(token)?;
+        let Some(grant) = self.guard.check_token(token)? else {
+            return self.identify_user(is_forwarded);
+        };
         // `serve` closes the connection when this token is withdrawn.
-        *self.last_grant() = grant.clone().map(Accepted::Listed);
-        Ok((grant.and_then(|grant| grant.limited)).map_or(Client::Other, Client::Limited))
+        *self.last_grant() = Some(Accepted::Listed(grant.clone()));
+        Ok(grant.limited.map_or(Client::Other, Client::Limited))
+    }
+
+    /// Admits a client without a token if its user may attach.
+    fn identify_user(&self, is_forwarded: bool) -> Result<Client, Problem> {
+        if is_forwarded {
+            return Err(Problem::bad_token(
+                "a request through a proxy needs a token, and this node has none: start it with --http-token-file",
+            ));
+        }
+        let Some(user) = self.user else {
+            return Err(Problem::bad_token(
+                "no process of this machine has the other end of this connection, so the client needs a token: start the node with --http-token-file",
+            ));
+        };
+        if self.guard.is_own_user(user) {
+            return Ok(Client::Other);
+        }
+        let users = self.tenants.as_ref().map(|tenants| tenants.host.users());
+        match users.and_then(|users| users.borrow().get(&user).copied()) {
+            Some(true) => Ok(Client::RestrictedUser),
+            Some(false) => Ok(Client::Other),
+            None => Err(Problem::bad_token(format!(
+                "the user {user} may not use this node, which belongs to another user: start it with --http-token-file, or add the user to `attach-users` in a daemon's configuration"
+            ))),
+        }
     }
 
     pub(super) fn identify_visitor(&self, token: &str) -> Result<VisitorToken, Problem> {

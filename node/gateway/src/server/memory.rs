@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
+use nix::unistd::geteuid;
 use rolecast::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OnceCell, watch};
@@ -41,6 +42,7 @@ impl InMemory {
         self.drain().connected.notify_one();
         let connection = Connection {
             client: address,
+            user: Some(geteuid().as_raw()),
             server: address,
             api: Arc::clone(&self.0.api),
             tenants: None,

@@ -73,6 +73,8 @@ pub(super) struct Session<'a> {
     pub(super) outbox: &'a Arc<Outbox>,
     pub(super) transport: &'static str,
     pub(super) token: Option<Vec<u8>>,
+    /// Whether the request that has opened it came through a proxy.
+    pub(super) is_forwarded: bool,
 }
 
 #[derive(Deserialize)]
@@ -190,6 +192,11 @@ impl<'a> Session<'a> {
         }
     }
 
+    fn identify(&self) -> Result<Client, Problem> {
+        self.connection
+            .identify(self.token.as_deref(), self.is_forwarded)
+    }
+
     fn greet(mut self, frame: &Frame) -> Result<Caller<'a>, Problem> {
         let hello = serde_json::from_slice::<Hello>(&frame.content).ok();
         let Some(hello) = hello.filter(|_| frame.kind == Kind::Hello) else {
@@ -209,7 +216,7 @@ impl<'a> Session<'a> {
             )));
         }
         self.token = hello.token.map(|own| own.trim().into()).or(self.token);
-        let client = self.connection.identify(self.token.as_deref())?;
+        let client = self.identify()?;
         // A visitor must not pose as a program.
         let program = hello
             .program
@@ -569,7 +576,7 @@ impl Caller<'_> {
         let greeted = self.client();
         let client = match &*greeted {
             visitor @ Client::Visitor(_) => visitor,
-            _ => &connection.identify(self.session.token.as_deref())?,
+            _ => &self.session.identify()?,
         };
         let call = Call::new(resolve(parts)?, parts, client, body, handoffs)?;
         let name = call.names.first().map_or("", AsRef::as_ref);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::keys::Certificate;
 use super::listening;
+use crate::daemon::sockets::SocketTable;
 use crate::http::public_url::PublicUrl;
 
 /// How the gateway is reached, and by whom.
@@ -13,13 +14,13 @@ use crate::http::public_url::PublicUrl;
 pub struct Settings {
     /// Where it listens, such as `127.0.0.1:7480`.
     pub address: String,
-    /// The bearer token that requests must carry; without one, only this machine's programs may use the gateway.
+    /// The bearer token that requests must carry; without one, only the users that may attach to the node may use the gateway.
     pub token: Option<String>,
     /// The further tokens.
     pub tokens: crate::TokenList,
     /// The files of a certificate and its key, for HTTPS.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// The address under which a reverse proxy serves it.
+    /// The address under which a reverse proxy serves it. It needs a token.
     pub public_url: Option<PublicUrl>,
     /// The other sites whose pages may use the API. They need a token.
     pub allowed_origins: Vec<crate::Origin>,
@@ -43,22 +44,28 @@ impl Settings {
             match listening::bind(address) {
                 // The node that is being checked may be running, and then holds this address itself.
                 Err(error) if error.kind() != io::ErrorKind::AddrInUse => refusal = error,
-                _ => return self.check_exposure(address),
+                _ => return self.check_exposure(address).map(drop),
             }
         }
         Err(self.cannot_listen(refusal))
     }
 
-    /// Refuses to serve other machines or other sites without a token.
-    pub(super) fn check_exposure(&self, address: SocketAddr) -> Result<(), OpenError> {
+    /// Refuses to serve clients without a token unless their users can be known. Returns the table that tells those, if there is no token.
+    pub(super) fn check_exposure(
+        &self,
+        address: SocketAddr,
+    ) -> Result<Option<SocketTable>, OpenError> {
         if self.token.is_some() || !self.tokens.limited.is_empty() {
-            Ok(())
+            Ok(None)
         } else if !self.allowed_origins.is_empty() {
             Err(OpenError::OriginWithoutToken)
+        } else if self.public_url.is_some() {
+            Err(OpenError::PublicUrlWithoutToken)
         } else if !address.ip().is_loopback() {
             Err(OpenError::NoToken { address })
         } else {
-            Ok(())
+            let table = SocketTable::open(address.ip());
+            table.map(Some).map_err(OpenError::UnknownUsers)
         }
     }
 
@@ -93,6 +100,16 @@ pub enum OpenError {
         "--http-allow-origin needs tokens, or every visitor of that site could use the whole mesh: pass --http-token-file or --http-tokens"
     )]
     OriginWithoutToken,
+    /// The clients of a proxy could use it, and there is no token.
+    #[error(
+        "--http-public-url needs a token, or every client of the proxy could use the whole mesh: pass --http-token-file or --http-tokens"
+    )]
+    PublicUrlWithoutToken,
+    /// The system does not tell which user a client is, and there is no token.
+    #[error(
+        "this system does not tell which user has opened a connection ({0}), so HTTP needs a token: write one into a file that only you can read, and name it with --http-token-file"
+    )]
+    UnknownUsers(#[source] io::Error),
     /// The certificate or its key cannot be used.
     #[error("cannot use {} for HTTPS: {problem}", path.display())]
     Certificate {

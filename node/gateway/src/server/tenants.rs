@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::api::Api;
+use crate::daemon::sockets::find_socket;
 use crate::daemon::tenant::{Host, Tenant};
 use crate::http::problem::Problem;
 use crate::metrics::recorder;
@@ -62,7 +63,7 @@ impl Tenants {
         let look_up = move || {
             // The lookup goes on if the request is cancelled, and keeps its turn.
             let _turn = turn;
-            host.by_connection(client, server)
+            host.by_connection(&|| find_socket(client, server))
         };
         let found = spawn_blocking(look_up).await;
         let found = found.unwrap_or_else(|error| Err(error.into()));
@@ -133,6 +134,7 @@ mod tests {
     use futures_util::future::{BoxFuture, join_all};
 
     use super::*;
+    use crate::ClientSocket;
 
     #[derive(Default)]
     struct SlowHost {
@@ -145,12 +147,19 @@ mod tests {
             None
         }
 
-        fn by_connection(&self, _: SocketAddr, _: SocketAddr) -> io::Result<Option<Tenant>> {
+        fn by_connection(
+            &self,
+            _: &dyn Fn() -> io::Result<ClientSocket>,
+        ) -> io::Result<Option<Tenant>> {
             let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
             self.most.fetch_max(running, Ordering::SeqCst);
             std::thread::sleep(Duration::from_millis(5));
             self.running.fetch_sub(1, Ordering::SeqCst);
             Ok(None)
+        }
+
+        fn users(&self) -> &tokio::sync::watch::Receiver<BTreeMap<u32, bool>> {
+            unreachable!("no request is authenticated")
         }
 
         fn start_node<'a>(

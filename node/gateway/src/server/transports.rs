@@ -17,7 +17,7 @@ use super::session::{Input, Session};
 use super::websocket::{self, WebSocket};
 use crate::api::clients::ClientEntry;
 use crate::api::{ApiResult, no_content};
-use crate::auth::guard::bearer;
+use crate::auth::guard::{bearer, is_forwarded};
 use crate::frames::codec::MESSAGE_BYTES_MAX;
 use crate::frames::outbox::Outbox;
 use crate::http::body::{self, Body, Incoming, pieces};
@@ -44,6 +44,7 @@ pub(super) struct Sessions {
 pub(super) struct Opened {
     /// The token of that request, which a proxy may have added.
     token: Option<Vec<u8>>,
+    is_forwarded: bool,
     outbox: Arc<Outbox>,
     transport: Transport,
 }
@@ -104,6 +105,7 @@ impl Connection {
             opening
                 .send(Opened {
                     token,
+                    is_forwarded: is_forwarded(&parts.headers),
                     outbox,
                     transport,
                 })
@@ -121,6 +123,7 @@ impl Connection {
     ) {
         let Opened {
             token,
+            is_forwarded,
             outbox,
             transport,
         } = opened;
@@ -130,6 +133,7 @@ impl Connection {
             outbox: &outbox,
             transport,
             token,
+            is_forwarded,
         };
         match transport {
             Transport::WebSocket(upgrade) => {

@@ -76,34 +76,40 @@ fn a_compressed_body_is_refused() {
 #[test]
 fn it_serves_what_proxies_and_load_balancers_send() {
     let place = Place::new();
-    let served = Served::start(&place, &["--http-public-url", "https://ops.example/mesh/"]);
+    place.write("token", "0123456789abcdef");
+    let flags = "--http-token-file token --http-public-url https://ops.example/mesh/";
+    let served = Served::start(&place, &Vec::from_iter(flags.split(' ')));
+    let bearer = ["-H", "Authorization: Bearer 0123456789abcdef"];
+    let get = |path: &str, args: &[&str]| served.get(path, &[&bearer, args].concat());
     assert_eq!(
         served.get("healthz", &["--http1.0", "-H", "Host:"]).status,
         200
     );
     let from = |origin: &str| {
         let origin = format!("Origin: {origin}");
-        served.get("mesh/v1/node", &["-H", "Host: ops.example", "-H", &origin])
+        get("mesh/v1/node", &["-H", "Host: ops.example", "-H", &origin])
     };
     assert_eq!(from("https://ops.example").status, 200);
     from("https://ops.example:8443").is_problem(403, "foreign-page", false);
     assert!(served.get("mesh", &[]).headers.contains("location: /mesh/"));
-    let servers = &served.json("v1/openapi.json")["servers"];
-    assert_eq!(servers[0]["url"], "https://ops.example/mesh");
+    let document: serde_json::Value =
+        serde_json::from_str(&get("v1/openapi.json", &[]).body).unwrap();
+    assert_eq!(document["servers"][0]["url"], "https://ops.example/mesh");
 
     // Over HTTP/1.0, only a length tells a whole payload from a part.
-    let reader = served.read("files", None);
+    let reader = super::Reader(served.begin("v1/roles/files/messages", &bearer));
+    reader.next("holding");
     place.write("file", &"x".repeat(100_000));
     let file = format!("@{}", place.path("file").display());
     let chunked = ["-H", "Transfer-Encoding: chunked", "--data-binary", &file];
-    assert_eq!(served.get("v1/roles/files/messages", &chunked).status, 200);
+    assert_eq!(get("v1/roles/files/messages", &chunked).status, 200);
     let (_, large) = reader.next("large");
     let path = large["payload_at"].as_str().unwrap();
     assert!(path.starts_with("/mesh/v1/payloads/"), "{path}");
-    let payload = served.get(&path[1..], &["--http1.0"]);
+    let payload = get(&path[1..], &["--http1.0"]);
     assert!(payload.headers.contains("content-length: 100000"));
 
-    let clients = served.json("v1/clients")["clients"].to_string();
+    let clients = get("v1/clients", &[]).body;
     assert!(
         clients.contains("GET /v1/roles/files/messages"),
         "{clients}"

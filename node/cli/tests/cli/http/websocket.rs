@@ -241,3 +241,14 @@ fn a_withdrawn_token_and_a_node_that_stops_have_their_close_codes() {
     assert_eq!(client.payload_of(CLOSE), 1001_u16.to_be_bytes());
     assert_eq!(served.node.wait(), Some(0));
 }
+
+#[test]
+fn a_forwarded_session_needs_a_token() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let forwarded = HANDSHAKE.replace("Host:", "X-Forwarded-For: 192.0.2.7\r\nHost:");
+    let mut client = Client::request(&served, &forwarded).0;
+    client.write(&frame(BINARY, &hello(TOKEN)));
+    let answer = String::from_utf8_lossy(&client.payload_of(BINARY)).into_owned();
+    assert!(answer.contains("urn:rolecast:unauthorized"), "{answer}");
+}
