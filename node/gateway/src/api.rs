@@ -406,6 +406,7 @@ impl Api {
     }
 
     pub(crate) async fn handle(&self, call: Call<'_>) -> ApiResult {
+        self.authorize_id(&call)?;
         let _sending = match (call.client, call.route.need) {
             (Client::Visitor(token), Need::Right(Right::Send)) => {
                 Some(self.visitors.admit_send(token)?)

@@ -34,6 +34,7 @@ use tokio::time::{sleep, timeout};
 use self::machine::Machine;
 pub(crate) use self::seating::Seating;
 pub use self::start_check::{StartCheck, StartVerdict};
+use crate::auth::names::VisibleNames;
 use crate::daemon::programs::Programs;
 use crate::describe::jobs::Queue;
 use crate::describe::kept::{Keeper, KeptRole};
@@ -146,6 +147,7 @@ pub struct Examiner {
     refusals: Vec<watch::Receiver<Option<String>>>,
     start_check: Option<StartCheck>,
     programs: Programs,
+    names: VisibleNames,
 }
 
 impl Examiner {
@@ -160,6 +162,7 @@ impl Examiner {
             started: None,
             refusals: Vec::new(),
             start_check: None,
+            names: VisibleNames::default(),
             programs: Programs::default(),
         }
     }
@@ -182,12 +185,14 @@ impl Examiner {
             refusals,
             start_check,
             programs,
+            names: VisibleNames::default(),
         }
     }
 
-    /// Returns an examiner for a client that may not see the programs.
-    pub(crate) fn without_programs(&self) -> Self {
+    /// Returns an examiner for a client that may see only these names, and no programs.
+    pub(crate) fn limited_to(&self, names: VisibleNames) -> Self {
         Examiner {
+            names,
             programs: Programs::default(),
             ..self.clone()
         }
@@ -229,6 +234,7 @@ impl Examiner {
         survey.machine.programs.extend(elsewhere);
         let expired = self.history.expired_credentials(node).await;
         survey.expired_credentials = expired.iter().map(Credential::from).collect();
+        survey.retain(&self.names);
         survey.listened_roles = self.listened_among(work::unserved_names(&survey)).await;
         survey.refused_dials = self.history.refused_dials();
         // Attached processes do not count as nodes, and neither does the node of a visiting command.
@@ -356,6 +362,22 @@ impl Examiner {
             programs: Vec::new(),
             has_dialled: self.started.is_some_and(|at| at.elapsed() > DIALS_WITHIN),
             has_refused_clients: self.history.has_refused_clients(),
+        }
+    }
+}
+
+impl Survey {
+    /// Forgets the other roles and queues, so that no finding names them.
+    fn retain(&mut self, names: &VisibleNames) {
+        self.queues.retain(|queue| names.contains(&queue.queue));
+        self.kept.retain(|kept| names.contains(&kept.role));
+        self.schedules
+            .retain(|schedule| names.contains(&schedule.queue));
+        for member in &mut self.members {
+            names.retain_details(member);
+        }
+        for credential in &mut self.expired_credentials {
+            names.retain_rights(credential);
         }
     }
 }

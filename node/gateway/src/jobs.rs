@@ -119,6 +119,8 @@ pub(crate) struct TakeOptions<'a> {
 /// A job that a worker has.
 #[derive(Clone)]
 struct TakenJob {
+    /// The name under which its worker has asked for it.
+    name: RoleName,
     /// The channel to the task that supervises it, which closes when the job is over.
     updates: mpsc::Sender<JobUpdate>,
     parts: Arc<PartReader>,
@@ -368,6 +370,7 @@ impl Jobs {
         let (updates, update_rx) = mpsc::channel(4);
         let (ends, end_rx) = mpsc::channel(1);
         let taken = TakenJob {
+            name: worker.name.clone(),
             updates: updates.clone(),
             ends,
             is_leased: attempt.is_some(),
@@ -549,6 +552,11 @@ impl Jobs {
         } else {
             Ok(true)
         }
+    }
+
+    /// The queue of a job that was taken here, or for a consumer's job, its role.
+    pub(crate) fn name_of(&self, number: u64) -> Option<RoleName> {
+        Some(self.taken().get(&number)?.name.clone())
     }
 
     fn find(&self, number: u64) -> Result<TakenJob, Problem> {

@@ -16,7 +16,8 @@ use rolecast::internal::{Memory, Mutex, NodeExt as _, Share};
 use rolecast::{ElectorInfo, ElectorState, KeptQueueInfo, Node, QueueInfo, RoleName};
 use serde_json::Value;
 
-use self::recorder::{Family, Registry, Sample};
+use self::recorder::{Family, Labels, Registry, Sample};
+use crate::auth::names::VisibleNames;
 use crate::findings::Seating;
 use crate::history::History;
 
@@ -113,17 +114,19 @@ pub(crate) struct Gauges<'a> {
     pub(crate) losses: &'a Losses,
 }
 
-/// Renders all metrics in Prometheus's text format.
+/// Renders the metrics in Prometheus's text format. Of the series of roles and queues, it has only those of `names`.
 pub(crate) async fn text(
     node: &Node,
     counters: &Counters,
     history: &History,
     gauges: Gauges<'_>,
     programs: &[Value],
+    names: &VisibleNames,
 ) -> String {
     let mut writer = MetricWriter {
-        text: render(&recorder::GLOBAL),
+        text: render(&recorder::GLOBAL, names),
         node: node.id().to_string(),
+        names,
     };
     let queues = node.queues().await;
     history.sample(&queues);
@@ -289,12 +292,13 @@ fn add_queues(writer: &mut MetricWriter, queues: &[QueueInfo]) {
 }
 
 /// Writes metrics, each labelled with the node's id.
-struct MetricWriter {
+struct MetricWriter<'a> {
     text: String,
     node: String,
+    names: &'a VisibleNames,
 }
 
-impl MetricWriter {
+impl MetricWriter<'_> {
     /// Adds a counter if the name ends in `_total`, as is Prometheus's convention, and a gauge otherwise.
     fn add(
         &mut self,
@@ -311,7 +315,9 @@ impl MetricWriter {
             name: name.to_owned(),
             kind: if is_counter { "counter" } else { "gauge" },
             help: help(name).to_owned(),
-            samples: samples.collect(),
+            samples: samples
+                .filter(|sample| is_visible(&sample.labels, self.names))
+                .collect(),
         };
         write_family(&mut self.text, &family);
     }
@@ -426,12 +432,22 @@ fn help(name: &str) -> &'static str {
 }
 
 /// The metrics that the library has reported.
-fn render(registry: &Registry) -> String {
+fn render(registry: &Registry, names: &VisibleNames) -> String {
     let mut text = String::new();
-    for family in registry.families() {
+    for mut family in registry.families() {
+        family
+            .samples
+            .retain(|sample| is_visible(&sample.labels, names));
         write_family(&mut text, &family);
     }
     text
+}
+
+fn is_visible(labels: &Labels, names: &VisibleNames) -> bool {
+    let is_name = |label: &str| matches!(label, "role" | "queue");
+    labels
+        .iter()
+        .all(|(label, value)| !is_name(label) || names.contains(value))
 }
 
 /// Appends a metric in Prometheus's text format, unless it has no samples.
@@ -481,7 +497,12 @@ mod tests {
             "sent_total{node=\"a\"} 0",
             "sent_total{node=\"b\"} 5000000002",
         ];
-        assert_eq!(render(&registry).lines().collect::<Vec<_>>(), expected);
+        assert_eq!(
+            render(&registry, &VisibleNames::default())
+                .lines()
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 
     #[test]
@@ -510,6 +531,7 @@ mod tests {
         let mut writer = MetricWriter {
             text: String::new(),
             node: "7".to_owned(),
+            names: &VisibleNames::default(),
         };
         let rows = [(vec![("queue", "a\"} 1\n\\".to_owned())], 2.5)];
         writer.add("waiting", rows);

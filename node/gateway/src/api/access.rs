@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use rolecast::{Right, RoleName, VisitorToken};
+use rolecast::{Right, Rights, RoleName, VisitorToken};
 
-use super::route::Need;
-use super::{Call, WAIT_MAX};
+use super::route::{Held, Need};
+use super::{Api, Call, WAIT_MAX};
+use crate::auth::names::VisibleNames;
 use crate::auth::tokens::Token;
 use crate::daemon::tenant::Tenant;
 use crate::http::problem::Problem;
@@ -25,6 +26,21 @@ pub(crate) enum Client {
 }
 
 impl Client {
+    pub(super) fn visible_names(&self) -> VisibleNames {
+        match self {
+            Client::Limited(token) => VisibleNames::of(token),
+            _ => VisibleNames::default(),
+        }
+    }
+
+    /// A token without any right is good only for monitoring, whose alerts need the metrics of every name.
+    pub(super) fn monitored_names(&self) -> VisibleNames {
+        match self {
+            Client::Limited(token) if token.rights == Rights::default() => VisibleNames::default(),
+            _ => self.visible_names(),
+        }
+    }
+
     /// Refuses a request that this client may not make. An instance's own node checks its rights.
     pub(crate) fn authorize(&self, call: &Call<'_>) -> Result<(), Problem> {
         match self {
@@ -37,6 +53,54 @@ Client::Visitor(token) if call.route.need == Need::Right(Right::Send) => authori
                 granting(token, &call.role_or_pattern()?).map(drop)
             }
             _ => Ok(()),
+        }
+    }
+}
+
+impl Api {
+    /// Refuses a request whose path has the id of something that belongs to a name beyond its client's rights.
+    pub(super) fn authorize_id(&self, call: &Call<'_>) -> Result<(), Problem> {
+        // The handler refuses an id that is no number.
+        let number = || call.names[0].parse().ok();
+        match (call.route.need, call.client) {
+            (Need::Holding(held), client) => {
+                number().map_or(Ok(()), |number| self.require_holder(client, held, number))
+            }
+            (Need::Ticket(right), Client::Limited(token)) => {
+                match number().and_then(|number| self.tickets.queue_of(number)) {
+                    Some(queue) if !token.rights.allow(Right::Send, queue.as_str()) => {
+                        token.require(right, queue.as_str())
+                    }
+                    _ => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a client that may not hold the queue or the role of an id. An id that this node does not know passes.
+    pub(super) fn require_holder(
+        &self,
+        client: &Client,
+        held: Held,
+        number: u64,
+    ) -> Result<(), Problem> {
+        let name = || match held {
+            Held::Job => self.jobs.name_of(number),
+            Held::Feed => self.feeds.name_of(number),
+            Held::Request => self.arrivals.requests.role_of(number),
+            Held::Claim => self.claims.role_of(number),
+            Held::Payload => self.payloads_with(number).role_of(number),
+        };
+        match client {
+            Client::Limited(token) => {
+                name().map_or(Ok(()), |name| token.require(Right::Hold, name.as_str()))
+            }
+            Client::Visitor(token) => {
+                name().map_or(Ok(()), |name| granting(token, &name).map(drop))
+            }
+            // An instance has resources of its own, which know only its ids.
+            Client::Instance(_) | Client::RestrictedUser | Client::Other => Ok(()),
         }
     }
 }
@@ -118,11 +182,11 @@ impl Token {
             call.route.need
         };
         let (right, role) = match need {
-            Need::NoToken | Need::Nothing | Need::InHandler => return Ok(()),
+            Need::NoToken | Need::Nothing | Need::InHandler | Need::Holding(_) => return Ok(()),
             Need::Right(right) => (right, &*call.names[0]),
             Need::Ticket(right) => match call.names[0].rsplit_once('@') {
                 Some((queue, _)) => (right, queue),
-                // A ticket of this node names no queue, and its number cannot be guessed.
+                // A ticket of this node names no queue, so `authorize_id` looks that up.
                 None => return Ok(()),
             },
             Need::Operator => {

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::kept::{Storing, unchecked_message_options};
 use super::queues::End;
+use super::route::Held;
 use super::sending::{Deadlines, Multicasting};
 use super::{Api, ApiResult, Call, unsorted_object};
 use crate::describe::sending::{SentToAll, SentToKeepers};
@@ -267,11 +268,12 @@ impl Api {
                 end.end.with(payload(end.payload, end.payload_hex)?),
             ))
         })?;
-        let ended = join_all(
-            ends.into_iter()
-                .map(|(job, end)| self.end_attempt(call.client, job, end)),
-        )
-        .await;
+        let client = call.client;
+        let end = |(job, outcome)| async move {
+            self.require_holder(client, Held::Job, job)?;
+            self.end_attempt(client, job, outcome).await
+        };
+        let ended = join_all(ends.into_iter().map(end)).await;
         Ok(unsorted_object(&EndResults::of(ended)))
     }
 
@@ -282,7 +284,11 @@ impl Api {
             Ok((reply.request, payload, headers(reply.headers)?))
         })?;
         let requests = &self.arrivals.requests;
-        let reply = |(request, payload, headers)| requests.reply(request, payload, headers);
+        let client = call.client;
+        let reply = |(request, payload, headers)| async move {
+            self.require_holder(client, Held::Request, request)?;
+            requests.reply(request, payload, headers).await
+        };
         let replied = join_all(replies.into_iter().map(reply)).await;
         Ok(unsorted_object(&EndResults::of(replied)))
     }

@@ -19,6 +19,7 @@ use crate::streams::claims::ClaimOptions;
 use crate::streams::event::Selection;
 use crate::streams::event_log::EventId;
 use crate::streams::hub::{Audience, Reading};
+use crate::streams::payloads::Payloads;
 use crate::streams::readers::{HubKey, unknown_reader};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -161,10 +162,15 @@ impl Api {
 
     pub(super) async fn fetch_payload(&self, call: Call<'_>) -> ApiResult {
         let number = call.number(0)?;
-        let former = self.former.as_deref();
-        let former = former.filter(|api| api.arrivals.payloads.has(number));
-        let payloads = &former.unwrap_or(self).arrivals.payloads;
+        let payloads = self.payloads_with(number);
         (payloads.fetch(number, call.parts.version, &self.budget)).await
+    }
+
+    /// The payloads of an instance's former node if they have this one, and otherwise those of the present node.
+    pub(super) fn payloads_with(&self, number: u64) -> &Payloads {
+        let former = self.former.as_deref();
+        let former = former.filter(|api| api.arrivals.payloads.role_of(number).is_some());
+        &former.unwrap_or(self).arrivals.payloads
     }
 
     pub(super) async fn reply(&self, call: Call<'_>) -> ApiResult {

@@ -54,16 +54,28 @@ pub(crate) struct Route {
 pub(crate) enum Need {
     /// The route takes no token at all.
     NoToken,
-    /// It shows only the mesh, or names something by a random id.
+    /// It concerns only the client itself, or shows the mesh with the names that the token may use.
     Nothing,
     /// This right to the role or queue in its path.
     Right(Right),
-    /// This right to the queue of a kept job's ticket. Other tickets are random ids.
+    /// The right to hold the queue or the role of what the id in its path stands for.
+    Holding(Held),
+    /// This right to the queue of a ticket's job. A ticket of this node is its submitter's, so the right to send will do too.
     Ticket(Right),
     /// A right to a queue that only the handler finds out, and checks.
     InHandler,
     /// Only the token of `--http-token-file` will do.
     Operator,
+}
+
+/// What the node gives to the holder of a role or the worker of a queue, under an id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Held {
+    Job,
+    Feed,
+    Request,
+    Claim,
+    Payload,
 }
 
 /// On whose behalf a request of a daemon's program acts.

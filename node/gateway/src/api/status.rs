@@ -7,9 +7,10 @@ use rolecast::internal::NodeExt as _;
 use rolecast::{CredentialId, ElectorState, Node, Revocation, RoleName};
 use tokio::time::Instant;
 
-use super::access::Client;
+use super::access::{Client, not_allowed};
 use super::roles::Registrations;
 use super::{Api, ApiResult, Call, events, object, openapi, page, text, with_type};
+use crate::auth::names::VisibleNames;
 use crate::describe::events::{MeshEvent, MeshEventKind};
 use crate::describe::mesh::{
     Connections, Elector, Electors, Member, Members, OwnNode, Owners, Recovered, Resized,
@@ -90,7 +91,7 @@ impl Api {
 
     pub(super) async fn findings(&self, call: Call<'_>) -> ApiResult {
         let examiner = match call.client {
-            Client::Limited(_) => self.examiner.without_programs(),
+            Client::Limited(token) => self.examiner.limited_to(VisibleNames::of(token)),
             _ => self.examiner.clone(),
         };
         // Open pages ask every few seconds, which is too often to ask every daemon for its programs.
@@ -99,7 +100,7 @@ impl Api {
         Ok(object(&Findings { findings }))
     }
 
-    pub(super) async fn metrics(&self, _: Call<'_>) -> ApiResult {
+    pub(super) async fn metrics(&self, call: Call<'_>) -> ApiResult {
         let hubs = self.hubs();
         hubs.iter().for_each(|hub| hub.count_losses());
         let gauges = Gauges {
@@ -118,6 +119,7 @@ impl Api {
                 &self.examiner.history,
                 gauges,
                 &programs,
+                &call.client.monitored_names(),
             )
             .await,
         ))
@@ -144,9 +146,12 @@ impl Api {
 
     pub(super) async fn members(&self, call: Call<'_>) -> ApiResult {
         let roles_max = call.query.number("roles_max")?;
+        let names = call.client.visible_names();
         let describe = |mut info| {
+            names.retain_roles(&mut info);
             let role_count = shorten_roles(&mut info, roles_max);
             let mut member = Member::from(&info);
+            names.retain_details(&mut member);
             member.identity.role_count = role_count;
             member
         };
@@ -163,7 +168,8 @@ impl Api {
             Some(_) => |event: &MeshEvent| Batch::of(event).finish(),
             None => |event: &MeshEvent| server_sent(event),
         };
-        Ok(events(mesh_events(&self.node, roles_max, encode)))
+        let names = call.client.visible_names();
+        Ok(events(mesh_events(&self.node, names, roles_max, encode)))
     }
 
     pub(super) async fn roles(&self, call: Call<'_>) -> ApiResult {
@@ -173,8 +179,11 @@ impl Api {
             call.query.text("internal").is_some() && !call.query.flag("internal")?;
         let members = self.node.members().await;
         let registrations = Registrations::of(&members);
+        let names = call.client.visible_names();
         let is_wanted = |role: &&RoleName| {
-            role.as_str().contains(text) && !(hides_internal && is_internal(role))
+            role.as_str().contains(text)
+                && names.contains(role.as_str())
+                && !(hides_internal && is_internal(role))
         };
         let wanted = || registrations.names().filter(is_wanted);
         let listed = wanted().take(limit.unwrap_or(usize::MAX));
@@ -186,6 +195,11 @@ impl Api {
 
     pub(super) async fn role(&self, call: Call<'_>) -> ApiResult {
         let role = call.role_or_pattern()?;
+        if !call.client.visible_names().contains(role.as_str()) {
+            return Err(not_allowed(format!(
+                "this token may neither send to nor hold {role}"
+            )));
+        }
         let members = self.node.members().await;
         Ok(object(&Registrations::of(&members).describe(&role)))
     }
@@ -219,9 +233,11 @@ impl Api {
         Ok(object(&Resized::from(&resized)))
     }
 
-    pub(super) async fn owners(&self, _: Call<'_>) -> ApiResult {
+    pub(super) async fn owners(&self, call: Call<'_>) -> ApiResult {
+        let names = call.client.visible_names();
         let owners = self.node.owners().await?;
-        let owners = owners.iter().map(RoleOwner::from).collect();
+        let owners = owners.iter().map(RoleOwner::from);
+        let owners = owners.filter(|owner| names.contains(&owner.role)).collect();
         Ok(object(&Owners { owners }))
     }
 
@@ -272,6 +288,7 @@ pub(super) const PROGRAM_ACTIONS: &[&str] = &["start", "stop", "restart", "rever
 /// The membership events, as an event stream.
 fn mesh_events(
     node: &Node,
+    names: VisibleNames,
     roles_max: Option<usize>,
     encode: fn(&MeshEvent) -> Bytes,
 ) -> impl Stream<Item = Bytes> + Send + 'static {
@@ -281,7 +298,14 @@ fn mesh_events(
         },
         unix_ms: None,
     };
-    let events = stream::unfold(node.watch(), move |mut events| async move {
+    let events = node.watch().map(move |mut event| {
+        use rolecast::MeshEvent::{Joined, Restarted, Updated};
+        if let Joined(member) | Restarted(member) | Updated(member) = &mut event {
+            names.retain_roles(member);
+        }
+        event
+    });
+    let events = stream::unfold(events, move |mut events| async move {
         let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
             let next = tokio::time::timeout_at(keep_alive_at, events.next()).await;

@@ -111,7 +111,7 @@ impl Api {
             }
         };
         match submission.wait {
-            Some(wait) => self.issue_ticket(headers, job, wait).await,
+            Some(wait) => self.issue_ticket(headers, name, job, wait).await,
             None => result(headers, job.outcome.await),
         }
     }
@@ -221,10 +221,11 @@ impl Api {
     async fn issue_ticket(
         &self,
         headers: &HeaderMap,
+        queue: RoleName,
         job: PendingJob,
         wait: Duration,
     ) -> Result<Response<Body>, Problem> {
-        let number = self.tickets.insert(job);
+        let number = self.tickets.insert(queue, job);
         // A client that disconnects during the wait never learns the number, and could not cancel the job.
         let mut unissued = Unissued {
             tickets: &self.tickets,

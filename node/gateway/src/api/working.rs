@@ -59,7 +59,7 @@ impl Api {
             ));
         };
         let mut worker = worker_of(&call)?;
-        let feed = self.feeds.open();
+        let feed = self.feeds.open(worker.name.clone());
         worker.id.get_or_insert_with(|| feed.id.to_string());
         let queue = worker.name.to_string();
         let shown = Arc::clone(&feed);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rolecast::internal::Mutex;
+use rolecast::RoleName;
 use tokio::sync::{Notify, mpsc};
 
 use super::Handoff;
@@ -18,6 +19,8 @@ pub(crate) struct Feeds(Mutex<BTreeMap<u64, Arc<Feed>>>);
 
 pub(crate) struct Feed {
     pub(crate) id: u64,
+    /// The name under which its worker asks for jobs.
+    name: RoleName,
     state: Mutex<State>,
     stopped: Notify,
 }
@@ -31,14 +34,19 @@ struct State {
 }
 
 impl Feeds {
-    pub(crate) fn open(&self) -> Arc<Feed> {
+    pub(crate) fn open(&self, name: RoleName) -> Arc<Feed> {
         let feed = Arc::new(Feed {
             id: next_id(),
+            name,
             state: Mutex::default(),
             stopped: Notify::new(),
         });
         self.0.lock().insert(feed.id, Arc::clone(&feed));
         feed
+    }
+
+    pub(crate) fn name_of(&self, id: u64) -> Option<RoleName> {
+        Some(self.0.lock().get(&id)?.name.clone())
     }
 
     /// Ends a feed, and requeues its jobs but for the first `received`. Returns false if it is unknown.

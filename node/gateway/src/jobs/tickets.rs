@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
 use rolecast::internal::{Charge, Memory, Mutex, Share};
-use rolecast::{JobError, JobPhase, JobResult, JobStatus, KeyedJob, Ticket};
+use rolecast::{JobError, JobPhase, JobResult, JobStatus, KeyedJob, RoleName, Ticket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -48,6 +48,7 @@ pub(crate) enum JobHandle {
 
 /// A job that has ended.
 struct Ended {
+    queue: RoleName,
     /// `None` if its ticket was cancelled.
     outcome: Option<Outcome>,
     phase: JobPhase,
@@ -75,6 +76,7 @@ struct Table {
 
 /// Dropping it cancels the job.
 struct Unfinished {
+    queue: RoleName,
     handle: JobHandle,
     task: AbortHandle,
     /// Closes with this entry.
@@ -127,7 +129,7 @@ impl Tickets {
     }
 
     /// Keeps a job until it has ended, and then its outcome; returns the ticket's number.
-    pub(crate) fn insert(self: &Arc<Self>, job: PendingJob) -> u64 {
+    pub(crate) fn insert(self: &Arc<Self>, queue: RoleName, job: PendingJob) -> u64 {
         let number = next_id();
         let tickets = Arc::clone(self);
         // The task waits for this lock, so it finds its entry.
@@ -137,6 +139,7 @@ impl Tickets {
             tickets.0.lock().end(Instant::now(), number, outcome);
         });
         let unfinished = Unfinished {
+            queue,
             handle: job.handle,
             task: task.abort_handle(),
             waiters: watch::Sender::new(()),
@@ -155,7 +158,7 @@ impl Tickets {
         let table = self.0.lock();
         match (table.unfinished.get(&number), table.outcomes.get(&number)) {
             (Some(job), _) => Ok(TicketStatus::Unfinished(job.status())),
-            (None, Some(Ended { outcome, phase })) => match outcome {
+            (None, Some(Ended { outcome, phase, .. })) => match outcome {
                 Some(outcome) => Ok(TicketStatus::Ended(outcome.clone(), *phase)),
                 None => Err(gone_because("the job was cancelled").in_phase(*phase)),
             },
@@ -171,11 +174,19 @@ impl Tickets {
         unfinished.or_else(ended).ok_or_else(gone)
     }
 
+    pub(crate) fn queue_of(&self, number: u64) -> Option<RoleName> {
+        let table = self.0.lock();
+        let unfinished = table.unfinished.get(&number).map(|job| &job.queue);
+        let ended = || Some(&table.outcomes.get(&number)?.queue);
+        unfinished.or_else(ended).cloned()
+    }
+
     /// Cancels a ticket's job, or forgets its outcome.
     pub(crate) fn delete(&self, number: u64) -> Result<(), Problem> {
         let mut table = self.0.lock();
-        if table.unfinished.remove(&number).is_some() {
+        if let Some(job) = table.unfinished.remove(&number) {
             let cancelled = Ended {
+                queue: job.queue.clone(),
                 outcome: None,
                 phase: JobPhase::Cancelled,
             };
@@ -257,7 +268,16 @@ impl Table {
             result.payload = compact(&result.payload);
         }
         let outcome = Some(outcome);
-        self.remember(now, number, Ended { outcome, phase });
+        let queue = job.queue.clone();
+        self.remember(
+            now,
+            number,
+            Ended {
+                queue,
+                outcome,
+                phase,
+            },
+        );
     }
 
     fn remember(&mut self, now: Instant, number: u64, ended: Ended) {
@@ -346,7 +366,7 @@ mod tests {
             };
             let outcome = async { Err(failed) }.boxed();
             let handle = JobHandle::Keyed(Box::new(node.queue("merge").job("today")));
-            let number = tickets.insert(PendingJob { outcome, handle });
+            let number = tickets.insert("merge".parse().unwrap(), PendingJob { outcome, handle });
             let found = tickets.find(number, RETENTION).await;
             assert!(matches!(
                 found,

@@ -296,6 +296,10 @@ impl Claims {
             .filter(|claim| claim.hub.role == *role)
     }
 
+    pub(crate) fn role_of(&self, number: u64) -> Option<RoleName> {
+        Some(lock(&self.table).by_number.get(&number)?.hub.role.clone())
+    }
+
     /// Whether one of its claimants owns this role.
     pub(crate) fn owns(&self, role: &RoleName) -> bool {
         let owns =

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode, Version};
 use rolecast::internal::{Memory, Mutex};
-use rolecast::{Headers, LargeMessage, PayloadError};
+use rolecast::{Headers, LargeMessage, PayloadError, RoleName};
 
 use crate::http::body::BODY_BYTES_MAX;
 use crate::http::body::{Body, full, pieces};
@@ -32,6 +32,7 @@ pub(crate) struct Audience {
 /// A payload that each of its readers can fetch once, under a number of its own.
 pub(crate) struct Payload {
     spool: Spool,
+    role: RoleName,
     length: Option<u64>,
     headers: Headers,
     payloads: Arc<Payloads>,
@@ -92,6 +93,7 @@ impl Payloads {
     ) -> Arc<Payload> {
         let payload = Arc::new(Payload {
             spool: Spool::new(audience.readers),
+            role: large.role().base(),
             length: large.length(),
             headers: large.headers().clone(),
             payloads: Arc::clone(self),
@@ -118,8 +120,8 @@ impl Payloads {
         payload
     }
 
-    pub(crate) fn has(&self, number: u64) -> bool {
-        self.open.lock().contains_key(&number)
+    pub(crate) fn role_of(&self, number: u64) -> Option<RoleName> {
+        Some(self.open.lock().get(&number)?.role.clone())
     }
 
     /// Streams a payload.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use rolecast::Headers;
 use rolecast::internal::{Mutex, RelayedCall};
+use rolecast::{Headers, RoleName};
 use tokio::time::Instant;
 
 use crate::frames::mover::Hold;
@@ -173,6 +173,11 @@ impl Requests {
             return Ok(request.reply(payload).headers(&headers).send()?);
         }
         Ok(request.reply(payload).headers(&headers).await?)
+    }
+
+    pub(crate) fn role_of(&self, number: u64) -> Option<RoleName> {
+        let tables = self.0.lock();
+        Some(tables.open.get(&number)?.call.message().role().base())
     }
 
     /// How many requests wait for an answer.

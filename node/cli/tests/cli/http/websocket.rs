@@ -44,6 +44,25 @@ impl Client {
         client
     }
 
+    /// Begins a call without a body, such as `GET /v1/node`.
+    fn call(&mut self, id: u8, line: &str) {
+        let head = format!("{line}\n\n");
+        let header = [2, 0, 0, 0, id, 0, 0, 0, head.len() as u8];
+        self.write(&frame(BINARY, &[&header, head.as_bytes()].concat()));
+    }
+
+    /// Skips to a message that has this text, and returns what follows it.
+    fn text_after(&mut self, text: &str) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let message = self.payload_of(BINARY);
+            if let Some((_, rest)) = String::from_utf8_lossy(&message).split_once(text) {
+                return rest.to_owned();
+            }
+            assert!(Instant::now() < deadline, "no message has {text}");
+        }
+    }
+
     fn write(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).unwrap();
     }
@@ -251,4 +270,28 @@ fn a_forwarded_session_needs_a_token() {
     client.write(&frame(BINARY, &hello(TOKEN)));
     let answer = String::from_utf8_lossy(&client.payload_of(BINARY)).into_owned();
     assert!(answer.contains("urn:rolecast:unauthorized"), "{answer}");
+}
+
+#[test]
+fn only_a_worker_of_its_queue_stops_a_feed() {
+    let place = Place::new();
+    let tokens = format!(
+        "[bank]\ntoken = '{TOKEN}'\nhold = ['payments']\n[shop]\ntoken = 'fedcba9876543210'"
+    );
+    place.write("tokens", &tokens);
+    let served = Served::start(&place, &["--http-tokens", "tokens"]);
+    let mut worker = Client::greeted(&served);
+    worker.call(1, "POST /v1/queues/payments/work");
+    let credit = [7, 0, 0, 0, 1, 0, 0, 0, 8, 0, 1, 0, 0, 0, 0, 0, 1];
+    worker.write(&frame(BINARY, &credit));
+    let feed = worker.text_after("\"feed\":");
+    let feed = feed.split(',').next().unwrap();
+    let stop = format!("DELETE /v1/feeds/{feed}?after=0");
+
+    let mut other = Client::request(&served, HANDSHAKE).0;
+    other.write(&frame(BINARY, &hello("fedcba9876543210")));
+    other.call(1, &stop);
+    other.text_after("lacks the right to hold payments");
+    worker.call(2, &stop);
+    worker.text_after("204");
 }

@@ -8,7 +8,7 @@ use super::parameters::{
 };
 use crate::api::batches::{EndResults, JobEnds};
 use crate::api::queues::End;
-use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, field, path, query};
+use crate::api::route::{Held, Kind, Need, Parameter, Route, Scope, Success, field, path, query};
 use crate::describe::jobs::{
     JobResult, ListedJobs, Progress, Queue, Queues, TakenJob, TakenJobs, Ticket,
 };
@@ -194,7 +194,7 @@ fn done() -> Route {
         Box::pin(api.end_job(call, End::Done))
     })
     .named("done", "Complete a job with its result")
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Job), Scope::Instance)
     .at_stake(Stake::Outcome)
     .takes([JOB])
     .bytes("The result")
@@ -207,7 +207,7 @@ fn failed() -> Route {
         Box::pin(api.end_job(call, End::Failed))
     })
     .named("failed", "Report that an attempt at a job has failed")
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Job), Scope::Instance)
     .at_stake(Stake::Outcome)
     .takes([JOB, TRACEBACK])
     .bytes("The reason")
@@ -223,7 +223,7 @@ fn reject() -> Route {
         Box::pin(api.end_job(call, End::Reject))
     })
     .named("reject", "Fail a job without a retry")
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Job), Scope::Instance)
     .at_stake(Stake::Outcome)
     .takes([JOB, TRACEBACK])
     .bytes("The reason")
@@ -242,7 +242,7 @@ fn give_job_back() -> Route {
         "giveJobBack",
         "Requeue a job without using up an attempt",
     )
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Job), Scope::Instance)
 .at_stake(Stake::Outcome)
     .takes([
         JOB,
@@ -256,7 +256,7 @@ fn read_part() -> Route {
     Route::get("/v1/jobs/{job}/parts/{part}", |api, call| Box::pin(api.read_part(call)))
         .named("readPart", "Read the next part of a keyed job")
         .details("Each part can be read once, in order. If the response breaks off, the part is incomplete, and the worker should fail the job. This request also counts as a heartbeat for the job.")
-        .access(Need::Nothing, Scope::Instance)
+        .access(Need::Holding(Held::Job), Scope::Instance)
         .without_head()
         .takes([
             JOB,
@@ -276,7 +276,7 @@ fn read_part() -> Route {
 fn alive() -> Route {
     Route::post("/v1/jobs/{job}/alive", |api, call| Box::pin(api.heartbeat(call)))
         .named("alive", "Send a heartbeat for a running job")
-        .access(Need::Nothing, Scope::Instance)
+        .access(Need::Holding(Held::Job), Scope::Instance)
         .takes([
             JOB,
             query("wait", Kind::Duration, "Delay the response this long, at most 60 s. If the job is cancelled or ends meanwhile, the node answers with 404 at once. Keep this time well below the `alive` timeout with which the job was taken").example("0"),
@@ -303,7 +303,7 @@ fn take_many() -> Route {
 fn end_many() -> Route {
     Route::post("/v1/jobs/batch", |api, call| Box::pin(api.end_many(call)))
         .named("endMany", "Report the outcomes of several jobs")
-        .access(Need::Nothing, Scope::Instance)
+        .access(Need::InHandler, Scope::Instance)
         .at_stake(Stake::Outcome)
         .json::<JobEnds>("At most 10,000 jobs, and 16 MiB")
         .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
@@ -326,7 +326,7 @@ fn stop_working() -> Route {
         Box::pin(api.stop_working(call))
     })
     .named("stopWorking", "Requeue the jobs that have not arrived")
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Feed), Scope::Instance)
     .for_frames()
     .takes([
         path("feed", Kind::NUMBER, "`feed` of the event `working`"),

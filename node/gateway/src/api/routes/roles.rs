@@ -7,7 +7,7 @@ use super::parameters::{
     REPLACE, ROLE, TIMEOUT,
 };
 use crate::api::batches::{EndResults, OutgoingMessages, Replies, SendResults};
-use crate::api::route::{Kind, Need, Parameter, Route, Scope, Success, field, path, query};
+use crate::api::route::{Held, Kind, Need, Parameter, Route, Scope, Success, field, path, query};
 use crate::describe::mesh::{Renewal, Role, Roles};
 use crate::describe::sending::{Answers, Reply, SentInOrder, SentToAll, SentToKeepers, SentToOne};
 use crate::frames::mover::Stake;
@@ -184,7 +184,7 @@ fn reply() -> Route {
         Box::pin(api.reply(call))
     })
     .named("reply", "Reply to a request from an event stream")
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Request), Scope::Instance)
     .at_stake(Stake::Work)
     .takes([path(
         "request",
@@ -209,7 +209,7 @@ fn release_claim() -> Route {
         "releaseClaim",
         "Release a unique role, or withdraw the claim to it",
     )
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Claim), Scope::Instance)
     .takes([
         CLAIM,
         query("after", Kind::Pattern("^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$"), "The `id` of the last event that the owner has started to handle. Requests and messages to one holder that came after that event go to the next owner").example("17-1-5"),
@@ -222,7 +222,7 @@ fn renew_claim() -> Route {
     Route::post("/v1/claims/{claim}/renew", |api, call| Box::pin(api.renew_claim(call)))
         .named("renewClaim", "Renew a claim that was made with `renew=true`")
         .details("A client must also renew its claim while it is waiting for the role. The status is 404 if the claim has ended, and 400 if the claim was made without `renew=true`.")
-        .access(Need::Nothing, Scope::Instance)
+        .access(Need::Holding(Held::Claim), Scope::Instance)
         .takes([CLAIM])
         .answers(Success::new(200, "The claim is renewed").json::<Renewal>())
         .fails(&[404])
@@ -236,7 +236,7 @@ fn fetch_payload() -> Route {
         "fetchPayload",
         "Fetch a payload that was too large for its event (once, within 30 s)",
     )
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::Holding(Held::Payload), Scope::Instance)
     .for_visitors()
     .without_head()
     .at_stake(Stake::Work)
@@ -300,7 +300,7 @@ fn reply_many() -> Route {
         Box::pin(api.reply_many(call))
     })
     .named("replyMany", "Reply to several requests")
-    .access(Need::Nothing, Scope::Instance)
+    .access(Need::InHandler, Scope::Instance)
     .json::<Replies>("At most 10,000 replies, and 16 MiB")
     .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
 }

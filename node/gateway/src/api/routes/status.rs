@@ -123,7 +123,7 @@ fn issue_token() -> Route {
     Route::post("/v1/tokens", |api, call| Box::pin(api.issue_token(call)))
         .named("issueToken", "Issue a short-lived token for a visitor's browser")
         .details("The token is valid at every node. The client that asks for the token must itself have every right that the token grants.")
-        .access(Need::Nothing, Scope::Instance)
+        .access(Need::InHandler, Scope::Instance)
         .takes([query("valid_for", Kind::Duration, "How long the token is valid: from 1 s to 24 h, and 10m by default").example("10m")])
         .json::<VisitorRights>("What the visitor may do")
         .answers(Success::new(200, "The token").json::<IssuedToken>())
