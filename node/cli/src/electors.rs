@@ -78,7 +78,15 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
         Some(Action::Resize { mesh, .. } | Action::Recover { mesh, .. }) => mesh,
         None => &args.mesh,
     };
-    let settings = mesh.node.settings(Part::Visitor("electors"), output)?;
+    let deletes = match &args.action {
+        // A smaller group retires the keepers of the seats that it removes.
+        Some(Action::Resize { .. }) => true,
+        Some(Action::Recover { args, .. }) => !args.dry_run,
+        None => false,
+    };
+    let settings = mesh
+        .node
+        .settings(Part::visitor("electors", deletes), output)?;
     let seeds = settings.seeds.clone();
     let mesh_name = settings.mesh_name();
     let on_interrupt = if args.watch {

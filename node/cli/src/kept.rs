@@ -30,7 +30,7 @@ use self::recover::RecoverArgs;
 use self::rewind::RewindArgs;
 pub(crate) use self::sending::{KeepArgs, KeptSend, SendOptions};
 pub(crate) use self::tickets::{ResultArgs, run_result, submit};
-use crate::settings::node_options::NodeOptions;
+use crate::settings::node_options::{NodeOptions, Part};
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
 use crate::terminal::headers::{parse_filter, warn_of_doubtful};
@@ -97,6 +97,28 @@ enum Action {
     },
 }
 
+impl Action {
+    /// Whether it deletes messages, a consumer or its progress, or gives up a keeper's copy of the store.
+    fn deletes(&self) -> bool {
+        match self {
+            Action::Purge(PurgeArgs { dry_run, .. })
+            | Action::Forget(ForgetArgs { dry_run, .. })
+            | Action::Recover(RecoverArgs { dry_run, .. }) => !dry_run,
+            Action::Rewind(args) => args.role.is_some(),
+            Action::Readmit { seat } => seat.is_some(),
+            Action::Read(_)
+            | Action::Last { .. }
+            | Action::Dead(_)
+            | Action::Consumer(_)
+            | Action::Pause(_)
+            | Action::Resume(_)
+            | Action::Retry(_)
+            | Action::Limit(_)
+            | Action::Backup(_) => false,
+        }
+    }
+}
+
 /// Lets the flags for joining stand before or after a subcommand.
 pub(crate) fn for_all_actions(arg: Arg) -> Arg {
     let is_flag = !arg.is_positional();
@@ -121,7 +143,7 @@ pub(crate) fn run(args: KeptArgs, output: &Output) -> Result<(), Failure> {
     warn_of_doubtful(&filter, output);
     visit_named(
         &args.node,
-        "kept",
+        Part::visitor("kept", args.action.as_ref().is_some_and(Action::deletes)),
         args.wait,
         output,
         async |node, mesh| match &args.action {

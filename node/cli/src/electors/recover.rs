@@ -17,7 +17,7 @@ pub(crate) struct RecoverArgs {
     yes: bool,
     /// Only say which electors answer, and what a recovery risks
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 const RISK: &str = "recovering risks two owners of one role, if the missing electors still run beyond a partition or start there with their state directories; every role is granted again, and ordered messages that no holder has taken are lost";

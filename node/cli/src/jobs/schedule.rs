@@ -20,7 +20,7 @@ use serde_json::json;
 
 use super::schedule_table::{describe_one, next_times, render, settings_of, times_of};
 use crate::kept::{failure, for_all_actions, one_role, visit_named};
-use crate::settings::node_options::NodeOptions;
+use crate::settings::node_options::{NodeOptions, Part};
 use crate::terminal::changes::note_changes;
 use crate::terminal::duration::parse_duration;
 use crate::terminal::failure::Failure;
@@ -169,7 +169,9 @@ pub(crate) fn run(args: &ScheduleArgs, output: &Output) -> Result<(), Failure> {
         Action::Run(Named { name }) => run_now(node, name, output).await,
         Action::Remove { name, dry_run } => remove(node, mesh, name, *dry_run, output).await,
     };
-    visit_named(&args.node, "schedule", args.wait, output, work)
+    let deletes = matches!(args.action, Some(Action::Remove { dry_run: false, .. }));
+    let part = Part::visitor("schedule", deletes);
+    visit_named(&args.node, part, args.wait, output, work)
 }
 
 impl SetArgs {

@@ -36,7 +36,7 @@ pub(super) struct PurgeArgs {
     dead: bool,
     /// Only count what would be deleted
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ pub(super) struct ForgetArgs {
     consumer: String,
     /// Only count what the consumer has not finished
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 impl PurgeArgs {

@@ -29,20 +29,24 @@ pub(crate) fn visit(
     output: &Output,
     work: impl AsyncFnOnce(&Node) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    visit_named(options, command, wait, output, async |node, _| {
-        work(node).await
-    })
+    visit_named(
+        options,
+        Part::Visitor(command),
+        wait,
+        output,
+        async |node, _| work(node).await,
+    )
 }
 
 /// Does what [`visit`] does, and also gives the work the name of the mesh.
 pub(crate) fn visit_named(
     options: &NodeOptions,
-    command: &'static str,
+    part: Part,
     wait: Duration,
     output: &Output,
     work: impl AsyncFnOnce(&Node, &str) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let settings = options.settings(Part::Visitor(command), output)?;
+    let settings = options.settings(part, output)?;
     let mesh = settings.mesh_name();
     session::visit(settings, output, async |node, seeds| {
         find_keepers(node, seeds, wait).await?;

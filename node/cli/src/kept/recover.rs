@@ -18,7 +18,7 @@ use crate::terminal::output::Output;
 pub(super) struct RecoverArgs {
     /// Only report what would be kept and what may be lost
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Skip the confirmation prompt. A script needs this to recover a store that works
     #[arg(long, short)]
     yes: bool,

@@ -15,7 +15,7 @@ use crate::terminal::output::Output;
 pub(super) struct RewindArgs {
     /// The role
     #[arg(value_parser = one_role, requires_all = ["consumer", "start"])]
-    role: Option<RoleName>,
+    pub(super) role: Option<RoleName>,
     /// The consumer's name, as given to --as. A consumer without a name is called default
     consumer: Option<String>,
     /// Go back to this position. 1 means all stored messages

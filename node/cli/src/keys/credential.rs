@@ -229,7 +229,9 @@ fn revoke(
             )
         }
     };
-    let settings = mesh.node.settings(Part::Visitor("credential"), output)?;
+    let settings = mesh
+        .node
+        .settings(Part::visitor("credential", !is_dry_run), output)?;
     let trust = settings.trust.clone();
     let mesh_name = settings.mesh_name();
     visit(settings, output, async |node, seeds| {

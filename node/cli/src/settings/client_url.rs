@@ -9,15 +9,18 @@ use std::time::Duration;
 use rolecast_host::control::{self, HttpPlaces};
 use tokio::net::lookup_host;
 use tokio::runtime::Builder;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use crate::settings::url::parse_url;
+use crate::terminal::failure::Failure;
 use crate::terminal::human;
 use crate::terminal::output::Output;
 
 pub(crate) const URL_VARIABLE: &str = "ROLECAST_URL";
 /// How long the daemon and the name service together may delay a command.
 const COMPARED_WITHIN: Duration = Duration::from_secs(3);
+/// A command that deletes cannot go on without the answer, so it waits longer.
+const COMPARED_BEFORE_DELETING_WITHIN: Duration = Duration::from_secs(30);
 
 /// The host and the port of a URL.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,34 +31,46 @@ struct Authority {
 
 /// Warns if none of the variable's URLs seems to lead into the mesh of the daemon at this socket. Blocks.
 pub(crate) fn warn_if_elsewhere(socket: &Path, output: &Output) {
-    let urls = std::env::var(URL_VARIABLE).unwrap_or_default();
-    let wanted = Vec::from_iter(urls.split(',').filter_map(Authority::parse));
-    if wanted.is_empty() {
-        return;
-    }
-    // The command's own runtime reports such a failure.
-    let Ok(runtime) = Builder::new_current_thread().enable_all().build() else {
-        return;
-    };
-    let mut is_elsewhere = false;
-    let compare = async {
-        // A daemon that is down is reported later.
-        if let Ok(places) = control::http_places(socket).await {
-            // It stays so if the name service does not answer in time.
-            is_elsewhere = true;
-            is_elsewhere = !is_any_among(&wanted, &places).await;
-        }
-    };
-    runtime.block_on(async { timeout(COMPARED_WITHIN, compare).await.ok() });
-    runtime.shutdown_background();
-    if is_elsewhere {
-        let Authority { host, port } = &wanted[0];
+    // A daemon that is down is reported later.
+    if let Ok(Some(place)) = other_mesh(socket, COMPARED_WITHIN) {
         output.warn(format_args!(
-            "{URL_VARIABLE} points to port {port} of {}, but this command ignores it, and uses the daemon at {}; for another mesh, pass --seed and --secret-file",
-            human::text(host),
+            "{URL_VARIABLE} points to {place}, but this command ignores it, and uses the daemon at {}; for another mesh, pass --seed and --secret-file",
             socket.display()
         ));
     }
+}
+
+/// Fails unless the variable has no URL, or one that leads into the mesh of the daemon at this socket. Blocks.
+pub(crate) fn refuse_if_elsewhere(socket: &Path) -> Result<(), Failure> {
+    let other = other_mesh(socket, COMPARED_BEFORE_DELETING_WITHIN);
+    match other.map_err(|why| Failure::failed(human::text(&why)))? {
+        None => Ok(()),
+        Some(place) => Err(Failure::usage(format!(
+            "{URL_VARIABLE} points to {place}, but this command would delete in the mesh of the daemon at {}, so it has done nothing: name the mesh with --seed and --secret-file, or unset {URL_VARIABLE}",
+            socket.display()
+        ))),
+    }
+}
+
+/// Where the variable points, if that is not known to be in the daemon's mesh. Fails if the daemon does not answer.
+fn other_mesh(socket: &Path, within: Duration) -> Result<Option<String>, String> {
+    let urls = std::env::var(URL_VARIABLE).unwrap_or_default();
+    let wanted = Vec::from_iter(urls.split(',').filter_map(Authority::parse));
+    let Some(Authority { host, port }) = wanted.first() else {
+        return Ok(None);
+    };
+    let runtime = Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| format!("the runtime cannot be started: {error}"))?;
+    let is_among = runtime.block_on(async {
+        let deadline = Instant::now() + within;
+        let silent = |_| format!("the daemon at {} does not answer", socket.display());
+        let places = timeout_at(deadline, control::http_places(socket)).await;
+        let places = places.map_err(silent)??;
+        // A name that the name service does not resolve in time counts as another mesh.
+        Ok(timeout_at(deadline, is_any_among(&wanted, &places)).await == Ok(true))
+    });
+    runtime.shutdown_background();
+    is_among.map(|is_among| (!is_among).then(|| format!("port {port} of {}", human::text(host))))
 }
 
 async fn is_any_among(wanted: &[Authority], places: &HttpPlaces) -> bool {

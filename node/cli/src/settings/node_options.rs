@@ -99,6 +99,19 @@ pub(crate) enum Part {
     Companion(&'static str),
     /// As a companion, and of no use without a mesh to join.
     Visitor(&'static str),
+    /// A visitor that deletes something for good, and so must be sure of its mesh.
+    Deleter(&'static str),
+}
+
+impl Part {
+    /// The part of a command of which only some actions delete.
+    pub(crate) fn visitor(command: &'static str, deletes: bool) -> Self {
+        if deletes {
+            Part::Deleter(command)
+        } else {
+            Part::Visitor(command)
+        }
+    }
 }
 
 /// A node that can be started.
@@ -172,7 +185,10 @@ impl NodeOptions {
             return self.settings_with(file, part, |name| std::env::var(name).ok(), output);
         };
         if self.config.is_none() {
-            client_url::warn_if_elsewhere(&socket, output);
+            match part {
+                Part::Deleter(_) => client_url::refuse_if_elsewhere(&socket)?,
+                _ => client_url::warn_if_elsewhere(&socket, output),
+            }
         }
         let seeds = vec![format!("the daemon at {}", socket.display())];
         let trust = if self.certificates.is_any() {
@@ -371,7 +387,9 @@ impl NodeOptions {
         }
         let has_credential = self.credential.is_some()
             || variable(CREDENTIAL_FILE_VARIABLE).is_some_and(|value| !value.is_empty());
-        if seeds.is_empty() && (has_credential || matches!(part, Part::Visitor(_))) {
+        if seeds.is_empty()
+            && (has_credential || matches!(part, Part::Visitor(_) | Part::Deleter(_)))
+        {
             let ignored = match variable(URL_VARIABLE) {
                 Some(url) if !url.is_empty() => format!("; only the clients use {URL_VARIABLE}"),
                 _ => String::new(),
@@ -387,13 +405,15 @@ impl NodeOptions {
     fn own_description(&self, file: ConfigFile, part: Part) -> ConfigFile {
         let file = match part {
             Part::Daemon => file,
-            Part::Companion(command) | Part::Visitor(command) => ConfigFile {
-                service: Some(format!("rolecast-{command}")),
-                site: file.site,
-                host: file.host,
-                profile: file.profile,
-                ..ConfigFile::default()
-            },
+            Part::Companion(command) | Part::Visitor(command) | Part::Deleter(command) => {
+                ConfigFile {
+                    service: Some(format!("rolecast-{command}")),
+                    site: file.site,
+                    host: file.host,
+                    profile: file.profile,
+                    ..ConfigFile::default()
+                }
+            }
         };
         let mut labels = file.labels;
         labels.extend(self.labels.iter().cloned());

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use rolecast_test_support::eventually;
+use rolecast_test_support::{eventually, run};
 use serde_json::{Value, json};
 
 use crate::machine::Machine;
@@ -127,10 +127,42 @@ fn a_url_of_another_mesh_is_warned_of() {
         let ended = machine.shell(&format!("export ROLECAST_URL={url}; rolecast {line}"));
         ended.stderr.contains("ROLECAST_URL points to")
     };
-    for line in ["kept purge orders", "programs"] {
+    for line in ["kept purge orders --dry-run", "programs"] {
         eventually("a warning", || warns(&format!("http://{other}"), line));
         assert!(!warns(&machine.page, line), "{line}");
     }
     let named = format!("members --seed {} --secret-file mesh.secret", machine.addr);
     assert!(!warns(&format!("http://{other}"), &named));
+}
+
+#[test]
+fn nothing_is_deleted_while_the_url_names_another_mesh() {
+    let machine = Machine::with_store();
+    machine.shell("rolecast send orders x --keep 1h");
+    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let other = format!("http://{}", other.local_addr().unwrap());
+    for line in [
+        "kept purge orders",
+        "kept forget orders billing",
+        "kept rewind orders billing --from 1",
+        "kept recover --yes",
+        "kept readmit 1",
+        "schedule remove nightly",
+        "credential revoke ababababababababababab00ffffffff",
+        "electors resize 1",
+        "electors recover --yes",
+    ] {
+        let mut command = machine.command(&Vec::from_iter(line.split(' ')));
+        command.env("ROLECAST_URL", &other);
+        run(command, "").assert_error(2, &["ROLECAST_URL points to", "has done nothing"]);
+    }
+    let purge = |url: &str, flags: &str| {
+        let line = format!("export ROLECAST_URL={url}; rolecast kept purge orders {flags}");
+        machine.shell(&line).stdout
+    };
+    assert_eq!(purge(&machine.page, ""), "purged 1 message of orders\n");
+    assert_eq!(
+        purge(&other, "--config node.toml"),
+        "purged 0 messages of orders\n"
+    );
 }
