@@ -25,7 +25,6 @@ use crate::host::{dev, start_check};
 use crate::mesh::mesh_log::{MeshLog, registrations};
 use crate::mesh::session::{OnInterrupt, with_node};
 use crate::messaging::listen::take_up;
-use crate::receiving::answerer::Answerer;
 use crate::receiving::arrivals::{Arrivals, batches};
 use crate::receiving::subscriptions::{narrowest_first, parse_roles, warn_of_foreign_wildcards};
 use crate::settings::daemon_config::DaemonConfig;
@@ -252,7 +251,7 @@ pub(crate) fn run_plan(
         }
         // Some may have been found while the node took up its roles, or before it was watched.
         log.begin(node.members().await)?;
-        let arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(&roles);
+        let arrivals = Arrivals::new(output, None).with_roles(&roles);
         let ended = tokio::select! {
             biased;
             // Once the output is closed, further messages would be acknowledged without being shown.
@@ -364,7 +363,7 @@ async fn show_messages(
     output: &Output,
 ) -> Result<(), Failure> {
     let output = &output.paced();
-    let mut arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(roles);
+    let mut arrivals = Arrivals::new(output, None).with_roles(roles);
     let mut batches = batches(inboxes);
     loop {
         output.caught_up().await?;
@@ -502,7 +501,7 @@ const EXAMPLES: &str = "Examples:
   # Before a restart, find out whether it would start with that file
   rolecast node --config node.toml --check
 
-The node prints the messages sent to its roles, and refuses requests.
+The node prints the messages sent to its roles, and leaves requests to the other holders.
 SIGHUP stops it if it runs in a terminal, and otherwise acts like `rolecast reload`.
 For local development, `rolecast dev` starts a node that needs no setup.
 

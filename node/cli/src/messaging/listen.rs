@@ -97,11 +97,11 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     let has_pattern = roles.iter().any(RoleName::is_pattern);
     let alone = settings.seeds.is_empty();
     let answerer = match (args.reply, args.reply_with) {
-        (Some(text), _) => Answerer::text(text, output),
-        (None, Some(command)) => Answerer::command(command, output),
-        (None, None) => Answerer::refuse(output),
+        (Some(text), _) => Some(Answerer::text(text, output)),
+        (None, Some(command)) => Some(Answerer::command(command, output)),
+        (None, None) => None,
     };
-    let answerer = answerer.with_headers(reply_headers);
+    let answerer = answerer.map(|answerer| answerer.with_headers(reply_headers));
     with_node(settings, OnInterrupt::Done, output, async |node, _| {
         let mut events = node.watch();
         let mut obstacles = Obstacles::default();
@@ -369,6 +369,7 @@ const EXAMPLES: &str = "Examples:
 
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
+Without --reply or --reply-with, requests are not shown, and go to the role's other holders.
 A pattern receives multicasts and ordered messages, but no requests or anycasts.
 With --kept, a message is acknowledged once it is printed. To acknowledge only after a command succeeds, use `rolecast work --kept`.
 

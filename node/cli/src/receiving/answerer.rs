@@ -1,4 +1,4 @@
-//! How requests are answered: with a fixed text, by a command, or not at all.
+//! How requests are answered: with a fixed text, or by a command.
 
 use std::sync::Arc;
 
@@ -21,8 +21,6 @@ pub(crate) struct Answerer {
 /// Where the answer comes from.
 #[derive(Clone)]
 enum AnswerSource {
-    /// There is none: the request is refused.
-    Refusal,
     /// Always this text.
     Text(Bytes),
     /// What this command line makes of the request.
@@ -37,11 +35,6 @@ struct CommandLine {
 }
 
 impl Answerer {
-    /// Refuses every request.
-    pub(crate) fn refuse(output: &Output) -> Self {
-        Answerer::new(AnswerSource::Refusal, output)
-    }
-
     /// Answers with a text.
     pub(crate) fn text(text: String, output: &Output) -> Self {
         Answerer::new(AnswerSource::Text(text.into()), output)
@@ -73,7 +66,6 @@ impl Answerer {
     /// Answers one request; waits while far too many wait for a command to end.
     pub(crate) async fn answer(&self, request: Request) {
         match &self.source {
-            AnswerSource::Refusal => {}
             AnswerSource::Text(text) => {
                 // The caller may be gone, and then needs no answer.
                 let _ = request

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use futures_util::future::{FutureExt as _, TryFutureExt as _};
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, select_all, unfold};
+use rolecast::internal::RelayedCall;
 use rolecast::{
     Bytes, ClosedReason, Filter, Gap, Headers, Inbox, InboxItem, LargeMessage, Message, NodeId,
     PayloadError, Responder, RoleName,
@@ -75,7 +76,8 @@ async fn next_batch(inbox: &mut Inbox) -> Vec<InboxItem> {
 /// Shows what arrives, and has requests answered.
 pub(crate) struct Arrivals<'a> {
     output: &'a Output,
-    answerer: Answerer,
+    /// Without one, requests are left to the other holders.
+    answerer: Option<Answerer>,
     /// What is shown next.
     lines: ArrivalLines,
     larges: Larges,
@@ -113,7 +115,7 @@ pub(crate) enum Placed {
 
 impl<'a> Arrivals<'a> {
     /// Shows everything on this output.
-    pub(crate) fn new(output: &'a Output, answerer: Answerer) -> Self {
+    pub(crate) fn new(output: &'a Output, answerer: Option<Answerer>) -> Self {
         Arrivals {
             output,
             answerer,
@@ -296,6 +298,9 @@ impl<'a> Arrivals<'a> {
                     // The library warns of a payload that is dropped without any read.
                     let _ = large.into_reader().chunk().now_or_never();
                 }
+                InboxItem::Message(message) if message.is_request() && self.answerer.is_none() => {
+                    RelayedCall::from(message).hand_back();
+                }
                 _ if !is_shown => {}
                 InboxItem::Message(message) => {
                     self.take_message(unix_ms, &message)?;
@@ -373,7 +378,9 @@ impl<'a> Arrivals<'a> {
         let role = request.role().clone();
         let origin = request.origin();
         let headers = request.headers().clone();
-        if let (payload, Some(responder)) = request.into_parts() {
+        if let (payload, Some(responder)) = request.into_parts()
+            && let Some(answerer) = &self.answerer
+        {
             let request = Request {
                 fence: self.fences.get(&role).copied(),
                 role,
@@ -382,7 +389,7 @@ impl<'a> Arrivals<'a> {
                 headers,
                 responder,
             };
-            self.answerer.answer(request).await;
+            answerer.answer(request).await;
         }
     }
 }

@@ -75,3 +75,22 @@ fn holders_are_chosen_by_place_service_and_key() {
         try_send(&format!("cache/messages?{query}")).is_problem(400, "malformed", false);
     }
 }
+
+#[test]
+fn a_command_that_cannot_reply_leaves_the_requests_to_the_service() {
+    let place = Place::new();
+    let served = Served::start(&place, &["--role", "prices"]);
+    let _service = place.start_listener(&served.addr(), &["prices", "--reply", "80"]);
+    let watcher = place.start_listener(&served.addr(), &["prices"]);
+    eventually("all three hold the role", || {
+        served.json("v1/roles/prices")["holders"][2].is_string()
+    });
+    for key in 0..6 {
+        for query in [String::new(), format!("&sticky={key}")] {
+            let path = format!("v1/roles/prices/requests?timeout=50{query}");
+            assert_eq!(served.post(&path, "shoes"), "80");
+        }
+    }
+    served.post("v1/roles/prices/messages", "a multicast");
+    assert_eq!(watcher.event("message")["payload"], "a multicast");
+}
