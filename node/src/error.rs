@@ -133,6 +133,15 @@ pub enum StartError {
         /// The underlying I/O error, if any.
         source: Option<io::Error>,
     },
+    /// A running node uses the same state directory, or the same key file of a certificate.
+    #[error(
+        "{} is in use by another node: stop that node, or give this one its own state directory or key",
+        path.display()
+    )]
+    InUse {
+        /// The directory or the file.
+        path: PathBuf,
+    },
     /// The directory for kept messages cannot be used.
     #[error("cannot keep messages in {}: {problem}", path.display())]
     Store {

@@ -14,7 +14,7 @@
 //! | `attach.rs`, `behind.rs`, `restrictions.rs` | joining through a daemon: the connection, the one link, and restrictions |
 //! | `trust.rs`, `revoking.rs` | reading secrets, certificates and credentials again, and revoking credentials |
 //! | `own_address.rs`, `seeds.rs`, `resolve.rs` | the addresses to listen at, to advertise and to dial |
-//! | `state_dir.rs` | the key and the epoch on disk |
+//! | `state_dir.rs`, `identity_lock.rs` | the key and the epoch on disk, and the lock that keeps other nodes from using them |
 //! | `surroundings.rs`, `simulation.rs` | what a node takes from the operating system, or from a simulation |
 
 #[cfg(unix)]
@@ -23,6 +23,7 @@ pub(crate) mod behind;
 pub(crate) mod builder;
 pub(crate) mod describe;
 pub(crate) mod driver;
+pub(crate) mod identity_lock;
 pub(crate) mod joining;
 pub(crate) mod layer;
 pub(crate) mod members;

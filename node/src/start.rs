@@ -27,6 +27,7 @@ use crate::kept::{self, Keepers, OpenStore};
 use crate::node::attach::{Attachment, Credentials};
 use crate::node::builder::NodeBuilder;
 use crate::node::driver::{Driver, Network};
+use crate::node::identity_lock::IdentityLock;
 use crate::node::joining::JoinState;
 use crate::node::layer::{Core, Layers};
 use crate::node::own_address::OwnAddress;
@@ -119,18 +120,21 @@ fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, Start
 /// Starts the node in the current runtime.
 ///
 /// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
-/// A step that can be refused has its counterpart in [`check`].
+/// A step that can be refused has its counterpart in [`check`], except for the lock, which the running incarnation holds.
 async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
     let is_seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
     let mut surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();
+    let state_dir = surroundings.state_dir(builder.state_dir.clone());
+    let key_file = builder.trust.key_file();
+    let key_file = key_file.filter(|_| !surroundings.are_simulated());
+    let lock = IdentityLock::take(state_dir.clone(), key_file).await?;
     #[cfg(unix)]
     let attachment = attach(&mut builder, &mut surroundings).await?;
     let (own, mut seeds) = look_up_names(&mut builder, surroundings.resolver.clone()).await?;
     let listen = own.listen(&seeds);
     let source = std::mem::replace(&mut builder.trust, TrustSource::None);
-    let state_dir = surroundings.state_dir(builder.state_dir.clone());
     let (state, own_trust) = identity(source, state_dir, surroundings.key()).await?;
     let trust = own_trust.trust.clone();
     let id = trust.node_id();
@@ -218,7 +222,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         has_fixed_port,
         witnessed,
     };
-    Driver::new(Arc::clone(&shared), engine, clock, network, state).spawn();
+    Driver::new(Arc::clone(&shared), engine, clock, network, state, lock).spawn();
     tokio::spawn(boxed(seeds.follow(Arc::clone(&shared), seed)));
     let span = tracing::error_span!("node", %id);
     let agent = Agent::new(&Core::new(&shared), agent_commands);

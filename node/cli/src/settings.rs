@@ -11,7 +11,6 @@ pub(crate) mod http;
 pub(crate) mod http_tokens;
 pub(crate) mod memory_limit;
 pub(crate) mod node_options;
-pub(crate) mod own_key;
 pub(crate) mod secret_source;
 pub(crate) mod store_options;
 pub(crate) mod trust;

@@ -180,6 +180,9 @@ impl NodeBuilder {
     /// A node that restarts with the same directory is the same node with a higher epoch.
     /// Without a directory, every start creates a different node.
     ///
+    /// The node locks the directory until it is closed.
+    /// The start of another node with the same directory waits up to four seconds for that, and then fails with [`StartError::InUse`](crate::StartError::InUse).
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

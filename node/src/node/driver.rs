@@ -83,6 +83,7 @@ use crate::node::driver::opening::Blocked;
 use crate::node::driver::shutdown::Phase;
 use crate::node::driver::stuck::StuckReports;
 use crate::node::driver::work::WorkCount;
+use crate::node::identity_lock::IdentityLock;
 use crate::node::members::WatchQueue;
 use crate::node::shared::{Shared, Work};
 use crate::node::simulation::Sight;
@@ -103,6 +104,8 @@ pub(crate) struct Driver {
     events: Events,
     has_fixed_port: bool,
     state: Option<StateDir>,
+    /// `None` once the node is closed.
+    identity_lock: Option<IdentityLock>,
     /// Tasks that write revocations and the epochs of later incarnations to the state directory.
     epoch_writes: JoinSet<()>,
     links: BTreeMap<LinkId, Link>,
@@ -167,6 +170,7 @@ impl Driver {
         clock: Clock,
         mut network: Network,
         state: Option<StateDir>,
+        identity_lock: IdentityLock,
     ) -> Self {
         let now = clock.now();
         let everyone = engine
@@ -188,6 +192,7 @@ impl Driver {
             events: network.events,
             has_fixed_port: network.has_fixed_port,
             state,
+            identity_lock: Some(identity_lock),
             epoch_writes: JoinSet::new(),
             links: BTreeMap::new(),
             inboxes: Inboxes::new(everyone),

@@ -48,6 +48,11 @@ impl StateDir {
         }
     }
 
+    /// Opens the file that a running node locks. It is private, because any user who can open it can lock it.
+    pub(crate) fn open_lock_file(&self) -> io::Result<File> {
+        create_private(&self.file(LOCK_FILE))
+    }
+
     /// The node's key, made on the first call.
     pub(crate) fn key(&self) -> Result<NodeKey, StartError> {
         if let Some(key) = self.stored_key()? {
@@ -286,6 +291,7 @@ fn sync_directory(_: &Path) -> io::Result<()> {
 /// If the clock is behind the stored epoch, the next epoch is at most this much above it.
 const EPOCH_STEP_MS_MAX: u64 = 1_000;
 const KEY_FILE: &str = "node.key";
+const LOCK_FILE: &str = "node.lock";
 const REVOKED_FILE: &str = "revoked";
 const REVOKED_HEADER: &str = "rolecast revoked 1\n";
 const EPOCH_FILE: &str = "epoch";

@@ -132,6 +132,14 @@ impl TrustSource {
         }
     }
 
+    /// The file with the key of the node's certificate.
+    pub(crate) fn key_file(&self) -> Option<PathBuf> {
+        match self {
+            TrustSource::Files { key, .. } => Some(key.clone()),
+            _ => None,
+        }
+    }
+
     fn read(&self) -> Result<Vec<String>, StartError> {
         self.files().into_iter().map(read).collect()
     }

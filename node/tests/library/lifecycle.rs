@@ -273,21 +273,65 @@ async fn a_node_with_a_state_directory_is_the_same_node_in_a_later_incarnation()
 }
 
 #[tokio::test]
+async fn a_state_directory_and_a_key_file_serve_one_running_node() {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name| folder.path().join(name);
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca_key = KeyPair::generate().unwrap();
+    std::fs::write(path("ca.pem"), ca.self_signed(&ca_key).unwrap().pem()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let chain = CertificateParams::default().signed_by(&key, &Issuer::new(ca, ca_key));
+    std::fs::write(path("node.pem"), chain.unwrap().pem()).unwrap();
+    std::fs::write(path("node.key"), key.serialize_pem()).unwrap();
+
+    let secret = MeshSecret::generate();
+    let with_directory = || builder(&secret).state_dir(path("state"));
+    let with_key_file = || {
+        let builder = rolecast::Node::builder().listen("127.0.0.1:0");
+        builder.certificate_files(path("ca.pem"), path("node.pem"), path("node.key"))
+    };
+    within(async {
+        tokio::join!(
+            assert_exclusive(with_directory, path("state")),
+            assert_exclusive(with_key_file, path("node.key")),
+        );
+    })
+    .await;
+}
+
+/// Asserts that of two such nodes only one starts, and that a third waits for its shutdown.
+async fn assert_exclusive(builder: impl Fn() -> rolecast::NodeBuilder, locked: std::path::PathBuf) {
+    let (running, refusal) = match tokio::join!(builder().start(), builder().start()) {
+        (Ok(node), Err(error)) | (Err(error), Ok(node)) => (node, error),
+        both => panic!("{both:?}"),
+    };
+    let names_path = matches!(&refusal, rolecast::StartError::InUse { path } if *path == locked);
+    assert!(names_path, "{refusal}");
+    let (next, _) = tokio::join!(builder().start(), running.shutdown());
+    assert_eq!(next.unwrap().id(), running.id());
+}
+
+#[tokio::test]
 async fn a_node_whose_key_is_used_by_a_later_process_stops_and_says_so() {
     within(async {
         let secret = MeshSecret::generate();
-        let state = tempfile::tempdir().expect("a temporary directory");
+        let original = tempfile::tempdir().expect("a temporary directory");
+        let copy = tempfile::tempdir().expect("a temporary directory");
         let other = builder(&secret).start().await.expect("it starts");
-        let start = || {
-            builder(&secret)
-                .seeds([other.addr()])
-                .state_dir(state.path())
-                .start()
+        let start = |state: &tempfile::TempDir| {
+            let builder = builder(&secret).seeds([other.addr()]);
+            builder.state_dir(state.path()).start()
         };
-        let first = start().await.expect("it starts");
+        let first = start(&original).await.expect("it starts");
         let mut inbox = first.register("db").await.expect("the role is free");
         other.wait_for("db", 1).await.expect("it is not closed");
-        let second = start().await.expect("nothing keeps it from starting");
+        for file in ["epoch", "node.key"] {
+            std::fs::copy(original.path().join(file), copy.path().join(file)).expect("is there");
+        }
+        let second = start(&copy).await.expect("nothing keeps it from starting");
         let reason = first.closed().await;
         assert_eq!(
             reason,

@@ -75,7 +75,7 @@ fn run_session(
     in_runtime(async {
         let mut interrupt = Interrupt::install()?;
         tokio::spawn(orphans::collect());
-        let (node, _own_key) = tokio::select! {
+        let node = tokio::select! {
             biased;
             started = settings.start() => started?,
             () = interrupt.wait() => {

@@ -15,7 +15,6 @@ use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::ElectorNumber;
 use crate::settings::http::HttpOptions;
 use crate::settings::memory_limit;
-use crate::settings::own_key::OwnKey;
 use crate::settings::secret_source::{SECRET_FILE_VARIABLE, SECRET_VARIABLE};
 use crate::settings::store_options::StoreOptions;
 use crate::settings::trust::CREDENTIAL_FILE_VARIABLE;
@@ -133,8 +132,6 @@ pub(crate) struct Settings {
     pub(crate) store: StoreOptions,
     /// How it serves HTTP, as the configuration file says.
     pub(crate) http: HttpOptions,
-    /// Where its key lies, if it has one that lasts.
-    key: Option<PathBuf>,
     profile: MeshProfile,
     /// Whether the configuration file describes a daemon.
     has_socket: bool,
@@ -310,12 +307,6 @@ impl NodeOptions {
             check_address("--advertise", &advertise)?;
             builder = builder.advertise(advertise);
         }
-        let certificate = match &trust {
-            Trust::Certificates { key, .. } => Some(key.clone()),
-            Trust::Secret(_) | Trust::Credential(_) | Trust::Daemon(_) => None,
-        };
-        // A process that may not read the key cannot lock it either.
-        let key = certificate.or_else(|| Some(own.state_dir.as_ref()?.join("node.key")));
         if let Some(state_dir) = own.state_dir {
             builder = builder.state_dir(state_dir);
         }
@@ -332,7 +323,6 @@ impl NodeOptions {
             elector: own.elector,
             store,
             http,
-            key,
             profile,
             has_socket,
         })
@@ -469,18 +459,11 @@ impl Settings {
         checked.map_err(|error| start_failure(&error))
     }
 
-    /// Starts the node; no other command takes its key as long as the second is kept.
-    pub(crate) async fn start(mut self) -> Result<(Node, Option<OwnKey>), Failure> {
-        let key = self.key.take();
-        let mut own = take(key.as_deref()).await?;
+    /// Starts the node.
+    pub(crate) async fn start(self) -> Result<Node, Failure> {
         // Threads that share a node's tasks wake each other for every packet.
         let node = self.into_builder().own_thread().start().await;
-        let node = node.map_err(|error| start_failure(&error))?;
-        if own.is_none() {
-            // It has just been made.
-            own = take(key.as_deref()).await?;
-        }
-        Ok((node, own))
+        node.map_err(|error| start_failure(&error))
     }
 
     fn into_builder(self) -> NodeBuilder {
@@ -546,13 +529,6 @@ fn default_address(seeds: &[String]) -> &'static str {
         "[::]:7400"
     } else {
         "0.0.0.0:7400"
-    }
-}
-
-async fn take(key: Option<&Path>) -> Result<Option<OwnKey>, Failure> {
-    match key {
-        Some(key) => OwnKey::take(key).await,
-        None => Ok(None),
     }
 }
 

@@ -401,7 +401,7 @@ fn no_process_takes_the_key_of_a_running_node() {
     node.event("started");
     place
         .visit(&seed, &["members", "--state-dir", "state"])
-        .assert_error(2, &["another process uses the key in state/node.key"]);
+        .assert_error(2, &["state is in use by another node"]);
     node.signal(Signal::SIGTERM);
     assert_eq!(node.wait(), Some(0));
     let after = place.visit(&seed, &["members", "--state-dir", "state"]);

@@ -313,6 +313,8 @@ impl Driver {
     /// Fails pending operations, and ends every inbox and watcher.
     pub(super) fn close_everything(&mut self, reason: ClosedReason) {
         self.refuse_everything(reason);
+        // A program may start the next incarnation as soon as it sees that this one is closed.
+        self.identity_lock = None;
         self.shared.close();
         self.sealed = Sealed::default();
         self.inboxes.close(reason);
