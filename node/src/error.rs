@@ -311,7 +311,7 @@ pub enum ReplyError {
         /// The bound.
         max: usize,
     },
-    /// The value cannot be encoded.
+    /// The value cannot be encoded with postcard.
     #[error("the value cannot be encoded: {0}")]
     Encode(postcard::Error),
     /// The value cannot be written as JSON, for this reason.
@@ -381,4 +381,4 @@ fn refusal_text(refusal: Refusal) -> &'static str {
 /// How deeply a value in postcard may nest. Each struct, collection, `Some` and enum variant with data is a level.
 pub(crate) const DEPTH_MAX: usize = 256;
 const SKIPPED_FIELD: &str =
-    "which postcard cannot express: remove `skip_serializing_if`, or send JSON with `.json()`";
+    "which postcard cannot express: remove `skip_serializing_if`, or send JSON instead";

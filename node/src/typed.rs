@@ -1,4 +1,4 @@
-//! Channels, inboxes and queues of values instead of bytes, encoded with postcard or as JSON.
+//! Channels, inboxes and queues of values instead of bytes, encoded as JSON or with postcard.
 //!
 //! This file has the entry points on [`Node`], and `encoding.rs` the codecs.
 //! `channel.rs`, `request.rs`, `inbox.rs`, `subscription.rs` and `queue.rs` each wrap the untyped API of the same name.
@@ -30,7 +30,7 @@ pub use request::{
 pub use subscription::{TypedLoss, TypedSubscription};
 
 impl Node {
-    /// A handle to send values of type `T` to a role.
+    /// A handle to send values of type `T` to a role, as JSON unless you choose [`TypedChannel::postcard`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -56,12 +56,12 @@ impl Node {
     pub fn channel_of<T: Serialize>(&self, role: impl AsRef<str>) -> TypedChannel<T> {
         TypedChannel {
             channel: self.channel(role),
-            encoding: Encoding::Postcard,
+            encoding: Encoding::Json,
             marker: PhantomData,
         }
     }
 
-    /// A handle on a queue whose jobs are values of type `T`.
+    /// A handle on a queue whose jobs are values of type `T`, as JSON unless you choose [`TypedQueue::postcard`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -92,7 +92,7 @@ impl Node {
     pub fn queue_of<T: Serialize>(&self, name: impl AsRef<str>) -> TypedQueue<T> {
         TypedQueue {
             queue: self.queue(name),
-            encoding: Encoding::Postcard,
+            encoding: Encoding::Json,
             marker: PhantomData,
         }
     }

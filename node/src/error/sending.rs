@@ -201,7 +201,7 @@ pub enum NotSent {
         /// The bound.
         max: usize,
     },
-    /// The value cannot be encoded.
+    /// The value cannot be encoded with postcard.
     #[error("the value cannot be encoded: {0}")]
     Encode(postcard::Error),
     /// The value cannot be written as JSON, for this reason.

@@ -24,13 +24,23 @@ pub struct TypedChannel<T> {
 }
 
 impl<T: Serialize> TypedChannel<T> {
-    /// Encodes values and replies as JSON, which programs in any language can read and write.
+    /// Encodes values and replies as JSON, which is the default.
     ///
-    /// Its messages have the header `content-type: application/json`. The receivers need [`TypedInbox::json`](crate::TypedInbox::json).
-    #[cfg(feature = "json")]
+    /// JSON has the names of the fields, and programs in any language can read it. The messages have the header `content-type: application/json`.
+    /// A value that JSON cannot hold, such as NaN, fails with [`NotSent::EncodeJson`].
     #[must_use]
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;
+        self
+    }
+
+    /// Encodes values and replies with [postcard](https://docs.rs/postcard), which is more compact than JSON.
+    ///
+    /// Postcard has no field names, so the receivers need exactly the same type, with its fields in the same order.
+    /// The messages have the header `content-type: application/x-postcard`, which typed receivers follow.
+    #[must_use]
+    pub fn postcard(mut self) -> Self {
+        self.encoding = Encoding::Postcard;
         self
     }
 
@@ -93,7 +103,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// Cancel safe: if it is dropped before it resolved, nothing was sent. A payload above 64 KiB is cut short, unless its last chunk has left.
     ///
     /// # Errors
-    /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    /// As [`Channel::multicast`], and [`NotSent::EncodeJson`] or [`NotSent::Encode`] if the value cannot be encoded.
     pub fn multicast(&self, value: &T) -> Multicast<'_> {
         Multicast::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers())
     }
@@ -102,7 +112,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// Cancel safe, as [`TypedChannel::multicast`].
     ///
     /// # Errors
-    /// As [`Channel::publish`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    /// As [`Channel::publish`], and [`NotSent::EncodeJson`] or [`NotSent::Encode`] if the value cannot be encoded.
     pub fn publish(&self, value: &T) -> Multicast<'_> {
         self.multicast(value).published()
     }
@@ -111,7 +121,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
     ///
     /// # Errors
-    /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    /// As [`Channel::anycast`], and [`NotSent::EncodeJson`] or [`NotSent::Encode`] if the value cannot be encoded.
     pub fn anycast(&self, value: &T) -> Anycast<'static> {
         Anycast::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers())
     }
@@ -120,7 +130,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
     ///
     /// # Errors
-    /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    /// As [`Channel::anycast`], and [`NotSent::EncodeJson`] or [`NotSent::Encode`] if the value cannot be encoded.
     pub fn unicast(&self, node: NodeId, value: &T) -> Anycast<'static> {
         self.anycast(value).to(node)
     }
@@ -149,7 +159,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// ```
     ///
     /// # Errors
-    /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::EncodeJson`] or [`NotSent::Encode`] if the value cannot be encoded.
     /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is not an `R`.
     pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'static, R> {
         let request =
@@ -164,7 +174,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// Asks every holder; see [`Channel::request_all`].
     ///
     /// # Errors
-    /// As [`Channel::request_all`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
+    /// As [`Channel::request_all`], and [`NotSent::EncodeJson`] or [`NotSent::Encode`] if the value cannot be encoded.
     pub fn request_all<R: DeserializeOwned>(&self, value: &T) -> TypedRequestAll<'_, R> {
         let request =
             RequestAll::new(&self.channel, self.encode(value)).encoded_as(self.encoding.headers());

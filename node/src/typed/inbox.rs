@@ -25,7 +25,7 @@ use crate::{Inbox, InboxItem};
 pub enum TypedItem<T> {
     /// A value.
     Message(TypedMessage<T>),
-    /// A message that cannot be decoded as a `T`, or whose header `content-type` names another encoding.
+    /// A message that cannot be decoded as a `T`, or whose header `content-type` names an unknown encoding.
     Undecodable {
         /// The message.
         message: Message,
@@ -68,6 +68,7 @@ pub struct TypedMessage<T> {
     /// The value.
     pub value: T,
     message: Message,
+    /// Its encoding, if it names none.
     encoding: Encoding,
 }
 
@@ -130,15 +131,13 @@ impl<T> TypedMessage<T> {
         self.message.is_request()
     }
 
-    /// Answers a request with a value; as [`Message::reply`].
+    /// Answers a request with a value in the request's encoding; as [`Message::reply`].
     /// Dropped before it resolved, the answer may or may not have been sent.
     ///
     /// # Errors
-    /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
+    /// As [`Message::reply`], and [`ReplyError::EncodeJson`] or [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
-        let payload = self.encoding.encode(value)?;
-        let replying = self.message.reply(payload);
-        replying.encoded_as(self.encoding.headers()).await
+        self.message.reply_encoded(value, self.encoding).await
     }
 
     /// As [`Message::time_left`].
@@ -167,13 +166,22 @@ impl<T> TypedMessage<T> {
 }
 
 impl Message {
-    /// Answers a request with a value; as [`Message::reply`]. With the feature `json`, a request whose `content-type` is JSON gets JSON.
+    /// Answers a request with a value; as [`Message::reply`]. The reply is JSON, unless the request names postcard as its `content-type`.
     /// Dropped before it resolved, the answer may or may not have been sent.
     ///
     /// # Errors
-    /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
+    /// As [`Message::reply`], and [`ReplyError::EncodeJson`] or [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply_with<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
-        let encoding = Encoding::named_in(self.headers());
+        self.reply_encoded(value, Encoding::Json).await
+    }
+
+    /// Replies in the encoding that the request names, or else in `unnamed`.
+    async fn reply_encoded<R: Serialize>(
+        self,
+        value: &R,
+        unnamed: Encoding,
+    ) -> Result<(), ReplyError> {
+        let encoding = unnamed.unless_named_in(self.headers());
         let payload = encoding.encode(value)?;
         self.reply(payload).encoded_as(encoding.headers()).await
     }
@@ -217,6 +225,7 @@ impl Message {
 /// ```
 pub struct TypedInbox<T> {
     inbox: Inbox,
+    /// The encoding of messages that name none.
     encoding: Encoding,
     marker: PhantomData<fn() -> T>,
 }
@@ -234,8 +243,7 @@ impl Inbox {
 }
 
 impl<T: DeserializeOwned> TypedInbox<T> {
-    /// Uses JSON for values and replies; see [`TypedChannel::json`](crate::TypedChannel::json).
-    #[cfg(feature = "json")]
+    /// Reads a message as JSON, instead of postcard, if its header `content-type` names no encoding.
     #[must_use]
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;

@@ -26,11 +26,17 @@ pub struct TypedQueue<T> {
 }
 
 impl<T: Serialize> TypedQueue<T> {
-    /// Uses JSON for jobs and results. The workers need [`TypedWorker::json`].
-    #[cfg(feature = "json")]
+    /// Encodes jobs and results as JSON, which is the default; see [`TypedChannel::json`](crate::TypedChannel::json).
     #[must_use]
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;
+        self
+    }
+
+    /// Encodes jobs and results with postcard; see [`TypedChannel::postcard`](crate::TypedChannel::postcard).
+    #[must_use]
+    pub fn postcard(mut self) -> Self {
+        self.encoding = Encoding::Postcard;
         self
     }
 
@@ -82,7 +88,7 @@ impl<R> TypedSubmit<R> {
         self.with(|submit| submit.headers(headers))
     }
 
-    /// Stores the job on disk; see [`Submit::keep`]. Its result comes as bytes, as it does from its ticket.
+    /// Stores the job on disk; see [`Submit::keep`]. Its result comes as bytes in the job's encoding, as it does from its ticket.
     ///
     /// # Errors
     /// The value cannot be encoded.
@@ -124,6 +130,7 @@ impl<R: DeserializeOwned> IntoFuture for TypedSubmit<R> {
         Box::pin(async move {
             let result = submit.map_err(JobError::NotSent)?.await?;
             let worker = result.worker;
+            // A result has no headers: it has the encoding that its job names.
             let decoded = encoding.decode(&result.payload, &Headers::new());
             decoded.map_err(|error| TypedJobError::Decode { worker, error })
         })
@@ -188,13 +195,13 @@ impl Worker {
 #[must_use = "dropped, it takes no jobs"]
 pub struct TypedWorker<T> {
     worker: Worker,
+    /// The encoding of jobs that name none.
     encoding: Encoding,
     marker: PhantomData<fn() -> T>,
 }
 
 impl<T: DeserializeOwned> TypedWorker<T> {
-    /// Uses JSON for jobs and results; see [`TypedQueue::json`].
-    #[cfg(feature = "json")]
+    /// Reads a job as JSON, instead of postcard, if its header `content-type` names no encoding.
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;
         self
@@ -213,7 +220,7 @@ impl<T: DeserializeOwned> TypedWorker<T> {
     }
 
     fn decode(&self, mut job: Job) -> Option<TypedJob<T>> {
-        job.wants_json = self.encoding != Encoding::Postcard;
+        job.wants_json = self.encoding.unless_named_in(job.headers()) == Encoding::Json;
         match self.encoding.decode(job.payload(), job.headers()) {
             Ok(value) => Some(TypedJob { value, job }),
             Err(error) => {
@@ -269,20 +276,17 @@ impl<T> TypedJob<T> {
         self.job.headers()
     }
 
-    /// Ends the job with a result; as [`Job::done`].
+    /// Ends the job with a result in the job's encoding; as [`Job::done`].
     /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// # Errors
-    /// As for [`Job::done`], and [`ReplyError::Encode`] if the value cannot be encoded: then the job has failed.
+    /// As for [`Job::done`], and [`ReplyError::EncodeJson`] or [`ReplyError::Encode`] if the value cannot be encoded: then the job has failed.
     pub async fn done<R: Serialize>(self, result: &R) -> Result<(), ReplyError> {
-        #[cfg(feature = "json")]
-        if self.job.wants_json {
-            return self.end(Encoding::Json, result).await;
-        }
-        self.end(Encoding::Postcard, result).await
-    }
-
-    async fn end<R: Serialize>(self, encoding: Encoding, result: &R) -> Result<(), ReplyError> {
+        let encoding = if self.job.wants_json {
+            Encoding::Json
+        } else {
+            Encoding::Postcard
+        };
         match encoding.encode(result).map_err(ReplyError::from) {
             Ok(result) => self.job.done(result).await,
             Err(error) => {

@@ -39,6 +39,7 @@ impl Subscription {
 #[must_use = "dropped, it ends"]
 pub struct TypedSubscription<T> {
     subscription: Subscription,
+    /// The encoding of messages that name none.
     encoding: Encoding,
     marker: PhantomData<fn() -> T>,
 }
@@ -61,8 +62,7 @@ pub enum TypedLoss {
 }
 
 impl<T: DeserializeOwned> TypedSubscription<T> {
-    /// Uses JSON for values and replies; see [`TypedChannel::json`](crate::TypedChannel::json).
-    #[cfg(feature = "json")]
+    /// Reads a message as JSON, instead of postcard, if its header `content-type` names no encoding.
     pub fn json(mut self) -> Self {
         self.encoding = Encoding::Json;
         self

@@ -177,7 +177,7 @@ async fn every_attempt_of_every_kind_of_job_has_its_headers() {
         let job = jobs.of::<u8>().next().await.expect("the node is up");
         assert_eq!(
             (job.header("kind"), job.headers().len()),
-            (Some("typed"), 2)
+            (Some("typed"), 3)
         );
     })
     .await;

@@ -117,9 +117,11 @@ async fn a_value_that_cannot_be_written_as_bytes_is_not_sent() {
             asked,
             asked_all.err().expect("no bytes"),
         ] {
-            let is_told = matches!(error, SendError::NotSent(NotSent::Encode(_)));
+            let is_told = matches!(error, SendError::NotSent(NotSent::EncodeJson(_)));
             assert!(is_told, "{error}");
         }
+        let error = channel.postcard().multicast(&Unwritable).await.unwrap_err();
+        assert!(matches!(error, SendError::NotSent(NotSent::Encode(_))));
     })
     .await;
 }
@@ -183,7 +185,7 @@ async fn typed_requests_have_typed_replies() {
 
 /// Sends a value that is larger than the window to the role that the node holds too, and takes that of the other holder.
 async fn swap(node: &Node, inbox: &mut TypedInbox<Vec<u8>>) {
-    let channel = node.channel_of::<Vec<u8>>("swap");
+    let channel = node.channel_of::<Vec<u8>>("swap").postcard();
     let value = vec![7; 1 << 20];
     let sending = async {
         let sent = channel.multicast(&value).await;
@@ -219,7 +221,7 @@ async fn holders_that_begin_with_different_large_values_do_not_wait_for_each_oth
 }
 
 #[tokio::test]
-async fn a_value_that_leaves_a_field_out_is_not_sent() {
+async fn a_value_that_leaves_a_field_out_is_sent_only_as_json() {
     #[derive(Serialize)]
     struct Order {
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -236,6 +238,8 @@ async fn a_value_that_leaves_a_field_out_is_not_sent() {
                 quantity: 1,
             }]
         };
+        orders.publish(&order(None)).await.unwrap();
+        let orders = orders.postcard();
         orders.publish(&order(Some(5))).await.unwrap();
         let error = orders.publish(&order(None)).await.unwrap_err();
         let field = "discount";
@@ -258,7 +262,7 @@ async fn senders_and_receivers_have_the_same_limit_for_nesting() {
     within(async {
         let node = mesh(1).await.remove(0);
         let mut inbox = node.register_of::<Tree>("trees").await.unwrap();
-        let trees = node.channel_of::<Tree>("trees");
+        let trees = node.channel_of::<Tree>("trees").postcard();
         let wraps = [
             Tree::Newtype,
             |child| Tree::Tuple(child, ()),
