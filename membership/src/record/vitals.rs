@@ -1,4 +1,4 @@
-//! What a node tells the operators of its mesh about itself. No protocol depends on it.
+//! What a node tells the operators of its mesh about itself. Neither membership nor delivery depends on it.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,8 @@ pub struct Vitals {
     pub certificate_warning_unix_s: Option<u64>,
     /// From when the expiry of its HTTPS certificate deserves a warning.
     pub https_warning_unix_s: Option<u64>,
+    /// Whether it has never reached its seeds, so that its attached processes and guests have not joined the mesh either.
+    pub is_outside: bool,
 }
 
 /// Tells lasting packet loss on one link from a burst, and from the odd lost packet of an idle link.

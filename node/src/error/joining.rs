@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use rolecast_membership::NodeId;
 use rolecast_transport::DialError;
 
 /// Why a node is alone; see [`Node::why_alone`](crate::Node::why_alone).
@@ -29,6 +30,14 @@ pub enum JoinError {
         /// Why the dial failed.
         why: DialError,
     },
+    /// The node is attached to a daemon, or is the guest of a node, that has never reached its own seeds.
+    #[error(
+        "node {node}, through which it joins, has not reached its seeds: start one of them, or correct the seeds of that node"
+    )]
+    DaemonAlone {
+        /// The daemon, or the guest's node.
+        node: NodeId,
+    },
 }
 
 impl JoinError {
@@ -36,7 +45,9 @@ impl JoinError {
     pub(crate) fn lasts(&self) -> bool {
         match self {
             JoinError::Seed { why, .. } => lasts(why),
-            JoinError::NoSeed | JoinError::UnknownSeed { .. } => false,
+            JoinError::NoSeed | JoinError::UnknownSeed { .. } | JoinError::DaemonAlone { .. } => {
+                false
+            }
         }
     }
 }

@@ -128,7 +128,7 @@ pub enum NotSent {
         "the electors serve 16,384 processes that claim locks or send in total order, which is their limit: try again when some have ended"
     )]
     ElectorsFull,
-    /// No node holds the role, because this node could not join its mesh, for the reason given.
+    /// This node has not joined its mesh, for the reason given, so it knows neither the holders nor the subscribers of the role.
     #[error("this node is alone: {0}")]
     NotJoined(Box<JoinError>),
     /// There was no room before the timeout: the slowest holder has not read the earlier messages yet.

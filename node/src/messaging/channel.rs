@@ -247,6 +247,9 @@ impl Channel {
     /// The message is then dropped: its [`Receipt`](crate::Receipt) reports no acknowledgements, and has the number 0 unless the role is observed.
     /// A subscriber that this node could not know of, because it was cut off from it, is told of the loss when they meet.
     ///
+    /// On a node that has never reached its seeds, a publish waits for the mesh until its timeout, or for 30 seconds if it has none.
+    /// A node without seeds, or with only itself as a seed, is a mesh.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -260,7 +263,8 @@ impl Channel {
     ///
     /// # Errors
     /// As [`Channel::multicast`].
-    /// It fails with [`NoHolder`](crate::NotSent::NoHolder) only if its timeout ends while the node is first joining its mesh, and with [`NotJoined`](crate::NotSent::NotJoined) if the seeds refuse the node.
+    /// It fails with [`NotJoined`](crate::NotSent::NotJoined) if that wait ends or the seeds refuse the node, even if the node has a subscriber itself.
+    /// It fails with [`NoHolder`](crate::NotSent::NoHolder) only if its timeout ends while the node is still learning the roles of its mesh.
     pub fn publish(&self, payload: impl Into<Bytes>) -> Multicast<'_> {
         self.multicast(payload).published()
     }

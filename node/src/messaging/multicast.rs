@@ -303,7 +303,8 @@ impl<'a> Multicasting<'a> {
         if bytes > max {
             return Poll::Ready(Ok(Step::Large));
         }
-        let at_once = if self.room.is_none() {
+        let awaits_mesh = !self.multicast.needs_receiver && shared.join_state.is_outside();
+        let at_once = if self.room.is_none() && !awaits_mesh {
             try_reserve(shared, outbox, self.multicast.room_bytes())
         } else {
             None
@@ -351,7 +352,14 @@ impl<'a> Multicasting<'a> {
             let key = self.multicast.key.clone();
             let payload = Payload { bytes, headers };
             let timeout = self.multicast.effective_timeout();
-            Box::pin(pattern::multicast(channel, payload, key, timeout))
+            let is_published = !self.multicast.needs_receiver;
+            Box::pin(pattern::multicast(
+                channel,
+                payload,
+                key,
+                timeout,
+                is_published,
+            ))
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -368,7 +376,7 @@ impl<'a> Multicasting<'a> {
             let timeout = self.multicast.effective_timeout();
             let is_published = !self.multicast.needs_receiver;
             Box::pin(async move {
-                let (turn, deadline) = take_turn(shared, outbox, timeout).await?;
+                let (turn, deadline) = take_turn(shared, outbox, timeout, is_published).await?;
                 let room = reserve_for(shared, outbox, bytes, deadline, is_published);
                 Ok((turn.place().during(room).await?, turn))
             })
@@ -378,14 +386,20 @@ impl<'a> Multicasting<'a> {
 }
 
 /// Waits until the sends that began earlier are in the outbox or have ended, and then for a join that is in progress.
+/// A publish also waits until the node is in its mesh, and fails otherwise.
 ///
 /// Returns the deadline for the rest of the send too. The timeout starts over after a join.
 pub(crate) async fn take_turn<'a>(
     shared: &Shared,
     outbox: &'a Outbox,
     timeout: Option<Duration>,
+    is_published: bool,
 ) -> Result<(Turn<'a>, Option<Instant>), NotSent> {
     let mut deadline = timeout.map(deadline_in);
+    let state = &shared.join_state;
+    let mesh_deadline = is_published
+        .then(|| state.mesh_deadline(deadline))
+        .flatten();
     let enter = outbox.line.enter(|time| shared.pause(time));
     let turn = match deadline {
         None => enter.await,
@@ -394,9 +408,17 @@ pub(crate) async fn take_turn<'a>(
             turn.ok_or(NotSent::TimedOut)?
         }
     };
-    if shared.join_state.delays_sends_to(&outbox.role.name) {
-        let joined = Box::pin(shared.wait_for_join(deadline));
-        turn.place().during(joined).await;
+    if state.delays_sends_to(&outbox.role.name) || mesh_deadline.is_some() {
+        let joined = Box::pin(async {
+            shared.wait_for_join(deadline).await;
+            if let Some(mesh_deadline) = mesh_deadline.filter(|_| state.is_outside()) {
+                shared.wait_for_mesh(mesh_deadline).await?;
+                // The join resumes when the first peer answers.
+                shared.wait_for_join(deadline).await;
+            }
+            Ok::<_, NotSent>(())
+        });
+        turn.place().during(joined).await?;
         deadline = timeout.map(deadline_in);
     }
     Ok((turn, deadline))

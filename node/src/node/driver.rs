@@ -21,6 +21,7 @@
 //! | `links.rs` | the boundary to the transport |
 //! | `access.rs` | closing the links of secrets and credentials that have ended |
 //! | `join.rs` | whether a join is in progress, for which sends wait |
+//! | `entry.rs` | whether the node has reached its seeds, for which a publish waits |
 //! | `mesh.rs` | membership events |
 //! | `observers.rs` | metrics, and the simulator's witness |
 //! | `stuck.rs` | reports of holders that do not read |
@@ -33,6 +34,7 @@ mod access;
 mod barriers;
 mod calls;
 pub(crate) mod command;
+mod entry;
 mod finishing;
 mod flows;
 mod forwarding;
@@ -69,6 +71,7 @@ use crate::messaging::role::Role;
 use crate::node::driver::access::Access;
 use crate::node::driver::barriers::Barriers;
 use crate::node::driver::calls::Calls;
+use crate::node::driver::entry::Entry;
 use crate::node::driver::finishing::Sealed;
 use crate::node::driver::flows::Flows;
 use crate::node::driver::forwarding::Forwarding;
@@ -136,6 +139,7 @@ pub(crate) struct Driver {
     phase: Phase,
     sealed: Sealed,
     join: JoinPhase,
+    entry: Entry,
     round_trips: RoundTripCheck,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<mesh::Departure>,
@@ -218,6 +222,7 @@ impl Driver {
             phase: Phase::Running,
             sealed: Sealed::default(),
             join,
+            entry: Entry::default(),
             round_trips: RoundTripCheck::default(),
             departed: None,
             stale_roles: Vec::new(),
@@ -308,6 +313,7 @@ impl Driver {
             .chain(self.access.review_at)
             .chain(self.blocked.review_at)
             .chain(self.join.stalls_at())
+            .chain(self.entry.settles_at)
             .min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
     }
@@ -425,7 +431,12 @@ impl Driver {
         self.calls.ended_early.clear();
         self.check_access();
         self.refresh_stale_roles();
+        let had_join_ended = self.join == JoinPhase::Over;
         self.review_join();
+        self.review_entry(had_join_ended);
+        if self.announce_entry() {
+            return self.carry_out();
+        }
         self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();

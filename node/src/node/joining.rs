@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use rolecast_membership::{INTERNAL_PREFIX, RoleName};
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
+use rolecast_transport::DialError;
 use tokio::time::Instant;
 
 use super::Node;
 use crate::error::{JoinError, NotSent, SendError};
 use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::watch;
 
 impl Node {
@@ -56,17 +59,29 @@ pub(crate) struct JoinState {
     advancing: watch::Sender<bool>,
     /// Whether the join has ended or stalled at least once, or there is no mesh to join.
     has_settled: AtomicBool,
-    /// Whether the log has said that messages are dropped while the node is alone.
-    has_logged_drop: AtomicBool,
+    /// Whether `outside` has a reason. Every publish reads this copy, which takes no lock.
+    is_outside: AtomicBool,
+    outside: watch::Sender<Option<Outside>>,
     /// The seeds whose names do not resolve.
     unknown_seeds: Mutex<Vec<String>>,
     /// The addresses of the seeds, if any of them has a name.
     seed_addrs: Mutex<BTreeSet<SocketAddr>>,
-    /// The addresses of all seeds, each with whether it is known to be this node's own.
-    dialled_seeds: Mutex<BTreeMap<SocketAddr, bool>>,
+    /// The addresses of all seeds, each with its last failure, which is [`DialError::Myself`] for this node's own.
+    dialled_seeds: Mutex<DialledSeeds>,
     /// Whether a member is at one of `seed_addrs`.
     has_seed: watch::Sender<bool>,
     pub(crate) dial_status: watch::Sender<DialStatus>,
+}
+
+type DialledSeeds = BTreeMap<SocketAddr, Option<DialError>>;
+
+/// Why a node is outside the mesh that its seeds lead to, and so cannot know the subscribers of a role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outside {
+    /// It has never reached a seed, and sees no full node.
+    Seeds,
+    /// It joins through this node, which is outside itself.
+    Daemon(NodeId),
 }
 
 impl JoinState {
@@ -77,7 +92,8 @@ impl JoinState {
             is_advancing: AtomicBool::new(!is_seedless),
             advancing: watch::Sender::new(!is_seedless),
             has_settled: AtomicBool::new(is_seedless),
-            has_logged_drop: AtomicBool::new(false),
+            is_outside: AtomicBool::new(!is_seedless),
+            outside: watch::Sender::new((!is_seedless).then_some(Outside::Seeds)),
             unknown_seeds: Mutex::new(unknown_seeds),
             seed_addrs: Mutex::default(),
             dialled_seeds: Mutex::default(),
@@ -97,25 +113,43 @@ impl JoinState {
 
     pub(crate) fn set_dialled_seeds(&self, addrs: &[SocketAddr], advertised: SocketAddr) {
         let mut seeds = self.lock_dialled_seeds();
-        let is_own = |addr: &SocketAddr| *addr == advertised || seeds.get(addr) == Some(&true);
-        let present = addrs.iter().map(|addr| (*addr, is_own(addr))).collect();
+        let failure = |addr: &SocketAddr| {
+            if *addr == advertised {
+                Some(DialError::Myself)
+            } else {
+                seeds.get(addr).cloned().flatten()
+            }
+        };
+        let present = addrs.iter().map(|addr| (*addr, failure(addr))).collect();
         *seeds = present;
     }
 
-    /// A dial of this address has reached the node itself.
-    pub(crate) fn note_own_seed(&self, addr: SocketAddr) {
-        if let Some(is_own) = self.lock_dialled_seeds().get_mut(&addr) {
-            *is_own = true;
+    /// Records a failed dial, if it was to a seed. An address that has led to this node stays its own.
+    pub(crate) fn note_seed_failed(&self, addr: SocketAddr, why: &DialError) {
+        if let Some(failure) = self.lock_dialled_seeds().get_mut(&addr)
+            && *failure != Some(DialError::Myself)
+        {
+            *failure = Some(why.clone());
         }
+    }
+
+    pub(crate) fn is_seed(&self, addr: SocketAddr) -> bool {
+        self.lock_dialled_seeds().contains_key(&addr)
     }
 
     /// Whether a seed may be another node.
     pub(crate) fn has_other_seeds(&self) -> bool {
-        let are_all_own = self.lock_dialled_seeds().values().all(|is_own| *is_own);
-        !are_all_own || !self.lock_unknown_seeds().is_empty()
+        // A seed is unknown, then resolved and then dialled, so checks in this order cannot miss it.
+        if !self.lock_unknown_seeds().is_empty() {
+            return true;
+        }
+        let resolved = self.lock_seed_addrs();
+        let dialled = self.lock_dialled_seeds();
+        let mut addrs = resolved.iter().chain(dialled.keys());
+        addrs.any(|addr| dialled.get(addr) != Some(&Some(DialError::Myself)))
     }
 
-    fn lock_dialled_seeds(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, bool>> {
+    fn lock_dialled_seeds(&self) -> MutexGuard<'_, DialledSeeds> {
         // The map is well-formed at every point.
         (self.dialled_seeds.lock()).unwrap_or_else(PoisonError::into_inner)
     }
@@ -178,16 +212,52 @@ impl JoinState {
         self.lock_unknown_seeds().clone()
     }
 
-    /// Warns once that a published message is dropped although a mesh behind the seeds may have subscribers.
-    fn log_drop_while_alone(&self) {
-        if self.is_joining()
-            && self.has_other_seeds()
-            && !self.has_logged_drop.swap(true, Ordering::Relaxed)
-        {
-            let mut seeds = self.unknown_seeds();
-            seeds.extend(self.lock_dialled_seeds().keys().map(ToString::to_string));
-            tracing::warn!(seeds = %seeds.join(", "), "no seed answers, so published messages reach no other node: check that a seed is running and reachable over UDP");
+    #[inline]
+    pub(crate) fn is_outside(&self) -> bool {
+        self.is_outside.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn outside(&self) -> Option<Outside> {
+        *self.outside.borrow()
+    }
+
+    pub(crate) fn set_outside(&self, outside: Option<Outside>) {
+        self.is_outside.store(outside.is_some(), Ordering::Release);
+        (self.outside).send_if_modified(|was| std::mem::replace(was, outside) != outside);
+    }
+
+    /// Until when a publish that begins now, with this deadline, waits for the mesh; `None` if this node is in its mesh.
+    pub(crate) fn mesh_deadline(&self, deadline: Option<Instant>) -> Option<Instant> {
+        let by_default = || deadline_in(MESH_TIMEOUT);
+        self.is_outside()
+            .then(|| deadline.unwrap_or_else(by_default))
+    }
+
+    /// The error of a publish, if this node is outside its mesh.
+    fn why_outside(&self) -> Option<NotSent> {
+        if !self.is_outside() {
+            return None;
         }
+        let why = match self.outside()? {
+            Outside::Seeds => self.why_no_seed_answers()?,
+            Outside::Daemon(node) => JoinError::DaemonAlone { node },
+        };
+        Some(NotSent::NotJoined(Box::new(why)))
+    }
+
+    /// The failure of one seed, preferably one that an operator has to fix; `None` if every seed is this node.
+    fn why_no_seed_answers(&self) -> Option<JoinError> {
+        let mut failures = Vec::new();
+        for seed in self.unknown_seeds() {
+            failures.push(JoinError::UnknownSeed { seed });
+        }
+        for (&addr, failure) in self.lock_dialled_seeds().iter() {
+            let why = failure.clone().unwrap_or(DialError::TimedOut);
+            if why != DialError::Myself {
+                failures.push(JoinError::Seed { addr, why });
+            }
+        }
+        failures.into_iter().min_by_key(|why| !why.lasts())
     }
 
     fn why_alone(&self) -> Option<JoinError> {
@@ -255,14 +325,35 @@ impl Shared {
         }
     }
 
-    /// Handles the failure of a published message: without a receiver it is dropped, unless this node is still joining its mesh or is refused by it.
+    /// Waits until this node is in its mesh. Fails at the deadline, or once every seed has refused the node for long.
+    pub(crate) async fn wait_for_mesh(&self, deadline: Instant) -> Result<(), NotSent> {
+        let mut outside = self.join_state.outside.subscribe();
+        let mut closed = self.watch_closed();
+        let wait = async {
+            tokio::select! {
+                biased;
+                _ = outside.wait_for(Option::is_none) => {}
+                _ = closed.wait_for(|closed| *closed) => {}
+                _ = self.wait_for_join_failure() => {}
+            }
+        };
+        self.timeout_at(deadline, wait).await;
+        if *closed.borrow() {
+            return Err(NotSent::Closed(self.closed_reason()));
+        }
+        self.join_state.why_outside().map_or(Ok(()), Err)
+    }
+
+    /// Handles the failure of a published message: without a receiver it is dropped, unless this node is outside its mesh or still joining it.
     pub(crate) fn excuse_no_receiver(&self, error: SendError) -> Result<(), SendError> {
+        if let SendError::NotSent(NotSent::NoHolder { .. } | NotSent::TimedOut) = error
+            && let Some(why) = self.join_state.why_outside()
+        {
+            return Err(why.into());
+        }
         let has_settled = self.join_state.has_settled.load(Ordering::Acquire);
         match self.explain(error) {
-            SendError::NotSent(NotSent::NoHolder { .. }) if has_settled => {
-                self.join_state.log_drop_while_alone();
-                Ok(())
-            }
+            SendError::NotSent(NotSent::NoHolder { .. }) if has_settled => Ok(()),
             error => Err(error),
         }
     }
@@ -282,3 +373,6 @@ impl Shared {
         reason.map_or(why, |reason| NotSent::NotJoined(Box::new(reason)))
     }
 }
+
+/// How long a publish without a timeout waits for the mesh. It equals the default timeout of HTTP and the clients.
+const MESH_TIMEOUT: Duration = Duration::from_secs(30);

@@ -175,7 +175,6 @@ impl Seeds {
         let mut has_seed = shared.join_state.watch_has_seed();
         let mut reported: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
         let mut report = |seeds: &Self| {
-            shared.join_state.set_unknown_seeds(seeds.unknown());
             let addrs = seeds.addrs();
             let known: BTreeSet<SocketAddr> = addrs.iter().copied().collect();
             if known != reported {
@@ -185,6 +184,8 @@ impl Seeds {
                 // A closed node needs no seeds.
                 let _ = shared.submit(Command::Seeds { addrs });
             }
+            // This comes last, so that the node never seems to have no other seed.
+            shared.join_state.set_unknown_seeds(seeds.unknown());
         };
         let mut jitter = Jitter(seed);
         let mut pause = PAUSE_MIN;

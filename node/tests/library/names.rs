@@ -163,34 +163,10 @@ async fn a_node_that_has_just_started_drops_nothing_that_has_a_receiver() {
         let published = channel.publish("mail").timeout(Duration::from_millis(20));
         assert!(matches!(
             published.await,
-            Err(SendError::NotSent(NotSent::NoHolder { .. }))
+            Err(SendError::NotSent(NotSent::NotJoined(_)))
         ));
-        assert_eq!(channel.publish("mail").await.unwrap().holders(), 0);
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_node_whose_seed_is_silent_warns_once_that_it_drops_messages() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    // With a single dispatcher, another test's thread could switch the warning off for all threads.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
-    let _default = tracing::subscriber::set_default(subscriber.finish());
-
-    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let seed = silent.local_addr().unwrap();
-    let alone = builder(&MeshSecret::generate()).seeds([seed]);
-    let alone = alone.start().await.unwrap();
-    for number in 0..3 {
-        within(user(&alone, number).publish("mail").into_future())
-            .await
-            .unwrap();
-    }
-    let log = std::fs::read_to_string(file.path()).unwrap();
-    let warnings = Vec::from_iter(log.lines().filter(|line| line.contains("published")));
-    assert_eq!(warnings.len(), 1, "{log}");
-    assert!(warnings[0].contains(&seed.to_string()), "{log}");
 }
 
 #[tokio::test]

@@ -425,3 +425,27 @@ fn a_daemon_that_sees_only_its_own_programs_is_not_ready() {
     let answer = tool("curl", &["-s", "--noproxy", "*", &url]).unwrap();
     assert!(answer.contains("has not found the mesh"), "{answer}");
 }
+
+#[test]
+fn nothing_is_published_through_a_daemon_until_it_has_reached_its_seed() {
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let seed = silent.local_addr().unwrap().to_string();
+    let mut machine = Machine::new();
+    machine.start(&format!(
+        "seeds = ['{seed}']\nhttp = '127.0.0.1:0'\n{ANSWER}"
+    ));
+    machine.await_ready("answer");
+    let path = "v1/roles/news/messages?if_nobody=drop&timeout=0.2";
+    let url = format!("{}{path}", machine.page);
+    let post = || tool("curl", &["-s", "--noproxy", "*", "-d", "x", &url]).unwrap();
+    let problem: Value = serde_json::from_str(&post()).unwrap();
+    assert_eq!(problem["may_have_arrived"], false, "{problem}");
+    assert!(problem["detail"].to_string().contains(&seed), "{problem}");
+    let refused = machine.run(&["publish", "news", "x", "--timeout", "1s"]);
+    refused.assert_error(1, &["not sent", "has not reached its seeds"]);
+
+    drop(silent);
+    let _seed = machine.place.start(&["node", "--listen", &seed]);
+    machine.shell("rolecast publish news x --timeout 60s");
+    assert!(post().contains(r#""holders":0"#));
+}

@@ -108,7 +108,8 @@ impl<'a> RequestAll<'a> {
             bytes: self.payload?,
             headers: self.headers.get().map_err(NotSent::from)?.clone(),
         };
-        let (turn, deadline) = take_turn(shared, outbox, Some(self.timeout.duration())).await?;
+        let (turn, deadline) =
+            take_turn(shared, outbox, Some(self.timeout.duration()), false).await?;
         let deadline = deadline.expect("`take_turn` returns a deadline when given a timeout");
         let bytes = payload.bytes.len();
         let question = Question {

@@ -161,7 +161,7 @@ impl<'a> MulticastStream<'a> {
         let shared = &self.channel.shared;
         let earlier = || Transfer::of_outbox(&outbox);
         let stalled = || why_stalled(shared, &outbox);
-        let turn = take_turn(shared, &outbox, timeout);
+        let turn = take_turn(shared, &outbox, timeout, is_published);
         let turn = unless_stalled(shared, self.stall_timeout, earlier, turn).await;
         let (turn, reserve_deadline) = turn.ok_or_else(stalled)??;
         let deadline = reserve_deadline.filter(|_| self.timeout.is_some());

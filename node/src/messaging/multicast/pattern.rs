@@ -29,6 +29,7 @@ pub(crate) async fn multicast(
     payload: Payload,
     key: Bytes,
     timeout: Option<Duration>,
+    is_published: bool,
 ) -> Result<Receipt, SendError> {
     let shared = &channel.shared;
     check_key(&key)?;
@@ -40,7 +41,7 @@ pub(crate) async fn multicast(
     let bytes = bytes + key.len() + payload.headers.encoded().len();
     let own = channel.outbox.as_ref();
     let own = own.map_err(|error| NotSent::from(error.clone()))?;
-    let (turn, deadline) = take_turn(shared, own, timeout).await?;
+    let (turn, deadline) = take_turn(shared, own, timeout, is_published).await?;
     let outboxes = outboxes_with_room(channel, bytes, deadline);
     let outboxes = turn.place().during(outboxes).await?;
     let reservations = reserve_all(channel, &outboxes, bytes, deadline);

@@ -2,6 +2,7 @@
 //!
 //! A node that is joining does not know all receivers yet, so its sends wait.
 //! They wait only while the join advances, because the first node of a mesh has to work while all its seeds are down.
+//! Only a publish waits longer; see `entry.rs`.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use rolecast_membership::Time;
 use super::Driver;
 
 /// A join that has not advanced for this long has stalled. A guess: enough for a handshake that loses a packet.
-const STALLS_AFTER: Duration = Duration::from_secs(2);
+pub(super) const STALLS_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinPhase {

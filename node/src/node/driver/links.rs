@@ -101,6 +101,7 @@ impl Driver {
         self.engine.certify(peer, link.may());
         self.shared.restrictions.set(peer, &link.may());
         self.review(&link);
+        self.note_link_for_entry(addr, dialled);
         self.links.insert(id, link);
         self.counters.links.set(self.links.len() as f64);
         self.notify_watchers(&MeshEvent::LinkUp(peer));
@@ -165,10 +166,9 @@ impl Driver {
     fn report_dial_failure(&mut self, addr: SocketAddr, why: DialError) {
         tracing::debug!(%addr, %why, "a dial failed");
         self.counters.dials_failed.increment(1);
+        self.shared.join_state.note_seed_failed(addr, &why);
         // A seed list that includes this node is not an error.
-        if why == DialError::Myself {
-            self.shared.join_state.note_own_seed(addr);
-        } else {
+        if why != DialError::Myself {
             self.note_dial_failed(addr, &why);
             self.notify_watchers(&MeshEvent::DialFailed { addr, why });
         }

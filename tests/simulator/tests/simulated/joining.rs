@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use futures_util::future::join_all;
-use rolecast::{Inbox, Node, NodeId, NotSent, SendError, TrySendError};
+use rolecast::{Inbox, JoinError, Node, NodeId, NotSent, SendError, TrySendError};
 use rolecast_sim::{Check, Sim, millis, secs};
 
 use crate::check;
@@ -159,5 +159,89 @@ fn a_send_stops_waiting_when_the_mesh_falls_silent_during_the_join() {
             Err(SendError::NotSent(NotSent::NoHolder { .. }))
         ));
         assert!(sim.now() < cut + millis(2_500));
+    });
+}
+
+/// Publishes a small and a large payload to a role, and a small one to a pattern.
+async fn publish_each_kind(node: &Node) -> Vec<Result<usize, SendError>> {
+    let kinds = [
+        ("news:1", 1),
+        ("news:1", 70_000),
+        ("news:*", 1),
+        ("news:2", 1),
+    ];
+    let publish = async |(role, bytes)| {
+        let channel = node.channel(role);
+        Ok(channel.publish(vec![0; bytes]).await?.holders())
+    };
+    join_all(kinds.map(publish)).await
+}
+
+#[test]
+fn a_publish_fails_on_a_node_that_has_never_reached_its_seed() {
+    Check::new().seeds(0..2).run(|sim| async move {
+        let seed = sim.start(1).await.remove(0);
+        let builder = sim.builder();
+        sim.isolate(0);
+        let node = builder.start().await.unwrap();
+        // Neither a subscriber of its own nor a visitor that has left makes the node a mesh.
+        let _own = node.subscribe("news:1").await.unwrap();
+        let visitor = sim.builder();
+        sim.isolate(0);
+        let visitor = visitor.start().await.unwrap();
+        sim.meet([&node, &visitor]).await;
+        visitor.shutdown().await;
+        sim.sleep(secs(10)).await;
+        node.channel("news:1").multicast("").await.unwrap();
+
+        let began = sim.now();
+        for published in publish_each_kind(&node).await {
+            let Err(SendError::NotSent(NotSent::NotJoined(why))) = published else {
+                panic!("{published:?}");
+            };
+            let names_seed = matches!(*why, JoinError::Seed { addr, .. } if addr == seed.addr());
+            assert!(names_seed, "{why}");
+        }
+        assert_eq!((sim.now() - began).as_secs(), 30);
+
+        let began = sim.now();
+        let channel = node.channel("news:1");
+        channel.publish("").timeout(secs(3)).await.unwrap_err();
+        assert_eq!((sim.now() - began).as_secs(), 3);
+    });
+}
+
+#[test]
+fn a_publish_waits_for_a_seed_that_comes_later() {
+    Check::new().seeds(0..4).run(|sim| async move {
+        let seed = sim.start(1).await.remove(0);
+        for role in ["news:1", "news:2"] {
+            let mut news = seed.subscribe(role).await.unwrap();
+            sim.spawn(0, async move { while news.next().await.is_some() {} });
+        }
+        let builder = sim.builder();
+        let outage = sim.isolate(0);
+        let node = builder.start().await.unwrap();
+        let comes_later = async {
+            sim.sleep(secs(10)).await;
+            sim.mend(outage);
+        };
+        let (published, ()) = tokio::join!(publish_each_kind(&node), comes_later);
+        assert_eq!(published, [Ok(1), Ok(1), Ok(1), Ok(1)]);
+
+        // The node has reached its seed, so it stays a mesh.
+        seed.shutdown().await;
+        sim.sleep(secs(10)).await;
+        assert_eq!(publish_each_kind(&node).await, [Ok(0), Ok(0), Ok(0), Ok(0)]);
+    });
+}
+
+#[test]
+fn a_node_that_is_its_own_only_seed_is_a_mesh() {
+    Check::new().seeds(0..1).run(|sim| async move {
+        let addr = sim.start(1).await[0].addr();
+        sim.crash(0);
+        let node = sim.builder_at(0).seeds([addr]).start().await.unwrap();
+        assert_eq!(publish_each_kind(&node).await, [Ok(0), Ok(0), Ok(0), Ok(0)]);
     });
 }
