@@ -188,7 +188,7 @@ fn seats_to_show(shown: &AtomicU8, known: u8, leads: bool) -> u8 {
 
 /// A seat whose elector is gone has the value 0, so that an alert on it fires.
 fn add_electors(
-    writer: &mut MetricWriter,
+    writer: &mut MetricWriter<'_>,
     electors: &[ElectorInfo],
     seating: &Seating,
     counters: &Counters,
@@ -217,7 +217,7 @@ fn add_electors(
     writer.add("rolecast_elector_link_cut", cut);
 }
 
-fn add_memory(writer: &mut MetricWriter, memory: &Memory) {
+fn add_memory(writer: &mut MetricWriter<'_>, memory: &Memory) {
     let row = |share: Share| {
         (
             vec![("share", share.name().to_owned())],
@@ -230,7 +230,7 @@ fn add_memory(writer: &mut MetricWriter, memory: &Memory) {
 }
 
 /// Adds the metrics of the daemon's programs.
-fn add_programs(writer: &mut MetricWriter, programs: &[Value]) {
+fn add_programs(writer: &mut MetricWriter<'_>, programs: &[Value]) {
     let label = |program: &Value, key| (key, program[key].as_str().unwrap_or_default().to_owned());
     for (name, field) in [
         ("rolecast_program_instances", "instances"),
@@ -256,7 +256,7 @@ fn add_programs(writer: &mut MetricWriter, programs: &[Value]) {
 }
 
 /// Adds the metrics of the queues.
-fn add_queues(writer: &mut MetricWriter, queues: &[QueueInfo]) {
+fn add_queues(writer: &mut MetricWriter<'_>, queues: &[QueueInfo]) {
     let mut add = |name, value: fn(&QueueInfo) -> f64| {
         let row = |queue: &QueueInfo| (vec![("queue", queue.name.clone())], value(queue));
         writer.add(name, queues.iter().map(row));

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use rolecast::internal::Mutex;
 use rolecast::RoleName;
+use rolecast::internal::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use super::Handoff;

@@ -13,7 +13,7 @@ const ROLES_WITHIN: Duration = Duration::from_secs(3);
 
 /// Adds them all. While no keeper leads, those of roles are absent, so that no unknown gauge shows as 0.
 pub(super) async fn add(
-    writer: &mut MetricWriter,
+    writer: &mut MetricWriter<'_>,
     node: &Node,
     keepers: &[KeeperInfo],
     seating: &Seating,
@@ -39,7 +39,7 @@ pub(super) async fn add(
 }
 
 /// Only those in trouble have a series, since a store may have a schedule for each user.
-fn add_schedules(writer: &mut MetricWriter, schedules: &[ScheduleInfo]) {
+fn add_schedules(writer: &mut MetricWriter<'_>, schedules: &[ScheduleInfo]) {
     let rows = schedules.iter().filter_map(|schedule| {
         let labels = vec![
             ("schedule", schedule.name.clone()),
@@ -53,7 +53,7 @@ fn add_schedules(writer: &mut MetricWriter, schedules: &[ScheduleInfo]) {
 
 /// A seat whose keeper is gone has the state 0, so that an alert on it fires.
 fn add_keepers(
-    writer: &mut MetricWriter,
+    writer: &mut MetricWriter<'_>,
     keepers: &[KeeperInfo],
     seating: &Seating,
     counters: &Counters,
@@ -79,7 +79,7 @@ fn add_keepers(
 }
 
 /// Adds what each keeper says of itself.
-fn add_each_keeper(writer: &mut MetricWriter, keepers: &[KeeperInfo]) {
+fn add_each_keeper(writer: &mut MetricWriter<'_>, keepers: &[KeeperInfo]) {
     let mut add = |name, value: fn(&KeeperInfo) -> f64| {
         let row = |keeper: &KeeperInfo| (vec![("seat", keeper.seat.to_string())], value(keeper));
         let answering = keepers
@@ -109,7 +109,7 @@ fn add_each_keeper(writer: &mut MetricWriter, keepers: &[KeeperInfo]) {
     });
 }
 
-fn add_roles(writer: &mut MetricWriter, roles: &[KeptInfo]) {
+fn add_roles(writer: &mut MetricWriter<'_>, roles: &[KeptInfo]) {
     let mut add = |name, value: fn(&KeptInfo) -> f64| {
         let row = |kept: &KeptInfo| (vec![("role", kept.role.to_string())], value(kept));
         writer.add(name, roles.iter().map(row));
@@ -131,7 +131,7 @@ fn add_roles(writer: &mut MetricWriter, roles: &[KeptInfo]) {
     writer.add("rolecast_kept_limit_bytes", limits);
 }
 
-fn add_consumers(writer: &mut MetricWriter, roles: &[KeptInfo]) {
+fn add_consumers(writer: &mut MetricWriter<'_>, roles: &[KeptInfo]) {
     let mut add = |name, value: fn(&ConsumerInfo) -> f64| {
         let rows = roles.iter().flat_map(|kept| {
             kept.consumers.iter().map(move |consumer| {

@@ -8,7 +8,11 @@ use rolecast::{CredentialInfo, MemberInfo};
 use super::MetricWriter;
 
 /// Attached processes come and go with ever new ids, so no series names one unless something is wrong with it.
-pub(super) fn add(writer: &mut MetricWriter, members: &[MemberInfo], expired: &[CredentialInfo]) {
+pub(super) fn add(
+    writer: &mut MetricWriter<'_>,
+    members: &[MemberInfo],
+    expired: &[CredentialInfo],
+) {
     let own = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
     writer.add("rolecast_build_info", [(own, 1.0)]);
 

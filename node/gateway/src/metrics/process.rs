@@ -14,7 +14,7 @@ use super::MetricWriter;
 /// When the process began to collect metrics, which it does as it starts.
 pub(super) static STARTED_AT: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
 
-pub(super) fn add(writer: &mut MetricWriter) {
+pub(super) fn add(writer: &mut MetricWriter<'_>) {
     let row = |value: f64| (vec![], value);
     writer.add("process_cpu_seconds_total", cpu_s().map(row));
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
