@@ -556,7 +556,7 @@ impl Jobs {
 
     /// The queue of a job that was taken here, or for a consumer's job, its role.
     pub(crate) fn name_of(&self, number: u64) -> Option<RoleName> {
-        Some(self.taken().get(&number)?.name.clone())
+        Some(self.taken.lock().get(&number)?.name.clone())
     }
 
     fn find(&self, number: u64) -> Result<TakenJob, Problem> {

@@ -297,7 +297,7 @@ impl Claims {
     }
 
     pub(crate) fn role_of(&self, number: u64) -> Option<RoleName> {
-        Some(lock(&self.table).by_number.get(&number)?.hub.role.clone())
+        Some(self.table.lock().by_number.get(&number)?.hub.role.clone())
     }
 
     /// Whether one of its claimants owns this role.
