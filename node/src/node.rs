@@ -204,19 +204,14 @@ impl Node {
         taken.await.ok()?
     }
 
-    /// A handle to send to a role, or to every role that matches a pattern such as `user-list:*`.
+    /// A handle to send to a role.
     ///
     /// An invalid name is reported by the first call that sends.
     /// To send to some of the holders only, see [`Channel::in_site`], [`Channel::on_host`], [`Channel::instance`] and [`Channel::at_node`].
-    ///
-    /// A pattern stands for all matching roles that have holders at the moment of sending.
-    /// A multicast or a request to all goes to each of these roles, in the same sequence as messages to that role alone, so that each role keeps its order and its promises.
-    /// Nothing is promised across roles: a node that holds two of them gets the message twice, in two inboxes.
-    /// An anycast or a request goes to one holder of one of them.
-    /// Large payloads, [`Channel::reserve`] and [`Channel::try_send`] need one role, not a pattern.
+    /// To send to every role that matches a pattern such as `user-list:*`, call [`Channel::pattern`].
     #[must_use]
     pub fn channel(&self, role: impl AsRef<str>) -> Channel {
-        Channel::new(Arc::clone(self.shared()), RoleName::address(role.as_ref()))
+        Channel::new(Arc::clone(self.shared()), RoleName::address(role.as_ref())).exact()
     }
 
     /// Sends to every node of the mesh, this one included.

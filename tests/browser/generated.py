@@ -80,7 +80,7 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
     role, total = "orders:new", models.SendOrder.TOTAL
     answer = send.sync(role, client=client, body=file(BINARY), ack=True)
     same(sent(models.SentToAll, answer).acknowledged, 1)
-    answer = send.sync("orders:*", client=client, body=file(BINARY))
+    answer = send.sync("orders:*", client=client, body=file(BINARY), pattern=True)
     same(sent(models.SentToAll, answer).roles, [models.SentToRole(role=role, holders=1)])
     sent(models.SentToOne, send.sync(role, client=client, body=file(BINARY), to="one"))
     answer = send.sync("unheld", client=client, body=file(BINARY), order=total)

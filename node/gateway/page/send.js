@@ -102,7 +102,9 @@ export async function submitMessage(submit) {
   const stop = new AbortController();
   const [how, to] = [chosenMode(), fieldById("holder").value];
   const path = `v1/roles/${encodeURIComponent(fieldById("role").value.trim())}/${how === "ask" ? "requests" : "messages"}`;
-  const query = how === "all" ? "" : to ? `?to=${encodeURIComponent(to)}` : how === "one" ? "?to=one" : "";
+  const choice = how === "all" ? "" : to ? `&to=${encodeURIComponent(to)}` : how === "one" ? "&to=one" : "";
+  // The operator has typed the name, and the form shows whom a pattern reaches.
+  const query = `?pattern=true${choice}`;
   const lines = fieldById("headers")
     .value.split("\n")
     .filter((line) => line.trim());

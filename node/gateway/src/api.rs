@@ -147,12 +147,22 @@ impl<'a> Call<'a> {
         RoleName::address(&self.names[0]).map_err(|error| Problem::malformed(error.to_string()))
     }
 
-    /// To whom something is sent: a role, or unless the query says `exact`, a pattern or every node.
+    /// To whom something is sent: a role, or if the query says `pattern`, a pattern or every node.
     fn destination(&self) -> Result<RoleName, Problem> {
-        if !self.query.flag("exact")? {
-            return self.role_or_pattern();
+        let role = self.role_or_pattern()?;
+        let is_exact = self.query.flag("exact")?;
+        let allows_many = self.query.flag("pattern")?;
+        if is_exact && allows_many {
+            Err(Problem::malformed(
+                "`exact` and `pattern` exclude each other",
+            ))
+        } else if role.as_str().ends_with('*') && !allows_many {
+            Err(Problem::malformed(format!(
+                "a send goes to one role, and {role} stands for many: to reach them all, add pattern=true"
+            )))
+        } else {
+            Ok(role)
         }
-        RoleName::exact(&self.names[0]).map_err(|error| Problem::malformed(error.to_string()))
     }
 
     /// One of the names in the path, as an id.

@@ -167,6 +167,11 @@ pub enum NotSent {
         "a pattern stands for many roles: streams, `reserve` and `try_send` need a single role"
     )]
     Pattern,
+    /// The channel's name is a pattern or `*`, and the program has not called [`Channel::pattern`](crate::Channel::pattern).
+    #[error(
+        "a send goes to one role, and a name with '*' stands for many: to reach them all, call `pattern()` on the channel"
+    )]
+    NotOneRole,
     /// The message's key is too long.
     #[error("a key has at most {max} bytes, and this one has {bytes}")]
     KeyTooLong {

@@ -12,6 +12,7 @@ use rolecast_membership::{NodeId, Place, RoleName, RoleNameError};
 use rolecast_protocol::{Dissemination, Mode, Order, Pick, SlowMembers};
 use tokio::io::AsyncRead;
 
+use crate::error::NotSent;
 use crate::messaging::calls::request::{Anycast, Request};
 use crate::messaging::calls::request_all::RequestAll;
 use crate::messaging::holders::WaitForHolders;
@@ -62,6 +63,8 @@ pub struct Channel {
     /// The site whose holders get anycasts and requests first.
     pub(crate) near: Option<Place>,
     direct: Option<Arc<Direct>>,
+    /// Whether the name stands for many roles, and the program has not asked for that.
+    refuses_sends: bool,
 }
 
 impl Channel {
@@ -74,6 +77,17 @@ impl Channel {
             slow: SlowReceivers::default(),
             near: None,
             direct: None,
+            refuses_sends: false,
+        }
+    }
+
+    /// The outbox for a send, or why the channel's name allows none.
+    #[inline]
+    pub(crate) fn destination(&self) -> Result<&Arc<Outbox>, NotSent> {
+        match &self.outbox {
+            Ok(_) if self.refuses_sends => Err(NotSent::NotOneRole),
+            Ok(outbox) => Ok(outbox),
+            Err(error) => Err(error.clone().into()),
         }
     }
 
@@ -83,31 +97,43 @@ impl Channel {
         self.outbox.as_ref().ok().map(|outbox| &outbox.role.name)
     }
 
-    /// Makes every send on this channel fail if the name is a pattern or `*`.
+    /// Lets the name stand for many roles: `user:*` for every role with that prefix, and `*` for every node.
     ///
-    /// Use it whenever a part of the name comes from a user, who could otherwise reach the roles of others.
+    /// Without this call, a send to such a name fails with [`NotSent::NotOneRole`], so that a user named `*` cannot reach the roles of other users.
+    ///
+    /// A pattern stands for all matching roles that have holders at the moment of sending.
+    /// A multicast or a request to all goes to each of these roles, in the same sequence as messages to that role alone, so that each role keeps its order and its promises.
+    /// Nothing is promised across roles: a node that holds two of them gets the message twice, in two inboxes.
+    /// An anycast or a request goes to one holder of one of them.
+    /// Large payloads, [`Channel::reserve`] and [`Channel::try_send`] need one role, not a pattern.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use rolecast::{MeshSecret, Node};
     /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let user = |name: &str| node.channel(format!("user:{name}")).exact();
-    /// assert!(user("ada").publish("you have mail").await.is_ok());
-    /// assert!(user("*").publish("you have mail").await.is_err());
+    /// let users = node.channel("user:*");
+    /// assert!(users.publish("we close at six").await.is_err());
+    /// assert!(users.pattern().publish("we close at six").await.is_ok());
     /// # Ok(())
     /// # }
     /// ```
     #[must_use]
+    pub fn pattern(self) -> Self {
+        Channel {
+            refuses_sends: false,
+            ..self
+        }
+    }
+
+    /// Refuses sends to a name that stands for many roles, which is the default; the opposite of [`Channel::pattern`].
+    #[must_use]
     pub fn exact(self) -> Self {
-        let outbox = self.outbox.and_then(|outbox| {
-            let role = &outbox.role;
-            if role.is_pattern || role.name.base() == RoleName::everyone() {
-                return Err(RoleNameError::Star);
-            }
-            Ok(outbox)
-        });
-        Channel { outbox, ..self }
+        let is_many = |role: &RoleName| role.is_pattern() || role.base() == RoleName::everyone();
+        Channel {
+            refuses_sends: self.role().is_some_and(is_many),
+            ..self
+        }
     }
 
     /// Sets the [`Dissemination`], which says how a multicast reaches the holders.

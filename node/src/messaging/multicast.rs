@@ -185,7 +185,7 @@ impl Multicast<'_> {
     pub(crate) async fn send_within(self, timeout: Timeout) -> Result<Receipt, SendError> {
         let channel = self.channel;
         let shared = &channel.shared;
-        let (Timeout::Stall(duration), Ok(outbox)) = (timeout, &channel.outbox) else {
+        let (Timeout::Stall(duration), Ok(outbox)) = (timeout, channel.destination()) else {
             return self.timeout(timeout.duration()).await;
         };
         let has_chunks = !outbox.role.is_pattern && outbox.policy != SlowMembers::KeepLast;
@@ -288,7 +288,7 @@ impl<'a> Multicasting<'a> {
     #[inline]
     fn poll_append(&mut self, cx: &mut Context<'_>) -> Poll<Result<Step, NotSent>> {
         let channel = self.multicast.channel;
-        let outbox = channel.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = channel.destination()?;
         if outbox.role.is_pattern {
             return Poll::Ready(Ok(Step::Pattern));
         }

@@ -64,6 +64,12 @@ impl<T: Serialize> TypedChannel<T> {
         }
     }
 
+    /// As [`Channel::pattern`].
+    #[must_use]
+    pub fn pattern(self) -> Self {
+        self.with(Channel::pattern)
+    }
+
     /// As [`Channel::exact`].
     #[must_use]
     pub fn exact(self) -> Self {

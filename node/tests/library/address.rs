@@ -68,7 +68,11 @@ async fn a_preferred_site_chooses_within_the_destination_set() {
         let there = register_on(&mesh, &[2], "list:b").await.remove(0);
         answer(there, |_| b"in fra".to_vec());
         for role in ["list:*", "list:b"] {
-            let channel = mesh[0].channel(role).prefer_site("ams").in_site("fra");
+            let channel = mesh[0]
+                .channel(role)
+                .pattern()
+                .prefer_site("ams")
+                .in_site("fra");
             let asked = channel.request("where are you?").await;
             assert_eq!(asked.expect("one is there").node, mesh[2].id());
         }
@@ -196,7 +200,7 @@ async fn a_service_has_an_inbox_of_its_own() {
 async fn a_pattern_reaches_every_role_whose_name_begins_so() {
     within(async {
         let mesh = in_sites(&["ams", "ams", "fra"]).await;
-        let lists = mesh[0].channel("list:*");
+        let lists = mesh[0].channel("list:*").pattern();
         let nobody = lists.multicast("hello").await.expect_err("nobody");
         let role = "list:*".to_owned();
         assert_eq!(nobody, NotSent::NoHolder { role }.into());
@@ -270,7 +274,7 @@ async fn what_a_pattern_cannot_do_is_said() {
         let star = SendError::NotSent(RoleNameError::Star.into());
         let misnamed = mesh[0].channel("*:readers").multicast("x").await;
         assert_eq!(misnamed.expect_err("no pattern"), star);
-        let lists = mesh[0].channel("list:*");
+        let lists = mesh[0].channel("list:*").pattern();
         assert_eq!(
             lists.reserve(1).await.expect_err("one role only"),
             NotSent::Pattern

@@ -34,6 +34,7 @@ async fn multicasts_of_every_size_keep_their_own_headers() {
             } else {
                 "news"
             });
+            let channel = channel.pattern();
             channel
                 .multicast(vec![1; bytes])
                 .headers(headers)
@@ -127,6 +128,7 @@ async fn a_bad_header_is_refused_as_not_sent() {
                 .await
                 .err(),
             node.channel("n*")
+                .pattern()
                 .multicast("x")
                 .header("a", "\0")
                 .await

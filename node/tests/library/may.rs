@@ -73,7 +73,12 @@ async fn a_restricted_process_uses_its_roles_and_is_told_of_others() {
             db.request("x").await.unwrap_err(),
             db.multicast("x").await.unwrap_err(),
             db.clone().total_order().multicast("x").await.unwrap_err(),
-            process.channel("*").multicast("x").await.unwrap_err(),
+            process
+                .channel("*")
+                .pattern()
+                .multicast("x")
+                .await
+                .unwrap_err(),
         ] {
             assert!(
                 matches!(error, SendError::NotSent(NotSent::Forbidden(_))),

@@ -135,7 +135,12 @@ async fn what_is_published_to_nobody_succeeds_and_takes_no_number() {
                 .now_or_never()
                 .is_some()
         );
-        mesh[0].channel("user:*").publish("to all").await.unwrap();
+        mesh[0]
+            .channel("user:*")
+            .pattern()
+            .publish("to all")
+            .await
+            .unwrap();
         assert!(channel.multicast("needs one").await.is_err());
 
         let mut inbox = subscribe(&mesh[1], "user:17").await;

@@ -38,7 +38,7 @@ async fn pipelined_multicasts_of_all_sizes_keep_their_order() {
         for (role, address, bytes_max) in [("plain", "plain", 66_000), ("shard:1", "shard:*", 10)] {
             let inbox = mesh[1].register(role).await.unwrap();
             inbox.announced().await.unwrap();
-            let channel = mesh[0].channel(address);
+            let channel = mesh[0].channel(address).pattern();
             let send = |number: usize| {
                 let publish = channel.publish(numbered(number, bytes_max));
                 if number.is_multiple_of(3) {
@@ -108,7 +108,7 @@ async fn sends_that_are_not_polled_hold_up_no_other_and_keep_their_order() {
         let node = crate::mesh::mesh(1).await.remove(0);
         let mut subscription = node.subscribe("room:1").await.unwrap();
         // Every send to a pattern waits for the node.
-        let rooms = node.channel("room:*");
+        let rooms = node.channel("room:*").pattern();
         let sends = (0..SENDS).map(|number| rooms.publish(vec![number]).into_future());
         let mut sends = stream::iter(sends).buffered(4);
         while let Some(sent) = sends.next().await {

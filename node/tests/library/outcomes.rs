@@ -158,7 +158,11 @@ async fn a_large_payload_and_each_role_of_a_pattern_name_their_holders() {
         assert_eq!(receipt.outcomes().collect::<Vec<_>>().await, [known]);
         assert_eq!(outcome(&receipt).await.acknowledged_by, [mesh[1].id()]);
 
-        let sent = mesh[0].channel("film:*").multicast("to both").await;
+        let sent = mesh[0]
+            .channel("film:*")
+            .pattern()
+            .multicast("to both")
+            .await;
         let receipt = sent.expect("there are holders");
         message(&mut film).await;
         message(&mut text).await;

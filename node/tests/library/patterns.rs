@@ -295,7 +295,7 @@ async fn a_request_to_a_pattern_names_the_holder_of_a_stalled_role() {
         for _ in 0..3 {
             updates.multicast(vec![0; 50_000]).await.unwrap();
         }
-        let shards = mesh[0].channel("shard:*");
+        let shards = mesh[0].channel("shard:*").pattern();
         let asking = shards.request_all("count").timeout(Duration::from_secs(1));
         let answers = asking.await.unwrap();
         assert_eq!(answers.holders(), 2);

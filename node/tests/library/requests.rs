@@ -53,7 +53,7 @@ async fn a_holder_that_is_not_ready_is_the_last_resort() {
         inboxes[0].set_ready(false);
         // A record spreads whole, so the later role shows that the change has arrived.
         let _first = register_on(&mesh, &[1], "first").await;
-        let pattern = mesh[0].channel("db:*");
+        let pattern = mesh[0].channel("db:*").pattern();
         let own = mesh[1].channel("db:a");
         for channel in [&db, &near, &pattern, &own] {
             assert_eq!(chosen(channel).await, [two].into());

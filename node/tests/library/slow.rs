@@ -536,7 +536,7 @@ async fn a_slow_role_in_a_pattern_does_not_block_senders_to_its_other_roles() {
         assert!(matches!(full, TrySendError::Full { .. }), "{full:?}");
 
         // More than there is room for.
-        let all = mesh[0].channel("list:*");
+        let all = mesh[0].channel("list:*").pattern();
         let waiting: Vec<_> = (0..400)
             .map(|_| {
                 let all = all.clone();

@@ -521,17 +521,33 @@ async fn a_subscription_that_skips_and_has_nothing_unread_gets_a_message_above_i
 }
 
 #[tokio::test]
-async fn an_exact_name_never_stands_for_many_roles() {
+async fn a_send_goes_to_one_role_unless_it_asks_for_a_pattern() {
     within(async {
         let node = mesh(1).await.remove(0);
         let mut ada = subscribe(&node, "user:ada").await;
         for name in ["user:*", "*"] {
-            let channel = node.channel(name).exact();
-            channel.publish("secret").await.unwrap_err();
-            assert!(channel.request_all("secret").await.is_err());
+            let plain = node.channel(name);
+            let narrowed = plain.clone().at_node(node.id());
+            let exact = plain.clone().pattern().exact();
+            for channel in [plain, narrowed, exact] {
+                let errors = [
+                    channel.publish("secret").await.err(),
+                    channel.multicast("secret").await.err(),
+                    channel.multicast(vec![0; 1 << 20]).await.err(),
+                    channel.multicast_reader(&b"secret"[..]).await.err(),
+                    channel.reserve(1).await.err().map(Into::into),
+                    channel.anycast("secret").await.err(),
+                    channel.request("secret").await.err(),
+                    channel.request_all("secret").await.err(),
+                ];
+                let refusal = Some(rolecast::NotSent::NotOneRole.into());
+                assert!(errors.iter().all(|error| *error == refusal), "{errors:?}");
+                let tried = channel.try_send("secret").unwrap_err();
+                assert!(tried.to_string().contains("`pattern()`"), "{tried}");
+            }
             node.subscribe(name).exact().await.unwrap_err();
         }
-        let channel = node.channel("user:ada").exact();
+        let channel = node.channel("user:*").pattern();
         channel.publish("hello").await.unwrap();
         assert_eq!(message(&mut ada).await.payload(), "hello");
     })

@@ -10,8 +10,11 @@ use crate::terminal::nearest::nearest;
 /// Whether a name may stand for many roles.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct Naming {
-    /// Refuse a ROLE that contains '*', instead of treating it as a pattern. Use this if the name comes from a user's input
+    /// Let ROLE stand for many roles: 'chat:*' for every role with that prefix, and '*' for every node
     #[arg(long)]
+    pattern: bool,
+    /// Refuse a ROLE that contains '*', which is the default
+    #[arg(long, hide = true, conflicts_with = "pattern")]
     exact: bool,
 }
 
@@ -76,12 +79,12 @@ impl Address {
             return Err(Failure::usage("a service's name cannot be empty"));
         }
         if !place.of_service {
-            let check = if place.naming.exact {
-                RoleName::exact
-            } else {
-                RoleName::address
-            };
-            check(name).map_err(|error| Failure::usage(error.to_string()))?;
+            RoleName::address(name).map_err(|error| Failure::usage(error.to_string()))?;
+            if name.ends_with('*') && !place.naming.pattern {
+                return Err(Failure::usage(format!(
+                    "a send goes to one role, and {name} stands for many: to reach them all, add --pattern"
+                )));
+            }
         }
         let name = name.to_owned();
         Ok(Address {
@@ -171,7 +174,8 @@ impl Address {
         let mut channel = if self.place.of_service {
             node.service(&self.name)
         } else {
-            node.channel(&self.name)
+            // `Address::parse` has refused a pattern that the user did not ask for.
+            node.channel(&self.name).pattern()
         };
         if let Some(site) = &self.place.in_site {
             channel = channel.in_site(site);
@@ -392,6 +396,10 @@ mod tests {
     fn who_would_listen_is_named_without_the_place() {
         let listener = |name: &str, of_service: bool| {
             let place = PlaceOptions {
+                naming: Naming {
+                    pattern: true,
+                    exact: false,
+                },
                 in_site: Some("ams".to_owned()),
                 of_service,
                 ..PlaceOptions::default()

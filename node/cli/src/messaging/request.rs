@@ -34,7 +34,7 @@ use crate::terminal::style::{BAD, DIM, NAME};
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RequestArgs {
-    /// The role to send the request to. A trailing * matches every role with that prefix
+    /// The role to send the request to
     role: String,
     /// The request [default: all of stdin]
     message: Option<String>,

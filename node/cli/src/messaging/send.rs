@@ -34,7 +34,7 @@ use crate::terminal::output::Output;
 #[derive(Debug, Args)]
 #[command(after_help = SEND_EXAMPLES, mut_arg("keep", |keep| keep.conflicts_with_all(NOT_KEPT)))]
 pub(crate) struct SendArgs {
-    /// The role to send to. A trailing * matches every role with that prefix
+    /// The role to send to
     role: String,
     /// The message [default: one message for each line of stdin]
     message: Option<String>,
@@ -81,7 +81,7 @@ pub(crate) struct SendArgs {
 #[derive(Debug, Args)]
 #[command(after_help = PUBLISH_EXAMPLES)]
 pub(crate) struct PublishArgs {
-    /// The role to publish to. A trailing * matches every role with that prefix
+    /// The role to publish to
     role: String,
     /// The message [default: one message for each line of stdin]
     message: Option<String>,
@@ -663,7 +663,7 @@ const SEND_EXAMPLES: &str = "Examples:
   # Send to every holder in the site ams
   rolecast send chat 'lunch' --in-site ams
   # Send to every role that starts with user-list:
-  rolecast send 'user-list:*' 'user 17 changed'
+  rolecast send 'user-list:*' 'user 17 changed' --pattern
   # Send to every node of the service db on one host
   rolecast send db 'take a backup' --of-service --on-host rack-7
   # Send to the node whose id starts with 3fa2

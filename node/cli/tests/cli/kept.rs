@@ -709,7 +709,7 @@ fn flags_that_cannot_work_are_refused_before_anything_starts() {
         ),
         ("send a x --id 1", "--keep"),
         ("send a x --keep 1h --anycast", "cannot be used with"),
-        ("send a:* x --keep 1h", "one role"),
+        ("send a:* x --pattern --keep 1h", "one role"),
         ("send a x --keep 1h --in-site ams", "one role"),
         ("send a x --keep 1m --delay 1h", "expire before"),
         ("send a --file long --keep 1h", "1 MiB"),

@@ -151,11 +151,19 @@ fn places_patterns_and_services_are_addressed() {
     let db = place.start_listener(&seed, &db);
     await_holders(&node, &["list:a", "list:b"]);
 
-    let sent = place.visit(&seed, &["send", "list:*", "to both", "--json"]);
+    let sent = place.visit(&seed, &["send", "list:*", "--pattern", "to both", "--json"]);
     assert_eq!(sent.objects()[0]["acknowledged"], 2, "{sent:?}");
     let sent = place.visit(
         &seed,
-        &["send", "list:*", "in ams", "--in-site", "ams", "--json"],
+        &[
+            "send",
+            "list:*",
+            "--pattern",
+            "in ams",
+            "--in-site",
+            "ams",
+            "--json",
+        ],
     );
     assert_eq!(sent.objects()[0]["role"], "list:* [site=ams]", "{sent:?}");
     for text in ["to both", "in ams"] {
@@ -164,7 +172,10 @@ fn places_patterns_and_services_are_addressed() {
     assert_eq!(fra.event("message")["payload"], "to both");
 
     let near = |site: &str| {
-        let asked = place.visit(&seed, &["request", "list:*", "?", "--prefer-site", site]);
+        let asked = place.visit(
+            &seed,
+            &["request", "list:*", "--pattern", "?", "--prefer-site", site],
+        );
         asked.stdout.trim_end().to_owned()
     };
     assert_eq!(
@@ -195,7 +206,10 @@ fn places_patterns_and_services_are_addressed() {
             &["send", "list:a", "x", "--in-site", "fra"][..],
             "elsewhere in this mesh",
         ),
-        (&["send", "web:*", "x"], "holds a role that matches web:*"),
+        (
+            &["send", "web:*", "--pattern", "x"],
+            "holds a role that matches web:*",
+        ),
         (
             &["send", "web", "x", "--of-service"],
             "takes what is sent to the service web",
@@ -228,7 +242,10 @@ fn broadcasts_reach_nodes_and_who_listens_to_everything() {
         (&receipt["holders"], &receipt["acknowledged"]),
         (&2.into(), &2.into())
     );
-    for command in [&["broadcast", "to people"][..], &["send", "*", "to people"]] {
+    for command in [
+        &["broadcast", "to people"][..],
+        &["send", "*", "--pattern", "to people"],
+    ] {
         let human = place.visit(&seed, command);
         let expected = "1 message to 2 other nodes, acknowledged by all in ";
         assert!(human.stdout.starts_with(expected), "{human:?}");

@@ -128,7 +128,10 @@ fn a_subscriber_is_no_holder_for_requests_and_messages_to_one() {
         ("request orders:new ?", "orders:* gets only multicasts"),
         ("request orders:new ? --all", "gets only multicasts"),
         ("send orders:new x --anycast", "gets only multicasts"),
-        ("send orders:* x", "only for roles that have holders"),
+        (
+            "send --pattern orders:* x",
+            "only for roles that have holders",
+        ),
         ("send order:new x", "did you mean orders:new?"),
     ] {
         let args = Vec::from_iter(line.split(' ').chain(["--wait", "1s"]));
@@ -144,7 +147,7 @@ fn a_subscriber_is_no_holder_for_requests_and_messages_to_one() {
     assert_eq!((answers.len(), &answers[0]["headers"]), (1, &json!({})));
     let to_audit = place.visit(seed, &["send", "orders:new", "x", "--to", &audit_id]);
     to_audit.assert_error(1, &["is no holder", "gets only multicasts"]);
-    let sent = ok(&place, seed, "send orders:* last", "").stdout;
+    let sent = ok(&place, seed, "send --pattern orders:* last", "").stdout;
     assert!(sent.contains("2 receivers of orders:*"), "{sent}");
     assert_next(&audit, "message", "orders:new", "last", &json!({}));
 }

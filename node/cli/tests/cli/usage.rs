@@ -90,7 +90,7 @@ fn wrong_flags_are_usage_errors() {
         &["send", "chat", "hi", "--prefer-site", "ams"],
         &["send", "chat", "hi", "--of-instance", "1"],
         &["send", "", "hi", "--of-service"],
-        &["send", "list:*", "hi", "--keep-last"],
+        &["send", "list:*", "--pattern", "hi", "--keep-last"],
         &["request", "chat", "hi", "--all", "--prefer-site", "ams"],
         &["listen", "*:list"],
         &["listen", "chat", "--raw", "--dir", "films"],
@@ -99,7 +99,7 @@ fn wrong_flags_are_usage_errors() {
         &["listen", "chat", "--unique", "--replay", "3"],
         &["listen", "*", "--unique"],
         &["send", "chat", "hi", "--total-order", "--anycast"],
-        &["send", "list:*", "hi", "--total-order"],
+        &["send", "list:*", "--pattern", "hi", "--total-order"],
         &["send", "chat", "hi", "--total-order", "--in-site", "ams"],
         &["node", "--elector", "2", "of", "3"],
     ] {
@@ -122,8 +122,11 @@ fn wrong_flags_are_usage_errors() {
 fn what_cannot_be_done_is_said_before_a_mesh_is_joined() {
     let place = Place::new();
     let refuse = |args: &[&str], part: &str| place.run(args).assert_error(2, &[part]);
-    refuse(&["send", "*", "hi", "--anycast"], "* is every node");
-    refuse(&["request", "*", "hi"], "* is every node");
+    refuse(
+        &["send", "*", "--pattern", "hi", "--anycast"],
+        "* is every node",
+    );
+    refuse(&["request", "*", "--pattern", "hi"], "* is every node");
     refuse(&["send", "chat", "--file", "."], "it is a directory");
     refuse(&["send", "chat", "--file", "none"], "none cannot be read");
     let not_a_directory = "no file can be written into mesh.secret";

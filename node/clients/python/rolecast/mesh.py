@@ -129,12 +129,12 @@ class Mesh(BaseMesh):
         ack: bool = False,
         **options: Unpack[SendOptions],
     ) -> Sent:
-        """Send a message to every holder of a role or pattern, or `to` "one" or a certain node.
+        """Send a message to every holder of a role, or `to` "one" or a certain node.
 
         - `headers`: up to 32 names with text as values, and 8 KiB together.
         - `order="total"`: every holder gets the messages of all senders in the same order.
         - `ack=True`: wait until every holder has acknowledged the message, or has lost it.
-        - `exact=True`: refuse a `role` with `*`. Pass it whenever a part of the name comes from a user.
+        - `pattern=True`: `role` may end with `*`, and then stands for every role with that prefix.
         - `site`, `host`: only the holders there. `service=True`: `role` names a service, and
           `instance` one of its instances.
         - `prefer_site`, `sticky`: with `to="one"`, a holder in this site if there is any, or always
@@ -270,7 +270,7 @@ class Mesh(BaseMesh):
         headers: Mapping[str, str] | None = None,
         **place: Unpack[Place],
     ) -> list[Reply | NoReply]:
-        """Ask every holder of a role or pattern, and give what each has answered in time."""
+        """Ask every holder of a role, and give what each has answered in time."""
         call = self._role_call(role, "requests", "all", timeout)
         call = operations.addressed(call, "request_all", place, Place)
         body = with_headers(body_of(payload, json), headers)

@@ -182,6 +182,7 @@ class KeepOptions(TypedDict, total=False):
 class Place(TypedDict, total=False):
     """The keyword arguments that say which of a role's holders are meant."""
 
+    pattern: bool
     exact: bool
     site: str | None
     host: str | None

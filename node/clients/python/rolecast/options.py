@@ -25,8 +25,8 @@ _KINDS = {
             _Kind("a str", (str,)),
         ),
         (
-            "ack exact service replace history reschedule free_id wait unique release in_order "
-            "skip_missed overlap finished dead dry_run shuffle drain_on_sigterm",
+            "ack pattern exact service replace history reschedule free_id wait unique release "
+            "in_order skip_missed overlap finished dead dry_run shuffle drain_on_sigterm",
             _Kind("True or False", (bool,)),
         ),
         (

@@ -42,13 +42,13 @@ class Headers(RealCase):
         self.assertEqual(len(logs.output), 1)
         self.assertIn(f"'{self.name}.*'", logs.output[0])
 
-    def test_an_exact_name_never_stands_for_many_roles(self):
+    def test_a_send_goes_to_one_role_unless_it_asks_for_a_pattern(self):
         self.assertEqual(self.mesh.publish(self.name, "x", exact=True).holders, 0)
         for call in (self.mesh.publish, self.mesh.send, self.mesh.request, self.mesh.request_all):
-            with self.assertRaisesRegex(NotSent, "cannot contain"):
-                call(f"{self.name}*", "x", exact=True)
-        with self.assertRaisesRegex(NotSent, "cannot contain"):
-            self.mesh.publish_many("*", ["x"], exact=True)
+            with self.assertRaisesRegex(NotSent, "add pattern=True"):
+                call(f"{self.name}*", "x")
+        with self.assertRaisesRegex(NotSent, "add pattern=True"):
+            self.mesh.publish_many("*", ["x"])
 
     def test_a_job_has_its_headers(self):
         def work(job):

@@ -36,7 +36,7 @@ class NotWaiting(RealCase):
     def test_flush_raises_what_the_node_has_refused(self):
         with self.assertLogs("rolecast", "WARNING") as logs:
             for _ in range(3):
-                self.mesh.publish_nowait(f"{self.name}:*", "x", exact=True)
+                self.mesh.publish_nowait(f"{self.name}:*", "x")
             self.mesh.publish_nowait(self.name, "to no listener")
             with self.assertRaisesRegex(NotSent, "3 messages"):
                 self.mesh.flush()
@@ -54,9 +54,10 @@ class Coalescing(RealCase):
         async def main():
             async with rolecast.aio.Mesh(self.node.url) as mesh, mesh.listen(role) as messages:
                 for name in (role, pattern, self.name):
-                    alone = await mesh.publish(name, json=0, headers={"n": "ü"})
+                    options = {"headers": {"n": "ü"}, "pattern": name == pattern}
+                    alone = await mesh.publish(name, json=0, **options)
                     shared = await asyncio.gather(
-                        *(mesh.publish(name, json=n, headers={"n": "ü"}) for n in (1, 2))
+                        *(mesh.publish(name, json=n, **options) for n in (1, 2))
                     )
                     for n, sent in enumerate([alone, *shared]):
                         self.assertEqual((sent.holders, sent.roles), (alone.holders, alone.roles))

@@ -38,9 +38,9 @@ class Jobs(JobCase):
 
     def test_a_publish_to_a_pattern_that_reaches_no_listener_is_warned_of(self):
         with self.mesh.listen(f"{self.name}:17:*"), self.assertLogs("rolecast", "WARNING"):
-            self.assertEqual(self.mesh.publish(f"{self.name}:*", "x").holders, 0)
+            self.assertEqual(self.mesh.publish(f"{self.name}:*", "x", pattern=True).holders, 0)
         with self.assertLogs("rolecast", "WARNING"):
-            self.mesh.publish_many(f"{self.name}:1*", ["x"])
+            self.mesh.publish_many(f"{self.name}:1*", ["x"], pattern=True)
 
     def test_a_program_reads_later_what_it_has_sent_to_itself(self):
         with self.mesh.listen(self.name) as messages:

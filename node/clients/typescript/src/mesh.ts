@@ -98,7 +98,7 @@ export class Mesh implements AsyncDisposable {
     this.#owners = new Owners(this.#caller, this.#closing.signal);
   }
 
-  /** Sends a message to every holder of a role or pattern, or `to` one. It needs a receiver. */
+  /** Sends a message to every holder of a role, or `to` one. It needs a receiver. */
   send(role: string, payload?: Payload, options: SendOptions = {}): Promise<Sent> {
     return send(this.#caller, role, payload, options);
   }
@@ -140,7 +140,7 @@ export class Mesh implements AsyncDisposable {
     return request(this.#caller, role, payload, options);
   }
 
-  /** Asks every holder of a role or pattern, and returns what each has answered in time. */
+  /** Asks every holder of a role, and returns what each has answered in time. */
   requestAll(
     role: string,
     payload?: Payload,

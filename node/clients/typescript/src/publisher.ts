@@ -105,9 +105,9 @@ class PublishBatch implements Parts {
   #taken = 0;
 
   constructor(single: Call, options: RoleOptions) {
-    const { timeout, exact, site, host, service, instance, signal } = options;
+    const { timeout, pattern, exact, site, host, service, instance, signal } = options;
     this.#single = single;
-    this.#options = { timeout, exact, site, host, service, instance, signal };
+    this.#options = { timeout, pattern, exact, site, host, service, instance, signal };
     this.#outcomes = new Promise((resolve, reject) => {
       this.#resolve = resolve;
       this.#reject = reject;
@@ -123,6 +123,7 @@ class PublishBatch implements Parts {
     return (
       !options.ack &&
       options.timeout === own.timeout &&
+      options.pattern === own.pattern &&
       options.exact === own.exact &&
       options.site === own.site &&
       options.host === own.host &&

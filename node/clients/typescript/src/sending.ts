@@ -25,7 +25,9 @@ import type { Abortable } from "./time.js";
 export interface RoleOptions extends Abortable {
   /** How long the call may take; by default the client's timeout. */
   timeout?: Duration | undefined;
-  /** Refuse a name with `*` instead of sending to many roles; for a name that comes from a user. */
+  /** The name may end with `*`, and then stands for every role with that prefix. */
+  pattern?: boolean | undefined;
+  /** Refuses a name with `*`, which is the default. */
   exact?: boolean | undefined;
   /** Only the holders in this site. */
   site?: string | undefined;
@@ -144,6 +146,7 @@ type IfNobody = "drop" | undefined;
 
 const ROLE_OPTIONS: OptionTypes<RoleOptions> = {
   timeout: "other",
+  pattern: "boolean",
   exact: "boolean",
   site: "string",
   host: "string",
@@ -360,8 +363,8 @@ function roleCall(
 ): Call {
   const { to, site, host, instance, sticky } = options;
   const place = { site, host, instance, service: options.service || undefined };
-  const exact = options.exact || undefined;
-  Object.assign(query, place, { to, exact, sticky, prefer_site: options.preferSite });
+  const naming = { pattern: options.pattern || undefined, exact: options.exact || undefined };
+  Object.assign(query, place, naming, { to, sticky, prefer_site: options.preferSite });
   return baseCall(caller, role, resource, options, query);
 }
 

@@ -86,6 +86,7 @@ test("other calls and other options keep their place among the publishes", async
     blob: (mesh) => mesh.publish("chat", new Blob(["x"])),
   };
   const options = [{ ack: true }, { timeout: 5000 }, { exact: true }, { site: "a" }, { host: "a" }];
+  options.push({ pattern: true });
   options.push({ service: true }, { instance: 1 }, { signal: new AbortController().signal });
   for (const own of options) others[Object.keys(own)] = (mesh) => mesh.publish("chat", "x", own);
   for (const [name, other] of Object.entries(others)) {

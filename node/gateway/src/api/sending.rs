@@ -113,7 +113,8 @@ impl Api {
         let channel = if query.flag("service")? {
             self.node.service(role.as_str())
         } else if instance.is_none() {
-            self.node.channel(role.as_str())
+            // `Call::destination` has refused a pattern that the client did not ask for.
+            self.node.channel(role.as_str()).pattern()
         } else {
             return Err(Problem::malformed(
                 "only a service has instances: add service=true",

@@ -421,8 +421,7 @@ impl OneCall {
 
     fn validate<'a>(&'a self, channel: &'a Channel, kind: CallKind) -> Result<Call<'a>, NotSent> {
         let shared = &channel.shared;
-        let outbox = channel.outbox.as_ref();
-        let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
+        let role = &channel.destination()?.role;
         shared.restrictions.check_sending(&role.name)?;
         let bytes = self.payload.as_ref().map_err(NotSent::clone)?;
         let headers = self.headers.get()?;

@@ -99,11 +99,7 @@ impl<'a> RequestAll<'a> {
 
     async fn run(self) -> Result<Answers, SendError> {
         let shared = &self.channel.shared;
-        let outbox = self
-            .channel
-            .outbox
-            .as_ref()
-            .map_err(|error| NotSent::from(error.clone()))?;
+        let outbox = self.channel.destination()?;
         let payload = Payload {
             bytes: self.payload?,
             headers: self.headers.get().map_err(NotSent::from)?.clone(),

@@ -146,7 +146,7 @@ impl StartSubscription<'_> {
         self
     }
 
-    /// Fails with [`RoleNameError::Star`](crate::RoleNameError::Star) if the name is a pattern; see [`Channel::exact`](crate::Channel::exact).
+    /// Fails with [`RoleNameError::Star`](crate::RoleNameError::Star) if the name is a pattern. Use it if a part of the name comes from a user.
     pub fn exact(mut self) -> Self {
         self.register = self.register.exact();
         self

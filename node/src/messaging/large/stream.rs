@@ -152,10 +152,7 @@ impl<'a> MulticastStream<'a> {
     }
 
     pub(crate) async fn run(self, is_published: bool) -> Result<Receipt, SendError> {
-        let outbox = match &self.channel.outbox {
-            Ok(outbox) => Arc::clone(outbox),
-            Err(error) => return Err(NotSent::from(error.clone()).into()),
-        };
+        let outbox = Arc::clone(self.channel.destination()?);
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
         let timeout = self.timeout.or(self.channel.slow.deadline());
         let shared = &self.channel.shared;

@@ -39,8 +39,7 @@ pub(crate) async fn multicast(
         return Err(NotSent::TooLarge { bytes, max }.into());
     }
     let bytes = bytes + key.len() + payload.headers.encoded().len();
-    let own = channel.outbox.as_ref();
-    let own = own.map_err(|error| NotSent::from(error.clone()))?;
+    let own = channel.destination()?;
     let (turn, deadline) = take_turn(shared, own, timeout, is_published).await?;
     let outboxes = outboxes_with_room(channel, bytes, deadline);
     let outboxes = turn.place().during(outboxes).await?;
@@ -121,7 +120,7 @@ pub(crate) async fn request_all(
 
 /// The outboxes of the roles that the channel's pattern stands for.
 async fn outboxes(channel: &Channel) -> Result<Vec<Arc<Outbox>>, NotSent> {
-    let outbox = channel.outbox.as_ref().map_err(Clone::clone)?;
+    let outbox = channel.destination()?;
     let pattern = outbox.role.name.clone();
     let roles = matching(&channel.shared, pattern).await?;
     let outbox = |role| channel.shared.outbox(role, outbox.mode, outbox.policy);

@@ -106,7 +106,7 @@ impl Channel {
     /// [`NotSent`], for the same reasons as [`Channel::multicast`]: [`NotSent::NoHolder`], [`NotSent::TimedOut`] after the channel's deadline, and so on.
     /// More than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) is [`NotSent::TooLarge`], because it does not travel in one piece.
     pub async fn reserve(&self, payload_bytes: usize) -> Result<Permit<'_>, NotSent> {
-        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        let outbox = self.destination()?;
         check_whole(self, payload_bytes)?;
         let deadline = || self.slow.deadline().map(deadline_in);
         if self.shared.join_state.delays_sends_to(&outbox.role.name) {
@@ -174,10 +174,7 @@ impl Channel {
             why,
             payload: payload.clone(),
         };
-        let outbox = match &self.outbox {
-            Ok(outbox) => outbox,
-            Err(error) => return Err(not_sent(error.clone().into())),
-        };
+        let outbox = self.destination().map_err(not_sent)?;
         check_key(&key).map_err(not_sent)?;
         check_whole(self, payload.len()).map_err(not_sent)?;
         if !outbox.is_open() {

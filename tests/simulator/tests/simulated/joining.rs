@@ -32,7 +32,7 @@ async fn send(node: &Node, holder: NodeId, kind: &str) -> Result<(), Box<dyn Err
         "publish" => channel.publish("").await?,
         "large" => channel.multicast(vec![0; 70_000]).await?,
         "stream" => channel.multicast_reader(&b"hello"[..]).await?,
-        "pattern" => node.channel("pattern:*").multicast("").await?,
+        "pattern" => node.channel("pattern:*").pattern().multicast("").await?,
         "reserve" => channel.reserve(0).await?.send("")?,
         "try_send" => loop {
             match channel.try_send("") {
@@ -171,7 +171,7 @@ async fn publish_each_kind(node: &Node) -> Vec<Result<usize, SendError>> {
         ("news:2", 1),
     ];
     let publish = async |(role, bytes)| {
-        let channel = node.channel(role);
+        let channel = node.channel(role).pattern();
         Ok(channel.publish(vec![0; bytes]).await?.holders())
     };
     join_all(kinds.map(publish)).await

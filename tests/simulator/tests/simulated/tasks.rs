@@ -118,7 +118,12 @@ fn a_subscriber_hears_of_a_publish_to_a_pattern_although_one_to_its_role_was_too
         sim.sleep(secs(5)).await;
         let mut subscription = nodes[1].subscribe("news:1").await.unwrap();
         sim.sleep(secs(5)).await;
-        nodes[0].channel("news:*").publish("unheard").await.unwrap();
+        nodes[0]
+            .channel("news:*")
+            .pattern()
+            .publish("unheard")
+            .await
+            .unwrap();
         sim.heal();
         let told = timeout(secs(60), subscription.next()).await;
         assert!(

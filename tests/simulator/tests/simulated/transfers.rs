@@ -105,7 +105,7 @@ fn a_role_that_advances_does_not_hide_a_stuck_role_of_the_same_pattern() {
             });
         }
         sim.sleep(secs(1)).await;
-        let rooms = nodes[0].channel("room:*");
+        let rooms = nodes[0].channel("room:*").pattern();
         let default = Timeout::Stall(secs(2));
         let send = rooms.multicast(vec![7; 20_000]).send_within(default);
         let sent = tokio::time::timeout(secs(3), send).await;

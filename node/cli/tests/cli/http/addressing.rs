@@ -37,9 +37,19 @@ fn holders_are_chosen_by_place_service_and_key() {
     });
 
     assert_eq!(send("cache/messages?exact=true")["holders"], 2);
-    assert_eq!(send("cach*/messages")["holders"], 2);
-    for target in ["cach*/messages?", "*/messages?", "cach*/requests?to=all&"] {
-        try_send(&format!("{target}exact=true")).is_problem(400, "malformed", false);
+    assert_eq!(send("cach*/messages?pattern=true")["holders"], 2);
+    for target in [
+        "cach*/messages",
+        "cach*/messages?exact=true",
+        "cach*/messages?to=one",
+        "cach*/messages/batch",
+        "cach*/requests",
+        "cach*/requests?to=all",
+        "*/messages",
+    ] {
+        let refused = try_send(target);
+        refused.is_problem(400, "malformed", false);
+        assert!(refused.body.contains("add pattern=true"), "{target}");
     }
     assert_eq!(send("cache/messages?site=fra")["holders"], 1);
     for _ in 0..3 {

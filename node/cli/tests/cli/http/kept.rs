@@ -486,7 +486,10 @@ fn what_cannot_be_kept_is_refused_as_not_stored() {
     for (path, why) in [
         ("roles/a/messages?delay=5m", "keep=7d"),
         ("roles/a/messages?keep=1d&to=one", "leave out"),
-        ("roles/a:*/messages?keep=1d", "not for a pattern"),
+        (
+            "roles/a:*/messages?keep=1d&pattern=true",
+            "not for a pattern",
+        ),
         ("roles/a/messages?keep=1d&key=a&message-key=b", "give one"),
         ("queues/a/jobs?id=1", "keep=7d"),
         ("queues/a/jobs?keep=1d&key=k", "message_key"),

@@ -73,9 +73,10 @@ fn what_is_published_to_nobody_is_dropped() {
     assert_eq!(unread.code, Some(0), "{unread:?}");
     assert!(unread.stdout.contains("no acknowledgement"), "{unread:?}");
     for verb in ["publish", "send", "request"] {
-        let refused = place.visit(&served.addr(), &[verb, "user:*", "hello", "--exact"]);
-        assert_eq!(refused.code, Some(2), "{refused:?}");
-        assert!(refused.stderr.contains("cannot contain"), "{refused:?}");
+        for args in [&[verb, "user:*", "hi"][..], &[verb, "*", "hi", "--exact"]] {
+            let refused = place.visit(&served.addr(), args);
+            refused.assert_error(2, &["add --pattern"]);
+        }
     }
     let habit = place.visit(&served.addr(), &["publish", "user.>", "hello"]);
     assert!(habit.stderr.contains("'user.*'"), "{habit:?}");
@@ -115,7 +116,10 @@ fn roles_and_filters_without_a_reader_cause_no_refusal() {
     assert!(metrics.contains("kind=\"filter\"} 44\n"), "{metrics}");
     assert!(served.is_held("session:0"));
 
-    served.post("v1/roles/session:*/messages", "to all that have gone");
+    served.post(
+        "v1/roles/session:*/messages?pattern=true",
+        "to all that have gone",
+    );
     eventually("they hold few flows open", || {
         let metrics = served.get("metrics", &[]).body;
         metrics.contains("kind=\"role\"} 76\n")

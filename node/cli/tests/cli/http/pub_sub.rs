@@ -86,13 +86,17 @@ fn every_kind_of_message_has_its_headers() {
         "chat/messages",
         "chat/messages?to=one",
         "chat/messages?order=total",
-        "ch*/messages",
+        "ch*/messages?pattern=true",
     ] {
         output(start(&served, &format!("roles/{target}"), &["-d", "hi"]));
         assert_eq!(reader.next("message").1["headers"], headers(), "{target}");
     }
     // The node's own command receives broadcasts.
-    output(start(&served, "roles/*/messages", &["-d", "hi"]));
+    output(start(
+        &served,
+        "roles/*/messages?pattern=true",
+        &["-d", "hi"],
+    ));
     assert_eq!(served.node.event("message")["headers"], headers());
 
     place.write("file", &"x".repeat(100_000));

@@ -21,7 +21,7 @@ fn a_message_in_total_order_has_its_position() {
         "ledger/messages?order=causal",
         "ledger/messages?order=total&to=one",
         "ledger/messages?to=one&ack=true",
-        "led*/messages?order=total",
+        "led*/messages?order=total&pattern=true",
     ] {
         let refused = served.get(&format!("v1/roles/{wrong}"), &["-d", "add 1"]);
         refused.is_problem(400, "malformed", false);
@@ -38,17 +38,18 @@ fn a_pattern_reaches_every_matching_role() {
         served.json("v1/roles/orders:paid")["holders"] != json!([])
     });
     let sent: Value =
-        serde_json::from_str(&served.post("v1/roles/orders:*/messages", "hello")).unwrap();
+        serde_json::from_str(&served.post("v1/roles/orders:*/messages?pattern=true", "hello"))
+            .unwrap();
     assert_eq!(
         (&sent["holders"], &sent["roles"][1]["role"]),
         (&json!(2), &json!("orders:paid"))
     );
     assert_eq!(reader.next("message").1["payload"], "hello");
 
-    let one = served.post("v1/roles/orders:p*/requests", "how many?");
+    let one = served.post("v1/roles/orders:p*/requests?pattern=true", "how many?");
     assert_eq!(one, "3 are paid");
     let ask = |timeout: &str| {
-        let path = format!("v1/roles/orders:*/requests?to=all&timeout={timeout}");
+        let path = format!("v1/roles/orders:*/requests?pattern=true&to=all&timeout={timeout}");
         served.begin(&path, &["-d", "how many?"])
     };
     let asking = ask("20");

@@ -107,7 +107,7 @@ class Mesh(BaseMesh):
         ack: bool = False,
         **options: Unpack[SendOptions],
     ) -> Sent:
-        """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
+        """Send a message to every holder of a role, or `to` "one" or a certain node."""
         call = self._role_call(role, "messages", to, timeout)
         call = operations.send(call, order, ack, options)
         body = with_headers(body_of(payload, json), headers, options.get("group"))
@@ -211,7 +211,7 @@ class Mesh(BaseMesh):
         headers: Mapping[str, str] | None = None,
         **place: Unpack[Place],
     ) -> list[Reply | NoReply]:
-        """Ask every holder of a role or pattern, and give what each has answered in time."""
+        """Ask every holder of a role, and give what each has answered in time."""
         call = self._role_call(role, "requests", "all", timeout)
         call = operations.addressed(call, "request_all", place, Place)
         body = with_headers(body_of(payload, json), headers)

@@ -260,7 +260,7 @@ class Backend(KeyValueStoreBackend):
             role = self._location.role("sender", sender)
             published = value if len(value) <= _PUBLISHED_BYTES_MAX else b""
             try:
-                self._mesh.publish(role, published, headers={"key": key.decode()}, exact=True)
+                self._mesh.publish(role, published, headers={"key": key.decode()})
             except RolecastError as error:
                 logger.warning("the sender of %s will see its state later: %s", task_id, error)
         return result

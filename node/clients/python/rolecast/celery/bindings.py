@@ -52,7 +52,6 @@ class Bindings:
                 keep=FOR_EVER_S,
                 key=key,
                 replace=True,
-                exact=True,
             )
         self._cached.pop(binding.exchange, None)
 

@@ -294,7 +294,7 @@ class Channel(virtual.Channel):
     def _route(self, message: Envelope, payload: bytes, exchange: str, key: str) -> set[str]:
         """Send a message to the mailboxes of an exchange, and give the stored queues for it."""
         transport = self.connection
-        sent = self._mesh.publish(self._role("exchange", exchange), payload, exact=True)
+        sent = self._mesh.publish(self._role("exchange", exchange), payload)
         is_durable = self.state.exchanges.get(exchange, {}).get("durable", True)
         is_transient = not is_durable or message["properties"].get("delivery_mode") == _TRANSIENT
         # A reply that has found no mailbox is for a queue that may be brand new.

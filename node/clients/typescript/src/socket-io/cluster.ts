@@ -94,7 +94,7 @@ export class Cluster {
 
   /** Returns the ids of the other servers. */
   async probe(): Promise<string[]> {
-    const { roles } = await this.#publish(`${this.#serverPrefix}*`, undefined);
+    const { roles } = await this.#publish(`${this.#serverPrefix}*`, undefined, true);
     const ids = Object.keys(roles).map((role) => role.slice(this.#serverPrefix.length));
     if (!ids.includes(this.id)) {
       throw new Error("this Socket.IO server is closed, or is reconnecting to its node");
@@ -164,8 +164,8 @@ export class Cluster {
     return gathered;
   }
 
-  #publish(role: string, payload: Uint8Array | undefined): Promise<Sent> {
-    const sent = this.#mesh.publish(role, payload);
+  #publish(role: string, payload: Uint8Array | undefined, pattern = false): Promise<Sent> {
+    const sent = this.#mesh.publish(role, payload, pattern ? { pattern } : {});
     const settled = sent.then(
       () => {
         this.#sending.delete(settled);

@@ -369,11 +369,16 @@ const HISTORY: Parameter = query(
     "With `keep`: store the message for its whole time to live, even after its consumers have finished it",
 );
 /// Which of the holders are meant.
-const PLACE: [Parameter; 5] = [
+const PLACE: [Parameter; 6] = [
+    query(
+        "pattern",
+        Kind::Flag,
+        "Let `role` stand for many roles: `orders:*` for every role with that prefix, and `*` for every node. Without it, such a name is refused",
+    ),
     query(
         "exact",
         Kind::Flag,
-        "Refuse a `role` that contains `*`, instead of treating it as a pattern. Set this if the name comes from a user's input",
+        "Refuse a `role` that contains `*`, which is the default",
     ),
     query("site", Kind::NonEmpty, "Send only to holders in this site"),
     query("host", Kind::NonEmpty, "Send only to holders on this host"),

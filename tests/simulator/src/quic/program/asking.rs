@@ -285,6 +285,7 @@ impl Program {
             NotSent::NoHolder { .. } => self.0.watch.reach(Probe::NoHolder),
             NotSent::TooManyCalls { .. } => self.0.watch.reach(Probe::TooManyCalls),
             NotSent::Role(_)
+            | NotSent::NotOneRole
             | NotSent::NoFanout
             | NotSent::NotCausal
             | NotSent::NotKeepLast
@@ -356,7 +357,7 @@ fn channel(node: &Node, role: &RoleName, mode: Mode) -> Channel {
 
 /// A channel to a role that may be scoped.
 fn channel_to(node: &Node, role: &RoleName) -> Channel {
-    let whole = node.channel(role.base());
+    let whole = node.channel(role.base()).pattern();
     match role.place().site {
         Some(site) => whole.in_site(site),
         None => whole,
