@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, ClassVar
 from .spelling import respelled
 
 if TYPE_CHECKING:
+    from .batches import Outgoing
     from .operations import Sent
 
 TOKEN_HINT = "; here: Mesh(..., token=...)"
@@ -45,7 +46,14 @@ class RolecastError(Exception):
     """If messages of a batch have failed: a result or an error for each message, in their order.
 
     None says that the call has failed as a whole, so this error applies to every message.
+    From `flush` or `close`, it lists only the errors, for the first 4 MiB of failed messages.
     """
+
+    role: str | None = None
+    """Among the `outcomes` of a flush: the role of the message that has failed."""
+
+    message: Outgoing | None = None
+    """Among the `outcomes` of a flush: that message, as `publish_many` takes it."""
 
     def __init__(self, detail: str, *, type: str = "unknown", status: int | None = None) -> None:
         super().__init__(detail)

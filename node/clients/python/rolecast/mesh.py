@@ -201,6 +201,7 @@ class Mesh(BaseMesh):
 
         If any has failed since the last flush, the error says how many. It is a `NotSent` if none of
         those has reached a receiver, and otherwise a `MayHaveArrived`. The other messages were sent.
+        Its `outcomes` has an error for each failed message, with its `role` and the `message` itself.
         """
         flush_outbox(self._blocking.driver)
 

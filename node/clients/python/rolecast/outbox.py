@@ -1,13 +1,15 @@
 """The messages of `publish_nowait`, from their turn until the node has answered. It does no I/O.
 
 The program posts each message to the driver like a call, which keeps both in order. The session
-then sends the messages of a turn in batches, and keeps nothing for a single message.
+then sends the messages of a turn in batches, and keeps no result for a single message.
 Each attribute is written by only one of the two sides.
 """
 
 from __future__ import annotations
 
 import logging
+import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +22,8 @@ from . import batches
 from .calls import Answer, Call, Endpoint
 from .connection import Exchange, Outcome
 from .errors import MayHaveArrived, RolecastError, reason_of
+from .headers import from_fields
+from .operations import Sent
 from .payload import NO_JSON, Body, Payload, body_of, with_headers
 from .session import Session
 
@@ -70,6 +74,17 @@ class _Part:
     """How many of them the node has not taken yet."""
     size: int
     """What all of them count towards the limit."""
+    messages: list[Buffered]
+
+
+class _Failed(NamedTuple):
+    """Messages that have failed with one error, until a flush reports them."""
+
+    total: int
+    """How many messages had failed in all, with these."""
+    error: RolecastError
+    messages: list[Buffered]
+    size: int
 
 
 class Outbox:
@@ -83,6 +98,8 @@ class Outbox:
         # The program's side.
         self.added_bytes = 0
         self._reported = _NO_FAILURES
+        self._reported_bytes = 0
+        self._reporting = threading.Lock()
 
         # The session's side.
         self.taken: list[Buffered] = []
@@ -91,6 +108,9 @@ class Outbox:
         """Whether a turn is about to come, so that a message need not wake the driver."""
         self._ended_bytes = 0
         self._failures = _NO_FAILURES
+        self._failed: deque[_Failed] = deque()
+        """The session appends to it, and the program takes from its other end."""
+        self._failed_bytes = 0
         self._open: set[int] = set()
         self._last_number = 0
         self._oldest_open = 1
@@ -127,13 +147,26 @@ class Outbox:
         is_unknown = failures.unknown_total > flush.reported.unknown_total
         cause = failures.latest_unknown if is_unknown else failures.latest
         count = failures.total - flush.reported.total
+        outcomes = self._take_outcomes(failures.total)
         if not is_flushed:
             detail = "the client cannot wait any longer for the messages of publish_nowait"
             failed = f"; {_messages(count)} failed: {cause}" if count else ""
             raise MayHaveArrived(detail + failed, type="timeout")
         if count and cause is not None:
             detail = f"{_messages(count)} of publish_nowait failed: {cause.detail}"
-            raise type(cause)(detail, type=cause.type, status=cause.status)
+            error = type(cause)(detail, type=cause.type, status=cause.status)
+            error.outcomes = outcomes
+            raise error
+
+    def _take_outcomes(self, total: int) -> list[Sent | RolecastError]:
+        """Give an error for each message among the first `total` failed ones that is still kept."""
+        outcomes: list[Sent | RolecastError] = []
+        with self._reporting:
+            while self._failed and self._failed[0].total <= total:
+                _, error, messages, size = self._failed.popleft()
+                self._reported_bytes += size
+                outcomes += (_outcome_of(error, message) for message in messages)
+        return outcomes
 
     def send_taken(self, collects: bool) -> None:
         """Start the calls for `taken`. If it `collects`, the thread takes a turn soon afterwards."""
@@ -147,7 +180,7 @@ class Outbox:
         except BaseException as error:
             # A signal handler has raised in the turn of an event loop.
             self._ended_bytes += size
-            self._count_failure(count, error)
+            self._count_failure(count, error, [])
             self._notify()
             raise
         if collects and not self.is_collecting:
@@ -159,17 +192,18 @@ class Outbox:
 
     def _parts_of(self, run: list[Buffered]) -> Iterator[_Part]:
         if len(run) == 1 or self._endpoint.is_visitor:
-            for call, payload, fields in run:
+            for message in run:
+                call, payload, fields = message
                 body = Body(payload)
                 body.fields = fields
-                yield _Part(call, body, 1, _size_of([payload]))
+                yield _Part(call, body, 1, _size_of([payload]), [message])
             return
         payloads = list(map(_payload_of, run))
         items = batches.items_of(payloads, list(map(_fields_of, run)))
         call = batches.call_for_batch(_call_of(run[0]))
         for span in batches.parts_of(items, payloads):
             body = Body(batches.join(items[span], payloads[span]))
-            yield _Part(call, body, span.stop - span.start, _size_of(payloads[span]))
+            yield _Part(call, body, span.stop - span.start, _size_of(payloads[span]), run[span])
 
     def _start(self, part: _Part) -> None:
         number = self._last_number + 1
@@ -198,21 +232,26 @@ class Outbox:
 
     def _on_outcome(self, number: int, part: _Part, outcome: Outcome) -> None:
         if not isinstance(outcome, Answer):
-            role = unquote(part.call.path.split("/")[3])
+            role = _role_of(part.call)
             logger.warning("publishing %s to %r failed: %s", _messages(part.count), role, outcome)
-            self._count_failure(part.count, outcome)
+            self._count_failure(part.count, outcome, part.messages[-part.count :])
         self._ended_bytes += part.size
         self._open.discard(number)
         while self._oldest_open <= self._last_number and self._oldest_open not in self._open:
             self._oldest_open += 1
         self._notify()
 
-    def _count_failure(self, count: int, error: BaseException) -> None:
+    def _count_failure(self, count: int, error: BaseException, messages: list[Buffered]) -> None:
         if not isinstance(error, RolecastError):
             error = MayHaveArrived(reason_of(error), type="cut-off")
         total, _, unknown_total, latest_unknown = self._failures
         if error.may_have_arrived:
             unknown_total, latest_unknown = unknown_total + count, error
+        # A program that never flushes must not run out of memory.
+        if self._failed_bytes - self._reported_bytes <= _BYTES_MAX and messages:
+            size = _size_of(list(map(_payload_of, messages)))
+            self._failed_bytes += size
+            self._failed.append(_Failed(total + count, error, messages, size))
         self._failures = Failures(total + count, error, unknown_total, latest_unknown)
 
     def _on_flush(self, flush: Flush) -> None:
@@ -254,6 +293,18 @@ def _runs_of(messages: list[Buffered]) -> list[list[Buffered]]:
                 run.append(message)
         latest[call.path] = run
     return runs
+
+
+def _outcome_of(error: RolecastError, message: Buffered) -> RolecastError:
+    call, payload, fields = message
+    outcome = type(error)(error.detail, type=error.type, status=error.status)
+    outcome.role = _role_of(call)
+    outcome.message = {"payload": payload, "headers": dict(from_fields(dict(fields or {})))}
+    return outcome
+
+
+def _role_of(call: Call) -> str:
+    return unquote(call.path.split("/")[3])
 
 
 def _size_of(payloads: list[bytes]) -> int:

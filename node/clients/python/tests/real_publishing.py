@@ -35,12 +35,25 @@ class NotWaiting(RealCase):
 
     def test_flush_raises_what_the_node_has_refused(self):
         with self.assertLogs("rolecast", "WARNING") as logs:
-            for _ in range(3):
-                self.mesh.publish_nowait(f"{self.name}:*", "x")
+            for text in "abc":
+                self.mesh.publish_nowait(f"{self.name}:*", text, headers={"n": text})
             self.mesh.publish_nowait(self.name, "to no listener")
-            with self.assertRaisesRegex(NotSent, "3 messages"):
+            with self.assertRaisesRegex(NotSent, "3 messages") as raised:
                 self.mesh.flush()
             eventually(lambda: logs.output)
+        self.assertEqual(
+            [(own.role, own.message) for own in raised.exception.outcomes],
+            [(f"{self.name}:*", {"payload": n.encode(), "headers": {"n": n}}) for n in "abc"],
+        )
+
+    def test_failed_messages_are_kept_up_to_a_limit_until_the_next_flush(self):
+        for _ in range(2):
+            with self.assertLogs("rolecast", "WARNING"):
+                for _ in range(8):
+                    self.mesh.publish_nowait(f"{self.name}:*", bytes(1 << 20))
+                with self.assertRaisesRegex(NotSent, "8 messages") as raised:
+                    self.mesh.flush()
+            self.assertEqual(len(raised.exception.outcomes), 4)
 
 
 class AioNotWaiting(NotWaiting):
