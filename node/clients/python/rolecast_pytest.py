@@ -42,6 +42,9 @@ def rolecast_url() -> Iterator[str]:
         patch.setenv("ROLECAST_ATTACH", os.path.join(folder, "host.sock"))
         with _running_node(Path(folder)) as url:
             patch.setenv("ROLECAST_URL", url)
+            # The node writes a token on a system that cannot tell it the user of a client.
+            if (token := Path(folder, "http.token")).exists():
+                patch.setenv("ROLECAST_TOKEN", token.read_text().strip())
             yield url
 
 

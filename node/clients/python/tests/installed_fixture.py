@@ -23,6 +23,27 @@ def test_each_test_has_an_empty_store_that_is_ready(rolecast_url: str, turn: int
         assert len(mesh.kept_roles()) == 1
 
 
+def test_it_passes_on_the_token_that_the_node_writes_on_some_systems(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytester.makeconftest("import importlib.metadata; importlib.metadata.files = lambda _: None")
+    pytester.makepyfile("""
+        def test_it(rolecast_url):
+            from rolecast import Mesh
+
+            with Mesh(rolecast_url) as mesh:
+                assert mesh.kept_roles() == []
+    """)
+    script = f"""#!/bin/sh
+        umask 077
+        echo 0123456789abcdef > "$4/http.token"
+        exec '{COMMAND}' "$@" --http-token-file "$4/http.token"
+    """
+    os.chmod(pytester.makefile("", rolecast=script), 0o755)
+    monkeypatch.setenv("PATH", str(pytester.path))
+    pytester.runpytest_subprocess().assert_outcomes(passed=1)
+
+
 @pytest.mark.usefixtures("rolecast_url")
 def test_the_command_finds_the_same_node() -> None:
     from rolecast import Mesh
@@ -42,7 +63,7 @@ def test_it_ignores_the_mesh_of_the_user_and_leaves_nothing_behind(
         seen = {}
 
         def test_with(rolecast_url):
-            assert "ROLECAST_TOKEN" not in os.environ
+            assert not os.environ.get("ROLECAST_TOKEN", "").endswith("own")
             seen.update(port=int(rolecast_url.rsplit(":")[-1]), socket=os.environ["ROLECAST_ATTACH"])
             assert os.path.exists(seen["socket"])
 
