@@ -70,10 +70,8 @@ use crate::node::shared::Shared;
 ///     while let Some(item) = inbox.next().await {
 ///         match item {
 ///             InboxItem::Message(message) => println!("{} says {:?}", message.origin(), message.payload()),
-///             // More than 64 KiB. Reading it in this loop could deadlock with another holder.
-///             InboxItem::Large(large) => {
-///                 tokio::spawn(async move { println!("{} says {:?}", large.origin(), large.into_bytes().await) });
-///             }
+///             // More than 64 KiB.
+///             InboxItem::Large(large) => println!("{} says {:?}", large.origin(), large.into_bytes().await),
 ///             InboxItem::Gap(gap) => println!("messages are lost: {gap:?}"),
 ///             InboxItem::Closed(reason) => println!("the end: {reason}"),
 ///             _ => {}

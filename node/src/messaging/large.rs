@@ -7,7 +7,9 @@
 //! | --- | --- |
 //! | `stream.rs` | the sender's API, which cuts a source into chunks; begin here for sending |
 //! | `upload.rs` | the chunks between the sender's task and the driver |
+//! | `spool.rs` | the chunks that a holder takes early, so that holders do not wait for each other |
 
+mod spool;
 pub(crate) mod stream;
 pub(crate) mod upload;
 
@@ -24,6 +26,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName};
 use rolecast_protocol::{FlowId, Headers, Seq, Ticket};
 use tokio::io::{AsyncRead, ReadBuf};
 
+use self::spool::Spool;
 use crate::messaging::headers::header_getter;
 use crate::messaging::inbox::message::{Message, MessageId, Source};
 use crate::node::shared::Shared;
@@ -63,9 +66,8 @@ impl From<PayloadError> for io::Error {
 /// It comes at its place in the order of its sender's messages, while its payload is still arriving.
 /// Read it as it comes ([`LargeMessage::into_reader`]), or gather it ([`LargeMessage::into_bytes`]); meanwhile other messages go on.
 /// A program that does not read the payload stalls it after a few megabytes, and stalls nothing else.
-/// **Read each payload in a task of its own, and keep reading the inbox meanwhile.**
-/// A payload advances only as fast as its slowest holder reads, so two holders that each finish a different payload first wait for each other forever.
-/// The node logs a warning when that happens. A [subscription](crate::Node::subscribe) yields whole messages in order, and needs no such care.
+/// A payload advances as fast as its slowest holder reads, but holders may read payloads in any order.
+/// While the program waits for one payload, its node buffers the unread ones, first in memory and then in a temporary file.
 /// A payload that is dropped unread counts as taken.
 ///
 /// ```
@@ -81,9 +83,7 @@ impl From<PayloadError> for io::Error {
 ///     other => panic!("it is large: {other:?}"),
 /// };
 /// assert_eq!(film.length(), Some(1 << 20));
-/// let reading = tokio::spawn(film.into_bytes());
-/// // The program goes on with `inbox.next()` here.
-/// assert_eq!(reading.await??.len(), 1 << 20);
+/// assert_eq!(film.into_bytes().await?.len(), 1 << 20);
 /// # Ok(())
 /// # }
 /// ```
@@ -248,8 +248,7 @@ impl fmt::Debug for LargeMessage {
 /// let mut inbox = node.register("films").await?;
 /// node.channel("films").multicast([&b"Jaws"[..], &[0; 1 << 20]].concat()).await?;
 /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-/// let reading = tokio::spawn(async move { title(&mut film.into_reader()).await });
-/// assert_eq!(&reading.await??, b"Jaws");
+/// assert_eq!(&title(&mut film.into_reader()).await?, b"Jaws");
 /// # Ok(())
 /// # }
 /// ```
@@ -266,7 +265,6 @@ pub struct PayloadReader {
 
 impl PayloadReader {
     pub(crate) fn new(source: Arc<Source>, download: Arc<Download>) -> Self {
-        download.state.lock().role = Some(source.role().clone());
         let rest = Bytes::new();
         PayloadReader {
             source,
@@ -400,6 +398,8 @@ type Chunk = (Bytes, Option<Ticket>);
 
 #[derive(Default)]
 struct DownloadState {
+    /// What comes before `chunks`.
+    spool: Option<Spool>,
     chunks: VecDeque<Chunk>,
     /// Whether a chunk counts as taken as soon as the next one arrives.
     gathers: bool,
@@ -411,15 +411,25 @@ struct DownloadState {
     reader: Option<Waker>,
     /// Whether the reader has gone.
     abandoned: bool,
-    /// The payload's role, once the program has taken its announcement.
-    role: Option<RoleName>,
+}
+
+impl DownloadState {
+    fn uses_file(&self) -> bool {
+        self.spool.as_ref().is_some_and(Spool::uses_file)
+    }
+
+    /// Removes all that is unread, and returns the chunks that have yet to be acknowledged.
+    fn discard(&mut self) -> VecDeque<Chunk> {
+        self.spool = None;
+        std::mem::take(&mut self.chunks)
+    }
 }
 
 /// What a download waits for, and after how many bytes. It stands still for as long as this stays the same.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DownloadWait {
     /// The program has read all that has arrived, and waits for more.
-    Sender { role: RoleName, bytes: u64 },
+    Sender { bytes: u64 },
     /// The program has yet to read these chunks.
     Program { chunks: usize, bytes: u64 },
 }
@@ -465,7 +475,7 @@ impl Download {
 
     /// Gathers up to `bytes_max`, and is ready when the payload has ended. A longer one is abandoned after a call of `skip`.
     pub(crate) fn poll_whole(
-        &self,
+        self: &Arc<Self>,
         shared: &Shared,
         cx: &Context<'_>,
         length: Option<u64>,
@@ -480,13 +490,14 @@ impl Download {
             self.abandon(shared);
             return Poll::Ready(());
         }
-        if state.end.is_some() {
+        if state.end.is_some() && !state.uses_file() {
             return Poll::Ready(());
         }
         state.bytes_max = Some(bytes_max);
         state.reader = Some(cx.waker().clone());
         drop(state);
         self.gather(shared);
+        self.advance_spool(self.state.lock());
         Poll::Pending
     }
 
@@ -501,8 +512,7 @@ impl Download {
         if chunks > 0 {
             return Some(DownloadWait::Program { chunks, bytes });
         }
-        let role = state.role.clone().filter(|_| state.reader.is_some())?;
-        Some(DownloadWait::Sender { role, bytes })
+        (state.reader.as_ref()).map(|_| DownloadWait::Sender { bytes })
     }
 
     /// Records how the payload ended; only the first call has an effect.
@@ -513,22 +523,28 @@ impl Download {
     }
 
     /// The next chunk; `None` after the last one of a complete payload.
-    fn poll_chunk(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Chunk, PayloadError>>> {
+    fn poll_chunk(
+        self: &Arc<Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Chunk, PayloadError>>> {
         let mut state = self.state.lock();
-        if let Some(chunk) = state.chunks.pop_front() {
-            return Poll::Ready(Some(Ok(chunk)));
+        if let Some(bytes) = state.spool.as_mut().and_then(Spool::pop) {
+            return Poll::Ready(Some(Ok((bytes, None))));
         }
-        match &state.end {
-            Some(Ok(())) => Poll::Ready(None),
-            Some(Err(error)) => Poll::Ready(Some(Err(*error))),
-            None => {
-                match &mut state.reader {
-                    Some(waker) => waker.clone_from(cx.waker()),
-                    none => *none = Some(cx.waker().clone()),
-                }
-                Poll::Pending
+        if !state.uses_file() {
+            if let Some(chunk) = state.chunks.pop_front() {
+                return Poll::Ready(Some(Ok(chunk)));
+            }
+            if let Some(end) = state.end {
+                return Poll::Ready(end.err().map(Err));
             }
         }
+        match &mut state.reader {
+            Some(waker) => waker.clone_from(cx.waker()),
+            none => *none = Some(cx.waker().clone()),
+        }
+        self.advance_spool(state);
+        Poll::Pending
     }
 
     /// Discards all current and future chunks, which count as taken.
@@ -539,12 +555,14 @@ impl Download {
 
     /// Discards the unread chunks, which count as taken.
     pub(crate) fn forget(&self, shared: &Shared) {
-        let mut state = self.state.lock();
-        let chunks = std::mem::take(&mut state.chunks);
-        drop(state);
-        for ticket in chunks.into_iter().filter_map(|(_, ticket)| ticket) {
-            shared.consume(ticket);
-        }
+        let chunks = self.state.lock().discard();
+        acknowledge(chunks, shared);
+    }
+}
+
+fn acknowledge(chunks: impl IntoIterator<Item = Chunk>, shared: &Shared) {
+    for ticket in chunks.into_iter().filter_map(|(_, ticket)| ticket) {
+        shared.consume(ticket);
     }
 }
 

@@ -396,7 +396,7 @@ impl Driver {
             }
         }
         if ready.due {
-            self.downloads.report_deadlock(self.now);
+            self.downloads.break_deadlock(&self.shared, self.now);
             self.engine.handle(self.now, Input::Timeout);
             self.report_stuck();
         }

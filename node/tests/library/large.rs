@@ -5,10 +5,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use rolecast::internal::{NodeExt as _, Share};
 use rolecast::{
     Bytes, CutShort, Dissemination, Inbox, InboxItem, LargeMessage, Limits, MeshSecret,
-    PayloadError, SendError, TypedItem,
+    NodeBuilder, PayloadError, SendError, TypedItem,
 };
 use rolecast_test_support::within;
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
@@ -39,6 +41,48 @@ async fn the_wait_for_unread_messages_ends_with_a_large_one_or_with_the_node() {
         large(&mut inbox).await.into_bytes().await.unwrap();
         assert_eq!(inbox.unread_bytes(), 0);
         tokio::join!(inbox.wait_for_unread(usize::MAX), mesh[0].shutdown());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn holders_that_begin_with_different_payloads_get_both_in_bounded_memory() {
+    const LENGTH: usize = 12 << 20;
+    within(async {
+        let limits = Limits {
+            flow_window_bytes: 512 << 10,
+            ..Limits::default()
+        };
+        let small = |builder: NodeBuilder| builder.limits(limits.clone()).memory_max(64 << 20);
+        let mesh = mesh_of(&MeshSecret::generate(), 2, small).await;
+        let inboxes = register_on(&mesh, &[0, 1], "snapshots").await;
+        // No two chunks are equal, so a chunk in the wrong place shows.
+        let words = (0..LENGTH as u32 / 4).flat_map(u32::to_le_bytes);
+        let snapshot = Bytes::from_iter(words);
+        let exchange = async |(node, mut inbox): (&rolecast::Node, Inbox)| {
+            let snapshots = node.channel("snapshots");
+            let send = async {
+                snapshots
+                    .multicast(snapshot.clone())
+                    .await
+                    .unwrap()
+                    .acked()
+                    .await
+            };
+            let read = async {
+                let mut both = [large(&mut inbox).await, large(&mut inbox).await];
+                both.sort_by_key(|large| large.origin() != node.id());
+                let [own, other] = both;
+                assert!(own.into_bytes().await.unwrap() == snapshot);
+                let in_memory = node.memory().used(Share::Large);
+                assert!(in_memory < LENGTH / 2, "{in_memory} bytes are in memory");
+                assert!(other.into_bytes().await.unwrap() == snapshot);
+                assert_eq!(node.memory().used(Share::Large), 0);
+            };
+            let (outcome, ()) = tokio::join!(send, read);
+            assert_eq!(outcome.unwrap().acknowledged, 2);
+        };
+        join_all(mesh.iter().zip(inboxes).map(exchange)).await;
     })
     .await;
 }

@@ -339,6 +339,9 @@ impl Driver {
         self.work.on_registered(inbox, registered);
         self.work.on_registered(calls, registered);
         let waiting = self.inboxes.shared_calls.join(inbox, calls, registered);
+        if buffer_bytes.is_some() {
+            self.downloads.exempt.insert(inbox);
+        }
         if access != Access::WithoutCalls {
             self.set_availability(inbox, Availability::Ready);
         }
@@ -351,7 +354,9 @@ impl Driver {
         let queue = Arc::new(Queue::new());
         self.inboxes.queues.insert(id, Arc::clone(&queue));
         let inbox = Inbox::new(Arc::clone(&self.shared), id, role.clone(), queue);
-        if !role.as_str().starts_with(INTERNAL_PREFIX) {
+        if role.as_str().starts_with(INTERNAL_PREFIX) {
+            self.downloads.exempt.insert(id);
+        } else {
             self.inboxes.readers.insert(id, Arc::clone(inbox.reader()));
         }
         inbox

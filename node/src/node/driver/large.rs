@@ -1,6 +1,6 @@
 //! Large payloads in the driver: uploads from the program into the engine, and downloads from the engine to their readers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use crate::error::ClosedReason;
 use crate::messaging::large::upload::{Upload, UploadItem};
 use crate::messaging::large::{Download, DownloadWait, PayloadError};
 use crate::messaging::multicast::receipt::HolderOutcome;
+use crate::node::shared::Shared;
 use crate::node::simulation::Sight;
 
 /// The uploads in progress.
@@ -131,7 +132,13 @@ impl Driver {
 
 /// Large payloads that have not ended or have not been announced yet. Chunks may overtake the announcement.
 #[derive(Default)]
-pub(super) struct Downloads(BTreeMap<DownloadKey, Entry>);
+pub(super) struct Downloads {
+    entries: BTreeMap<DownloadKey, Entry>,
+    /// The unread payloads that advance by as much as the awaited ones do.
+    set_aside: BTreeSet<DownloadKey>,
+    /// The inboxes that need no help: they make no sender wait, or belong to an internal role, whose payloads may wait by design.
+    pub(super) exempt: BTreeSet<InboxId>,
+}
 
 /// Identifies a large payload in an inbox.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,44 +154,73 @@ struct Entry {
     announced: bool,
     ended: bool,
     standstill: Option<Standstill>,
+    /// Whether the program has waited for this payload while it left another unread.
+    is_awaited: bool,
 }
 
 /// A wait of a download that has not changed since an earlier review.
 struct Standstill {
     wait: DownloadWait,
     since: Time,
-    is_logged: bool,
 }
 
 /// Downloads that stand still for this long may be deadlocked. This is a guess.
-const DEADLOCKED_AFTER: Duration = Duration::from_secs(4);
+const DEADLOCKED_AFTER: Duration = Duration::from_secs(1);
 
 /// The most payloads to remember that ended before their announcement arrived. A dead sender's announcement may never arrive.
 const UNANNOUNCED_MAX: usize = 1_024;
 
+impl Entry {
+    /// What the download waits for, if that has not changed for a while.
+    fn lasting_wait(&mut self, now: Time) -> Option<DownloadWait> {
+        let earlier = self.standstill.take();
+        let wait = self.download.waits_for()?;
+        let earlier = earlier.filter(|earlier| earlier.wait == wait);
+        let since = earlier.map_or(now, |earlier| earlier.since);
+        self.standstill = Some(Standstill { wait, since });
+        (now.since(since) >= DEADLOCKED_AFTER).then_some(wait)
+    }
+}
+
 impl Downloads {
     /// Marks a large payload as announced, and returns its download.
     pub(super) fn announced(&mut self, key: DownloadKey) -> Arc<Download> {
-        let entry = self.0.entry(key).or_default();
+        let entry = self.entries.entry(key).or_default();
         entry.announced = true;
         let download = Arc::clone(&entry.download);
         if entry.ended {
-            self.0.remove(&key);
+            self.entries.remove(&key);
         }
         download
     }
 
-    fn chunk(&mut self, key: DownloadKey, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
-        self.0.entry(key).or_default().download.push(chunk, ticket)
+    fn chunk(&mut self, shared: &Arc<Shared>, key: DownloadKey, chunk: Bytes, ticket: Ticket) {
+        let bytes = chunk.len() as u64;
+        let entry = self.entries.entry(key).or_default();
+        if let Some(ticket) = entry.download.push(chunk, ticket) {
+            shared.consume(ticket);
+        }
+        if entry.is_awaited {
+            self.grant_to_set_aside(shared, bytes);
+        } else if self.set_aside.contains(&key) {
+            entry.download.grant(shared, 0);
+        }
+    }
+
+    fn grant_to_set_aside(&self, shared: &Arc<Shared>, bytes: u64) {
+        for key in &self.set_aside {
+            self.entries[key].download.grant(shared, bytes);
+        }
     }
 
     fn ended(&mut self, key: DownloadKey, end: Result<(), PayloadError>) -> Arc<Download> {
-        let entry = self.0.entry(key).or_default();
+        let entry = self.entries.entry(key).or_default();
         entry.download.end(end);
         entry.ended = true;
+        self.set_aside.remove(&key);
         let download = Arc::clone(&entry.download);
         if entry.announced {
-            self.0.remove(&key);
+            self.entries.remove(&key);
         }
         download
     }
@@ -192,55 +228,58 @@ impl Downloads {
     /// Returns one of the payloads that ended unannounced, if there are too many.
     fn excess(&mut self) -> Option<Arc<Download>> {
         let early = |entry: &&Entry| entry.ended && !entry.announced;
-        if self.0.values().filter(early).count() <= UNANNOUNCED_MAX {
+        if self.entries.values().filter(early).count() <= UNANNOUNCED_MAX {
             return None;
         }
-        let first = self.0.iter().find(|(_, entry)| early(entry));
+        let first = self.entries.iter().find(|(_, entry)| early(entry));
         let key = first.map(|(&key, _)| key)?;
-        self.0.remove(&key).map(|entry| entry.download)
+        self.entries.remove(&key).map(|entry| entry.download)
     }
 
-    /// Warns if the program waits for one payload while it leaves another unread, and neither moves.
+    /// Sets the unread payloads aside if the program waits for another one, and none of them moves.
     ///
-    /// That is this node's part in a deadlock between holders. The engine's ticks wake the driver for as long as a payload is incomplete.
-    pub(super) fn report_deadlock(&mut self, now: Time) {
-        let mut awaited = None;
-        let mut unread_from = None;
-        for (key, entry) in self.0.iter_mut().filter(|(_, entry)| entry.announced) {
-            let earlier = entry.standstill.take();
-            let Some(wait) = entry.download.waits_for() else {
-                continue;
-            };
-            let earlier = earlier.filter(|earlier| earlier.wait == wait);
-            let standstill = entry.standstill.insert(earlier.unwrap_or(Standstill {
-                wait,
-                since: now,
-                is_logged: false,
-            }));
-            if standstill.is_logged || now.since(standstill.since) < DEADLOCKED_AFTER {
+    /// That is this node's part in a deadlock between holders, whose nodes all do the same.
+    /// A payload that is set aside gets one window of credit, and then as much as the awaited payloads advance.
+    /// So a real deadlock dissolves at full speed, whereas a sender that merely pauses costs one window.
+    /// The engine's ticks wake the driver for as long as a payload is incomplete.
+    pub(super) fn break_deadlock(&mut self, shared: &Arc<Shared>, now: Time) {
+        let mut awaited = Vec::new();
+        let mut unread = Vec::new();
+        for (key, entry) in &mut self.entries {
+            if entry.ended || self.exempt.contains(&key.inbox) {
                 continue;
             }
-            match &standstill.wait {
-                DownloadWait::Sender { role, .. } => {
-                    awaited = Some((role.clone(), key.origin.node, standstill));
+            match entry.lasting_wait(now) {
+                Some(DownloadWait::Sender { .. }) => awaited.push((*key, entry)),
+                Some(DownloadWait::Program { .. }) => unread.push((*key, entry)),
+                None => {}
+            }
+        }
+        let window_bytes = shared.limits.flow_window_bytes as u64;
+        // Without further credit, this retries a write that has failed.
+        let mut credit_bytes = 0;
+        if !awaited.is_empty() && !unread.is_empty() {
+            for (key, entry) in awaited.into_iter().filter(|(_, entry)| !entry.is_awaited) {
+                entry.is_awaited = true;
+                entry.download.withdraw_credit();
+                self.set_aside.remove(&key);
+                credit_bytes = window_bytes;
+            }
+            for (key, entry) in unread {
+                entry.is_awaited = false;
+                if self.set_aside.insert(key) && credit_bytes == 0 {
+                    entry.download.grant(shared, window_bytes);
                 }
-                DownloadWait::Program { .. } => unread_from = Some(key.origin.node),
             }
         }
-        if let Some(((role, awaited_from, standstill), unread_from)) = awaited.zip(unread_from) {
-            standstill.is_logged = true;
-            tracing::warn!(
-                %role,
-                %awaited_from,
-                %unread_from,
-                "large payloads may be deadlocked: this program waits for one while it leaves another unread; read each in a task of its own, or use `subscribe`"
-            );
-        }
+        self.grant_to_set_aside(shared, credit_bytes);
     }
 
     /// Ends the incomplete downloads of a closed inbox.
     pub(super) fn close(&mut self, inbox: InboxId) {
-        self.0.retain(|key, entry| {
+        self.exempt.remove(&inbox);
+        self.set_aside.retain(|key| key.inbox != inbox);
+        self.entries.retain(|key, entry| {
             if key.inbox == inbox {
                 entry.download.end(Err(PayloadError::CutShort));
             }
@@ -250,7 +289,7 @@ impl Downloads {
 
     /// Ends all downloads.
     pub(super) fn close_all(&mut self) {
-        for entry in std::mem::take(&mut self.0).into_values() {
+        for entry in std::mem::take(self).entries.into_values() {
             entry.download.end(Err(PayloadError::CutShort));
         }
     }
@@ -259,9 +298,7 @@ impl Downloads {
 impl Driver {
     pub(super) fn take_chunk(&mut self, key: DownloadKey, chunk: Bytes, ticket: Ticket) {
         self.counters.bytes_delivered.increment(chunk.len() as u64);
-        if let Some(ticket) = self.downloads.chunk(key, chunk, ticket) {
-            self.shared.consume(ticket);
-        }
+        self.downloads.chunk(&self.shared, key, chunk, ticket);
     }
 
     pub(super) fn end_download(&mut self, key: DownloadKey, end: LargeEnd) {

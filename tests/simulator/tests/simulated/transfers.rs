@@ -3,8 +3,13 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rolecast::internal::{MulticastExt as _, OrderedMulticastExt as _, ReceiptExt as _, Timeout};
-use rolecast::{Channel, CutShort, DEFAULT_TIMEOUT, Limits, Node, NotSent, Unknown};
+use rolecast::internal::{
+    MulticastExt as _, NodeExt as _, OrderedMulticastExt as _, ReceiptExt as _, Share, Timeout,
+};
+use rolecast::{
+    Channel, CutShort, DEFAULT_TIMEOUT, Inbox, InboxItem, LargeMessage, Limits, Node, NotSent,
+    Unknown,
+};
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
 
@@ -262,43 +267,81 @@ fn a_shutdown_with_the_default_timeout_waits_for_data_that_is_on_its_way() {
 }
 
 #[test]
-fn holders_that_wait_for_each_other_are_reported_and_separate_tasks_free_them() {
+fn holders_that_read_one_payload_at_a_time_get_them_all_in_any_order() {
+    const ROUNDS: u8 = 3;
     check(|sim| async move {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        // With a single dispatcher, another test's thread could switch the warning off for all threads.
-        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
-        let _default = tracing::subscriber::set_default(subscriber.finish());
-        let warnings = || {
-            let text = std::fs::read_to_string(log.path()).unwrap();
-            text.matches("may be deadlocked").count()
-        };
-        let nodes = start_with_narrow_windows(&sim).await;
+        let mut nodes = start_with_narrow_windows(&sim).await;
+        nodes.extend(start_with_narrow_windows(&sim).await);
         let mut inboxes = Vec::new();
         for node in &nodes {
             inboxes.push(node.register("snapshots").await.unwrap());
         }
         for node in &nodes {
-            node.wait_for("snapshots", 2).await.unwrap();
+            node.wait_for("snapshots", nodes.len()).await.unwrap();
         }
-        for node in &nodes {
+        let snapshot = |round| vec![round; 4 * LONG_BYTES];
+        let senders = nodes.len();
+        let exchange = async |(node, mut inbox): (&Node, Inbox)| {
             let snapshots = node.channel("snapshots");
-            tokio::spawn(async move { snapshots.multicast(long()).await });
-        }
-        let mut readers = Vec::new();
-        // Each node begins with its own snapshot, and gets to the other one in the second round.
-        for _ in 0..2 {
-            for inbox in &mut inboxes {
-                let Some(rolecast::InboxItem::Large(snapshot)) = inbox.next().await else {
-                    panic!("a snapshot is large");
+            for round in 0..ROUNDS {
+                let send = async {
+                    snapshots
+                        .multicast(snapshot(round))
+                        .await
+                        .unwrap()
+                        .acked()
+                        .await
                 };
-                readers.push(tokio::spawn(snapshot.into_bytes()));
+                let read = async {
+                    let mut unread = Vec::new();
+                    while unread.len() < senders {
+                        unread.push(large(&mut inbox).await);
+                    }
+                    while !unread.is_empty() {
+                        let next = unread.swap_remove(sim.below(unread.len()));
+                        assert_eq!(next.into_bytes().await.unwrap().len(), 4 * LONG_BYTES);
+                    }
+                };
+                let (outcome, ()) = tokio::join!(send, read);
+                assert_eq!(outcome.unwrap().acknowledged, senders);
             }
-            sim.sleep(secs(5)).await;
-            assert_eq!(warnings(), 2);
-        }
-        for read in join_all(readers).await {
-            assert_eq!(read.unwrap().unwrap().len(), LONG_BYTES);
+        };
+        let all = join_all(nodes.iter().zip(inboxes).map(exchange));
+        tokio::time::timeout(secs(60), all).await.unwrap();
+    });
+}
+
+#[test]
+fn a_sender_that_pauses_does_not_lift_the_window_of_an_unread_payload() {
+    check(|sim| async move {
+        let nodes = start_with_narrow_windows(&sim).await;
+        let mut inbox = nodes[1].register("films").await.unwrap();
+        nodes[0].wait_for("films", 1).await.unwrap();
+        let films = nodes[0].channel("films");
+        let (_silent, source) = tokio::io::duplex(1);
+        let read = async {
+            let paused = large(&mut inbox).await;
+            let send = films.multicast(vec![7; 20 * LONG_BYTES]).into_future();
+            tokio::select! {
+                biased;
+                _ = send => panic!("the unread payload was sent completely"),
+                _ = paused.into_bytes() => panic!("the paused payload has ended"),
+                () = sim.sleep(secs(8)) => {}
+            }
+            let buffered = nodes[1].memory().used(Share::Large);
+            assert!((1..LONG_BYTES).contains(&buffered), "{buffered} bytes");
+        };
+        tokio::select! {
+            biased;
+            _ = films.multicast_reader(source).into_future() => panic!("its source has not ended"),
+            () = read => {}
         }
     });
+}
+
+async fn large(inbox: &mut Inbox) -> LargeMessage {
+    match inbox.next().await {
+        Some(InboxItem::Large(large)) => large,
+        other => panic!("a large message was expected, not {other:?}"),
+    }
 }
