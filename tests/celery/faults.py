@@ -259,6 +259,26 @@ def results_outlast_an_outage(lab: Lab) -> None:
         assert waiting.result() == 17
 
 
+def a_chord_ends_after_a_long_outage(lab: Lab) -> None:
+    """A worker's main process finds the chord's only task revoked while the node is down."""
+    it = Deployment(lab)
+    body = it.task("echo")
+    result = body.freeze()
+    it.app.backend.set_chord_size("group", 1)
+    request = Context(id="part", group="group", group_index=0, chord=body)
+    it.nodes[0].stop(signal.SIGKILL)
+    with ThreadPoolExecutor() as pool:
+        storing = pool.submit(lambda: it.app.backend.mark_as_revoked("part", request=request))
+        try:
+            time.sleep(40)
+        finally:
+            it.await_keeper(it.nodes[0].start())
+        storing.result()
+    assert it.app.AsyncResult("part").state == "REVOKED"
+    with raises(ChordError, "part"):
+        result_of(result)
+
+
 def polling_goes_on_after_a_stall(lab: Lab) -> None:
     """The caller is not the task's sender, so the result is not published to it."""
     it = Deployment(lab)

@@ -13,6 +13,7 @@ import logging
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextvars import ContextVar
 from functools import partial
 from math import inf
 from typing import Any, TypeVar
@@ -54,6 +55,9 @@ _POLLING_SHARE = 0.1
 _READ_MAX_S = 0.002
 _ADDED_PREFIX = "added:"
 _PART_PREFIX = "part:"
+
+_is_recording = ContextVar("is_recording", default=False)
+"""Whether a worker is recording a task's state, which no later delivery would record instead."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -111,7 +115,7 @@ class Backend(KeyValueStoreBackend):
         **options: Any,
     ) -> Any:
         """Store a task's state."""
-        with self._sparing_the_worker(request, state):
+        with self._recording(request, state):
             return super().store_result(task_id, result, state, traceback, request, **options)
         return result
 
@@ -190,21 +194,25 @@ class Backend(KeyValueStoreBackend):
         A task that is delivered again replaces its part, so it counts once.
         """
         if request.group and request.id:
-            with self._sparing_the_worker(request, state):
+            with self._recording(request, state):
                 self._end_part(request, state, result)
 
     @contextlib.contextmanager
-    def _sparing_the_worker(self, request: Any, state: str) -> Iterator[None]:
-        """Log the error if a worker's main process cannot record a task as revoked or failed.
+    def _recording(self, request: Any, state: str) -> Iterator[None]:
+        """Let a worker wait for the end of any outage, or the task's callers would wait for ever.
 
-        The worker would exit instead, and again after its restart, and never drain a full store.
+        If a full store refuses a task's revocation or failure, the main process only logs that.
+        The worker would exit instead, and again after its restart, and never drain the store.
         """
+        token = _is_recording.set(bool(request) and not getattr(request, "is_eager", False))
         try:
             yield
         except (BackendError, RolecastError) as error:
             if not request or self.app.current_worker_task or state not in states.EXCEPTION_STATES:
                 raise
             logger.error("a task's state %s is not recorded: %s", state, error)
+        finally:
+            _is_recording.reset(token)
 
     def _end_part(self, request: Any, state: str, result: Any) -> None:
         role, key = self._chord_role(request.group), f"{_PART_PREFIX}{request.id}"
@@ -481,8 +489,8 @@ class Backend(KeyValueStoreBackend):
 
 
 def _despite_outage(call: Callable[[], T], outage_s: float) -> T:
-    """Repeat a call after temporary errors, for this long."""
-    until = time.monotonic() + outage_s
+    """Repeat a call after temporary errors, for this long unless a worker is recording a state."""
+    until = inf if _is_recording.get() else time.monotonic() + outage_s
     while True:
         try:
             return call()
