@@ -68,7 +68,7 @@ impl From<PayloadError> for io::Error {
 /// A program that does not read the payload stalls it after a few megabytes, and stalls nothing else.
 /// A payload advances as fast as its slowest holder reads, but holders may read payloads in any order.
 /// While the program waits for one payload, its node buffers the unread ones, first in memory and then in a temporary file.
-/// A payload that is dropped unread counts as taken.
+/// If the program drops a payload without reading any of it, the sender's receipt lists this node as skipped.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -259,19 +259,23 @@ pub struct PayloadReader {
     rest: Bytes,
     /// Whether the stream has returned its final error.
     failed: bool,
-    /// Whether the program has tried to read.
-    is_read: bool,
+    /// The payload's flow, for as long as dropping the reader would skip the message.
+    unread: Option<FlowId>,
 }
 
 impl PayloadReader {
-    pub(crate) fn new(source: Arc<Source>, download: Arc<Download>) -> Self {
+    pub(crate) fn new(
+        source: Arc<Source>,
+        download: Arc<Download>,
+        unread: Option<FlowId>,
+    ) -> Self {
         let rest = Bytes::new();
         PayloadReader {
             source,
             download,
             rest,
             failed: false,
-            is_read: false,
+            unread,
         }
     }
 
@@ -304,7 +308,7 @@ impl PayloadReader {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Chunk, PayloadError>>> {
-        self.is_read = true;
+        self.unread = None;
         self.download.poll_chunk(cx)
     }
 }
@@ -342,16 +346,17 @@ impl AsyncRead for PayloadReader {
 impl Drop for PayloadReader {
     fn drop(&mut self) {
         let shared = self.source.shared();
-        // Warns once: a program that expects only small messages needs the hint, and one that drops them on purpose needs no more.
-        if !self.is_read
-            && !shared
-                .warned_of_unread_payload
-                .swap(true, Ordering::Relaxed)
-        {
-            let _node = tracing::error_span!("node", id = %shared.id).entered();
-            let role = self.source.role();
-            let origin = self.source.origin().node;
-            tracing::warn!(%role, %origin, "a large payload was dropped unread; further ones are not logged");
+        if let Some(flow) = self.unread {
+            if self.source.is_in_receipts {
+                shared.skip(self.source.origin(), flow, Seq(1));
+            }
+            // Warns once: a program that expects only small messages needs the hint, and one that drops them on purpose needs no more.
+            if !(shared.warned_of_unread_payload).swap(true, Ordering::Relaxed) {
+                let _node = tracing::error_span!("node", id = %shared.id).entered();
+                let role = self.source.role();
+                let origin = self.source.origin().node;
+                tracing::warn!(%role, %origin, "a large payload was dropped unread; further ones are not logged");
+            }
         }
         self.download.abandon(self.source.shared());
     }

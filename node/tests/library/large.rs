@@ -422,7 +422,26 @@ async fn a_node_that_drops_its_broadcast_inbox_holds_up_no_large_broadcast() {
             drop(inbox);
         });
         let outcome = sent.expect("it is sent").acked().await;
-        assert!(outcome.expect("the node is not closed").is_complete());
+        assert_eq!(
+            outcome.expect("the node is not closed").skipped,
+            [mesh[1].id()]
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_program_that_expects_only_small_messages_acknowledges_no_large_one() {
+    within(async {
+        let mesh = mesh(2).await;
+        for (holder, role) in [(0, "here"), (1, "there")] {
+            let mut inbox = register_on(&mesh, &[holder], role).await.remove(0);
+            let receipt = mesh[0].channel(role).multicast(pattern(70_000)).await;
+            assert!(inbox.next().await.unwrap().into_message().is_none());
+            let outcome = receipt.unwrap().acked().await.unwrap();
+            assert_eq!(outcome.acknowledged, 0);
+            assert_eq!(outcome.skipped, [mesh[holder].id()]);
+        }
     })
     .await;
 }

@@ -295,7 +295,7 @@ impl<'a> Arrivals<'a> {
             let is_shown = self.shows(&inbox, &role, &item);
             match item {
                 InboxItem::Large(large) if !is_shown => {
-                    // The library warns of a payload that is dropped without any read.
+                    // A payload that is dropped without any read would count as skipped.
                     let _ = large.into_reader().chunk().now_or_never();
                 }
                 InboxItem::Message(message) if message.is_request() && self.answerer.is_none() => {

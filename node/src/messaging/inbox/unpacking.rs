@@ -224,7 +224,9 @@ impl Inbox {
         self.acknowledge(ticket);
         let addressing = Addressing::ToAll(flow);
         let source = Arc::new(self.source(origin, addressing, seq, alone(headers)));
-        let reader = PayloadReader::new(Arc::clone(&source), download);
+        // A relay reports the skips of its programs itself.
+        let unread = Some(large).filter(|_| !self.reader.is_exempt());
+        let reader = PayloadReader::new(Arc::clone(&source), download, unread);
         LargeMessage {
             source,
             seq: Some(seq),
