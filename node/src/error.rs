@@ -18,9 +18,9 @@ pub(crate) use joining::lasts;
 pub use sending::{CutShort, NotSent, NotStable, SendError, Unknown};
 
 /// The error text for a mesh without electors.
-pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: bring its electors back, or if it never had any, start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3`";
+pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: bring its electors back, or if it never had any, start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3` and a `--state-dir` each";
 /// The error text for a long lease that the electors do not grant.
-pub(crate) const LEASE_REFUSED: &str = "a lease of more than 2 s needs electors that can remember it: upgrade all of them and give each a state directory, or choose a shorter lease";
+pub(crate) const LEASE_REFUSED: &str = "a lease of more than 2 s needs an elector that can remember it: give the elector a state directory, or choose a shorter lease";
 
 /// Why a node did not start; nothing was sent, and no task is left behind.
 ///
@@ -112,6 +112,11 @@ pub enum StartError {
         /// Why the seat is invalid.
         problem: &'static str,
     },
+    /// The node is one of several electors, and has no [state directory](crate::NodeBuilder::state_dir).
+    #[error(
+        "each of several electors needs a state directory, or a lock could have two owners: call `NodeBuilder::state_dir`"
+    )]
+    NoStateDir,
     /// No daemon answers at this socket, or it refuses this process.
     #[error("this process cannot attach at {}: {problem}", socket.display())]
     Attach {
@@ -176,7 +181,7 @@ pub enum RegisterError {
     /// The lease is outside its limits.
     #[error("a lease lasts from 1 to 60 s")]
     LeaseOutOfRange,
-    /// The electors grant no lease above two seconds, because one of them would not remember it.
+    /// A single elector without a state directory grants no lease above two seconds, because it would not remember it.
     #[error("{LEASE_REFUSED}")]
     LeaseRefused,
     /// The process is restricted to other roles.

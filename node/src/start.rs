@@ -162,8 +162,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     trust.set_revoked(revocations.iter().map(|revocation| revocation.id).collect());
     record.check()?;
     let store = match elector {
-        Some(_) => {
-            elector_store(&mut surroundings, state.clone(), builder.state_dir.clone()).await?
+        Some(flag) => {
+            let path = builder.state_dir.clone();
+            elector_store(&mut surroundings, flag, state.clone(), path).await?
         }
         None => None,
     };
@@ -321,18 +322,26 @@ fn elector_seat(builder: &NodeBuilder) -> Result<Option<SeatNumber>, StartError>
     };
     let number = SeatNumber::new(seat, seats)?;
     number.check(&builder.limits)?;
+    if seats > 1 && !builder.surroundings.has_disk(builder.state_dir.as_deref()) {
+        return Err(StartError::NoStateDir);
+    }
     Ok(Some(number))
 }
 
 /// Where an elector stores what it remembers: in the state directory, or at its `path` on a simulated disk.
+///
+/// A simulated machine gives one of several electors a directory even if the test names none.
 #[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
 async fn elector_store(
     surroundings: &mut Surroundings,
+    number: SeatNumber,
     state: Option<StateDir>,
     path: Option<PathBuf>,
 ) -> Result<Option<Store>, StartError> {
     #[cfg(feature = "simulation")]
-    if let Some((disk, path)) = surroundings.disk.clone().zip(path) {
+    if let Some(disk) = surroundings.disk.clone()
+        && let Some(path) = path.or_else(|| (number.seats > 1).then(|| "state".into()))
+    {
         return Store::simulated(disk, path, surroundings.engine_seed()).map(Some);
     }
     match state {

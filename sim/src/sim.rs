@@ -184,7 +184,8 @@ impl Sim {
     /// Describes a node at the next place: with the mesh's secret, an address, and all other places as seeds.
     ///
     /// Whatever else the program says about its nodes may be added before [`NodeBuilder::start`].
-    /// A [store](NodeBuilder::store) lies on the place's simulated disk, where the next process at that place finds it.
+    /// A [store](NodeBuilder::store) and a [state directory](NodeBuilder::state_dir) lie on the place's simulated disk, where the next process at that place finds them.
+    /// One of several [electors](NodeBuilder::elector) gets a state directory there even if you name none.
     pub fn builder(&self) -> NodeBuilder {
         let slot = {
             let mut state = self.state();

@@ -19,6 +19,7 @@ mod publish;
 mod queue;
 mod result;
 mod roundtrip;
+mod scratch;
 mod subscribe;
 mod table;
 mod usage;

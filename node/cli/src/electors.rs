@@ -320,7 +320,7 @@ impl Electors {
         let is_empty = |seat: &u8| self.each().all(|elector| elector.seat != *seat);
         let empty = (1..=seats).find(is_empty);
         empty.map_or_else(String::new, |seat| {
-            format!(": start a node with --elector {seat}/{seats}")
+            format!(": start a node with --elector {seat}/{seats} --state-dir DIR")
         })
     }
 

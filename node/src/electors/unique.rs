@@ -106,7 +106,7 @@ impl RegisterUnique<'_> {
     /// Chooses how long this node owns the role without a reply from the electors: from 1 to 60 seconds, rounded down to a quarter of a second. The default is 2 seconds.
     ///
     /// A dead owner is replaced after 1.25 times its lease and 250 ms.
-    /// A longer lease survives longer pauses and outages; one above the default needs a state directory on every elector.
+    /// A longer lease survives longer pauses and outages; one above the default is refused by a single elector that has no state directory.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -298,7 +298,9 @@ impl NodeBuilder {
     /// Electors agree on who owns a role ([`Node::register_unique`](crate::Node::register_unique)) and on one order for messages ([`Channel::total_order`](crate::Channel::total_order)); no other node needs any setting for that.
     /// One elector is enough to try it. Three on three machines tolerate the loss of one, five of two, seven of three.
     /// Electors vote in memory, and a restarted one gets its state from the others.
-    /// Give each one a [`state_dir`](Self::state_dir) in production: then a majority of them works again after a power cut, fences rise whatever the clock says, and a replaced seat does not bootstrap a second group.
+    ///
+    /// Each of several electors needs a [`state_dir`](Self::state_dir), or the start fails with [`StartError::NoStateDir`](crate::StartError::NoStateDir).
+    /// The directory proves that the seat's former process has ended, so that a replacement does not bootstrap a second group.
     pub fn elector(self, seat: u8, seats: u8) -> Self {
         NodeBuilder {
             elector: Some((seat, seats)),

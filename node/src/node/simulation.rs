@@ -72,14 +72,14 @@ impl fmt::Debug for Environment {
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     files: Arc<Mutex<Files>>,
-    /// The machine whose stores this handle sees.
+    /// The machine whose files this handle sees.
     machine: usize,
 }
 
 #[cfg(feature = "simulation")]
 #[derive(Debug, Default)]
 struct Files {
-    electors: BTreeMap<PathBuf, String>,
+    texts: BTreeMap<(usize, PathBuf), String>,
     stores: BTreeMap<(usize, PathBuf), SimDisk>,
 }
 
@@ -88,19 +88,22 @@ impl Disk {
     /// What the elector with this state directory has stored.
     #[must_use]
     pub fn read(&self, directory: &Path) -> Option<String> {
-        self.files.lock().electors.get(directory).cloned()
+        let file = (self.machine, directory.to_owned());
+        self.files.lock().texts.get(&file).cloned()
     }
 
     /// Replaces it; `None` empties the directory.
     pub fn write(&self, directory: &Path, text: Option<String>) {
-        let electors = &mut self.files.lock().electors;
+        let texts = &mut self.files.lock().texts;
         match text {
-            Some(text) => drop(electors.insert(directory.to_owned(), text)),
-            None => electors.retain(|path, _| !path.starts_with(directory)),
+            Some(text) => drop(texts.insert((self.machine, directory.to_owned()), text)),
+            None => texts.retain(|(machine, path), _| {
+                *machine != self.machine || !path.starts_with(directory)
+            }),
         }
     }
 
-    /// The handle for one machine. Keepers on different machines may use the same path for their stores.
+    /// The handle for one machine. The same path on another machine is another directory.
     #[must_use]
     pub fn of_machine(&self, machine: usize) -> Self {
         let files = Arc::clone(&self.files);

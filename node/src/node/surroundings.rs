@@ -3,7 +3,7 @@
 //! The operating system provides them, unless a simulation does.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rolecast_membership::Epoch;
@@ -48,6 +48,15 @@ impl Surroundings {
             return None;
         }
         path
+    }
+
+    /// Whether an elector can store its state, in this directory or on a simulated disk.
+    pub(crate) fn has_disk(&self, state_dir: Option<&Path>) -> bool {
+        #[cfg(feature = "simulation")]
+        if self.disk.is_some() {
+            return true;
+        }
+        state_dir.is_some() && !self.are_simulated()
     }
 
     /// The key of a node without a state directory.

@@ -51,6 +51,13 @@ async fn use_electors(node: &Node) -> (u64, u64) {
 }
 
 #[tokio::test]
+async fn one_of_several_electors_does_not_start_without_a_state_directory() {
+    let builder = builder(&MeshSecret::generate()).elector(2, 3);
+    let error = builder.start().await.expect_err("it is refused");
+    assert!(error.to_string().contains("::state_dir"), "{error}");
+}
+
+#[tokio::test]
 async fn electors_with_state_directories_go_on_after_restarts() {
     within(async {
         let secret = MeshSecret::generate();
@@ -145,9 +152,11 @@ async fn nodes_with_certificates_of_their_own_can_be_electors() {
                 .listen("127.0.0.1:0")
                 .profile(Profile::Local)
         };
+        let state = tempfile::tempdir().expect("a temporary directory");
         let mut nodes = Vec::new();
         for seat in 1..=3 {
-            nodes.push(start(builder(), seat, &nodes).await);
+            let builder = builder().state_dir(state.path().join(seat.to_string()));
+            nodes.push(start(builder, seat, &nodes).await);
         }
         let other = builder().seeds([nodes[0].addr()]).start().await;
         let other = other.expect("it starts on loopback");

@@ -17,6 +17,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const SOON: std::ops::Range<Duration> = Duration::ZERO..Duration::from_millis(1);
 
 /// Starts a keeper in each of these directories, and waits until they work.
+///
+/// Several keepers get their state directories beside their stores.
 pub(crate) async fn keepers(secret: &MeshSecret, directories: &[&Path]) -> Vec<Node> {
     let nodes = start(secret, directories).await;
     for node in &nodes {
@@ -28,7 +30,10 @@ pub(crate) async fn keepers(secret: &MeshSecret, directories: &[&Path]) -> Vec<N
 async fn start(secret: &MeshSecret, directories: &[&Path]) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for (seat, directory) in (1..).zip(directories) {
-        let keeper = builder(secret).elector(seat, directories.len() as u8);
+        let mut keeper = builder(secret).elector(seat, directories.len() as u8);
+        if directories.len() > 1 {
+            keeper = keeper.state_dir(directory.with_extension("state"));
+        }
         let seeds: Vec<_> = nodes.iter().map(Node::addr).collect();
         let keeper = keeper.store(directory).store_max(4 << 20).seeds(seeds);
         nodes.push(keeper.start().await.unwrap());

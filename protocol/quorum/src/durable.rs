@@ -1,4 +1,5 @@
-//! An elector's durable state, which outlives its group and is stored in its state directory if it has one.
+//! An elector's durable state, which outlives its group and is stored in its state directory.
+//! Only a single elector may lack that directory.
 //!
 //! Unlike in Raft, terms, votes and the log stay in memory. The durable facts change rarely, so no lease renewal waits for a disk:
 //!
@@ -96,6 +97,7 @@ impl Configuration {
     ///
     /// A member has stopped if one of the voters runs with its directory.
     /// With `trusts_seats`, a member without a directory is assumed to have stopped if one of the voters has its seat.
+    /// Such a member was a single elector, or is listed in a file of an earlier release.
     pub(crate) fn succeeded_by(&self, voters: &[Voter], trusts_seats: bool) -> usize {
         let is_gone = |member: &&Voter| match member.directory() {
             Some(id) => has_directory(voters, id),
@@ -204,7 +206,7 @@ impl DurableState {
 
     /// Updates the ceiling and the leases from the group's state machine.
     ///
-    /// Only a stored ceiling has a reserve. Electors without a directory take their numbers from the wall clock, and must not overtake it.
+    /// Only a stored ceiling has a reserve. An elector without a directory takes its numbers from the wall clock, and must not overtake it.
     pub(crate) fn update_from(&mut self, machine: &impl StateMachine, is_stored: bool, clock: u64) {
         let state = machine.watermarks();
         let reserve = if !is_stored {
@@ -241,11 +243,6 @@ impl DurableState {
         self.roster
             .propose(Configuration::bootstrapped_by(founders));
         self.inherited = self.inherited.max(self.lease);
-    }
-
-    /// Whether a lease may be running that an elector without a directory would not wait out.
-    pub(crate) fn has_long_lease(&self) -> bool {
-        self.lease.is_long() || self.inherited.is_long()
     }
 
     /// Raises the ceiling above the numbers that a lost majority has probably handed out: to the clock, unless the numbers have overtaken it.

@@ -94,7 +94,7 @@ pub struct ElectorConfig {
     pub node: Option<NodeId>,
     /// The elector's timing.
     pub timing: Timing,
-    /// The elector's state directory.
+    /// The elector's state directory. Without one, it can only vote alone.
     pub directory: Option<Directory>,
     /// Another process had the seat and may only be cut off, so this one must join a group before it may bootstrap one.
     pub only_joins: bool,
@@ -723,9 +723,9 @@ impl Elector {
         }
     }
 
-    /// The lease that a client gets. A long one needs members that can all remember it.
+    /// The lease that a client gets. A long one has to be remembered in a state directory.
     fn lease_for(&self, requested: LeaseLength) -> LeaseLength {
-        if self.seat.all_have_directories() {
+        if self.seat.has_directory() {
             requested
         } else {
             requested.min(LeaseLength::DEFAULT)

@@ -361,3 +361,36 @@ impl Feed {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rolecast_membership::{Epoch, NodeId};
+
+    use super::*;
+    use crate::batch::BatchBuilder;
+    use crate::leases::LeaseLength;
+    use crate::state::Client;
+
+    #[test]
+    fn a_batch_that_follows_a_snapshot_at_once_starts_a_catch_up() {
+        let mut builder = BatchBuilder::default();
+        builder.push(b"entry");
+        let ordered = Ordered {
+            channel: RoleName::new("ledger").expect("it is a name"),
+            number: 5,
+            client: Client {
+                lease: LeaseLength::DEFAULT,
+                ordinal: 1,
+                node: NodeId::from_bytes([1; 32]),
+            },
+            first: 6,
+            batch: builder.finish(Epoch(1)),
+        };
+        let mut feed = Feed::default();
+        feed.detect_gap(Time::ZERO, 1, 0, [2, 3].into_iter());
+        assert!(!feed.is_catching_up());
+        feed.push(Time::ZERO, ordered);
+        feed.detect_gap(Time::ZERO, 1, 6, [2, 3].into_iter());
+        assert!(feed.is_catching_up());
+    }
+}

@@ -188,8 +188,8 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Gives the process its state directory, before its first tick.
-    pub(crate) fn use_directory(&mut self, directory: Directory) {
+    /// Gives the process its state directory, before its first tick. Without one, the process can only vote alone.
+    pub fn use_directory(&mut self, directory: Directory) {
         self.durable = directory.stored.clone();
         self.complete_stored_usage();
         self.past = self.durable.past();
@@ -637,8 +637,8 @@ impl<M: StateMachine> Seat<M> {
         self.remember_usage(id.generation.number, &members, &state);
         self.may_have_predecessor = self.durable.roster.group.is_some();
         self.durable.roster = Roster::of(Configuration::of(id, &members));
-        let has_directory = self.directory.is_some();
-        self.durable.update_from(&state, has_directory, self.clock);
+        self.durable
+            .update_from(&state, self.has_directory(), self.clock);
         let Some(index) = members.iter().position(|member| *member == self.me) else {
             return self.become_free();
         };

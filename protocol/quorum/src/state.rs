@@ -47,7 +47,7 @@ pub(crate) fn number_of_position(position: u64) -> u64 {
 
 /// The position of the first message of every channel in a generation.
 ///
-/// It is above all positions of earlier generations, unless electors without state directories had their clocks set back. In that case holders report their positions.
+/// It is above all positions of earlier generations, unless the electors have lost their directories and had their clocks set back. In that case holders report their positions.
 pub(crate) fn first_position(generation: u64) -> u64 {
     generation
         .saturating_mul(POSITIONS_PER_NUMBER)

@@ -88,6 +88,10 @@ impl Voter {
         let is_marked = self.nonce >> MARK_SHIFT == LAYOUT_MARK;
         (is_marked && self.nonce & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
     }
+
+    pub(crate) fn shares_directory_with(self, other: Voter) -> bool {
+        self.directory().is_some() && self.directory() == other.directory()
+    }
 }
 
 /// A set of seats.

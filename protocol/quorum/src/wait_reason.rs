@@ -39,8 +39,8 @@ pub enum WaitReason {
     Surplus(usize),
     /// A group exists that lacks the majority to admit the elector.
     GroupWithoutQuorum,
-    /// Long leases may be running, which an elector without a state directory would forget.
-    NeedsDirectory,
+    /// The elector in this seat has no state directory, so it can only vote alone.
+    NeedsDirectory(u8),
     /// The elector's state directory does not have its group yet.
     Storing,
     /// The elector is copying the ordered messages that the others keep.
@@ -103,8 +103,9 @@ impl fmt::Display for WaitReason {
                 f,
                 "a group exists that has no majority to admit it, and its missing members may only be cut off: bring them back with their state directories or, {RECOVER}"
             ),
-            WaitReason::NeedsDirectory => f.write_str(
-                "leases of more than 2 s are in use, which every elector has to remember: start all electors with a state directory",
+            WaitReason::NeedsDirectory(seat) => write!(
+                f,
+                "the elector in seat {seat} has no state directory, so it cannot vote with others: restart it with one, or stop it"
             ),
             WaitReason::Storing => {
                 f.write_str("it has not written its group to the state directory yet")

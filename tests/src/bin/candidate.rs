@@ -1,8 +1,9 @@
-//! One process of the tests of electors, as a program that uses the library: `candidate SECRET LISTEN PART [SEED]`.
+//! One process of the tests of electors, as a program that uses the library: `candidate SECRET LISTEN DIRECTORY PART [SEED]`.
 //!
-//! `rolecast_tests::candidacy` says which parts there are, and what they report.
+//! `rolecast_tests::candidacy` says which parts there are, and what they report. An elector has its state directory in `DIRECTORY`.
 
 use std::error::Error;
+use std::path::Path;
 use std::time::Duration;
 
 use rolecast::{ElectorInfo, ElectorState, InboxItem, Node, Owner, Ownership, Profile, SendError};
@@ -19,8 +20,8 @@ const ELECTORS_PAUSE: Duration = Duration::from_millis(100);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [secret, listen, part, seeds @ ..] = &arguments[..] else {
-        return Err("usage: candidate SECRET LISTEN PART [SEED]".into());
+    let [secret, listen, directory, part, seeds @ ..] = &arguments[..] else {
+        return Err("usage: candidate SECRET LISTEN DIRECTORY PART [SEED]".into());
     };
     let builder = Node::builder()
         .secret(secret.as_str())
@@ -28,7 +29,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .listen(listen.as_str())
         .seeds(seeds);
     let builder = match part.split_once('/') {
-        Some((seat, seats)) => builder.elector(seat.parse()?, seats.parse()?),
+        Some((seat, seats)) => builder
+            .elector(seat.parse()?, seats.parse()?)
+            .state_dir(Path::new(directory).join(seat)),
         None => builder,
     };
     let node = builder.start().await?;

@@ -15,9 +15,16 @@ use crate::mesh::Mesh;
 fn owners_never_overlap_and_holders_agree_when_processes_are_killed_and_stopped() {
     let mesh = Mesh::new();
     let secret = mesh.secret().to_string();
+    let state = tempfile::tempdir().expect("there is room for a directory");
     let mut candidates = Candidates::start(|_, part, seed| {
         let program = Path::new(env!("CARGO_BIN_EXE_candidate"));
-        let arguments = [Some(&secret[..]), Some("127.0.0.1:0"), Some(part), seed];
+        let arguments = [
+            Some(&secret[..]),
+            Some("127.0.0.1:0"),
+            state.path().to_str(),
+            Some(part),
+            seed,
+        ];
         let arguments: Vec<&str> = arguments.into_iter().flatten().collect();
         crate::start(program, &arguments)
     });

@@ -153,7 +153,16 @@ fn a_keeper_goes_on_when_its_process_has_no_descriptor_left() {
 fn start_keeper(mesh: &mut Mesh, seat: usize, store: &Path) -> Member {
     let seat = format!("{seat}/{SEATS}");
     let store = store.to_str().expect("temporary paths are text");
-    mesh.member(&["node", "--elector", &seat, "--store", store])
+    let state = format!("{store}.state");
+    mesh.member(&[
+        "node",
+        "--elector",
+        &seat,
+        "--state-dir",
+        &state,
+        "--store",
+        store,
+    ])
 }
 
 /// Waits until every keeper is a member of a working group, and has every message; returns the index of the leader.

@@ -16,6 +16,7 @@ use crate::bench::fleet::Process;
 use crate::bench::histogram::Histogram;
 use crate::bench::mesh::LOOPBACK;
 use crate::bench::result::rounded;
+use crate::bench::scratch::Scratch;
 use crate::bench::table::{Table, grouped};
 use crate::bench::words::{Access, Job, Part};
 use crate::terminal::failure::Failure;
@@ -66,18 +67,15 @@ struct Figures {
     lost: u64,
 }
 
-/// The directory of the stores, which is removed when this is dropped.
-struct Stores(PathBuf);
-
 /// Measures, and prints what came of it.
 pub(crate) async fn run(args: &KeptArgs, output: &Output) -> Result<(), Failure> {
     let mut interrupt = Interrupt::install()?;
     let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let stores = Stores::create(&parent)?;
+    let stores = Scratch::create(&parent, "name another place with --dir")?;
     let secret = MeshSecret::generate();
     let mut keepers = Vec::new();
     let measuring = async {
-        let node = start_mesh(args, &secret, &stores.0, &mut keepers).await?;
+        let node = start_mesh(args, &secret, stores.path(), &mut keepers).await?;
         let figures = measure(&node, args).await;
         node.shutdown_within(Duration::from_secs(2)).await;
         figures
@@ -94,30 +92,11 @@ pub(crate) async fn run(args: &KeptArgs, output: &Output) -> Result<(), Failure>
     table(&figures, &parent).show(&figures, output)
 }
 
-/// Makes a node the keeper with this number, from 0, whose store is in `dir`.
+/// Makes a node the keeper with this number, from 0, whose files are in `dir`.
 pub(crate) fn as_keeper(builder: NodeBuilder, number: usize, dir: &Path) -> NodeBuilder {
     let builder = builder.elector(number as u8 + 1, KEEPERS);
-    builder.store(dir).store_max(STORE_BYTES_MAX)
-}
-
-impl Stores {
-    fn create(parent: &Path) -> Result<Self, Failure> {
-        let dir = parent.join(format!("rolecast-bench-{}", std::process::id()));
-        match std::fs::create_dir(&dir) {
-            Ok(()) => Ok(Stores(dir)),
-            Err(error) => Err(Failure::usage(format!(
-                "{} cannot be made: {error}; name another place with --dir",
-                dir.display()
-            ))),
-        }
-    }
-}
-
-impl Drop for Stores {
-    fn drop(&mut self) {
-        // What cannot be removed has the name of its maker.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+    let builder = builder.state_dir(dir.join("state"));
+    builder.store(dir.join("store")).store_max(STORE_BYTES_MAX)
 }
 
 /// Starts the keepers, and the coordinator's node beside them.

@@ -8,6 +8,7 @@ use rolecast::MeshSecret;
 use crate::bench::fleet::{Process, start_all};
 use crate::bench::plan::{Plan, Scenario, System};
 use crate::bench::result::Measured;
+use crate::bench::scratch::Scratch;
 use crate::bench::usage::Traffic;
 use crate::bench::words::{Access, Job, Order, Part, Tally, Word};
 use crate::terminal::failure::Failure;
@@ -24,14 +25,18 @@ pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured,
         System::Attached | System::Direct => start_daemons(&plan).await?,
     };
     let subscriber = |peers| job(&plan, Part::Subscriber(plan), of_subs, peers);
-    let sender = |peers| job(&plan, Part::Sender(plan), of_senders, peers);
+    let sender = |part, peers| job(&plan, part, of_senders, peers);
+    let scratch;
     let (senders, subs) = if let Scenario::Order { senders, .. } = plan.scenario {
+        scratch = Scratch::create(&std::env::temp_dir(), "name another place in TMPDIR")?;
+        let part = Part::OrderedSender(plan, scratch.path().to_owned());
         // The subscribers wait for the electors, which are among the senders.
-        let (senders, addrs) = start_all(sender(Vec::new()), senders).await?;
+        let (senders, addrs) = start_all(sender(part, Vec::new()), senders).await?;
         (senders, start_all(subscriber(addrs), plan.subs).await?.0)
     } else {
         let (subs, addrs) = start_all(subscriber(Vec::new()), plan.subs).await?;
-        (start_all(sender(addrs), 1).await?.0, subs)
+        let sender = sender(Part::Sender(plan), addrs);
+        (start_all(sender, 1).await?.0, subs)
     };
     let measured = conduct(plan, senders, subs, progress).await?;
     for daemon in daemons {

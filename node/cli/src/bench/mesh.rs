@@ -21,7 +21,7 @@ pub(crate) async fn run(job: &Job, control: &mut Control) -> Result<(), Failure>
     let node = start(job).await?;
     let listening = Word::Listening(node.addr(), node.id());
     match &job.part {
-        Part::Sender(plan) => {
+        Part::Sender(plan) | Part::OrderedSender(plan, _) => {
             control.say(&listening)?;
             match &job.access {
                 Access::Attached(role) => ask_program(&node, role, plan, control).await?,
@@ -83,11 +83,10 @@ async fn start(job: &Job) -> Result<Node, Failure> {
         Part::Sender(plan) | Part::Subscriber(plan) if plan.system == System::Attached => {
             builder = builder.without_direct_links();
         }
-        Part::Sender(Plan {
-            scenario: Scenario::Order { senders, .. },
-            ..
-        }) if job.number < electors(*senders).into() => {
-            builder = builder.elector(job.number as u8 + 1, electors(*senders));
+        Part::OrderedSender(plan, dir) if job.number < electors(plan.senders()).into() => {
+            builder = builder
+                .elector(job.number as u8 + 1, electors(plan.senders()))
+                .state_dir(dir.join(job.number.to_string()));
         }
         Part::Keeper(dir) => builder = kept::as_keeper(builder, job.number, dir),
         _ => {}

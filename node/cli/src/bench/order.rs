@@ -8,6 +8,7 @@ use crate::bench::measure::measure;
 use crate::bench::plan::{Plan, Scenario, System, electors};
 use crate::bench::table::{Table, grouped, megabytes};
 use crate::terminal::failure::Failure;
+use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::Output;
 use crate::terminal::progress::Progress;
 
@@ -72,10 +73,20 @@ pub(crate) async fn run(args: OrderArgs, output: &Output) -> Result<(), Failure>
         threads: args.threads.count(),
     };
     let mut progress = Progress::new();
-    progress.title("at full speed");
-    let fast = measure(plan(None), &progress).await?;
-    progress.title("at a steady rate");
-    let steady = measure(plan(Some(args.rate)), &progress).await?;
+    let measuring = async {
+        progress.title("at full speed");
+        let fast = measure(plan(None), &progress).await?;
+        progress.title("at a steady rate");
+        let steady = measure(plan(Some(args.rate)), &progress).await?;
+        Ok::<_, Failure>((fast, steady))
+    };
+    // Dropping a measurement removes the electors' directories.
+    let mut interrupt = Interrupt::install()?;
+    let (fast, steady) = tokio::select! {
+        biased;
+        () = interrupt.wait() => return Err(Failure::OfCommand(130)),
+        measured = measuring => measured?,
+    };
     drop(progress);
     let times = steady.times.unwrap_or_default();
     let ordered = Ordered {

@@ -39,6 +39,8 @@ pub(crate) struct Job {
 pub(crate) enum Part {
     /// Sends messages, requests or jobs.
     Sender(Plan),
+    /// Sends in total order. The first of these processes are electors, with their state directories in this one.
+    OrderedSender(Plan, PathBuf),
     /// Receives, and answers if it is asked.
     Subscriber(Plan),
     /// Relays for the processes behind it.

@@ -79,7 +79,7 @@ const EXAMPLES: &str = "Example:
   rolecast electors recover --seed 10.0.0.1:7400 --secret-file mesh.secret
 
 You can start the missing electors before or afterwards.
-Electors with state directories need this only if most of those directories are permanently lost.
+Electors need this only if most of their state directories are permanently lost.
 Check that first: electors that are only cut off keep granting roles, so a role could get two owners.
 Recovery grants every role again, and loses the ordered messages that no holder has received.
 If the electors have a quorum, the command changes nothing and exits with code 1.";

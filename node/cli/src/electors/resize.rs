@@ -95,8 +95,8 @@ fn show(resized: &Resized, output: &Output) -> Result<(), Failure> {
 
 const EXAMPLES: &str = "Examples:
   # Grow from three machines to five: start the new ones, and then resize
-  rolecast node --config node.toml --elector 4/5
-  rolecast node --config node.toml --elector 5/5
+  rolecast node --config node.toml --elector 4/5 --state-dir state
+  rolecast node --config node.toml --elector 5/5 --state-dir state
   rolecast electors resize 5
   # Shrink to three, and then stop the nodes in seats 4 and 5
   rolecast electors resize 3

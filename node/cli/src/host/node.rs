@@ -47,7 +47,7 @@ pub(crate) struct NodeArgs {
     /// A role to hold, or a pattern such as 'orders:*' to subscribe to. Can be repeated
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<String>,
-    /// Run as an elector: 2/3 is the second of three. Electors decide who owns a unique role, and the total order of messages
+    /// Run as an elector: 2/3 is the second of three, each of which needs a state directory. Electors decide who owns a unique role, and the total order of messages
     #[arg(long, value_name = "SEAT/SEATS")]
     elector: Option<ElectorNumber>,
     /// Check the configuration and the files that a start would read, and exit with the code of a failed start if any is invalid. Changes nothing, so it is safe while the node runs

@@ -20,7 +20,7 @@ use crate::terminal::style::{BAD, DIM, GOOD, NAME, WARNING};
 /// The lease of the roles that a command owns.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct LeaseOption {
-    /// How long the owner keeps a role without a renewal from the electors, from 1s to 60s. A dead owner is replaced after about 1.25 times this. More than 2s needs a state directory on every elector [default: 2s]
+    /// How long the owner keeps a role without a renewal from the electors, from 1s to 60s. A dead owner is replaced after about 1.25 times this. More than 2s needs an elector with a state directory [default: 2s]
     #[arg(long, value_name = "DURATION", value_parser = parse_lease)]
     lease: Option<Duration>,
 }

@@ -576,6 +576,9 @@ fn start_failure(error: &StartError) -> Failure {
         | StartError::Bind(_)
         | StartError::State { .. }
         | StartError::UnknownName { .. } => Failure::failed(error.to_string()),
+        StartError::NoStateDir => Failure::usage(
+            "each of several electors needs a state directory, or a lock could have two owners: add --state-dir DIR (`state-dir` in the configuration file)",
+        ),
         _ => Failure::usage(error.to_string()),
     }
 }

@@ -31,7 +31,7 @@ impl StoreOptions {
     pub(crate) fn check(&self, is_elector: bool) -> Result<(), Failure> {
         match (&self.dir, self.bytes_max) {
             (Some(_), _) if !is_elector => Err(Failure::usage(
-                "only an elector has a store: add --elector 1/1 on a single machine, or 1/3, 2/3 and 3/3 on three (`elector` in the configuration file)",
+                "only an elector has a store: add --elector 1/1 on a single machine, or 1/3, 2/3 and 3/3 with a --state-dir on three (`elector` in the configuration file)",
             )),
             (None, Some(_)) => Err(Failure::usage(
                 "--store-max limits a store, and there is none: add --store DIR (`store` in the configuration file)",

@@ -101,7 +101,7 @@ fn a_rotation_under_load_restarts_nothing_and_loses_nothing() {
     };
     let _electors = [2, 3].map(|seat| {
         spawn(command(&format!(
-            "node --elector {seat}/3 --secret-file mesh.secret"
+            "node --elector {seat}/3 --state-dir state-{seat} --secret-file mesh.secret"
         )))
     });
     let owner = spawn(command(

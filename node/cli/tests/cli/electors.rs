@@ -9,17 +9,20 @@ use serde_json::Value;
 
 use crate::place::{Place, WAIT_IN_VAIN, spawn_with};
 
+/// Starts an elector with the state directory of this name.
+fn start_elector(place: &Place, number: &str, directory: &str, args: &[&str]) -> Process {
+    let node = ["node", "--listen", "127.0.0.1:0", "--elector", number];
+    place.start(&[&node[..], &["--state-dir", directory], args].concat())
+}
+
 /// Starts three electors; gives them and the address of the first.
 fn start_electors(place: &Place) -> (Vec<Process>, String) {
-    let first = place.start(&["node", "--listen", "127.0.0.1:0", "--elector", "1/3"]);
+    let first = start_elector(place, "1/3", "first", &[]);
     let started = first.event("started");
     assert_eq!(started["elector"], "1/3");
     let seed = started["addr"].as_str().unwrap().to_owned();
-    let start = |number| {
-        let args = ["node", "--listen", "127.0.0.1:0", "--seed", &seed];
-        place.start(&[&args[..], &["--elector", number]].concat())
-    };
-    let electors = vec![first, start("2/3"), start("3 of 3")];
+    let start = |number, directory| start_elector(place, number, directory, &["--seed", &seed]);
+    let electors = vec![first, start("2/3", "second"), start("3 of 3", "third")];
     (electors, seed)
 }
 
@@ -164,8 +167,7 @@ fn electors_are_shown_with_their_leader() {
     }
 
     // A second node in a seat is told so.
-    let args = ["node", "--listen", "127.0.0.1:0", "--seed", &seed];
-    let late = place.start(&[&args[..], &["--elector", "2/3"]].concat());
+    let late = start_elector(&place, "2/3", "late", &["--seed", &seed]);
     let warning = late.complaint("warning")["message"].clone();
     let seated = seats[1]["node"].as_str().unwrap();
     for part in ["the seat of elector 2/3 is taken", &seated[..10]] {
@@ -182,8 +184,7 @@ fn an_elector_that_was_told_another_number_takes_its_seat_and_warns() {
     let mut third = electors.remove(2);
     third.signal(Signal::SIGINT);
     assert_eq!(third.wait(), Some(0));
-    let args = ["node", "--listen", "127.0.0.1:0", "--seed", &seed];
-    let later = place.start(&[&args[..], &["--elector", "3/5"]].concat());
+    let later = start_elector(&place, "3/5", "third", &["--seed", &seed]);
     let warning = later.complaint("warning")["message"].clone();
     for part in ["as elector 3/5", "as 1/3", "restarted with the same number"] {
         assert!(warning.as_str().unwrap().contains(part), "{warning}");
@@ -214,6 +215,10 @@ fn seats_that_cannot_be_are_refused_with_the_reason() {
         ("1/2", "the number of electors is odd"),
         ("4/3", "seats are counted from 1 to their number"),
         ("1/9", "at most seven"),
+        (
+            "1/3",
+            "add --state-dir DIR (`state-dir` in the configuration file)",
+        ),
         ("2", "such as 2/3 for the second of three"),
         ("two of three", "such as 2/3 for the second of three"),
     ] {

@@ -275,8 +275,10 @@ fn programs_hold_roles_and_send_to_them() {
 fn probes_and_metrics_show_that_the_electors_are_gone() {
     let place = Place::new();
     let (_seed_node, seed) = place.start_mesh();
-    let elector = |number| Served::start(&place, &["--seed", &seed, "--elector", number]);
-    let mut electors = [elector("1/3"), elector("2/3"), elector("3/3")];
+    let mut electors = ["1", "2", "3"].map(|seat| {
+        let own = ["--elector", &format!("{seat}/3"), "--state-dir", seat];
+        Served::start(&place, &[&["--seed", &seed], &own[..]].concat())
+    });
     let [survivor, others @ ..] = &mut electors;
     let has = |part: &str| survivor.get("metrics", &[]).body.contains(part);
     eventually("one leads", || {

@@ -324,10 +324,10 @@ fn a_delay_until_a_date_follows_the_local_zone() {
 #[test]
 fn a_store_without_its_majority_says_so_and_is_recovered_by_a_script() {
     let start = |place| {
-        let store = Store::in_place(place, "--elector 1/3");
+        let store = Store::in_place(place, "--elector 1/3 --state-dir state-1");
         let others = [2, 3].map(|seat| {
             let flags = format!(
-                "--elector {seat}/3 --store store-{seat} --seed {}",
+                "--elector {seat}/3 --state-dir state-{seat} --store store-{seat} --seed {}",
                 store.seed
             );
             store

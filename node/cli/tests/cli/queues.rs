@@ -188,7 +188,8 @@ fn parts_of_a_job_come_together() {
 #[test]
 fn a_job_without_a_majority_of_electors_says_what_it_waits_for() {
     let place = Place::new();
-    let node = place.start(&["node", "--listen", "127.0.0.1:0", "--elector", "1/3"]);
+    let elector = ["--elector", "1/3", "--state-dir", "state"];
+    let node = place.start(&[&["node", "--listen", "127.0.0.1:0"], &elector[..]].concat());
     let seed = node.event("started")["addr"].as_str().unwrap().to_owned();
     place.write("letter.txt", "dear all");
     let args = ["submit", "shout", "letter.txt", "--timeout", "3s"];

@@ -304,7 +304,7 @@ class Mesh(BaseMesh):
         With `unique`, the node holds the role when this program's turn comes, and messages come only
         while the program has a valid lease.
         `lease` is for how many seconds the program owns it without a renewal: 1 to 60, and 2 by
-        default. More than 2 needs a state directory on every elector.
+        default. More than 2 needs an elector with a state directory.
         What is missing between messages is logged as a warning; `events` gives it as objects.
         It waits for a node that is away; there is an error only if the node refuses it, or cannot be
         reached at the start within `patience`.

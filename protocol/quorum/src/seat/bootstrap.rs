@@ -8,6 +8,8 @@
 //! 1. **All seats** are taken, and the founders have replaced a majority of every group in their roster.
 //! 2. **A majority of the roster** is back with its state directories. The other seats stay vacant until they are taken.
 //! 3. **An operator** says that the majority is gone for good.
+//!
+//! Only a state directory proves that a member has stopped, so a voter without one is never in a group with others.
 
 use super::peers::{Affiliation, Peer};
 use super::{Phase, Seat};
@@ -172,8 +174,8 @@ impl<M: StateMachine> Seat<M> {
             WaitReason::GroupWithoutQuorum
         } else if !has_seat {
             WaitReason::Surplus(members.len())
-        } else if status.durable.has_long_lease() && self.directory.is_none() {
-            WaitReason::NeedsDirectory
+        } else if self.directory.is_none() {
+            WaitReason::NeedsDirectory(self.me.seat)
         } else {
             WaitReason::Joining
         })
@@ -205,12 +207,7 @@ impl<M: StateMachine> Seat<M> {
                 return Err(WaitReason::Unwilling(seat));
             }
         }
-        let lacks_directory = present.iter().any(|voter| voter.directory().is_none());
-        if lacks_directory && self.durable.has_long_lease() {
-            Err(WaitReason::NeedsDirectory)
-        } else {
-            Ok(present)
-        }
+        check_directories(present)
     }
 
     /// The founders for a bootstrap with a majority of the last group. Members that have not returned leave their seats vacant.
@@ -259,7 +256,7 @@ impl<M: StateMachine> Seat<M> {
         };
         let mut peers = all.iter().filter_map(|voter| self.peers.get(*voter));
         if peers.all(agrees) {
-            Ok(all)
+            check_directories(all)
         } else {
             Err(WaitReason::Recovering)
         }
@@ -288,6 +285,15 @@ impl<M: StateMachine> Seat<M> {
         } else {
             self.peers.reachable_in(seat).map(|peer| peer.voter)
         }
+    }
+}
+
+/// Passes these founders on, unless they are several and one of them has no directory.
+fn check_directories(founders: Vec<Voter>) -> Result<Vec<Voter>, WaitReason> {
+    let lacking = founders.iter().find(|voter| voter.directory().is_none());
+    match lacking {
+        Some(voter) if founders.len() > 1 => Err(WaitReason::NeedsDirectory(voter.seat)),
+        _ => Ok(founders),
     }
 }
 

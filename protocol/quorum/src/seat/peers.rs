@@ -156,11 +156,7 @@ impl Peers {
     ///
     /// Only another process with the member's directory proves that. A process that merely has its seat may be separated from it by a partition.
     pub(super) fn is_gone(&self, member: Voter) -> bool {
-        let Some(directory) = member.directory() else {
-            return member.is_vacant() || self.is_displaced(member);
-        };
-        let has_it =
-            |peer: &Peer| peer.voter.directory() == Some(directory) && peer.follows(member);
+        let has_it = |peer: &Peer| peer.voter.shares_directory_with(member) && peer.follows(member);
         member.is_vacant() || self.seats.iter().flatten().any(has_it)
     }
 
@@ -243,7 +239,7 @@ impl Peers {
 
 /// Whether `new` displaces `old` while both are reachable in one seat: a member keeps its seat against a non-member, and otherwise the later process wins.
 fn takes_over(new: Voter, old: Voter, members: &[Voter]) -> bool {
-    let is_restart = new.directory().is_some() && new.directory() == old.directory();
+    let is_restart = new.shares_directory_with(old);
     match (members.contains(&new), members.contains(&old)) {
         (true, false) if !is_restart => true,
         (false, true) if !is_restart => false,

@@ -87,13 +87,9 @@ impl<M: StateMachine> Seat<M> {
     /// The process in a seat, if it waits to be admitted and may be.
     fn newcomer_in(&self, seat: u8) -> Option<Voter> {
         let peer = self.peers.reachable_in(seat)?;
-        // An uncommitted entry may grant a long lease, unless the group has a member without a directory already.
-        let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
-        let may_forget =
-            !self.durable.has_long_lease() && (is_drained || !self.all_have_directories());
-        let is_eligible = peer.voter.directory().is_some() || may_forget;
-        (peer.presence.affiliation == Affiliation::Free && peer.is_introduced() && is_eligible)
-            .then_some(peer.voter)
+        let is_waiting = peer.presence.affiliation == Affiliation::Free && peer.is_introduced();
+        let have_directories = self.has_directory() && peer.voter.directory().is_some();
+        (is_waiting && have_directories).then_some(peer.voter)
     }
 
     /// The number of seats with which all reachable members are configured, except for those that are leaving a seat beyond it.

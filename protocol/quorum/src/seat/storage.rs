@@ -19,7 +19,7 @@ pub struct Directory {
 
 impl<M: StateMachine> Seat<M> {
     /// What to write to the state directory and sync, if it differs from what is there. One write is in flight at a time.
-    pub(crate) fn poll_store(&mut self) -> Option<DurableState> {
+    pub fn poll_store(&mut self) -> Option<DurableState> {
         let directory = self.directory.as_ref()?;
         if self.storing.is_some() || directory.stored == self.durable {
             return None;
@@ -29,7 +29,7 @@ impl<M: StateMachine> Seat<M> {
     }
 
     /// Reports that the last write is synced.
-    pub(crate) fn handle_stored(&mut self) {
+    pub fn handle_stored(&mut self) {
         if let Some((directory, stored)) = self.directory.as_mut().zip(self.storing.take()) {
             let has_usage_grown = directory.stored.used != stored.used;
             directory.stored = stored;
@@ -57,9 +57,6 @@ impl<M: StateMachine> Seat<M> {
         let of = |member: &Voter| {
             if *member == self.me {
                 return self.own_reserve();
-            }
-            if member.directory().is_none() && !member.is_vacant() {
-                return Reserved::UNLIMITED;
             }
             let status = self
                 .peers
@@ -96,10 +93,9 @@ impl<M: StateMachine> Seat<M> {
         foreign.map(|past| past.ceiling).max()
     }
 
-    /// Whether every member has a state directory.
-    pub(crate) fn all_have_directories(&self) -> bool {
-        let mut members = self.members().iter();
-        members.all(|member| member.directory().is_some())
+    /// Whether this voter has a state directory. If it has none, it is the only member of its group.
+    pub(crate) fn has_directory(&self) -> bool {
+        self.directory.is_some()
     }
 
     /// This voter's durable state, which may not be synced yet.
@@ -117,7 +113,7 @@ impl<M: StateMachine> Seat<M> {
         if let Phase::Member(group) = &self.phase {
             let state = group.replica.state();
             self.durable
-                .update_from(state, self.directory.is_some(), self.clock);
+                .update_from(state, self.has_directory(), self.clock);
         }
     }
 

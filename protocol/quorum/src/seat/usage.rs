@@ -5,7 +5,7 @@
 //! - A voter takes a peer's status only together with that peer's usage.
 //!
 //! So founders that have a majority of the directories know every channel of the generation before.
-//! A generation with a member that has no directory counts as having used every channel.
+//! The generation of a single elector without a directory counts as having used every channel.
 
 use std::collections::BTreeMap;
 
@@ -46,15 +46,12 @@ impl<M: StateMachine> Seat<M> {
             self.announce_usage();
         }
         let allows = |member: &&Voter| {
-            let stored = if **member == self.me {
-                self.directory
-                    .as_ref()
-                    .map(|directory| &directory.stored.used)
-            } else {
-                self.peers.get(**member).map(|peer| &peer.usage.stored)
-            };
-            member.directory().is_none()
-                || stored.is_some_and(|used| used.allows(generation, channel))
+            if **member == self.me {
+                let directory = self.directory.as_ref();
+                return directory.is_none_or(|own| own.stored.used.allows(generation, channel));
+            }
+            let peer = self.peers.get(**member);
+            peer.is_some_and(|peer| peer.usage.stored.allows(generation, channel))
         };
         self.members().iter().filter(allows).count() > self.members().len() / 2
     }
@@ -120,7 +117,7 @@ impl<M: StateMachine> Seat<M> {
         let last = self.durable.roster.group.as_ref();
         let is_continued = last
             .is_some_and(|last| last.generation == generation && last.has_directories_of(members));
-        let mut usage = if members.iter().any(|member| member.directory().is_none()) {
+        let mut usage = if !self.has_directory() {
             GenerationUsage::everything()
         } else if is_continued {
             GenerationUsage::of([])

@@ -230,6 +230,23 @@ fn stalled_disks_end_no_lease_and_hold_back_fences_beyond_the_ceiling() {
 }
 
 #[test]
+fn a_leader_renews_a_lease_only_after_a_follower_has_answered() {
+    let mut trio = Trio::new();
+    let client = trio.client();
+    let leader = usize::from(trio.electors[0].seat().leader().unwrap()) - 1;
+    let leader = &mut trio.electors[leader];
+    leader.handle_query(trio.now, QueryId(0), Query::Renew(client).into());
+    let outputs = Vec::from_iter(std::iter::from_fn(|| leader.poll_output()));
+    let is_reply = |output: &Output| matches!(output, Output::Reply(..));
+    assert!(!outputs.iter().any(is_reply), "{outputs:?}");
+    let replies = trio.pass(1_000);
+    assert!(
+        matches!(replies[..], [QueryReply::Renewed { .. }]),
+        "{replies:?}"
+    );
+}
+
+#[test]
 fn a_newcomer_is_not_ready_before_it_has_the_history_however_long_that_takes() {
     let mut trio = Trio::new();
     let client = trio.client();

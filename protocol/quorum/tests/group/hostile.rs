@@ -41,7 +41,7 @@ impl Mesh {
         let now = Time::from_micros(1_000);
         let elector = |seat: u8| {
             let mut config = ElectorConfig::new(seat, SEATS, 1, seed + u64::from(seat));
-            config.directory = seed.is_multiple_of(2).then(|| Directory {
+            config.directory = Some(Directory {
                 id: DirectoryId::from_random(u64::from(seat)),
                 stored: DurableState::default(),
             });

@@ -41,7 +41,7 @@ const WALL_CLOCK_MS: u64 = 100_000_000;
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub electors: usize,
-    /// The electors have state directories, leases differ, and an operator makes mistakes.
+    /// Leases differ, and an operator makes mistakes.
     pub is_operated: bool,
     /// A round trip takes 300 ms.
     pub is_far: bool,
@@ -235,7 +235,7 @@ impl World {
         }
         for index in 0..electors {
             world.machines[index].seat = Some((index as u8 + 1, electors as u8));
-            world.machines[index].directory = shape.is_operated.then(|| world.empty_directory());
+            world.machines[index].directory = Some(world.empty_directory());
         }
         (0..spares).for_each(|machine| world.start(machine));
         world

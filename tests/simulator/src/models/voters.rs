@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Schedule, Time};
-use rolecast_quorum::{Envelope, Seat};
+use rolecast_quorum::{Directory, DirectoryId, DurableState, Envelope, Seat};
 
 use self::chain::{Chain, Link};
 use super::pure::{PureWorld, Summary};
@@ -18,8 +18,12 @@ pub const STEPS: u64 = 4_000;
 const TICK_STEPS: u64 = 25;
 /// Steps between two commands, on average.
 const COMMAND_STEPS: u64 = 12;
+/// A voter that is bound to a bootstrap without the seats that have just returned abandons it after this many steps.
+const BOOTSTRAP_STEPS: u64 = 100 * TICK_STEPS;
 /// Steps without faults at the end.
 const HEALED_STEPS: u64 = 3_000;
+/// The wall clock outruns the ceilings in the directories, so that a later process has a larger number.
+const NUMBERS_PER_STEP: u64 = 100_000;
 /// The network keeps this many messages that it may deliver again much later.
 const OLD_MAX: usize = 400;
 
@@ -32,7 +36,7 @@ pub struct Faults {
     pub crashes: Crashes,
 }
 
-/// Which processes may die; each comes back without its memory.
+/// Which processes may die; each comes back with only its state directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crashes {
     None,
@@ -57,6 +61,7 @@ pub struct World {
     rng: ChaCha8Rng,
     now: u64,
     seats: Vec<Option<Seat<Chain>>>,
+    directories: Vec<Directory>,
     /// A step counts as a millisecond.
     in_flight: Schedule<Sent>,
     old: Vec<Sent>,
@@ -89,11 +94,16 @@ impl World {
     }
 
     pub fn new(seats: usize, seed: u64, faults: Faults) -> Self {
+        let empty_directory = |index| Directory {
+            id: DirectoryId::from_random(index as u64),
+            stored: DurableState::default(),
+        };
         let mut world = World {
             faults: Some(faults),
             rng: ChaCha8Rng::seed_from_u64(seed),
             now: 1,
             seats: (0..seats).map(|_| None).collect(),
+            directories: (0..seats).map(empty_directory).collect(),
             in_flight: Schedule::default(),
             old: Vec::new(),
             cut: vec![vec![false; seats]; seats],
@@ -120,6 +130,10 @@ impl World {
             if self.seats[index].is_none() {
                 self.start(index);
             }
+        }
+        let given_up_at = self.now + BOOTSTRAP_STEPS;
+        while self.now < given_up_at && !self.seats.iter().flatten().any(Seat::has_quorum) {
+            self.step()?;
         }
         let before = self.committed;
         for _ in 0..HEALED_STEPS {
@@ -150,7 +164,9 @@ impl World {
 
     fn start(&mut self, index: usize) {
         let seats = self.seats.len() as u8;
-        let seat = Seat::new(index as u8 + 1, seats, self.now, self.rng.random());
+        let number = self.now * NUMBERS_PER_STEP;
+        let mut seat = Seat::new(index as u8 + 1, seats, number, self.rng.random());
+        seat.use_directory(self.directories[index].clone());
         self.seats[index] = Some(seat);
     }
 
@@ -239,11 +255,15 @@ impl World {
         }
     }
 
-    /// Checks what a seat has committed, and sends what it says.
+    /// Writes what a seat stores, checks what it has committed, and sends what it says.
     fn carry(&mut self, index: usize) -> Result<(), String> {
         let Some(seat) = &mut self.seats[index] else {
             return Ok(());
         };
+        if let Some(durable) = seat.poll_store() {
+            self.directories[index].stored = durable;
+            seat.handle_stored();
+        }
         let links = seat.take_effects();
         let envelopes = seat.take_envelopes();
         let group = seat.group().map_or(0, |(group, _)| group.step);

@@ -1,7 +1,7 @@
 //! Programs that want to own one role and keep copies of one ledger, on nodes of which the first ones are electors.
 //!
 //! At no true moment do two of them own the role, whatever their clocks show; and all copies have the same messages at the same positions.
-//! If the electors have state directories, positions only rise, and a copy begins no later than what was sent after it had registered.
+//! Unless a single elector has no state directory, positions only rise, and a copy begins no later than what was sent after it had registered.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ pub(crate) struct Electorate(Arc<Inner>);
 struct Inner {
     watch: Watch,
     electors: Slot,
-    /// Where the electors have their state directories, if they have any.
+    /// Where the electors have their state directories. A single elector may have none.
     disk: Option<Disk>,
     /// Whether a clock jumps ahead, which makes a message look older than it is.
     has_jumps: bool,
@@ -86,7 +86,8 @@ struct State {
 
 impl Electorate {
     pub(crate) fn new(watch: &Watch, scenario: &Scenario) -> Self {
-        let has_directories = Stream::new(scenario.seed, Purpose::Operator, 0).index(3) > 0;
+        let has_directories = scenario.nodes >= ELECTORS
+            || Stream::new(scenario.seed, Purpose::Operator, 0).index(3) > 0;
         let mut faults = scenario.plan.faults.iter();
         let has_jumps = faults.any(|fault| matches!(fault.what, Breakage::Jump { by_us: 1.., .. }));
         let electorate = Electorate(Arc::new(Inner {
@@ -129,7 +130,7 @@ impl Electorate {
         }
     }
 
-    pub(super) fn has_directories(&self) -> bool {
+    fn has_directories(&self) -> bool {
         self.0.disk.is_some()
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rolecast::simulation::Disk;
 use rolecast::{Job, JobError, JobResult, Node, NodeBuilder};
 use rolecast_membership::Time;
 use rolecast_sim::internal::{Process, Purpose, Stream};
@@ -68,6 +69,7 @@ struct Inner {
     watch: Watch,
     seed: u64,
     has_electors: bool,
+    disk: Disk,
     busy_until: Time,
     state: Mutex<State>,
 }
@@ -135,6 +137,7 @@ impl Workforce {
             watch: watch.clone(),
             seed: scenario.seed,
             has_electors: draws_electors && scenario.nodes >= ELECTORS,
+            disk: Disk::default(),
             busy_until: scenario.healed_at().max(Time::ZERO + BUSY_FOR),
             state: Mutex::default(),
         }))
@@ -143,7 +146,8 @@ impl Workforce {
     /// Describes the node at a place.
     pub(crate) fn seat(&self, slot: Slot, builder: NodeBuilder) -> NodeBuilder {
         if self.0.has_electors && slot < ELECTORS {
-            builder.elector(slot as u8 + 1, ELECTORS as u8)
+            let disk = self.0.disk.of_machine(slot.into());
+            builder.elector(slot as u8 + 1, ELECTORS as u8).disk(disk)
         } else {
             builder
         }

@@ -28,10 +28,17 @@ fn owners_never_overlap_and_holders_agree_when_machines_are_cut_off() {
     }
     let mesh = Mesh::new();
     let secret = mesh.secret().to_string();
+    let state = tempfile::tempdir().expect("there is room for a directory");
     let mut candidates = Candidates::start(|place, part, seed| {
         let program = Path::new(env!("CARGO_BIN_EXE_candidate"));
         let listen = format!("10.77.0.{}:7400", place + 1);
-        let arguments = [Some(&secret[..]), Some(&listen), Some(part), seed];
+        let arguments = [
+            Some(&secret[..]),
+            Some(&listen),
+            state.path().to_str(),
+            Some(part),
+            seed,
+        ];
         let arguments: Vec<&str> = arguments.into_iter().flatten().collect();
         machines.program(&names[place], program, &arguments)
     });

@@ -514,7 +514,17 @@ fn what_cannot_be_kept_is_refused_as_not_stored() {
         .is_problem(413, "too-large", false);
     post("roles/a/messages?keep=1d&timeout=0.2").is_problem(503, "no-keepers", false);
 
-    let alone = Served::start(&place, &["--elector", "1/3", "--store", "store"]);
+    let alone = Served::start(
+        &place,
+        &[
+            "--elector",
+            "1/3",
+            "--state-dir",
+            "alone",
+            "--store",
+            "store",
+        ],
+    );
     eventually("its keeper waits", || {
         alone.json("v1/kept/keepers")["keepers"][0]["state"] == "waits"
     });

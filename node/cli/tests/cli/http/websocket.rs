@@ -128,11 +128,20 @@ fn a_node_that_loses_the_other_electors_says_so_before_it_declares_them_failed()
         ];
         spawn(place.command(&[&node[..], args].concat()))
     };
-    let node = start(&["--elector", "1/3", "--http", "127.0.0.1:0"]);
+    let node = start(&[
+        "--elector",
+        "1/3",
+        "--state-dir",
+        "1",
+        "--http",
+        "127.0.0.1:0",
+    ]);
     let started = node.event("started");
     let [seed, url] = ["addr", "http"].map(|key| started[key].as_str().unwrap().to_owned());
     let served = Served { node, url };
-    let others = ["2/3", "3/3"].map(|seat| start(&["--elector", seat, "--seed", &seed]));
+    let others = [("2/3", "2"), ("3/3", "3")].map(|(seat, directory)| {
+        start(&["--elector", seat, "--state-dir", directory, "--seed", &seed])
+    });
     eventually("all electors vote", || {
         served.get("readyz?restart=true", &[]).status == 200
     });

@@ -146,7 +146,7 @@ fn listen() -> Route {
             query("program", Kind::NAME, "The name of the reader's program. When a reader disconnects, only a reader with the same name gets its unread messages. All readers without a name count as one program").example("billing"),
             query("where", Kind::Conditions, "Receive only the multicasts and ordered messages with this header: `NAME=VALUE`, or `NAME=PREFIX*`. If you repeat the parameter, a message must meet all conditions. The filter applies only to this reader").example("region=eu*"),
             query("unique", Kind::Flag, "Claim the role as its only owner"),
-            query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, 2 by default. A longer lease requires a state directory on every elector"),
+            query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, 2 by default. A longer lease requires an elector with a state directory"),
             query("renew", Kind::Flag, "With `unique`: the reader must renew its claim at `/v1/claims/{claim}/renew`, starting when it gets the `holding` event. The claim ends when the reader releases it, or 1.25 leases after the last renewal. A broken connection does not end it"),
             query("release", Kind::Flag, "Release the role and the filter as soon as this connection ends, so the reader cannot resume the stream. Cannot be combined with `unique`"),
             field("Last-Event-ID", Kind::Text, "When reconnecting: the `id` of the last event that the reader received. The stream resumes after that event. A reader with `unique` keeps its claim, unless the claim has already ended"),

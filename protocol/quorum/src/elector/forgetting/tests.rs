@@ -6,15 +6,27 @@ use rolecast_membership::{Epoch, NodeId, Time};
 
 use super::*;
 use crate::batch::BatchBuilder;
+use crate::durable::DurableState;
 use crate::elector::{ElectorConfig, Output, QueryId};
 use crate::leases::LeaseLength;
 use crate::listeners::LISTEN_FOR;
 use crate::query::{Query, QueryReply};
 use crate::receiver::{Delivery, Receiver};
+use crate::seat::Directory;
 use crate::state::{Action, ActionResult, Client};
 use crate::timing::Timing;
+use crate::voter::DirectoryId;
 
 const NODE: NodeId = NodeId::from_bytes([1; 32]);
+
+fn with_empty_directory(now: Time, seat: u8, number: u64, seed: u64) -> Elector {
+    let mut config = ElectorConfig::new(seat, 3, number, seed);
+    config.directory = Some(Directory {
+        id: DirectoryId::from_random(seed),
+        stored: DurableState::default(),
+    });
+    Elector::new(now, config)
+}
 
 /// Three electors on a perfect network, a sender and a holder.
 struct Mesh {
@@ -33,7 +45,7 @@ struct Mesh {
 impl Mesh {
     fn new() -> Self {
         let now = Time::from_micros(1);
-        let elector = |seat| Elector::new(now, ElectorConfig::new(seat, 3, 1, seat.into()));
+        let elector = |seat| with_empty_directory(now, seat, 1, seat.into());
         let mut mesh = Mesh {
             now,
             electors: (1..=3).map(elector).collect(),
@@ -64,7 +76,7 @@ impl Mesh {
         let index = usize::from(self.leader() == 0);
         let seat = index as u8 + 1;
         let number = self.electors[index].voter().number + 1_000_000;
-        self.electors[index] = Elector::new(self.now, ElectorConfig::new(seat, 3, number, number));
+        self.electors[index] = with_empty_directory(self.now, seat, number, number);
         self.tick(100);
         self.electors[index].seat().has_quorum()
     }
@@ -113,6 +125,7 @@ impl Mesh {
                         due.push_back(to);
                     }
                     Output::Reply(id, reply) => drop(self.replies.insert(id, reply)),
+                    Output::Store(_) => self.electors[from].handle_stored(self.now),
                     _ => {}
                 }
             }

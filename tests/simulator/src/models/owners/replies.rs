@@ -79,8 +79,7 @@ impl Replies {
         };
         let with_number = self.stored.values().filter(|own| Some(own.0) >= number);
         let with_lease = self.stored.values().filter(|own| own.1 >= long_client);
-        // Electors without directories store nothing.
-        if !self.stored.is_empty() && with_number.count().min(with_lease.count()) <= electors / 2 {
+        if with_number.count().min(with_lease.count()) <= electors / 2 {
             return Err(format!(
                 "no majority has stored the number {number:?} and the long lease of client {long_client}"
             ));

@@ -1,6 +1,6 @@
 //! A state that shows whether two voters applied the same commands: a hash chained over them.
 
-use rolecast_quorum::StateMachine;
+use rolecast_quorum::{StateMachine, Watermarks};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,5 +44,12 @@ impl StateMachine for Chain {
 
     fn bytes(_: &u64) -> usize {
         8
+    }
+
+    fn watermarks(&self) -> Watermarks {
+        Watermarks {
+            number: self.generation,
+            ..Watermarks::default()
+        }
     }
 }

@@ -226,7 +226,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Resizes without the command, as electors without state directories do: new seats start, the others restart with the new number, surplus ones stop, and the store is recovered.
+    /// Resizes without the command: new seats start, the others restart with the new number, surplus ones stop, and the store is recovered.
     async fn resize_by_restarts(&mut self, store: &Store, seats: Slot) -> Result<(), Violation> {
         let before = store.keepers();
         self.add_machines(store, seats).await?;

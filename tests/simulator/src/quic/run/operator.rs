@@ -42,11 +42,7 @@ impl World<'_> {
         let is_whole = (0..ELECTORS)
             .all(|slot| self.scenario.is_used(slot) && self.mesh.current(slot).is_some());
         let is_well = is_whole && self.scenario.core.is_none() && self.paused.is_empty();
-        let electorate = self
-            .electorate
-            .clone()
-            .filter(|electorate| electorate.has_directories());
-        let Some(electorate) = electorate.filter(|_| is_well) else {
+        let Some(electorate) = self.electorate.clone().filter(|_| is_well) else {
             return Ok(());
         };
         let mut stream = Stream::new(self.scenario.seed, Purpose::Operator, 1);

@@ -1,4 +1,4 @@
-//! Electors with state directories, in the hands of an operator.
+//! Electors in the hands of an operator.
 
 use std::time::Duration;
 
@@ -125,6 +125,34 @@ fn fences_rise_when_the_electors_are_rebuilt_after_a_recovery() {
         }
         let mut role = nodes[0].register_unique("db").await.unwrap();
         assert!(owned(&mut role).await.fence() > fence);
+    });
+}
+
+#[test]
+fn replacements_behind_a_partition_give_a_role_no_second_owner() {
+    check(|sim| async move {
+        // Each machine has its own disk, whether or not the test names a directory.
+        let describe = |builder: NodeBuilder, seat| match sim.seed() % 2 {
+            0 => builder.elector(seat, 3),
+            _ => builder.elector(seat, 3).state_dir("/var/lib/rolecast"),
+        };
+        let mut electors = Vec::new();
+        for seat in 1..=3 {
+            electors.push(describe(sim.builder(), seat).start().await.unwrap());
+        }
+        let nodes = sim.start(4).await;
+        let mut first = nodes[0].register_unique("db").await.unwrap();
+        let owner = owned(&mut first).await;
+        let mut second = nodes[1].register_unique("db").await.unwrap();
+        sim.until(secs(20), async || electors.iter().all(votes))
+            .await;
+        let _apart = sim.partition([1, 2, 3], [0, 4, 5, 6]);
+        sim.sleep(secs(15)).await;
+        for (place, seat) in [(5, 2), (6, 3)] {
+            electors.push(describe(sim.builder_at(place), seat).start().await.unwrap());
+        }
+        let granted = tokio::time::timeout(secs(40), owned(&mut second)).await;
+        assert!(granted.is_err(), "the first owns too: {}", owner.is_owner());
     });
 }
 
@@ -288,9 +316,9 @@ fn a_long_lease_outlasts_a_power_cut_and_keeps_out_electors_that_would_forget_it
         let owner = owned(&mut role).await;
         let mut next = nodes[4].register_unique("db").await.unwrap();
         while !matches!(next.next().await.unwrap(), Ownership::Taken { .. }) {}
-        nodes[2] = sim.builder_at(2).elector(3, 3).start().await.unwrap();
+        nodes[0] = sim.builder_at(0).elector(1, 1).start().await.unwrap();
         sim.until(secs(10), async || {
-            reason(&nodes[2]).contains("state directory")
+            reason(&nodes[0]).contains("has no state directory")
         })
         .await;
         let listed = &nodes[4].owners().await.unwrap()[0];
