@@ -37,7 +37,8 @@ pub use membership::own::Description;
 pub use membership::revocations::REVOCATIONS_MAX;
 pub use membership::{MEMBERS_MAX, Membership};
 pub use record::credential::{
-    CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights, SecretId,
+    Confirmations, CredentialId, CredentialInfo, ParseCredentialIdError, Revocation, Right, Rights,
+    SecretId,
 };
 pub use record::difference::Update;
 pub use record::may::{

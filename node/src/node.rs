@@ -15,6 +15,7 @@
 //! | `trust.rs`, `revoking.rs` | reading secrets, certificates and credentials again, and revoking credentials |
 //! | `own_address.rs`, `seeds.rs`, `resolve.rs` | the addresses to listen at, to advertise and to dial |
 //! | `state_dir.rs`, `identity_lock.rs` | the key and the epoch on disk, and the lock that keeps other nodes from using them |
+//! | `revocation_files.rs` | the revoked credentials on disk |
 //! | `surroundings.rs`, `simulation.rs` | what a node takes from the operating system, or from a simulation |
 
 #[cfg(unix)]
@@ -30,6 +31,7 @@ pub(crate) mod members;
 pub(crate) mod own_address;
 pub(crate) mod resolve;
 pub(crate) mod restrictions;
+pub(crate) mod revocation_files;
 pub(crate) mod revoking;
 pub(crate) mod seeds;
 pub(crate) mod shared;

@@ -68,6 +68,7 @@ async fn check(mut builder: NodeBuilder) -> Result<(), StartError> {
     let listen = OwnAddress::look_up(&resolver, &builder)
         .await?
         .listen(&seeds);
+    let directories = [builder.state_dir.clone(), builder.store.clone()];
     let state = builder
         .state_dir
         .take()
@@ -84,7 +85,6 @@ async fn check(mut builder: NodeBuilder) -> Result<(), StartError> {
     }
     record(&builder, trust.node_id(), listen).check()?;
     if let Some(state) = &state {
-        state.revocations()?;
         if elector.is_some() {
             Store::check(state)?;
         }
@@ -94,6 +94,7 @@ async fn check(mut builder: NodeBuilder) -> Result<(), StartError> {
         let elector = elector.map(|flag| (flag.seat, Size::at_start(flag, None)));
         OpenStore::check(path, &store_config(&builder, path, elector)?)?;
     }
+    builder.surroundings.revocation_files(directories).read()?;
     match UdpSocket::bind(listen) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             Err(BindError::of(listen, error).into())
@@ -155,11 +156,6 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
             builder.profile,
         ));
     }
-    let revocations = match state.clone() {
-        Some(state) => beside_the_runtime(move || state.revocations()).await?,
-        None => Vec::new(),
-    };
-    trust.set_revoked(revocations.iter().map(|revocation| revocation.id).collect());
     record.check()?;
     let store = match elector {
         Some(flag) => {
@@ -169,7 +165,11 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         None => None,
     };
     let elector = elector.map(|flag| (flag.seat, Size::at_start(flag, store.as_ref())));
+    let directories = [builder.state_dir.clone(), builder.store.clone()];
     let kept_store = open_store(&mut builder, elector, &mut surroundings).await?;
+    let revocation_files = surroundings.revocation_files(directories);
+    let revocations = revocation_files.load().await?;
+    trust.set_revoked(revocations.iter().map(|revocation| revocation.id).collect());
     let epoch = next_epoch(state.clone(), &mut surroundings).await?;
 
     let seed = surroundings.engine_seed();
@@ -212,6 +212,9 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     #[cfg(feature = "canaries")]
     let config = Config { canary, ..config };
     let mut engine = Engine::new(config, seed, clock.now());
+    if revocation_files.exist() {
+        engine.set_stored_revocations(0);
+    }
     if !revocations.is_empty() {
         engine.add_revocations(clock.now(), revocations);
     }
@@ -223,7 +226,16 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         has_fixed_port,
         witnessed,
     };
-    Driver::new(Arc::clone(&shared), engine, clock, network, state, lock).spawn();
+    Driver::new(
+        Arc::clone(&shared),
+        engine,
+        clock,
+        network,
+        state,
+        revocation_files,
+        lock,
+    )
+    .spawn();
     tokio::spawn(boxed(seeds.follow(Arc::clone(&shared), seed)));
     let span = tracing::error_span!("node", %id);
     let agent = Agent::new(&Core::new(&shared), agent_commands);

@@ -95,7 +95,7 @@ impl Membership {
             }
             Frame::Hint(entry) if entry.id != guest => None,
             Frame::Difference(ref piece) if piece.difference.identity.id != guest => None,
-            Frame::Gone(_) | Frame::Known(_) | Frame::Revoked { .. } => None,
+            Frame::Gone(_) | Frame::Known(_) | Frame::Revoked { .. } | Frame::Confirmed(..) => None,
             Frame::Digest(_)
             | Frame::Ranges { .. }
             | Frame::Have { .. }

@@ -161,6 +161,7 @@ impl Membership {
                 }
             }
             Some(Frame::Revoked { entries, confirm }) => self.on_revoked(from, entries, confirm),
+            Some(Frame::Confirmed(id, answer)) => self.on_confirmed(from, id, answer),
             Some(Frame::Gone(gone)) if self.guest.is_some() => self.on_gone_as_guest(from, &gone),
             Some(Frame::Gone(gone)) => self.on_gone(&gone),
             Some(Frame::Farewell(identity)) => self.on_farewell(from, identity),

@@ -2,27 +2,34 @@
 //!
 //! A node that learns of an entry sends it to all its peers, and peers send each other their sets when they connect.
 //! Entries are not signed: they are accepted only from unrestricted peers, which could sign anything anyway.
+//!
+//! The node that revokes asks the others again and again, and a node with a disk confirms only once it has written its set.
+//! An attached process asks its daemon, which asks the others.
 
 use std::collections::BTreeMap;
 
 use crate::id::SwimId;
 use crate::membership::Membership;
-use crate::record::credential::{CredentialId, Revocation};
-use crate::wire::frame::Frame;
+use crate::record::credential::{Confirmations, CredentialId, Revocation};
+use crate::wire::frame::{Confirm, Frame};
 use crate::{NodeId, Time};
 
 /// The most revocations that a node remembers. All of them fit into one frame.
 pub const REVOCATIONS_MAX: usize = 2_048;
+/// The most unconfirmed nodes that one answer names.
+const NAMED_MAX: usize = 1_024;
 
 #[derive(Default)]
 pub(crate) struct Revocations {
     names: BTreeMap<CredentialId, String>,
-    /// For each revocation that this node awaits confirmations of, the peers that it has asked, and who has confirmed.
-    asked: BTreeMap<CredentialId, BTreeMap<NodeId, bool>>,
+    /// For each revocation that this node awaits confirmations of, the peers that it has asked, with their answers.
+    asked: BTreeMap<CredentialId, BTreeMap<NodeId, Confirmations>>,
     /// Entries that expired before this time are not kept.
     expired_before_unix_s: u64,
     /// Rises with every entry that is added.
     version: u64,
+    /// The version that is on this node's disk, if it has one.
+    stored_version: Option<u64>,
 }
 
 impl Revocations {
@@ -30,23 +37,38 @@ impl Revocations {
         self.names.contains_key(&id)
     }
 
-    /// Returns those of the peers that have not confirmed yet. Once there are none, nothing is remembered of them.
-    fn ask(&mut self, id: CredentialId, mut peers: Vec<NodeId>) -> Vec<NodeId> {
-        let before = self.asked.remove(&id).unwrap_or_default();
-        let has_confirmed = |peer: &NodeId| before.get(peer) == Some(&true);
-        let asked = BTreeMap::from_iter(peers.iter().map(|peer| (*peer, has_confirmed(peer))));
-        peers.retain(|peer| !has_confirmed(peer));
-        if !peers.is_empty() {
+    /// Adds what these peers have answered to `own`, and returns the sum and the peers to ask again. Once all have confirmed, nothing is remembered of them.
+    fn ask(
+        &mut self,
+        id: CredentialId,
+        own: Confirmations,
+        peers: Vec<NodeId>,
+    ) -> (Confirmations, Vec<NodeId>) {
+        let mut before = self.asked.remove(&id).unwrap_or_default();
+        let mut asked = BTreeMap::new();
+        let mut sum = own;
+        let mut pending = Vec::new();
+        for peer in peers {
+            let answer = before.remove(&peer);
+            let answer = answer.unwrap_or_else(|| Confirmations::awaiting(peer));
+            sum.unconfirmed.extend(&answer.unconfirmed);
+            sum.is_stored |= answer.is_stored;
+            pending.extend((!answer.unconfirmed.is_empty()).then_some(peer));
+            asked.insert(peer, answer);
+        }
+        if !sum.unconfirmed.is_empty() {
             self.asked.insert(id, asked);
         }
-        peers
+        (sum, pending)
     }
 
-    /// Only a peer that was asked counts: every peer that ever connects sends the whole set.
-    fn confirm(&mut self, id: CredentialId, peer: NodeId) {
+    /// Only a peer that was asked counts, and its confirmation is final.
+    fn confirm(&mut self, id: CredentialId, peer: NodeId, answer: Confirmations) {
         let asked = self.asked.get_mut(&id);
-        if let Some(has_confirmed) = asked.and_then(|asked| asked.get_mut(&peer)) {
-            *has_confirmed = true;
+        if let Some(known) = asked.and_then(|asked| asked.get_mut(&peer))
+            && !known.unconfirmed.is_empty()
+        {
+            *known = answer;
         }
     }
 }
@@ -62,6 +84,12 @@ impl Membership {
     #[must_use]
     pub fn revocations_version(&self) -> u64 {
         self.revocations.version
+    }
+
+    /// Notes that this node has a disk, and which [version](Self::revocations_version) is synced there.
+    pub fn set_stored_revocations(&mut self, version: u64) {
+        let stored = &mut self.revocations.stored_version;
+        *stored = Some(version).max(*stored);
     }
 
     /// Forgets the revocations of credentials that expired before this time, and accepts no more of them.
@@ -82,50 +110,80 @@ impl Membership {
 
     /// Revokes a credential, or repeats that to the peers that have not confirmed it yet.
     ///
-    /// Returns those peers, or `None` if there are too many revocations.
-    pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Vec<NodeId>> {
+    /// Returns what has been confirmed so far, or `None` if there are too many revocations.
+    pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Confirmations> {
         if entry.id.expires_unix_s() < self.revocations.expired_before_unix_s {
-            return Some(Vec::new());
+            return Some(Confirmations::complete(true));
         }
         self.add_revocations(now, vec![entry.clone()]);
-        if !self.revocations.contains(entry.id) {
-            return None;
-        }
-        let peers: Vec<NodeId> = match self.peers.daemon {
-            Some(daemon) => vec![daemon],
-            None => (self
-                .registry
-                .members()
-                .map(|member| &member.record)
-                .filter(|record| record.accepts_credentials()))
-            .map(|record| record.identity.id)
-            .collect(),
-        };
-        let asked = self.revocations.ask(entry.id, peers);
-        for &to in &asked {
-            self.send_revocations(to, vec![entry.clone()], true);
-        }
-        Some(asked)
+        let is_added = self.revocations.contains(entry.id);
+        is_added.then(|| self.ask_for_confirmations(entry))
     }
 
-    pub(crate) fn on_revoked(&mut self, from: NodeId, entries: Vec<Revocation>, confirm: bool) {
+    fn ask_for_confirmations(&mut self, entry: &Revocation) -> Confirmations {
+        let (peers, confirm) = if let Some(daemon) = self.peers.daemon {
+            (vec![daemon], Confirm::ForMesh)
+        } else {
+            let own = self.registry.own().identity.id;
+            let mut admitting = self.admitting_nodes();
+            admitting.retain(|id| *id != own);
+            (admitting, Confirm::ForItself)
+        };
+        let own = self.own_confirmation();
+        let (sum, pending) = self.revocations.ask(entry.id, own, peers);
+        for to in pending {
+            self.send_revocations(to, vec![entry.clone()], confirm);
+        }
+        sum
+    }
+
+    /// The nodes that admit credentials, possibly with this one. If no node names a secret, as in a simulation, all full nodes count.
+    fn admitting_nodes(&self) -> Vec<NodeId> {
+        let members = self.registry.members().map(|member| &member.record);
+        let mut full = Vec::from_iter(members.chain([self.registry.own()]));
+        full.retain(|record| record.attached.is_none());
+        if full.iter().any(|record| record.accepts_credentials()) {
+            full.retain(|record| record.accepts_credentials());
+        }
+        full.iter().map(|record| record.identity.id).collect()
+    }
+
+    /// This node's own part. The disk of a node that admits no credentials does not count.
+    fn own_confirmation(&self) -> Confirmations {
+        let own = self.registry.own().identity.id;
+        let stored = self.revocations.stored_version;
+        match stored.filter(|_| self.admitting_nodes().contains(&own)) {
+            Some(stored) if stored < self.revocations.version => Confirmations::awaiting(own),
+            stored => Confirmations::complete(stored.is_some()),
+        }
+    }
+
+    pub(crate) fn on_revoked(&mut self, from: NodeId, entries: Vec<Revocation>, confirm: Confirm) {
         if !self.may(from).is_all() {
             return;
         }
         let first = entries.first().cloned();
-        for entry in &entries {
-            self.revocations.confirm(entry.id, from);
-        }
         self.merge_revocations(entries, Some(from));
-        if let Some(entry) = first.filter(|entry| confirm && self.revocations.contains(entry.id)) {
-            self.send_revocations(from, vec![entry], false);
-        }
+        let Some(entry) = first.filter(|entry| self.revocations.contains(entry.id)) else {
+            return;
+        };
+        let mut answer = match confirm {
+            Confirm::No => return,
+            Confirm::ForItself => self.own_confirmation(),
+            Confirm::ForMesh => self.ask_for_confirmations(&entry),
+        };
+        answer.unconfirmed.truncate(NAMED_MAX);
+        self.send_frames(from, vec![Frame::Confirmed(entry.id, answer).encode()]);
+    }
+
+    pub(crate) fn on_confirmed(&mut self, from: NodeId, id: CredentialId, answer: Confirmations) {
+        self.revocations.confirm(id, from, answer);
     }
 
     /// Sends the whole set to a peer that has connected.
     pub(crate) fn greet_with_revocations(&mut self, to: NodeId) {
         if !self.revocations.names.is_empty() && self.shares_revocations(to) {
-            self.send_revocations(to, self.revocations().collect(), false);
+            self.send_revocations(to, self.revocations().collect(), Confirm::No);
         }
     }
 
@@ -146,7 +204,7 @@ impl Membership {
         set.version += 1;
         let is_told = |id: &NodeId| Some(*id) != from && self.shares_revocations(*id);
         for to in Vec::from_iter(self.peers.ids().filter(is_told)) {
-            self.send_revocations(to, news.clone(), false);
+            self.send_revocations(to, news.clone(), Confirm::No);
         }
         let records = self.registry.members().map(|member| &member.record);
         let revoked = records.filter(|record| self.is_revoked(record.may()));
@@ -165,7 +223,7 @@ impl Membership {
             && daemon.is_none_or(|daemon| daemon == own.identity.id)
     }
 
-    fn send_revocations(&mut self, to: NodeId, entries: Vec<Revocation>, confirm: bool) {
+    fn send_revocations(&mut self, to: NodeId, entries: Vec<Revocation>, confirm: Confirm) {
         self.send_frames(to, vec![Frame::Revoked { entries, confirm }.encode()]);
     }
 }
@@ -179,17 +237,23 @@ mod tests {
         let peer = |number: u8| NodeId::from_bytes([number; 32]);
         let mut set = Revocations::default();
         let id = CredentialId::new([7; 11], 1);
-        let both = || vec![peer(1), peer(2)];
-        assert_eq!(set.ask(id, both()), both());
+        let ask = |set: &mut Revocations| {
+            let own = Confirmations::complete(false);
+            set.ask(id, own, vec![peer(1), peer(2)])
+        };
+        assert_eq!(ask(&mut set).1, [peer(1), peer(2)]);
         for number in 2..100 {
-            set.confirm(id, peer(number));
+            set.confirm(id, peer(number), Confirmations::complete(number > 2));
         }
         assert_eq!(set.asked[&id].len(), 2);
-        assert_eq!(set.ask(id, both()), [peer(1)]);
+        let awaits_first = Confirmations::awaiting(peer(1));
+        assert_eq!(ask(&mut set), (awaits_first, vec![peer(1)]));
 
-        set.confirm(id, peer(1));
-        assert_eq!(set.ask(id, both()), []);
-        set.confirm(id, peer(3));
+        set.confirm(id, peer(1), Confirmations::complete(true));
+        // An earlier answer may be overtaken.
+        set.confirm(id, peer(1), Confirmations::awaiting(peer(1)));
+        assert_eq!(ask(&mut set), (Confirmations::complete(true), vec![]));
+        set.confirm(id, peer(3), Confirmations::complete(true));
         assert!(set.asked.is_empty());
     }
 }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::NodeId;
 use crate::RoleName;
 use crate::record::patterns::INTERNAL_PREFIX;
 
@@ -244,6 +245,31 @@ impl Revocation {
     pub fn new(id: CredentialId, name: &str) -> Self {
         let name = if is_name(name) { name } else { "" }.to_owned();
         Revocation { id, name }
+    }
+}
+
+/// How far a revocation has got.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confirmations {
+    /// The nodes that have not answered, or have not written the revocation to their disks yet.
+    pub unconfirmed: Vec<NodeId>,
+    /// Whether any node has it on disk.
+    pub is_stored: bool,
+}
+
+impl Confirmations {
+    pub(crate) fn awaiting(node: NodeId) -> Self {
+        Confirmations {
+            unconfirmed: vec![node],
+            is_stored: false,
+        }
+    }
+
+    pub(crate) fn complete(is_stored: bool) -> Self {
+        Confirmations {
+            unconfirmed: Vec::new(),
+            is_stored,
+        }
     }
 }
 

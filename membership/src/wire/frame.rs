@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::id::NodeEpoch;
 use crate::record::RECORD_BYTES_MAX;
-use crate::record::credential::Revocation;
+use crate::record::credential::{Confirmations, CredentialId, Revocation};
 use crate::record::difference::Difference;
 use crate::wire::entry::{Digest, Entry};
 use crate::{Epoch, Identity, NodeId};
@@ -59,11 +59,22 @@ pub(crate) enum Frame<'a> {
     /// Credentials that are revoked.
     Revoked {
         entries: Vec<Revocation>,
-        /// Whether the receiver is to send the first entry back.
-        confirm: bool,
+        /// Whether the receiver is to confirm the first entry.
+        confirm: Confirm,
     },
     /// Changes of a record, or a whole record of any size.
     Difference(Box<Piece>),
+    /// The answer to a `Revoked` that asks for one.
+    Confirmed(CredentialId, Confirmations),
+}
+
+/// For which nodes the receiver of a revocation is to confirm it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Confirm {
+    No,
+    ForItself,
+    /// The receiver is the sender's daemon, and asks the other members.
+    ForMesh,
 }
 
 /// A part of a difference. Only the first piece has the head.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rolecast::{CredentialId, NodeId};
+use rolecast::NodeId;
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,6 @@ pub(crate) enum Message {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
     LastReload,
-    Unconfirmed(CredentialId),
     FailedNodes,
     Findings,
     HttpPlaces,
@@ -245,14 +244,6 @@ pub async fn ask(socket: &Path, request: &Request) -> Response {
 /// The daemon cannot be reached.
 pub async fn last_reload(socket: &Path) -> Result<LastReload, String> {
     inquire(socket, Question::LastReload).await
-}
-
-/// Asks the daemon at this socket which nodes have not confirmed the revocation of a credential.
-///
-/// # Errors
-/// The daemon cannot be reached, or does not know the revocation.
-pub async fn unconfirmed(socket: &Path, credential: CredentialId) -> Result<Vec<NodeId>, String> {
-    inquire(socket, Question::Unconfirmed(credential)).await
 }
 
 /// Asks the daemon at this socket which nodes were declared failed and are not back.

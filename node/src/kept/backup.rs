@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_kept::{Backup, BackupError, BackupProgress, Query, Reply};
+use rolecast_membership::Revocation;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::KeptError;
 use super::client::{self, Attempts};
 use super::directory::Directory;
 use crate::Node;
-use crate::node::layer::{BoxFuture, Core};
+use crate::error::NotSent;
+use crate::node::layer::{BoxFuture, Core, RevocationFiles};
 use crate::runtime::clock::deadline_in;
 
 /// How long one part may take, a change of leaders included.
@@ -28,6 +30,7 @@ impl Node {
     ///
     /// The store keeps running, and this node need not be a keeper: it fetches the data from the leader.
     /// The copy has every message that was confirmed before the call, unless that was removed before the copy was complete.
+    /// It also lists the [revoked credentials](Self::revoke).
     /// To restore it, make it the directory of one keeper, leave the others empty, and call [`recover_store`](Self::recover_store).
     ///
     /// ```
@@ -93,13 +96,14 @@ impl BackupStore {
         // A leader answers a read only after a majority has confirmed its leadership. So this finds a leader that has all confirmed messages.
         let after = None;
         client::read(&self.core, &Query::Roles { only: None, after }).await?;
+        let revocations = self.core.revocations().await.map_err(NotSent::from)?;
         let (parts, arriving) = mpsc::channel();
         let (report, mut steps) = unbounded_channel();
         let directory = self.directory.clone();
         let seed =
             self.core.unique_number() ^ rolecast_kept::sender_id(self.core.id(), self.core.epoch());
         let write = move || {
-            if let Err(error) = write(&directory, seed, &arriving, &report) {
+            if let Err(error) = write(&directory, seed, &revocations, &arriving, &report) {
                 // The caller may have gone.
                 let _ = report.send(Err(error));
             }
@@ -172,6 +176,7 @@ impl fmt::Debug for BackupStore {
 fn write(
     path: &Path,
     seed: u64,
+    revocations: &[Revocation],
     parts: &mpsc::Receiver<Bytes>,
     report: &UnboundedSender<Step>,
 ) -> Result<(), BackupError> {
@@ -188,10 +193,15 @@ fn write(
     }
     let mut backup = Backup::new(Box::new(Directory::open(path.to_owned())?), seed);
     let mut progress = BackupProgress::default();
+    let mut unwritten = Some(revocations).filter(|entries| !entries.is_empty());
     while report.send(Ok((progress, backup.query()))).is_ok()
         && !progress.is_complete
         && let Ok(part) = parts.recv()
     {
+        // The directory stays empty until the leader answers, and any part may be the last.
+        if let Some(entries) = unwritten.take() {
+            RevocationFiles::new(vec![path.to_owned()]).write(1, entries)?;
+        }
         progress = backup.handle_reply(&part)?;
     }
     Ok(())

@@ -88,6 +88,7 @@ use crate::node::driver::stuck::StuckReports;
 use crate::node::driver::work::WorkCount;
 use crate::node::identity_lock::IdentityLock;
 use crate::node::members::WatchQueue;
+use crate::node::revocation_files::RevocationFiles;
 use crate::node::shared::{Shared, Work};
 use crate::node::simulation::Sight;
 use crate::node::state_dir::StateDir;
@@ -109,7 +110,7 @@ pub(crate) struct Driver {
     state: Option<StateDir>,
     /// `None` once the node is closed.
     identity_lock: Option<IdentityLock>,
-    /// Tasks that write revocations and the epochs of later incarnations to the state directory.
+    /// Tasks that write revocations and the epochs of later incarnations to disk.
     epoch_writes: JoinSet<()>,
     links: BTreeMap<LinkId, Link>,
     inboxes: Inboxes,
@@ -174,6 +175,7 @@ impl Driver {
         clock: Clock,
         mut network: Network,
         state: Option<StateDir>,
+        revocation_files: RevocationFiles,
         identity_lock: IdentityLock,
     ) -> Self {
         let now = clock.now();
@@ -211,7 +213,7 @@ impl Driver {
             barriers: Barriers::default(),
             incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
-            access: Access::default(),
+            access: Access::new(revocation_files),
             stuck: StuckReports::default(),
             has_silent_peers: false,
             losses: vitals::Losses::default(),
@@ -311,6 +313,7 @@ impl Driver {
         let wanted = wanted
             .chain(self.incarnations.due())
             .chain(self.access.review_at)
+            .chain(self.access.rewrite_at)
             .chain(self.blocked.review_at)
             .chain(self.join.stalls_at())
             .chain(self.entry.settles_at)

@@ -13,7 +13,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rolecast_membership::{CONSUMER_PREFIX, Epoch, May, NodeId, RoleName, RoleNameError, Time};
+use rolecast_membership::{
+    CONSUMER_PREFIX, Epoch, May, NodeId, Revocation, RoleName, RoleNameError, Time,
+};
 use rolecast_protocol::{Filter, InboxId, Limits};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -21,6 +23,7 @@ use tokio::time::Instant;
 
 use super::Node;
 use super::driver::command::Command;
+pub(crate) use super::revocation_files::RevocationFiles;
 use super::shared::Shared;
 pub(crate) use super::shared::{ServiceGuard, ShutdownGuard};
 #[cfg(feature = "simulation")]
@@ -237,6 +240,14 @@ impl Core {
 
     pub(crate) fn epoch(&self) -> Epoch {
         self.0.epoch()
+    }
+
+    /// The revoked credentials.
+    pub(crate) async fn revocations(&self) -> Result<Vec<Revocation>, ClosedReason> {
+        let (done, answer) = oneshot::channel();
+        // A closed node drops the command, and with it the sender.
+        let _ = self.0.submit(Command::Revocations { done });
+        answer.await.map_err(|_| self.closed_reason())
     }
 
     pub(crate) fn limits(&self) -> &Limits {

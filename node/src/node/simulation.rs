@@ -67,7 +67,7 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// The state directories of electors and the stores of keepers, by their paths; clones share them.
+/// The state directories of nodes and the stores of keepers, by their paths; clones share them.
 #[cfg(feature = "simulation")]
 #[derive(Clone, Debug, Default)]
 pub struct Disk {

@@ -1,4 +1,4 @@
-//! What a node remembers from one incarnation to the next: its key, its epoch, the revoked credentials, and the file of its elector.
+//! What a node remembers from one incarnation to the next: its key and its epoch, and the directory in which other parts have their files.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use rolecast_membership::{Epoch, Revocation};
+use rolecast_membership::Epoch;
 use rolecast_transport::NodeKey;
 
 use crate::error::StartError;
@@ -19,8 +19,6 @@ pub(crate) struct StateDir {
     path: PathBuf,
     /// The epoch that was written last. The lock is held during a write, which serialises the writes.
     written: Arc<Mutex<Epoch>>,
-    /// The version of the revocations that was written last. Its lock serialises their writes.
-    revocations_written: Arc<Mutex<u64>>,
 }
 
 impl StateDir {
@@ -40,11 +38,11 @@ impl StateDir {
         }
     }
 
-    fn at(path: PathBuf) -> Self {
+    /// Uses a directory that exists.
+    pub(crate) fn at(path: PathBuf) -> Self {
         StateDir {
             path,
             written: Arc::default(),
-            revocations_written: Arc::default(),
         }
     }
 
@@ -113,43 +111,6 @@ impl StateDir {
                 outcome => outcome?,
             }
             *written = epoch;
-        }
-        Ok(())
-    }
-
-    /// The credentials that are revoked.
-    pub(crate) fn revocations(&self) -> Result<Vec<Revocation>, StartError> {
-        let path = self.path.join(REVOKED_FILE);
-        let Some(text) = read(&path)? else {
-            return Ok(Vec::new());
-        };
-        let entry = |line: &str| {
-            let (id, name) = line.split_once(' ').unwrap_or((line, ""));
-            Some(Revocation::new(id.parse().ok()?, name))
-        };
-        let lines = text.strip_prefix(REVOKED_HEADER).map(str::lines);
-        let entries = lines.and_then(|lines| lines.map(entry).collect());
-        entries.ok_or_else(|| StartError::State {
-            path,
-            problem: "is damaged; remove it, and the node learns the revocations from the others"
-                .into(),
-            source: None,
-        })
-    }
-
-    /// Stores the revoked credentials, unless a later version of the set was stored meanwhile.
-    pub(crate) fn store_revocations(&self, version: u64, entries: &[Revocation]) -> io::Result<()> {
-        let mut written = self
-            .revocations_written
-            .lock()
-            .expect("writing the revocations never panics");
-        if version > *written {
-            let lines = entries
-                .iter()
-                .map(|entry| format!("{} {}\n", entry.id, entry.name));
-            let text = String::from_iter(std::iter::once(REVOKED_HEADER.to_owned()).chain(lines));
-            self.write(REVOKED_FILE, &text)?;
-            *written = version;
         }
         Ok(())
     }
@@ -292,8 +253,6 @@ fn sync_directory(_: &Path) -> io::Result<()> {
 const EPOCH_STEP_MS_MAX: u64 = 1_000;
 const KEY_FILE: &str = "node.key";
 const LOCK_FILE: &str = "node.lock";
-const REVOKED_FILE: &str = "revoked";
-const REVOKED_HEADER: &str = "rolecast revoked 1\n";
 const EPOCH_FILE: &str = "epoch";
 const RESERVE_FILE: &str = "reserve";
 const RESERVE_BYTES: usize = 16 << 10;

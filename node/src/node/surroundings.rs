@@ -11,6 +11,7 @@ use rolecast_transport::{NodeKey, TransportConfig, Trust};
 
 use crate::node::driver::Witnessed;
 use crate::node::resolve::Resolver;
+use crate::node::revocation_files::RevocationFiles;
 use crate::node::simulation::OwnClock;
 #[cfg(feature = "simulation")]
 use crate::node::simulation::{Disk, Environment};
@@ -57,6 +58,19 @@ impl Surroundings {
             return true;
         }
         state_dir.is_some() && !self.are_simulated()
+    }
+
+    /// Where a node with these directories stores its revocations.
+    #[cfg_attr(not(feature = "simulation"), expect(clippy::unused_self))]
+    pub(crate) fn revocation_files(&self, directories: [Option<PathBuf>; 2]) -> RevocationFiles {
+        let directories = directories.into_iter().flatten().collect();
+        #[cfg(feature = "simulation")]
+        match &self.disk {
+            Some(disk) => return RevocationFiles::simulated(disk.clone(), directories),
+            None if self.are_simulated() => return RevocationFiles::default(),
+            None => {}
+        }
+        RevocationFiles::new(directories)
     }
 
     /// The key of a node without a state directory.

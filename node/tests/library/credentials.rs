@@ -185,6 +185,60 @@ async fn a_revocation_closes_links_and_survives_a_restart() {
 }
 
 #[tokio::test]
+async fn a_revocation_is_confirmed_only_when_it_is_on_a_disk() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let revocation = Revocation::new(shop(&secret, DAY).info().id, "shop");
+        let daemon = builder(&secret).start().await.unwrap();
+        let attached = builder(&secret).seeds(daemon.addr()).behind(daemon.id());
+        let attached = attached.start().await.unwrap();
+        until(async || sees(&attached, &daemon).await).await;
+        let revoke = async || attached.revoke(revocation.clone()).await;
+        assert_eq!(revoke().await, Err(RevokeError::NotStored));
+
+        // A directory in the place of the temporary file makes every write fail.
+        let state = tempfile::tempdir().unwrap();
+        let obstacle = state.path().join("revoked.new");
+        std::fs::create_dir(&obstacle).unwrap();
+        let with_disk = builder(&secret).state_dir(state.path());
+        let with_disk = with_disk.seeds(daemon.addr()).start().await.unwrap();
+        until(async || sees(&daemon, &with_disk).await).await;
+        assert_eq!(revoke().await, Err(RevokeError::NotStored));
+
+        std::fs::remove_dir(&obstacle).unwrap();
+        assert_eq!(revoke().await.unwrap().unconfirmed, []);
+        let stored = std::fs::read_to_string(state.path().join("revoked")).unwrap();
+        assert!(stored.contains(&revocation.id.to_string()), "{stored}");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_revocation_returns_with_a_backup_and_with_a_store() {
+    within(async {
+        let secret = MeshSecret::generate();
+        let [live, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let keeper = keepers(&secret, &[live.path()]).await.remove(0);
+        let revoked = shop(&secret, DAY);
+        let revocation = Revocation::new(revoked.info().id, "shop");
+        keeper.revoke(revocation).await.unwrap();
+        let operator = builder(&secret).seeds(keeper.addr()).start().await.unwrap();
+        operator.backup_store(backup.path()).await.unwrap();
+        tokio::join!(keeper.shutdown(), operator.shutdown());
+
+        for store in [backup, live] {
+            let restored = builder(&secret).elector(1, 1).store(store.path());
+            let restored = restored.start().await.unwrap();
+            let again = visitor(&restored).credential(revoked.clone());
+            let again = again.start().await.unwrap();
+            await_refusal(&again, "the credential shop has been revoked").await;
+            restored.shutdown().await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn an_old_credential_works_until_its_secret_is_retired_and_a_broken_file_changes_nothing() {
     within(async {
         let old = MeshSecret::generate();

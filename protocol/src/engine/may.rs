@@ -3,7 +3,9 @@
 //! Its own library refuses such messages, so only a process that evades the library gets this far.
 //! Which roles it holds is checked by the membership.
 
-use rolecast_membership::{May, Membership, NodeId, Revocation, Right, RoleName, SecretId, Time};
+use rolecast_membership::{
+    Confirmations, May, Membership, NodeId, Revocation, Right, RoleName, SecretId, Time,
+};
 
 use crate::api::Event;
 use crate::engine::Engine;
@@ -44,9 +46,14 @@ impl Engine {
         self.change_membership(now, |membership| membership.add_revocations(now, entries));
     }
 
-    /// Revokes a credential; returns the nodes that have not confirmed that yet, or `None` if there are too many revocations.
-    pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Vec<NodeId>> {
+    /// Revokes a credential; returns what has been confirmed so far, or `None` if there are too many revocations.
+    pub fn revoke(&mut self, now: Time, entry: &Revocation) -> Option<Confirmations> {
         self.change_membership(now, |membership| membership.revoke(now, entry))
+    }
+
+    /// Notes that this node has a disk, and which [version](Self::revocations_version) is synced there.
+    pub fn set_stored_revocations(&mut self, version: u64) {
+        self.cx.group.membership.set_stored_revocations(version);
     }
 
     /// Forgets the revocations of credentials that expired before this time, and lists the others.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use rolecast::{Credential, CredentialId, NodeId, Revocation, Right, Rights};
+use rolecast::{Credential, CredentialId, Revocation, RevokeError, Right, Rights};
 use rolecast_gateway::describe;
 use rolecast_host::control;
 use rolecast_usage::units::parse_rate;
@@ -257,30 +257,8 @@ fn revoke(
         if is_dry_run {
             return show_revocation_plan(revocation.id, users, &mesh_name, output);
         }
-        let full = members
-            .iter()
-            .filter(|member| member.daemon.is_none() && !member.secrets.is_empty());
         let revoked = node.revoke(revocation.clone()).await;
-        let mut unconfirmed = revoked
-            .map_err(|error| Failure::failed(error.to_string()))?
-            .unconfirmed;
-        if let Trust::Daemon(socket) = &trust {
-            let daemon = node.members().await.first().and_then(|own| own.daemon);
-            let others = full
-                .clone()
-                .map(|member| member.id)
-                .filter(|id| Some(*id) != daemon);
-            unconfirmed.extend(unconfirmed_at_daemon(socket, revocation.id, others).await);
-        }
-        let has_confirmed = full
-            .filter(|member| !unconfirmed.contains(&member.id))
-            .count()
-            > 0;
-        if !has_confirmed {
-            return Err(Failure::failed(
-                "no node has confirmed the revocation: try again; nodes with certificates know no credentials",
-            ));
-        }
+        let mut unconfirmed = revoked.map_err(revoke_failure)?.unconfirmed;
         let mut names = Vec::from_iter(unconfirmed.iter().map(ToString::to_string));
         if let Trust::Daemon(socket) = &trust {
             let failed = control::failed_nodes(socket).await.map_err(|why| {
@@ -338,14 +316,13 @@ fn show_revocation_plan(
     }
 }
 
-/// An attached command hears only from its daemon, so it asks that about the `others`. If the daemon cannot say, none of them has confirmed.
-async fn unconfirmed_at_daemon(
-    socket: &Path,
-    credential: CredentialId,
-    others: impl Iterator<Item = NodeId>,
-) -> Vec<NodeId> {
-    let unconfirmed = control::unconfirmed(socket, credential).await;
-    unconfirmed.unwrap_or_else(|_| others.collect())
+fn revoke_failure(error: RevokeError) -> Failure {
+    match error {
+        RevokeError::NotStored => Failure::failed(format!(
+            "{error}; a node gets that directory with --state-dir DIR (`state-dir` in the configuration file)"
+        )),
+        error => Failure::failed(error.to_string()),
+    }
 }
 
 fn list(mesh: &MeshOptions, output: &Output) -> Result<(), Failure> {

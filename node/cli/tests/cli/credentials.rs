@@ -78,7 +78,14 @@ fn a_credential_is_made_used_and_revoked() {
     place
         .run(&words(&foreign))
         .assert_error(1, &["of another mesh", "nothing was revoked"]);
-    ok(&place, &format!("credential revoke c {operator}"));
+    let revoke = format!("credential revoke c {operator}");
+    let refused = place.run(&words(&revoke));
+    refused.assert_error(1, &["no node has the revocation on disk", "--state-dir"]);
+    let with_disk = format!("node --listen 127.0.0.1:0 --state-dir state --seed {seed}");
+    let _with_disk = place.start(&words(&with_disk));
+    eventually("a node stores the revocation", || {
+        place.run(&words(&revoke)).code == Some(0)
+    });
     assert_eq!(
         ok(&place, &format!("credential revoked {operator}"))[0]["id"],
         id

@@ -465,6 +465,10 @@ impl From<rolecast::RevokeError> for Problem {
             rolecast::RevokeError::Forbidden => {
                 Problem::new(StatusCode::FORBIDDEN, "not-allowed", error.to_string())
             }
+            rolecast::RevokeError::NotStored => {
+                Problem::new(StatusCode::CONFLICT, "not-stored", error.to_string())
+                    .may_have_arrived(true)
+            }
             _ => Problem::busy(error.to_string()),
         }
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use nix::unistd::geteuid;
-use rolecast::{CredentialId, Node, NodeId};
 use rolecast_transport::attach::ToProcess;
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -47,24 +46,22 @@ impl Supervisor {
     }
 
     fn answer(&mut self, peer: &Peer, question: Question) {
-        let node = self.node.clone();
         let hooks = Arc::clone(&self.hooks);
         let last_reload = self.last_reload.clone();
         let programs_url = self.tenants.url().to_owned();
         let to_process = peer.to_process.clone();
         self.tasks.spawn(async move {
             let answer = match question {
-                Question::LastReload => Ok(json!(last_reload)),
-                Question::Unconfirmed(id) => unconfirmed(&node, id).await.map(|nodes| json!(nodes)),
-                Question::FailedNodes => Ok(json!(hooks.failed_nodes())),
-                Question::Findings => Ok(hooks.findings().await),
+                Question::LastReload => json!(last_reload),
+                Question::FailedNodes => json!(hooks.failed_nodes()),
+                Question::Findings => hooks.findings().await,
                 Question::HttpPlaces => {
                     let mut places = hooks.http_places().await;
                     places.urls.push(programs_url);
-                    Ok(json!(places))
+                    json!(places)
                 }
             };
-            let json = json!(answer).to_string();
+            let json = json!(Ok::<_, String>(answer)).to_string();
             // The command may have gone.
             let _ = to_process.send(ToProcess::Control(json)).await;
         });
@@ -161,16 +158,4 @@ pub(super) async fn outcome_of(
     } else {
         Err(failures.join("; "))
     }
-}
-
-/// Has the other nodes confirm a revocation that this one knows already; returns those that do not.
-async fn unconfirmed(node: &Node, credential: CredentialId) -> Result<Vec<NodeId>, String> {
-    let known = node
-        .revocations()
-        .await
-        .map_err(|error| error.to_string())?;
-    let revocation = (known.into_iter()).find(|known| known.id == credential);
-    let revocation = revocation.ok_or("the daemon does not know that revocation")?;
-    let revoked = node.revoke(revocation).await;
-    Ok(revoked.map_err(|error| error.to_string())?.unconfirmed)
 }

@@ -1,20 +1,39 @@
 //! Closing the links of secrets and credentials that have ended, and storing revocations.
 
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{Revocation, Time};
 use rolecast_transport::Link;
 
 use super::Driver;
+use super::command::Command;
 use super::links::CLOSE_SEVERED;
+use crate::node::revocation_files::RevocationFiles;
 use crate::runtime::clock::wall_clock_ms;
 
-#[derive(Default)]
 pub(super) struct Access {
     /// When the links are next checked for expired credentials, if any has one.
     pub(super) review_at: Option<Time>,
-    /// The version of the engine's revocations that the transport and the state directory have.
+    /// When a write of the revocations that has failed is repeated.
+    pub(super) rewrite_at: Option<Time>,
+    has_write_failed: bool,
+    /// The version of the engine's revocations that the transport has.
     version: u64,
+    files: RevocationFiles,
+}
+
+impl Access {
+    pub(super) fn new(files: RevocationFiles) -> Self {
+        Access {
+            review_at: None,
+            rewrite_at: None,
+            has_write_failed: false,
+            version: 0,
+            files,
+        }
+    }
 }
 
 impl Driver {
@@ -31,6 +50,10 @@ impl Driver {
             self.review_all();
         } else if self.access.review_at.is_some_and(|at| at <= self.now) {
             self.review_all();
+        }
+        if self.access.rewrite_at.is_some_and(|at| at <= self.now) {
+            let entries = self.revocations();
+            self.store_revocations(version, entries);
         }
     }
 
@@ -80,17 +103,34 @@ impl Driver {
     }
 
     fn store_revocations(&mut self, version: u64, entries: Vec<Revocation>) {
-        if let Some(state) = self.state.clone() {
+        self.access.rewrite_at = None;
+        let files = self.access.files.clone();
+        if files.block() {
+            let shared = Arc::clone(&self.shared);
             while self.epoch_writes.try_join_next().is_some() {}
             self.epoch_writes.spawn_blocking(move || {
-                if let Err(error) = state.store_revocations(version, &entries) {
-                    tracing::warn!(%error, "the revocations could not be written to the state directory");
-                }
+                let result = files.write(version, &entries);
+                // A closed node confirms nothing.
+                let _ = shared.submit(Command::RevocationsWritten { version, result });
             });
+        } else if files.exist() {
+            self.on_revocations_written(version, files.write(version, &entries));
         }
+    }
+
+    pub(super) fn on_revocations_written(&mut self, version: u64, result: io::Result<()>) {
+        let had_failed = std::mem::replace(&mut self.access.has_write_failed, result.is_err());
+        let Err(error) = result else {
+            return self.engine.set_stored_revocations(version);
+        };
+        if !had_failed {
+            tracing::warn!(%error, "this node cannot write the revocations to its disk, and confirms none until it can");
+        }
+        self.access.rewrite_at = Some(self.now + REWRITE_AFTER);
     }
 }
 
+const REWRITE_AFTER: Duration = Duration::from_secs(1);
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A revocation is remembered for this long after its credential has expired, for nodes whose clocks lag.
 const CLOCK_SKEW_MAX_S: u64 = 86_400;

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{Description, Epoch, NodeId, RecordError, Revocation, RoleName};
+use rolecast_membership::{
+    Confirmations, Description, Epoch, NodeId, RecordError, Revocation, RoleName,
+};
 use rolecast_protocol::{
     CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, Renewal, ReplyTo,
     Target, Ticket,
@@ -157,10 +159,15 @@ pub(crate) enum Command {
         unix_s: Option<u64>,
         warning_unix_s: Option<u64>,
     },
-    /// Revoke a credential, and report the nodes that have not confirmed that; `None` if there is no room.
+    /// Revoke a credential, and report what has been confirmed so far; `None` if there is no room.
     Revoke {
         entry: Revocation,
-        done: oneshot::Sender<Option<Vec<NodeId>>>,
+        done: oneshot::Sender<Option<Confirmations>>,
+    },
+    /// A write of this version of the revocations has ended.
+    RevocationsWritten {
+        version: u64,
+        result: std::io::Result<()>,
     },
     /// List the revoked credentials.
     Revocations {
@@ -333,6 +340,9 @@ impl Driver {
             Command::Revoke { entry, done } => {
                 self.revocations();
                 drop(done.send(self.engine.revoke(self.now, &entry)));
+            }
+            Command::RevocationsWritten { version, result } => {
+                self.on_revocations_written(version, result);
             }
             Command::Revocations { done } => drop(done.send(self.revocations())),
             Command::Work { done } => {

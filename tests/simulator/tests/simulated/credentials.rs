@@ -10,7 +10,8 @@ async fn mesh(sim: &Sim) -> (Vec<Node>, Credential) {
     let secret = MeshSecret::from_bytes([7; 32]);
     let mut nodes = Vec::new();
     for _ in 0..3 {
-        nodes.push(sim.builder().secret(&secret).start().await.unwrap());
+        let builder = sim.builder().secret(&secret).state_dir("state");
+        nodes.push(builder.start().await.unwrap());
     }
     let rights = Rights::new(["a"], ["a"]).unwrap();
     let credential = Credential::issue(&secret, "guest", rights, secs(86_400)).unwrap();

@@ -95,7 +95,8 @@ fn a_limited_token_has_its_rights_and_no_others() {
 fn the_full_token_revokes_a_credential() {
     let place = Place::new();
     place.write("token", "0123456789abcdef");
-    let served = Served::start(&place, &["--http-token-file", "token"]);
+    let flags = ["--http-token-file", "token", "--state-dir", "state"];
+    let served = Served::start(&place, &flags);
     let ask = |method, path: &str| {
         served.get(
             path,
@@ -105,6 +106,8 @@ fn the_full_token_revokes_a_credential() {
     let id = "ababababababababababab00ffffffff";
     assert_eq!(ask("POST", "v1/revocations/abab").status, 400);
     assert_eq!(ask("POST", &format!("v1/revocations/{id}")).status, 200);
+    let stored = std::fs::read_to_string(place.path("state/revoked")).unwrap();
+    assert!(stored.contains(id), "{stored}");
     assert!(ask("GET", "v1/revocations").body.contains(id));
 }
 

@@ -222,8 +222,18 @@ fn revoke() -> Route {
         Kind::Pattern("^[0-9a-fA-F]{32}$"),
         "The credential's id",
     )])
-    .answers(Success::new(200, "The credential is revoked").json::<Revoked>())
+    .answers(
+        Success::new(
+            200,
+            "The credential is revoked, and a node has that on disk",
+        )
+        .json::<Revoked>(),
+    )
     .fails(&[404])
+    .fails_with(
+        409,
+        "No node has written the revocation to disk, so it ends when the nodes restart",
+    )
 }
 
 fn programs() -> Route {
