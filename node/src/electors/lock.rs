@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::IntoFuture;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio::task::unconstrained;
 use super::claims::ClaimKind;
 use super::handover::Handover;
 use super::queries::may_have_electors;
-use super::unique::{Lost, Owner, Ownership, UniqueRole, claim_with};
+use super::unique::{Lost, LostReason, Owner, Ownership, UniqueRole, claim_with};
 use crate::Node;
 use crate::error::RegisterError;
 use crate::node::layer::{BoxFuture, Core};
@@ -40,7 +41,7 @@ impl Node {
     ///     () = transfer(guard.fence()) => {}
     ///     reason = guard.lost() => println!("the lock is lost: {reason}"),
     /// }
-    /// drop(guard);
+    /// guard.release().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -168,6 +169,7 @@ impl Lock {
                     .send_replace(LockWait::Taken { by, fence });
                 return Ok(LockGuard {
                     owner,
+                    is_loss_noticed: Arc::default(),
                     claim,
                     _place: place,
                 });
@@ -193,12 +195,14 @@ impl fmt::Debug for Lock {
     }
 }
 
-/// A lock that this task has; see [`Node::lock`]. Dropping it releases the lock.
+/// A lock that this task has; see [`Node::lock`]. Dropping it releases the lock, but only [`release`](LockGuard::release) reports a loss.
 ///
 /// A lock that was [lost](LockGuard::lost) does not come back. Other nodes can take it at once, and the tasks of this node when the guard is dropped.
 #[must_use = "dropped, it releases the lock"]
 pub struct LockGuard {
     owner: Owner,
+    /// Whether one of the guard's methods has told the program that the lock is lost.
+    is_loss_noticed: Arc<AtomicBool>,
     /// Declared before `_place`, so that the claim is released before the next task makes its own.
     claim: UniqueRole,
     _place: PlaceInLine,
@@ -214,18 +218,22 @@ impl LockGuard {
     /// Whether the lock still lasts, by this node's clock; see [`Owner::is_owner`].
     #[must_use]
     pub fn is_owner(&self) -> bool {
-        self.owner.is_owner()
+        !self.remaining().is_zero()
     }
 
     /// How long the lock lasts unless its lease is renewed; zero once it is lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.owner.remaining()
+        let remaining = self.owner.remaining();
+        if remaining.is_zero() {
+            self.is_loss_noticed.store(true, Ordering::Relaxed);
+        }
+        remaining
     }
 
     /// Resolves when the lock is lost or released, with the reason.
     pub fn lost(&self) -> Lost {
-        self.owner.lost()
+        self.owner.lost().noting(Arc::clone(&self.is_loss_noticed))
     }
 
     /// The lock's name, and what a node has to name that adopts it.
@@ -236,8 +244,15 @@ impl LockGuard {
     /// Releases the lock, and waits up to a second until the electors know.
     ///
     /// Cancel safe: the lock is released even if the future is dropped.
-    pub async fn release(self) {
+    ///
+    /// # Errors
+    /// The lock was lost before, so the program's work may have overlapped with that of the next owner.
+    /// There is no error if the program has noticed the loss, through [`lost`](Self::lost), [`is_owner`](Self::is_owner) or [`remaining`](Self::remaining).
+    pub async fn release(self) -> Result<(), LostReason> {
+        let is_noticed = self.is_loss_noticed.load(Ordering::Relaxed);
+        let unnoticed = self.owner.lost_reason().filter(|_| !is_noticed);
         self.claim.confirm_release().await;
+        unnoticed.map_or(Ok(()), Err)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::{Future, IntoFuture, poll_fn};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -461,6 +461,12 @@ impl Owner {
         self.owned.lease.remaining()
     }
 
+    /// Why the ownership has ended, if it has.
+    pub(super) fn lost_reason(&self) -> Option<LostReason> {
+        let told = *self.owned.lease.lost.borrow();
+        told.or_else(|| (!self.is_owner()).then_some(LostReason::Lease))
+    }
+
     pub(super) fn as_former(&self) -> FormerOwner {
         self.owned.lease.owner
     }
@@ -484,6 +490,19 @@ impl Owner {
 #[must_use = "it does nothing unless it is awaited"]
 pub struct Lost {
     reason: Pin<Box<dyn Future<Output = LostReason> + Send>>,
+}
+
+impl Lost {
+    /// Sets this flag when the future resolves.
+    pub(super) fn noting(self, has_resolved: Arc<AtomicBool>) -> Lost {
+        Lost {
+            reason: Box::pin(async move {
+                let reason = self.await;
+                has_resolved.store(true, Ordering::Relaxed);
+                reason
+            }),
+        }
+    }
 }
 
 impl Future for Lost {

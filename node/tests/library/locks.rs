@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use rolecast::{LostReason, MeshSecret, Node, Ownership, RegisterError};
+use rolecast::{LockGuard, LostReason, MeshSecret, Node, Ownership, RegisterError};
 use rolecast_test_support::within;
 
 use crate::mesh::builder;
@@ -61,12 +61,31 @@ async fn a_waiter_that_gives_up_blocks_no_other_and_a_shutdown_ends_the_rest() {
         assert!((&mut second).now_or_never().is_none());
         assert!((&mut third).now_or_never().is_none());
         let lost = first.lost();
-        first.release().await;
+        first.release().await.unwrap();
         assert_eq!(lost.await, LostReason::Released);
         let second = second.await.unwrap();
         node.shutdown().await;
         assert_eq!(second.lost().await, LostReason::Closed);
         assert!(matches!(third.await, Err(RegisterError::Closed(_))));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_release_reports_a_loss_that_the_program_has_not_noticed() {
+    within(async {
+        let [elector, node] = pair().await;
+        let mut guards = Vec::new();
+        for name in ["unnoticed", "polled", "awaited"] {
+            guards.push(node.lock(name).await.unwrap());
+        }
+        // A future that is never awaited tells the program nothing.
+        let _unread = guards[0].lost();
+        elector.shutdown().await;
+        guards[2].lost().await;
+        assert!(!guards[1].is_owner());
+        let released = join_all(guards.into_iter().map(LockGuard::release)).await;
+        assert_eq!(released, [Err(LostReason::Lease), Ok(()), Ok(())]);
     })
     .await;
 }

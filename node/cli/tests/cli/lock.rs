@@ -156,6 +156,26 @@ fn the_whole_tree_has_ended_before_the_next_owner_runs() {
 }
 
 #[test]
+fn a_command_that_outlasts_the_lease_while_its_guardian_is_stopped_does_not_succeed() {
+    let (locks, _elector) = Locks::new();
+    let script = "echo $PPID $$; until [ -e go ]; do sleep 0.1; done";
+    let mut lock = spawn(locks.command(&["frozen"], script));
+    let line = lock.line();
+    let (guardian, command) = line.split_once(' ').unwrap();
+    let guardian = Pid::from_raw(guardian.parse().unwrap());
+    lock.signal(Signal::SIGSTOP);
+    kill(guardian, Signal::SIGSTOP).unwrap();
+    assert_eq!(locks.run(&["frozen"], "touch go").code, Some(0));
+    eventually("the command ends", || !is_running(command.parse().unwrap()));
+    kill(guardian, Signal::SIGCONT).unwrap();
+    eventually("the guardian ends", || {
+        !is_running(guardian.as_raw().cast_unsigned().into())
+    });
+    lock.signal(Signal::SIGCONT);
+    assert_eq!(lock.wait(), Some(76));
+}
+
+#[test]
 fn signals_a_full_pipe_and_processes_left_behind_are_handled_as_a_shell_user_expects() {
     let (locks, _elector) = Locks::new();
     // The command fills the standard error, which is never read, and outlives several leases and signals.

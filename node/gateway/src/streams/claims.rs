@@ -111,6 +111,8 @@ pub(crate) struct Claim {
 struct ClaimState {
     /// Set while its program is told that it owns the role.
     lock: Option<Arc<LockGuard>>,
+    /// The fence on which its program may rely: the first one since a renewal said that the claim does not own the role.
+    relied_fence: Option<u64>,
     /// Once this has passed, it is never extended. A plain claim ignores it.
     expires_at: Instant,
     is_closed: bool,
@@ -209,6 +211,7 @@ impl Claims {
             hub,
             state: Mutex::new(ClaimState {
                 lock: None,
+                relied_fence: None,
                 expires_at: options.expiry(),
                 is_closed: false,
                 delays_stop: None,
@@ -243,6 +246,9 @@ impl Claims {
         let valid = remaining.unwrap_or_default().min(claim.options.lease);
         let fence = state.lock.as_deref().map(LockGuard::fence);
         let fence = fence.filter(|_| !valid.is_zero());
+        if fence.is_none() {
+            state.relied_fence = None;
+        }
         Ok(Renewal {
             claim: number,
             fence,
@@ -251,10 +257,13 @@ impl Claims {
     }
 
     /// Releases a claim's role, or withdraws the claim. The calls after the event `last_id` are left to the next owner.
+    ///
+    /// A claim that has lost its role ends too, but with an error, unless a renewal has told its program of the loss.
     pub(crate) fn release(&self, number: u64, last_id: Option<EventId>) -> Result<(), Problem> {
         let claim = self.table.lock().by_number.get(&number).cloned();
         let claim = claim.ok_or_else(gone)?;
         let mut state = claim.state.lock();
+        let is_lost = claim.has_untold_loss(&state);
         // A node that stops has closed its claims, and waits for this.
         if std::mem::replace(&mut state.is_closed, true) && state.delays_stop.is_none() {
             return Err(gone());
@@ -263,6 +272,11 @@ impl Claims {
         claim.hub.note_sign();
         last_id.inspect(|id| claim.hub.put_back_after(*id));
         claim.released.notify_one();
+        if is_lost {
+            let detail = "this claim has lost its role before the release, so another owner may have acted meanwhile";
+            let problem = Problem::new(StatusCode::CONFLICT, "lock-lost", detail);
+            return Err(problem.may_have_arrived(true));
+        }
         Ok(())
     }
 
@@ -385,7 +399,7 @@ impl Claims {
             () = claim.expired() => EndReason::Expired,
             error = self.serve(&claim, start) => EndReason::Refused(error),
         };
-        claim.state.lock().is_closed = true;
+        claim.close();
         let (reason, detail) = match &end {
             EndReason::Released => ("released", "the claim was released".to_owned()),
             EndReason::Expired => ("expired", "the claim has expired".to_owned()),
@@ -412,7 +426,8 @@ impl Claims {
                 }
             }
             if let Some(owned) = Arc::into_inner(owned) {
-                owned.release().await;
+                // The program learns of a loss from its claim.
+                let _ = owned.release().await;
             }
         }
         self.table.lock().by_number.remove(&claim.number);
@@ -471,6 +486,7 @@ impl Claim {
             return None;
         }
         state.lock = Some(Arc::clone(&owned));
+        state.relied_fence.get_or_insert(owned.fence());
         // The reader must learn its fence before it gets the first message as the owner.
         announce(
             &self.hub,
@@ -480,6 +496,24 @@ impl Claim {
         );
         self.hub.attach(owned, subscriptions);
         Some(lost)
+    }
+
+    /// Whether its program may rely on an ownership that has ended. A claim that has moved continues at the other node.
+    fn has_untold_loss(&self, state: &ClaimState) -> bool {
+        let has_expired = self.options.is_renewed && state.expires_at <= Instant::now();
+        let lock = state.lock.as_deref();
+        let lock = lock.filter(|lock| lock.is_owner() && !has_expired);
+        let is_lost = |relied| lock.map(LockGuard::fence) != Some(relied);
+        !state.is_cut && state.relied_fence.is_some_and(is_lost)
+    }
+
+    /// Ends its renewals. An ownership that has lasted so far is not lost by that: a node that stops waits for the release.
+    fn close(&self) {
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        if !self.has_untold_loss(&state) {
+            state.relied_fence = None;
+        }
     }
 
     /// Lists it among the locks of its reader's program, and among what that program has to move.

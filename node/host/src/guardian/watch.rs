@@ -251,8 +251,10 @@ impl GuardedTree {
                 Err(Errno::EINVAL) => continue,
                 _ => break,
             };
-            if child == self.command {
-                self.status.get_or_insert(status);
+            if child == self.command && self.status.is_none() {
+                self.status = Some(status);
+                // A guardian that was stopped cannot tell whether the command has ended in time.
+                self.has_expired |= Deadline::now() >= self.deadline;
             }
         }
         if self.status.is_none() || self.kill_at.is_some() {
@@ -306,7 +308,7 @@ impl GuardedTree {
         let is_expiring = now.plus(TERM_LEAD) >= self.deadline;
         if self.kill_at.is_none() && (is_expiring || self.lingers_until.is_some_and(|at| now >= at))
         {
-            self.has_expired = self.status.is_none();
+            self.has_expired |= self.status.is_none();
             self.terminate();
         }
         let next = match self.kill_at {

@@ -213,7 +213,7 @@ fn ordered_messages_and_locks_do_not_wait_for_a_follower_that_has_crashed() {
             for _ in 0..5 {
                 let began = sim.now();
                 let lock = async { client.lock("account").await.unwrap().release().await };
-                tokio::join!(pass_entry(), lock);
+                tokio::join!(pass_entry(), lock).1.unwrap();
                 let took = sim.now() - began;
                 assert!(took < millis(100), "{took:?}, busy: {is_busy}");
             }

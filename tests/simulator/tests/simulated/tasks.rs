@@ -251,7 +251,7 @@ fn a_burst_on_a_narrow_link_costs_no_lock() {
             }
             assert_eq!(last.unwrap().acked().await.unwrap().acknowledged, 1);
             assert!(guard.is_owner());
-            guard.release().await;
+            guard.release().await.unwrap();
         }
     });
 }

@@ -53,6 +53,34 @@ fn each_reader_is_a_claimant_and_owns_a_role_while_it_is_connected() {
 }
 
 #[test]
+fn the_release_of_a_claim_that_has_lost_its_role_fails_unless_a_renewal_has_said_so() {
+    let place = Place::new();
+    let elector = place.start(&["node", "--listen", "127.0.0.1:0", "--elector", "1/1"]);
+    let seed = elector.event("started")["addr"].clone();
+    let served = Served::start(&place, &["--seed", seed.as_str().unwrap()]);
+    eventually("the node knows the elector", || {
+        served.json("v1/electors")["electors"][0]["state"] == "leads"
+    });
+    let plain = served.stream("v1/roles/plain/messages?unique=true", None);
+    let unnoticed = plain.next("holding").1["claim"].clone();
+    plain.next("owner");
+    let renewed = served.stream("v1/roles/renewed/messages?unique=true&renew=true", None);
+    let noticed = renewed.next("holding").1["claim"].clone();
+    let has_fence = || {
+        let renewal = served.get(&format!("v1/claims/{noticed}/renew"), &["-d", ""]);
+        assert_eq!(renewal.status, 200, "{renewal:?}");
+        !serde_json::from_str::<Value>(&renewal.body).unwrap()["fence"].is_null()
+    };
+    eventually("the claim owns its role", has_fence);
+    drop(elector);
+    eventually("a renewal has no fence", || !has_fence());
+    let release = |claim| served.get(&format!("v1/claims/{claim}"), &["-X", "DELETE"]);
+    assert_eq!(release(noticed.clone()).status, 204);
+    plain.next("lost");
+    release(unnoticed).is_problem(409, "lock-lost", true);
+}
+
+#[test]
 fn a_claim_is_checked_before_it_waits() {
     let place = Place::new();
     let served = Served::start(&place, &["--elector", "1/1"]);

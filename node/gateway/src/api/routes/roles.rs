@@ -216,6 +216,7 @@ fn release_claim() -> Route {
     ])
     .answers(Success::new(204, "The claim has ended"))
     .fails(&[404])
+    .fails_with(409, "The claim has ended, but it had lost the role before, and no renewal has said so")
 }
 
 fn renew_claim() -> Route {

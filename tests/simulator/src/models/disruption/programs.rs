@@ -188,7 +188,7 @@ impl World {
             Feature::Job => _ = node.queue(role(feature)).submit(payload).await?,
             Feature::Lock => {
                 let guard = node.lock(format!("lock:{index}")).await?;
-                guard.release().await;
+                guard.release().await?;
             }
         }
         Ok(())
