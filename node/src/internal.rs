@@ -186,6 +186,8 @@ export! {
     trait InboxExt for Inbox {
         /// Polls for the next item, without yielding to the runtime while there is one.
         fn poll_relayed(self: &mut Self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>>;
+        /// Says that a program behind the relay has advanced, so that the inbox does not count as stuck.
+        fn note_progress(self: &Self);
         /// Polls for the next call, which can be put back until the program has begun it.
         fn poll_call(self: &mut Self, cx: &Context<'_>) -> Poll<RelayedCall>;
         /// Waits until the relay has taken all that was sent to this inbox so far; false if that is uncertain.

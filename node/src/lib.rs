@@ -48,6 +48,7 @@
 //! With [`Dissemination::BestEffort`], so is a message that this holder did not have.
 //!
 //! A slow holder holds the senders back: [`Channel::multicast`] waits, and the queued data is bounded.
+//! One that has stopped reading is [left behind](SlowReceivers::WaitUnlessStuck) if it makes another wait.
 //! Every [`SendError`] says whether the message may have arrived.
 //!
 //! # Where it runs

@@ -441,7 +441,7 @@ pub enum Gap {
         /// The sender.
         origin: Origin,
     },
-    /// A sender's messages were left out because this node had too many unread ones, in too many roles to list them.
+    /// A sender went on without this node, which did not read. It cannot list the messages, because they are in too many roles or it has ended.
     Evicted {
         /// The sender.
         origin: Origin,
@@ -558,8 +558,10 @@ pub enum Event {
         /// Whether the inbox was too slow, as in [`Gap::Evicted`]. Otherwise it was out of reach, as in [`Gap::PassedOver`].
         is_evicted: bool,
     },
-    /// An inbox holds up its neighbours in a flow that does not wait for slow members, so it skips what does not fit until it has caught up.
+    /// An inbox holds up its neighbours for longer than its flow allows, so it skips what does not fit until it has caught up.
     Stalled(InboxId),
+    /// A sender asks whether this node's programs read: call [`Engine::review_readers`](crate::Engine::review_readers).
+    ReadersAwaited,
     /// A call ended, or one holder's part of a request to all did.
     Answered {
         /// The call.

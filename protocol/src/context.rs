@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
-use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
+use rolecast_membership::{Epoch, Identity, Membership, NodeId, RoleName, Time};
 
 use crate::api::config::Limits;
 use crate::api::headers::Headers;
@@ -269,6 +269,19 @@ impl Context {
                     inbox,
                     origin,
                     is_evicted: false,
+                });
+            }
+        }
+    }
+
+    /// Tells the inboxes of a role that an origin may have gone on without this node, which was stuck.
+    pub(crate) fn report_left_behind(&mut self, role: &RoleName, origin: Origin) {
+        for inbox in self.group.inboxes_for(role) {
+            if self.group.inboxes[&inbox].role.observed().is_none() {
+                self.event(Event::PassedOver {
+                    inbox,
+                    origin,
+                    is_evicted: true,
                 });
             }
         }

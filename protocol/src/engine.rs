@@ -26,6 +26,7 @@ mod inboxes;
 mod may;
 pub(crate) mod memory;
 mod mesh;
+mod readers;
 mod rounds;
 mod snapshot;
 mod stop;
@@ -48,6 +49,7 @@ use crate::engine::absent::Absent;
 use crate::engine::announcing::Announcing;
 use crate::engine::barrier::Barriers;
 use crate::engine::memory::WindowNotices;
+use crate::engine::readers::Watched;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::{self, Repair};
@@ -69,6 +71,7 @@ pub struct Engine {
     repair: Repair,
     announcing: Announcing,
     barriers: Barriers,
+    watched: Watched,
     window_notices: WindowNotices,
     absent: Absent,
 }
@@ -109,6 +112,7 @@ impl Engine {
             repair: Repair::default(),
             announcing: Announcing::default(),
             barriers: Barriers::default(),
+            watched: Watched::default(),
             window_notices: WindowNotices::default(),
             absent: Absent::new(now),
         };
@@ -320,6 +324,7 @@ impl Engine {
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);
         self.route_notices(now);
+        self.ask_readers(now);
         self.report_to_evicted(now);
         self.review_barriers(now);
         self.expire_unconfirmed_peers(now);

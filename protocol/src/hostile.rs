@@ -51,7 +51,7 @@ pub(crate) fn engine(limits: Limits) -> Engine {
             Time::ZERO,
             role.clone(),
             Dissemination::Eager,
-            SlowMembers::Wait,
+            SlowMembers::WaitUnlessStuck,
         )
         .expect("few flows");
     let batch = Batch::single(Bytes::from_static(b"x"), None);

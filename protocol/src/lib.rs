@@ -36,7 +36,7 @@ pub use crate::api::filter_index::FilterIndex;
 pub use crate::api::headers::{
     Filter, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers, HeadersIter,
 };
-pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
+pub use crate::api::mode::{Activity, Dissemination, Mode, Order, STUCK_AFTER, SlowMembers};
 #[doc(hidden)]
 pub use crate::api::snapshot;
 pub use crate::api::transfer::{FlowProgress, Renewal, TRANSFER_BYTES_MIN};

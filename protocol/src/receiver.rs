@@ -118,6 +118,8 @@ pub(crate) struct FlowIn {
     addressees_computed_at: Option<(u32, u64)>,
     /// Set while the origin has evicted this node.
     evicted: Option<EvictedIn>,
+    /// The message after which the origin may have gone on without this node, because this node has said that it is stuck.
+    pub(crate) may_miss_after: Option<u64>,
     /// Set if the flow's messages are the chunks of a large payload.
     pub(crate) large: Option<Incoming>,
 }
@@ -242,7 +244,7 @@ impl FlowIn {
             own_epoch: epoch,
             inbox: None,
             role: None,
-            slow: SlowMembers::Wait,
+            slow: SlowMembers::WaitUnlessStuck,
             newest_version: 0,
             dest_sets: DestSets::default(),
             marks: Marks::new(start, mode.order),
@@ -268,6 +270,7 @@ impl FlowIn {
             dead_since: None,
             addressees_computed_at: None,
             evicted: None,
+            may_miss_after: None,
             large: None,
         }
     }
@@ -589,7 +592,7 @@ mod tests {
         flow.bind(Some(&crate::group::patterns::Outlet {
             role,
             inbox,
-            slow: SlowMembers::Wait,
+            slow: SlowMembers::WaitUnlessStuck,
         }));
         flow
     }

@@ -2,6 +2,7 @@
 
 mod acknowledged;
 mod ahead;
+mod awaited;
 pub(crate) mod closing;
 pub(crate) mod destination;
 pub(crate) mod evict;
@@ -34,6 +35,7 @@ use crate::flow::safety::Safety;
 use crate::flow::table::FlowTable;
 use crate::group::Holder;
 use crate::sender::ahead::Excuses;
+use crate::sender::awaited::{Answers, Awaited};
 use crate::sender::closing::Closing;
 use crate::sender::history::History;
 use crate::sender::ids::FlowIds;
@@ -54,6 +56,7 @@ pub(crate) struct Sender {
     ids: FlowIds,
     pub(crate) closing: Closing,
     pub(crate) stuck: Stuck,
+    awaited: Awaited,
     /// How often any flow was used.
     uses: u64,
     /// The flows that refused a batch for lack of room since they were last writable.
@@ -126,6 +129,7 @@ pub(crate) struct FlowOut {
     pub(crate) noted_until: Time,
     /// The policy for slow members, and its timers.
     eviction: Eviction,
+    answers: Answers,
     /// The holders without which the flow was opened, because they had too many unread flows.
     pub(crate) passed_over: Vec<Holder>,
     /// Recent messages, kept for replay to members that join later.
@@ -202,6 +206,7 @@ impl FlowOut {
             owing_since: None,
             noted_until: Time::ZERO,
             eviction: Eviction::default(),
+            answers: Answers::default(),
             passed_over: Vec::new(),
             history: History::default(),
             delivered_own: 0,
@@ -465,6 +470,12 @@ impl FlowOut {
         let (_, member) = self.members.of(me)?;
         let has_begun = member.begun || self.delivered_own >= member.start;
         Some(if has_begun { self.delivered_own } else { 0 })
+    }
+
+    /// Whether this node's own programs have not taken all that was delivered to them.
+    pub(crate) fn has_untaken(&self, me: NodeId) -> bool {
+        let member = self.members.of(me);
+        member.is_some_and(|(_, member)| member.acked < self.delivered_own)
     }
 
     /// The current members, as node and epoch.

@@ -11,6 +11,7 @@ pub(crate) mod dest_set;
 pub(crate) mod digest;
 pub(crate) mod explain;
 pub(crate) mod packed;
+pub(crate) mod readers;
 pub(crate) mod relay;
 #[cfg(test)]
 pub(crate) mod strategies;
@@ -33,6 +34,7 @@ use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
 use crate::wire::digest::{FlowDigest, Gone, Pull, Span};
 use crate::wire::packed::PackedHead;
+use crate::wire::readers::{Reading, Waiting};
 use crate::wire::relay::{ROUTE_MAX, RelayHead};
 use crate::wire::terms::{BatchTerms, CallTerms};
 
@@ -92,6 +94,10 @@ pub(crate) enum Control<'a> {
         from: Epoch,
         bytes: u64,
     },
+    /// One of the sender's flows waits for the receiver's programs.
+    Waiting(Waiting),
+    /// Answers a `Waiting`.
+    Reading(Reading),
 }
 
 /// The sender's incarnation, its limits, and how much of the session it already has.
@@ -564,7 +570,7 @@ mod tests {
             }
         }
         assert_eq!(
-            hash, 3_804_232_353_059_449_342,
+            hash, 9_246_301_177_764_873_415,
             "frames are encoded differently, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
     }

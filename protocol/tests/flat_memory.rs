@@ -180,7 +180,7 @@ fn ten_million_messages_leave_as_much_behind_as_one_million() {
             pair.wait();
         }
         let mode = Mode::from(dissemination);
-        let flow = pair.engines[0].open_flow(pair.now, role, mode, SlowMembers::Wait);
+        let flow = pair.engines[0].open_flow(pair.now, role, mode, SlowMembers::WaitUnlessStuck);
         let flow = flow.expect("it is the first");
 
         let mut sent = 0;

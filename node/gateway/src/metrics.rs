@@ -379,7 +379,7 @@ fn help(name: &str) -> &'static str {
         "build_info" => "Always 1. The label gives this node's version.",
         "members_by_version" => "Members that run this version of Rolecast.",
         "stuck_holder" => {
-            "1 while some member's multicasts, requests or anycasts wait for a holder that does not read. Stop the holder, or let the sender evict it."
+            "1 while some member's multicasts, requests or anycasts wait for a holder that does not read. Restart or stop the holder."
         }
         "expiry_seconds" => "Time until a member's credential or certificate expires.",
         "keeper_missing" => "Messages of which the keeper has no intact copy yet.",

@@ -69,7 +69,7 @@ pub struct Channel {
 
 impl Channel {
     pub(crate) fn new(shared: Arc<Shared>, role: Result<RoleName, RoleNameError>) -> Self {
-        let outbox = role.map(|role| shared.outbox(role, Mode::default(), SlowMembers::Wait));
+        let outbox = role.map(|role| shared.outbox(role, Mode::default(), SlowMembers::default()));
         Channel {
             shared,
             outbox,

@@ -29,6 +29,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use self::spool::Spool;
 use crate::messaging::headers::header_getter;
 use crate::messaging::inbox::message::{Message, MessageId, Source};
+use crate::messaging::inbox::reader::Reader;
 use crate::node::shared::Shared;
 use crate::runtime::mutex::Mutex;
 
@@ -255,6 +256,8 @@ impl fmt::Debug for LargeMessage {
 pub struct PayloadReader {
     source: Arc<Source>,
     download: Arc<Download>,
+    /// The reader of its inbox, which advances with the payload.
+    reader: Arc<Reader>,
     /// What is left of the chunk that is being read.
     rest: Bytes,
     /// Whether the stream has returned its final error.
@@ -267,12 +270,14 @@ impl PayloadReader {
     pub(crate) fn new(
         source: Arc<Source>,
         download: Arc<Download>,
+        reader: Arc<Reader>,
         unread: Option<FlowId>,
     ) -> Self {
         let rest = Bytes::new();
         PayloadReader {
             source,
             download,
+            reader,
             rest,
             failed: false,
             unread,
@@ -293,6 +298,7 @@ impl PayloadReader {
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, PayloadError>>> {
         if !self.rest.is_empty() {
+            self.reader.on_read();
             return Poll::Ready(Some(Ok(std::mem::take(&mut self.rest))));
         }
         self.poll_untaken(cx).map_ok(|(chunk, ticket)| {
@@ -309,7 +315,9 @@ impl PayloadReader {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Chunk, PayloadError>>> {
         self.unread = None;
-        self.download.poll_chunk(cx)
+        let chunk = ready!(self.download.poll_chunk(cx));
+        self.reader.on_read();
+        Poll::Ready(chunk)
     }
 }
 
@@ -440,6 +448,12 @@ pub(crate) enum DownloadWait {
 }
 
 impl Download {
+    /// Whether the program waits for the next chunk.
+    pub(crate) fn is_awaited(&self) -> bool {
+        let state = self.state.lock();
+        state.reader.is_some() && !state.abandoned
+    }
+
     /// Appends a chunk. Returns a ticket to give back at once, if any: this chunk's if the reader has gone, or the previous chunk's.
     pub(crate) fn push(&self, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
         let mut state = self.state.lock();

@@ -42,7 +42,7 @@ use crate::messaging::large::stream::MulticastStream;
 use crate::messaging::multicast::receipt::Receipt;
 use crate::messaging::multicast::sequence::Sequence;
 use crate::messaging::on_demand::start_holder;
-use crate::messaging::stall::{Transfer, unless_stalled};
+use crate::messaging::stall::with_timeout;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::line::Turn;
@@ -81,7 +81,7 @@ pub struct Multicast<'a> {
     payload: Result<Bytes, NotSent>,
     key: Bytes,
     headers: Draft,
-    timeout: Option<Duration>,
+    timeout: Option<Timeout>,
     needs_receiver: bool,
 }
 
@@ -105,8 +105,8 @@ impl<'a> Multicast<'a> {
         }
     }
 
-    fn effective_timeout(&self) -> Option<Duration> {
-        self.timeout.or(self.channel.slow.deadline())
+    fn effective_timeout(&self) -> Option<Timeout> {
+        self.timeout.or_else(|| self.channel.default_timeout())
     }
 
     /// Explains a failure, or turns it into a success if no receiver is needed.
@@ -150,11 +150,10 @@ impl<'a> Multicast<'a> {
     header_setters!(headers);
 
     /// Gives up when there was no room for this long, whatever the channel's [`SlowReceivers`](crate::SlowReceivers) says.
-    /// With neither limit, the wait for a slow holder has no end.
     /// A payload that travels in chunks has to be completely in flight within this time.
     pub fn timeout(self, timeout: Duration) -> Self {
         Multicast {
-            timeout: Some(timeout),
+            timeout: Some(Timeout::Total(timeout)),
             ..self
         }
     }
@@ -182,27 +181,9 @@ impl<'a> Multicast<'a> {
 
 impl Multicast<'_> {
     /// Sends the message with a timeout of either kind.
-    pub(crate) async fn send_within(self, timeout: Timeout) -> Result<Receipt, SendError> {
-        let channel = self.channel;
-        let shared = &channel.shared;
-        let (Timeout::Stall(duration), Ok(outbox)) = (timeout, channel.destination()) else {
-            return self.timeout(timeout.duration()).await;
-        };
-        let has_chunks = !outbox.role.is_pattern && outbox.policy != SlowMembers::KeepLast;
-        if has_chunks && self.payload()?.len() > shared.whole_bytes_max() {
-            let stream = MulticastStream::from_bytes(channel, self.payload()?.clone(), None);
-            let stream = stream.headers(self.checked_headers()?).within(timeout);
-            let sent = Box::pin(stream.run(!self.needs_receiver)).await;
-            return sent.or_else(|error| self.on_failure(error));
-        }
-        let mut sending = self.into_future();
-        let transfer = || Transfer::of_outbox(outbox);
-        let sent = unless_stalled(shared, Some(duration), transfer, &mut sending).await;
-        sent.unwrap_or_else(|| {
-            sending
-                .multicast
-                .on_failure(why_stalled(shared, outbox).into())
-        })
+    pub(crate) async fn send_within(mut self, timeout: Timeout) -> Result<Receipt, SendError> {
+        self.timeout = Some(timeout);
+        self.await
     }
 }
 
@@ -344,6 +325,7 @@ impl<'a> Multicasting<'a> {
     /// A pattern stands for roles that have outboxes of their own.
     fn poll_pattern(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receipt, SendError>> {
         let channel = self.multicast.channel;
+        let outbox = channel.destination()?;
         let payload = self.multicast.payload()?;
         let headers = self.multicast.checked_headers()?;
         let begin = || -> SendBoxed<'a> {
@@ -353,13 +335,11 @@ impl<'a> Multicasting<'a> {
             let payload = Payload { bytes, headers };
             let timeout = self.multicast.effective_timeout();
             let is_published = !self.multicast.needs_receiver;
-            Box::pin(pattern::multicast(
-                channel,
-                payload,
-                key,
-                timeout,
-                is_published,
-            ))
+            let send = move |total| pattern::multicast(channel, payload, key, total, is_published);
+            Box::pin(async move {
+                let sent = with_timeout(&channel.shared, outbox, timeout, send).await;
+                sent.unwrap_or(Err(NotSent::TimedOut.into()))
+            })
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -375,10 +355,14 @@ impl<'a> Multicasting<'a> {
             let bytes = self.multicast.room_bytes();
             let timeout = self.multicast.effective_timeout();
             let is_published = !self.multicast.needs_receiver;
-            Box::pin(async move {
-                let (turn, deadline) = take_turn(shared, outbox, timeout, is_published).await?;
+            let wait = async move |total| {
+                let (turn, deadline) = take_turn(shared, outbox, total, is_published).await?;
                 let room = reserve_for(shared, outbox, bytes, deadline, is_published);
                 Ok((turn.place().during(room).await?, turn))
+            };
+            Box::pin(async move {
+                let room = with_timeout(shared, outbox, timeout, wait).await;
+                room.unwrap_or_else(|| Err(why_stalled(shared, outbox)))
             })
         };
         self.room.get_or_insert_with(begin).as_mut().poll(cx)

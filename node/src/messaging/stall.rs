@@ -8,13 +8,15 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use rolecast_membership::RoleName;
-use rolecast_protocol::{FlowId, FlowProgress};
+use rolecast_membership::{NodeId, RoleName};
+use rolecast_protocol::{FlowId, FlowProgress, OpenFlowError};
 use tokio::sync::oneshot;
 
 use crate::messaging::multicast::Outbox;
+use crate::messaging::multicast::opening::Stage;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
+use crate::runtime::timeout::Timeout;
 
 /// The flows on which a wait depends.
 pub(crate) enum Transfer {
@@ -22,6 +24,8 @@ pub(crate) enum Transfer {
     Flow(FlowId),
     /// A flow, and the large payloads that it has announced.
     WithLarges(FlowId),
+    /// The unread flows of a node that has no room for a further one.
+    UnreadBy(NodeId),
     /// The flows without room whose roles match this pattern. The wait needs room in all of them.
     Matching(RoleName),
 }
@@ -34,10 +38,24 @@ impl Transfer {
     pub(crate) fn of_outbox(outbox: &Outbox) -> Option<Self> {
         if outbox.role.is_pattern {
             Some(Transfer::Matching(outbox.role.name.clone()))
+        } else if let Stage::Blocked(OpenFlowError::Full { node, .. }) = outbox.stage() {
+            Some(Transfer::UnreadBy(node))
         } else {
             outbox.flow().map(Transfer::WithLarges)
         }
     }
+}
+
+/// Awaits `work`, which gets a timeout that limits the whole wait and has to honour it; `None` if a timeout for stalls expires.
+pub(crate) async fn with_timeout<F: Future>(
+    shared: &Shared,
+    outbox: &Outbox,
+    timeout: Option<Timeout>,
+    work: impl FnOnce(Option<Duration>) -> F,
+) -> Option<F::Output> {
+    let transfer = || Transfer::of_outbox(outbox);
+    let work = work(timeout.and_then(Timeout::total));
+    unless_stalled(shared, timeout.and_then(Timeout::stall), transfer, work).await
 }
 
 /// Awaits `work`; `None` if there is a timeout, and the transfer has not advanced for that long.

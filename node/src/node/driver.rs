@@ -569,6 +569,7 @@ impl Driver {
                 origin,
                 is_evicted,
             } => self.on_passed_over(inbox, origin, is_evicted),
+            Event::ReadersAwaited => self.review_readers(),
             Event::Stalled(inbox) => self.on_stalled(inbox),
             Event::Answerable(node) => self.on_answerable(node),
             // Every turn checks whether the node can stop.

@@ -29,6 +29,14 @@ impl Timeout {
         duration
     }
 
+    pub(crate) fn total(self) -> Option<Duration> {
+        matches!(self, Timeout::Total(_)).then(|| self.duration())
+    }
+
+    pub(crate) fn stall(self) -> Option<Duration> {
+        matches!(self, Timeout::Stall(_)).then(|| self.duration())
+    }
+
     /// The timeout for the next step of an operation whose earlier steps have succeeded in this time.
     #[must_use]
     #[inline]

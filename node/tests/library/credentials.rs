@@ -460,7 +460,7 @@ async fn a_liar_sends_to_no_role_that_it_may_only_hold() {
                 let now = liar.now();
                 let target = Target::Any(role(name), Pick::RoundRobin);
                 if holder.id() == mesh[0].id() {
-                    let flow = liar.engine.open_flow(now, role(name), Dissemination::Digest, SlowMembers::Wait).unwrap();
+                    let flow = liar.engine.open_flow(now, role(name), Dissemination::Digest, SlowMembers::WaitUnlessStuck).unwrap();
                     liar.engine.multicast(now, flow, Batch::single("lie".into(), None)).unwrap();
                 } else {
                     liar.engine.call(now, CallOptions::default(), target, CallKind::Request, Bytes::from("lie").into(), now + DAY).unwrap();

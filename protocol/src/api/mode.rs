@@ -147,8 +147,10 @@ impl From<Dissemination> for Mode {
 /// What a flow does when a member keeps its window full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SlowMembers {
-    /// The flow accepts no more messages until that member has taken some.
+    /// The flow waits, but goes on without a program that has read nothing for [`STUCK_AFTER`] while another one waits.
     #[default]
+    WaitUnlessStuck,
+    /// The flow accepts no more messages until that member has taken some.
     Wait,
     /// The flow evicts that member and continues without it.
     Evict {
@@ -160,7 +162,28 @@ pub enum SlowMembers {
     KeepLast,
 }
 
+/// How long a program may read nothing while another one waits because of it.
+pub const STUCK_AFTER: Duration = Duration::from_secs(10);
+
+/// What the program of an inbox has done since the engine last asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// It has taken something, be it a message of any flow, a call or a piece of a large payload.
+    Read,
+    /// It waits for more of a large payload.
+    AwaitsPayload,
+    /// Neither.
+    Idle,
+}
+
 impl SlowMembers {
+    /// Whether the flow waits for a member that advances, however slowly.
+    #[must_use]
+    #[inline]
+    pub fn is_patient(self) -> bool {
+        matches!(self, SlowMembers::WaitUnlessStuck | SlowMembers::Wait)
+    }
+
     /// Whether this policy can be combined with `mode`.
     ///
     /// If messages may be skipped, no message may depend on them or be delivered out of order.

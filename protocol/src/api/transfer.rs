@@ -30,6 +30,8 @@ impl Renewal {
 pub struct FlowProgress {
     /// The last message for which the flow waits no longer.
     pub settled: u64,
+    /// A number that rises while their programs read, even if that completes no batch.
+    pub reads: u64,
     /// Whether those members have read all that has reached them, and more is on its way.
     pub is_in_transit: bool,
 }

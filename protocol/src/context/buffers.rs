@@ -2,6 +2,7 @@
 //!
 //! A subscription can choose that, and an observer always does.
 //! Any other inbox gets a buffer while it is [stalled](super::fan_out), for the flows that do not wait for slow members.
+//! A stuck inbox that was *left behind* has no room at all until it has read what it had, and then its flows wait for it again.
 //!
 //! From the first message that does not fit, the inbox gets none until it has read half of its buffer. Then it is told what it has missed.
 //! Of a `KeepLast` flow, the last message of each key is kept for it meanwhile, as the origin does for a node that lags.
@@ -34,6 +35,7 @@ struct Buffer {
     cut: BTreeSet<FlowKey>,
     /// The one large payload that may exceed `bytes_max`, because the buffer had room when it came.
     admitted: Option<FlowKey>,
+    is_left_behind: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,12 +68,28 @@ impl Buffer {
             holes: Holes::default(),
             cut: BTreeSet::new(),
             admitted: None,
+            is_left_behind: false,
         }
     }
 
     /// An empty buffer takes a delivery of any size.
     fn has_room(&self, bytes: usize) -> bool {
+        if self.is_left_behind {
+            // If it has no ticket that would tell when it has caught up, one delivery serves as that.
+            return self.has_read_all();
+        }
         self.bytes == 0 || self.bytes.saturating_add(bytes) <= self.bytes_max
+    }
+
+    fn has_read_all(&self) -> bool {
+        let has_earlier_parts = matches!(
+            self.cause,
+            Cause::Stalled {
+                earlier_parts: 1..,
+                ..
+            }
+        );
+        self.bytes == 0 && !has_earlier_parts
     }
 
     /// Whether a chunk fits. A program that has chosen a small buffer still gets a message that is longer.
@@ -110,29 +128,32 @@ impl Buffers {
         self.0.insert(inbox, Buffer::new(Cause::Chosen, bytes_max));
     }
 
-    /// Gives a buffer to an inbox that has stalled with so many parts, in a flow with this policy.
-    pub(super) fn insert_stalled(
-        &mut self,
-        inbox: InboxId,
-        slow: SlowMembers,
-        parts: usize,
-        bytes_max: usize,
-    ) {
+    /// Gives a buffer to an inbox that has stalled in a flow with this policy.
+    pub(super) fn insert_stalled(&mut self, inbox: InboxId, slow: SlowMembers, bytes_max: usize) {
+        if let Cause::Stalled { is_evictable, .. } = &mut self.stalled(inbox, bytes_max).cause {
+            *is_evictable |= slow != SlowMembers::KeepLast;
+        }
+    }
+
+    /// Lets the flows that wait for slow members go on without a stuck inbox.
+    pub(crate) fn leave_behind(&mut self, inbox: InboxId, bytes_max: usize) {
+        self.stalled(inbox, bytes_max).is_left_behind = true;
+    }
+
+    fn stalled(&mut self, inbox: InboxId, bytes_max: usize) -> &mut Buffer {
         let cause = Cause::Stalled {
             earlier_parts: 0,
             is_evictable: false,
         };
-        let buffer = self
-            .0
-            .entry(inbox)
-            .or_insert_with(|| Buffer::new(cause, bytes_max));
-        if let Cause::Stalled {
-            earlier_parts,
-            is_evictable,
-        } = &mut buffer.cause
-        {
+        let buffer = self.0.entry(inbox);
+        buffer.or_insert_with(|| Buffer::new(cause, bytes_max))
+    }
+
+    /// Counts parts that a stalled inbox has yet to take, although its flow waits for them no longer.
+    pub(super) fn add_earlier_parts(&mut self, inbox: InboxId, parts: usize) {
+        let cause = self.0.get_mut(&inbox).map(|own| &mut own.cause);
+        if let Some(Cause::Stalled { earlier_parts, .. }) = cause {
             *earlier_parts += parts;
-            *is_evictable |= slow != SlowMembers::KeepLast;
         }
     }
 
@@ -156,19 +177,43 @@ impl Buffers {
         self.0.remove(&inbox);
     }
 
-    /// Whether a flow with this policy delivers to the inbox's buffer.
     #[inline]
-    pub(super) fn applies(&self, inbox: InboxId, slow: SlowMembers) -> bool {
-        let buffer = self.0.get(&inbox);
-        buffer.is_some_and(|buffer| match (buffer.cause, slow) {
-            (Cause::Chosen, _) | (_, SlowMembers::KeepLast) => true,
-            (Cause::Stalled { is_evictable, .. }, SlowMembers::Evict { .. }) => is_evictable,
-            (Cause::Stalled { .. }, SlowMembers::Wait) => false,
-        })
+    pub(super) fn contains(&self, inbox: InboxId) -> bool {
+        self.0.contains_key(&inbox)
+    }
+
+    pub(super) fn is_left_behind(&self, inbox: InboxId) -> bool {
+        self.0.get(&inbox).is_some_and(|own| own.is_left_behind)
+    }
+
+    /// Whether an inbox has nothing unread that its flows do not wait for.
+    pub(crate) fn is_empty(&self, inbox: InboxId) -> bool {
+        self.0.get(&inbox).is_none_or(Buffer::has_read_all)
     }
 }
 
 impl Context {
+    /// Returns whether a flow delivers to the buffer of an inbox. If it goes back to waiting for the inbox, reports what that has missed.
+    pub(super) fn choose_buffer(&mut self, inbox: InboxId, source: Source<'_>) -> bool {
+        let buffer = &self.buffers.0[&inbox];
+        match (buffer.cause, source.slow) {
+            (Cause::Chosen, _) | (_, SlowMembers::KeepLast) => true,
+            (Cause::Stalled { is_evictable, .. }, SlowMembers::Evict { .. }) => is_evictable,
+            (Cause::Stalled { .. }, SlowMembers::Wait) => false,
+            (Cause::Stalled { .. }, SlowMembers::WaitUnlessStuck) => {
+                let helps_another = self.receivers_of(source.role).next().is_some();
+                if buffer.is_left_behind && helps_another || buffer.cut.contains(&source.key) {
+                    return true;
+                }
+                let buffer = self.buffers.0.get_mut(&inbox);
+                if let Some(hole) = buffer.and_then(|own| own.holes.take(source.key)) {
+                    self.report_hole(inbox, source.key, &hole);
+                }
+                false
+            }
+        }
+    }
+
     /// Delivers to an inbox that has a buffer, or leaves the part out. Returns false for a request that does not fit.
     pub(super) fn deliver_buffered(
         &mut self,
@@ -234,7 +279,8 @@ impl Context {
             return;
         };
         buffer.bytes = buffer.bytes.saturating_sub(bytes);
-        if buffer.bytes <= buffer.bytes_max / 2 {
+        buffer.is_left_behind &= !buffer.has_read_all();
+        if buffer.bytes <= buffer.bytes_max / 2 && !buffer.is_left_behind {
             let holes = std::mem::take(&mut buffer.holes);
             for origin in holes.unlisted {
                 self.event(Event::PassedOver {
@@ -255,19 +301,17 @@ impl Context {
         let cause = self.buffers.0.get_mut(&inbox).map(|own| &mut own.cause);
         if let Some(Cause::Stalled { earlier_parts, .. }) = cause {
             *earlier_parts = earlier_parts.saturating_sub(1);
+            if self.buffers.is_left_behind(inbox) {
+                self.on_buffered_taken(inbox, 0);
+            }
             self.end_stall_if_caught_up(inbox);
         }
     }
 
     pub(super) fn end_stall_if_caught_up(&mut self, inbox: InboxId) {
         let is_caught_up = |buffer: &Buffer| {
-            matches!(
-                buffer.cause,
-                Cause::Stalled {
-                    earlier_parts: 0,
-                    ..
-                }
-            ) && buffer.bytes == 0
+            buffer.cause != Cause::Chosen
+                && buffer.has_read_all()
                 // The rest of a payload that was cut short must still be kept from the inbox.
                 && buffer.cut.is_empty()
         };

@@ -6,6 +6,7 @@
 //!
 //! The origin of any other flow would evict the whole node for one slow inbox.
 //! So shortly before that, an inbox that holds up a neighbour counts as *stalled*: it gets a [buffer](super::buffers), and the flow goes on without it.
+//! A flow that waits for slow members does that only for a stuck inbox, which `engine/readers.rs` finds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, RangeInclusive};
@@ -264,6 +265,13 @@ impl FanOut {
         }
     }
 
+    /// The inboxes that have not taken all of a flow's deliveries.
+    pub(crate) fn waiting_inboxes(&self, key: FlowKey) -> BTreeSet<InboxId> {
+        self.untaken(key)
+            .flat_map(Untaken::waiting_inboxes)
+            .collect()
+    }
+
     /// The messages that an inbox has got and not taken.
     pub(crate) fn unread(&mut self, inbox: InboxId) -> Vec<(FlowKey, Span)> {
         let mut unread = Vec::new();
@@ -336,7 +344,7 @@ impl Context {
             let newest = InboxId(self.group.last_inbox);
             self.fan_out.note_end(&delivery, newest);
         }
-        if self.group.fans_out || outlet.slow != SlowMembers::Wait {
+        if self.group.fans_out || !outlet.slow.is_patient() {
             self.fan_out(outlet, delivery);
         } else {
             self.deliver(outlet.inbox, delivery);
@@ -431,9 +439,7 @@ impl Context {
         let mut parts = Vec::new();
         let headers = match delivery {
             // Filters do not apply to requests, and under the other policies each delivery reviews every inbox's buffer.
-            Delivery::Messages { batch, .. }
-                if !batch.has_requests() && slow == SlowMembers::Wait =>
-            {
+            Delivery::Messages { batch, .. } if !batch.has_requests() && slow.is_patient() => {
                 Some(batch.headers().map_or(&[][..], |headers| headers))
             }
             _ => None,
@@ -446,7 +452,7 @@ impl Context {
             }
             let has_ticket = parts.iter_mut().any(|part| ticket_of(part).is_some());
             all.holders += usize::from(has_ticket && !self.group.inboxes[&inbox].role.is_pattern());
-            if self.buffers.applies(inbox, slow) {
+            if self.buffers.contains(inbox) && self.choose_buffer(inbox, source) {
                 for part in parts.drain(..) {
                     all.busy += usize::from(!self.deliver_buffered(inbox, source, part));
                 }
@@ -601,7 +607,7 @@ impl Context {
         delivery: &Delivery,
     ) -> usize {
         let patience = match slow {
-            SlowMembers::Wait => return 0,
+            SlowMembers::WaitUnlessStuck | SlowMembers::Wait => return 0,
             // The origin's timer also counts how long the messages and their acknowledgement wait on a busy link.
             SlowMembers::Evict { after } => after / 2,
             SlowMembers::KeepLast => Duration::ZERO,
@@ -696,17 +702,11 @@ impl Context {
             .filter(|(_, own)| slow != SlowMembers::KeepLast || own.slow == SlowMembers::KeepLast);
         let keys = Vec::from_iter(concerned.map(|(key, _)| *key));
         for &inbox in inboxes {
-            let mut parts = 0;
-            for key in &keys {
-                for untaken in self.fan_out.untaken.get_mut(key).into_iter().flatten() {
-                    let skipped = untaken.parts_of(inbox);
-                    let skipped = skipped.map(|part| Notice::Skipped(*key, part.messages));
-                    self.notices.extend(skipped);
-                    parts += untaken.take(inbox, usize::MAX);
-                }
-            }
             let bytes_max = self.limits.flow_window_bytes;
-            self.buffers.insert_stalled(inbox, slow, parts, bytes_max);
+            self.buffers.insert_stalled(inbox, slow, bytes_max);
+            for &key in &keys {
+                self.skip_parts(inbox, key);
+            }
             self.event(Event::Stalled(inbox));
         }
         for key in keys {
@@ -714,6 +714,32 @@ impl Context {
         }
         // The other flows may have further inboxes that hold them up.
         self.fan_out.review_at = Some(self.links.now);
+    }
+
+    /// Lets a flow go on without an inbox that was left behind.
+    pub(crate) fn stop_waiting_for(&mut self, inbox: InboxId, key: FlowKey) {
+        self.skip_parts(inbox, key);
+        self.release_taken(key);
+    }
+
+    /// Counts what a stalled inbox has not taken of a flow as skipped. The inbox keeps it.
+    fn skip_parts(&mut self, inbox: InboxId, key: FlowKey) {
+        for untaken in self.fan_out.untaken.get_mut(&key).into_iter().flatten() {
+            let skipped = untaken.parts_of(inbox);
+            let skipped = skipped.map(|part| Notice::Skipped(key, part.messages));
+            self.notices.extend(skipped);
+            let parts = untaken.take(inbox, usize::MAX);
+            self.buffers.add_earlier_parts(inbox, parts);
+        }
+    }
+
+    /// The inboxes that may wait for a role's messages: neither observers nor those that were left behind.
+    pub(crate) fn receivers_of(&self, role: &RoleName) -> impl Iterator<Item = InboxId> {
+        let inboxes = self.group.inboxes_for(role).into_iter();
+        inboxes.filter(|inbox| {
+            self.group.inboxes[inbox].role.observed().is_none()
+                && !self.buffers.is_left_behind(*inbox)
+        })
     }
 }
 

@@ -61,6 +61,11 @@ impl Holes {
         }
     }
 
+    /// Removes the hole of a flow that keeps no messages.
+    pub(super) fn take(&mut self, key: FlowKey) -> Option<Hole> {
+        self.by_flow.remove(&key)
+    }
+
     fn widen(
         &mut self,
         key: FlowKey,

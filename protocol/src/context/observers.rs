@@ -258,7 +258,7 @@ impl Context {
 
 /// A copy says nothing about its flow's policy.
 fn source(key: FlowKey, role: &RoleName) -> Source<'_> {
-    let slow = SlowMembers::Wait;
+    let slow = SlowMembers::WaitUnlessStuck;
     Source { key, role, slow }
 }
 

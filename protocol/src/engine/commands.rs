@@ -18,10 +18,9 @@ use crate::engine::absent::SEND_NOTED_FOR;
 use crate::link::session::Recipient;
 use crate::ordering::causal;
 use crate::sender::closing;
-use crate::wire::FlowKey;
-use crate::wire::WHOLE_PAYLOAD;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::digest::Span;
+use crate::wire::{FlowKey, WHOLE_PAYLOAD, WireAnswer};
 
 impl Engine {
     /// Opens a flow of multicasts to the holders of a role; the same role, mode and policy for slow members give the same flow.
@@ -92,6 +91,12 @@ impl Engine {
     #[must_use]
     pub fn flow_progress(&self, flow: FlowId) -> Option<FlowProgress> {
         self.sender.flow_progress(&self.cx, flow)
+    }
+
+    /// A flow whose progress shows whether a node reads, while that node has no room for further flows.
+    #[must_use]
+    pub fn last_unread_flow(&self, node: NodeId) -> Option<FlowId> {
+        self.sender.last_unread_flow(|holder| holder.node == node)
     }
 
     /// The large payloads in flight that a flow has announced.
@@ -227,6 +232,24 @@ impl Engine {
     /// Sets how the deadline of a request to all moves while its transfer advances. Call it directly after the request was sent.
     pub fn renew_request_all(&mut self, call: CallId, renewal: Renewal, payload_bytes: usize) {
         (self.calls).renew_request_all(&self.cx, call, renewal, payload_bytes);
+    }
+
+    /// Refuses a request to all in the name of the holders that its flow goes on without. Call it when [`Engine::awaited`] has counted them.
+    pub fn refuse_for_left_out(&mut self, call: CallId, flow: FlowId) {
+        for node in self.left_out(flow) {
+            let Some(record) = self.cx.group.record_of(node) else {
+                continue;
+            };
+            let epoch = record.identity.epoch;
+            let busy = WireAnswer::Refused(Refusal::Busy);
+            (self.calls).on_answer(
+                &mut self.cx,
+                Origin { node, epoch },
+                call,
+                busy,
+                Payload::default(),
+            );
+        }
     }
 
     /// Sends a call to one holder; its outcome comes as `Event::Answered`.
@@ -417,7 +440,7 @@ impl Engine {
         let holders = self.cx.group.holders_of(&flow.role);
         let holds =
             |(node, _): &(NodeId, Epoch)| holders.binary_search_by_key(node, |h| h.node).is_ok();
-        let (waiting, mut unawaited): (BTreeMap<NodeId, Epoch>, _) =
+        let (mut waiting, mut unawaited): (BTreeMap<NodeId, Epoch>, _) =
             flow.members().partition(holds);
         if flow.mode.k_safe <= 1 {
             // This node passes its own request over at once.
@@ -425,6 +448,10 @@ impl Engine {
         }
         if waiting.is_empty() {
             return Err(MulticastError::NoHolder);
+        }
+        for node in flow.left_out() {
+            let holder = holders.iter().find(|holder| holder.node == node);
+            waiting.extend(holder.map(|holder| (node, holder.epoch)));
         }
         let call = self.calls.next_id();
         let batch = Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);

@@ -164,6 +164,10 @@ impl Engine {
             Control::Skips(skips) if skips.to == cx.me.epoch => {
                 sender.on_skips(cx, node, skips.flow, &skips.spans);
             }
+            Control::Waiting(question) => self.on_waiting(node, question),
+            Control::Reading(answer) if answer.to == cx.me.epoch => {
+                sender.on_reading(cx, node, answer);
+            }
             Control::Replying { from, call } => {
                 let holder = Recipient { node, epoch: from };
                 self.calls
@@ -185,7 +189,10 @@ impl Engine {
                     cx.links.on_round_ack(node, link, id);
                 }
             }
-            Control::Express(_) | Control::Skips(_) | Control::Idle { .. } => {}
+            Control::Express(_)
+            | Control::Skips(_)
+            | Control::Reading(_)
+            | Control::Idle { .. } => {}
         }
         Ok(())
     }

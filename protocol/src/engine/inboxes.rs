@@ -7,8 +7,8 @@ use crate::api::headers::Filter;
 use crate::api::{InboxId, LastTaken, Refusal, Subscribed, Ticket, TicketKind};
 use crate::context::fan_out::SharedFlow;
 use crate::engine::Engine;
+use crate::group::Removed;
 use crate::group::patterns::gets;
-use crate::group::{InboxKind, Removed};
 use crate::wire::digest::Span;
 use crate::wire::{FlowKey, WHOLE_PAYLOAD};
 
@@ -219,6 +219,7 @@ impl Engine {
         else {
             return;
         };
+        self.watched.forget(inbox);
         if let Some(calls) = ended_calls {
             self.calls.release_watches(&mut self.cx, calls);
             self.cx.group.membership.drop_role(now, &role);
@@ -226,11 +227,7 @@ impl Engine {
             self.remove_holder(self.cx.me.id, &role);
         }
         if self.cx.group.fans_out {
-            let may_have_unshared = match kind {
-                InboxKind::Subscription { predates_fan_out } => predates_fan_out,
-                // The inbox of a pattern never has a ticket from before the node's first pattern.
-                InboxKind::Exclusive | InboxKind::Calls => !role.is_pattern(),
-            };
+            let may_have_unshared = kind.may_have_unshared(&role);
             if let Unread::Reported(last_taken) = unread {
                 let mut unread = self.cx.fan_out.unread(inbox);
                 if may_have_unshared {
@@ -267,7 +264,7 @@ impl Engine {
     }
 
     /// What a flow's only inbox had got and not taken when this node began to fan out.
-    fn unread_unshared(&self, flow: &SharedFlow) -> Option<(FlowKey, Span)> {
+    pub(super) fn unread_unshared(&self, flow: &SharedFlow) -> Option<(FlowKey, Span)> {
         if flow.key.flow.is_large() {
             return Some((flow.key, WHOLE_PAYLOAD));
         }
@@ -282,7 +279,7 @@ impl Engine {
     }
 
     /// The flows that this node receives for other inboxes and that match a role or pattern.
-    fn shared_flows(&self, registered: &RoleName) -> Vec<SharedFlow> {
+    pub(super) fn shared_flows(&self, registered: &RoleName) -> Vec<SharedFlow> {
         if !self.cx.group.fans_out {
             return Vec::new();
         }
@@ -307,7 +304,7 @@ impl Engine {
     }
 
     /// Counts as taken what a dropped inbox got before this node began to fan out, with tickets that name no inbox.
-    fn release_unshared(&mut self, now: Time, key: FlowKey, delivered: u64) {
+    pub(super) fn release_unshared(&mut self, now: Time, key: FlowKey, delivered: u64) {
         let cx = &mut self.cx;
         if key.origin == cx.me.id {
             let first = cx.fan_out.untaken(key).next().map(|untaken| untaken.first);

@@ -90,7 +90,7 @@ impl Mesh {
         for mode in [Dissemination::Eager.into(), safe, causal] {
             let flow = mesh
                 .victim
-                .open_flow(mesh.now, role(), mode, SlowMembers::Wait);
+                .open_flow(mesh.now, role(), mode, SlowMembers::WaitUnlessStuck);
             mesh.flows.push(flow.expect("few"));
         }
         mesh.introduce();

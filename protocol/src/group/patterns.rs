@@ -89,7 +89,7 @@ impl Group {
             self.own_role(role)?.inbox
         };
         let role = role.clone();
-        let slow = SlowMembers::Wait;
+        let slow = SlowMembers::WaitUnlessStuck;
         Some(Outlet { role, inbox, slow })
     }
 

@@ -81,6 +81,10 @@ impl FlowIn {
         })
     }
 
+    pub(crate) fn has_untaken(&self) -> bool {
+        !self.untaken.is_empty()
+    }
+
     pub(crate) fn has_inbox(&self) -> bool {
         self.inbox.is_some()
     }

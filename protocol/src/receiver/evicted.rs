@@ -43,6 +43,16 @@ impl FlowIn {
         }
     }
 
+    /// Tells the inboxes that they may have been left behind, because the origin has ended without saying what they missed.
+    pub(crate) fn report_if_left_behind(&mut self, cx: &mut Context) {
+        let Some(last) = self.may_miss_after.take() else {
+            return;
+        };
+        if let Some(outlet) = self.inbox().filter(|_| self.held() <= last) {
+            cx.report_left_behind(&outlet.role, self.key.origin());
+        }
+    }
+
     /// Whether the origin has evicted this node and keeps no messages for it.
     pub(crate) fn is_evicted(&self) -> bool {
         self.evicted.as_ref().is_some_and(|evicted| !evicted.lags)
@@ -103,6 +113,7 @@ impl FlowIn {
         let lags = evicted.lags;
         let upto = evicted.upto;
         self.evicted = None;
+        self.may_miss_after = None;
         if lags {
             // The origin itself sends the kept messages before `start`, and a `LeftOut` in place of the others.
             return None;

@@ -403,7 +403,7 @@ mod forgotten_tests {
         let mut missed = |key, upto| {
             let addressed = Addressed {
                 inbox: Outlet {
-                    slow: crate::api::mode::SlowMembers::Wait,
+                    slow: crate::api::mode::SlowMembers::WaitUnlessStuck,
                     role: rolecast_membership::RoleName::everyone(),
                     inbox: crate::api::InboxId(1),
                 },

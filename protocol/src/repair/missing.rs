@@ -452,6 +452,7 @@ fn forget_dead_flows(
             flow.dead_since = None;
             continue;
         }
+        flow.report_if_left_behind(cx);
         if *flow.dead_since.get_or_insert(now) + cx.limits.forget_after <= now {
             forgotten.push(flow.key);
         }

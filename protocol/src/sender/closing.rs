@@ -45,7 +45,7 @@ pub(crate) struct Closing {
     receivers: BTreeMap<NodeId, KnownFlows>,
     /// How many flows were opened since the last search for idle ones.
     opened: usize,
-    shares: Shares,
+    pub(super) shares: Shares,
     missed: BTreeMap<NodeId, Missed>,
     /// The last tick, and the value of `Sender::uses` at that time.
     ticked_at: Option<Time>,
@@ -133,7 +133,7 @@ impl Sender {
             return Ok(id);
         }
         let holders = cx.group.receivers_of(&key.0);
-        let passed_over = self.admit_flow(cx, now, &key.0, slow, &holders)?;
+        let passed_over = self.admit_flow(cx, now, &key.0, mode, slow, &holders)?;
         let id = self.ids.take(|id| self.flows.contains_key(&id));
         let mut flow = FlowOut::new(id, key.0.clone(), mode, cx.me.id, cx.me.epoch);
         flow.set_slow_policy(slow);

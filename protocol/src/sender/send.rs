@@ -266,7 +266,9 @@ impl Sender {
         // This runs for every batch, so one lookup of each member serves both the window and the sessions.
         let mut window = cx.window_bytes;
         let mut full = Vec::new();
+        let mut has_members = false;
         for (node, _) in flow.members() {
+            has_members = true;
             let Some(peer) = cx.links.get(node) else {
                 continue;
             };
@@ -280,7 +282,8 @@ impl Sender {
         if is_within_window {
             flow.excused_bytes.clear();
         }
-        if (is_within_window || flow.may_run_ahead(cx, window))
+        if (has_members || !flow.has_only_stuck_holders())
+            && (is_within_window || flow.may_run_ahead(cx, window))
             && full
                 .into_iter()
                 .all(|node| self.session_has_room(cx, node, stream))
@@ -595,7 +598,7 @@ impl Sender {
         let first = first.unwrap_or_else(|| role.clone());
         let flows = self
             .by_role
-            .range((first, Mode::FIRST, SlowMembers::Wait)..);
+            .range((first, Mode::FIRST, SlowMembers::WaitUnlessStuck)..);
         // Scoped roles sort directly after their base role.
         let flows = flows.take_while(|((to, ..), _)| to.is_within(role) || role.matches(to));
         let flows: Vec<FlowId> = flows.map(|(_, &flow)| flow).collect();

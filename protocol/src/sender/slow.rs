@@ -25,6 +25,8 @@ pub(crate) struct Eviction {
     at: Option<Time>,
     /// While no further large payload can begin: when the members that cause this are evicted.
     larges_at: Option<Time>,
+    /// Whether the program waits to begin a large payload.
+    awaits_large: bool,
 
     /// The messages kept for lagging members.
     pub(crate) kept: KeptLast,
@@ -70,6 +72,7 @@ impl FlowOut {
     /// Starts the eviction timer because too many large payloads are in flight.
     /// Returns the deadline, unless the timer already runs or the flow has none.
     pub(super) fn start_large_eviction_timer(&mut self, now: Time) -> Option<Time> {
+        self.eviction.awaits_large = true;
         let after = self.eviction_delay()?;
         if self.eviction.larges_at.is_some() {
             return None;
@@ -81,6 +84,11 @@ impl FlowOut {
     /// Stops the eviction timer for large payloads, because another one may begin.
     pub(crate) fn stop_large_eviction_timer(&mut self) {
         self.eviction.larges_at = None;
+        self.eviction.awaits_large = false;
+    }
+
+    pub(super) fn awaits_room_for_large(&self) -> bool {
+        self.eviction.awaits_large
     }
 
     /// When the members that block further large payloads are evicted.
@@ -169,12 +177,17 @@ impl FlowOut {
         Some(upto)
     }
 
-    /// The evicted members that do not lag, and the holders that the flow passes over.
-    pub(crate) fn left_out(&self) -> impl Iterator<Item = NodeId> + '_ {
+    /// The evicted members that do not lag.
+    pub(super) fn evicted(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.members.iter();
         let evicted = members.filter(|(_, member)| matches!(member.state, State::Evicted { .. }));
-        let all = evicted.map(|(holder, _)| holder).chain(&self.passed_over);
-        all.map(|holder| holder.node)
+        evicted.map(|(holder, _)| holder.node)
+    }
+
+    /// The evicted members that do not lag, and the holders that the flow passes over.
+    pub(crate) fn left_out(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let passed_over = self.passed_over.iter().map(|holder| holder.node);
+        self.evicted().chain(passed_over)
     }
 
     /// The last message that was sent to a node before it was evicted.
@@ -247,7 +260,7 @@ impl SlowMembers {
     pub fn eviction_delay(self) -> Option<Duration> {
         match self {
             SlowMembers::Evict { after } => Some(after.max(EVICTION_DELAY_MIN)),
-            SlowMembers::Wait | SlowMembers::KeepLast => None,
+            SlowMembers::WaitUnlessStuck | SlowMembers::Wait | SlowMembers::KeepLast => None,
         }
     }
 }

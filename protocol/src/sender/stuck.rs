@@ -62,7 +62,7 @@ impl Sender {
     }
 
     /// The flows that have refused a batch or have large payloads, each with those payloads, oldest first.
-    fn flows_that_may_wait(&self) -> BTreeMap<FlowId, Vec<FlowId>> {
+    pub(super) fn flows_that_may_wait(&self) -> BTreeMap<FlowId, Vec<FlowId>> {
         let refused = self.refused.iter().filter(|id| !id.is_large());
         let mut flows = BTreeMap::from_iter(refused.map(|&id| (id, Vec::new())));
         for (id, flow) in self.flows.large() {
@@ -122,7 +122,12 @@ mod tests {
         let stuck = net.engines[&3].identity().id;
         let now = net.schedule.now();
         let engine = net.engines.get_mut(&1).expect("it has started");
-        let flow = engine.open_flow(now, role.clone(), Dissemination::Digest, SlowMembers::Wait);
+        let flow = engine.open_flow(
+            now,
+            role.clone(),
+            Dissemination::Digest,
+            SlowMembers::WaitUnlessStuck,
+        );
         fill(engine, now, flow.expect("there is room"));
         net.drain(1);
         let stuck_after = |net: &mut Net, seconds| {

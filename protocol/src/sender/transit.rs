@@ -24,8 +24,10 @@ impl Sender {
                 let stream = cx.stream_in_transit(to, StreamName::of_flow(id));
                 member.held <= member.acked && stream.is_some()
             });
+        let parent = flow.large.as_ref().map_or(id, |large| large.parent);
         Some(FlowProgress {
             settled: flow.settled(),
+            reads: self.flows.get(&parent).map_or(0, |flow| flow.answers.reads),
             is_in_transit,
         })
     }

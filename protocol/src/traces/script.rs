@@ -289,7 +289,7 @@ impl Net {
     fn flow(&mut self, words: &Words<'_>, mode: impl Into<Mode>) -> FlowId {
         let role = words.role(2);
         let flow = self.act(words.node(1), |engine, now| {
-            engine.open_flow(now, role, mode, SlowMembers::Wait)
+            engine.open_flow(now, role, mode, SlowMembers::WaitUnlessStuck)
         });
         flow.expect("few flows")
     }

@@ -138,6 +138,7 @@ impl Net {
             Event::LargeOver { .. } => format!("{node} is done with a large payload"),
             Event::Writable(_) => format!("{node} may send again"),
             Event::Cancelled(_) => format!("{node} hears that the answer is not wanted"),
+            Event::ReadersAwaited => format!("{node} is asked whether it reads"),
             Event::Stalled(_) => format!("{node} goes on without an inbox"),
             Event::PassedOver { .. } => format!("{node} was passed over"),
             Event::Answerable(to) => format!("{node} may answer {} again", name(*to)),
@@ -206,6 +207,8 @@ impl Net {
                 Some(Control::Round(round)) => format!("round {}", round.id),
                 Some(Control::Window { bytes, .. }) => format!("window of {bytes}"),
                 Some(Control::RoundAck { id }) => format!("has round {id}"),
+                Some(Control::Waiting(_)) => "does it read?".to_owned(),
+                Some(Control::Reading(answer)) => format!("its readers: {:?}", answer.readers),
                 Some(Control::Skips(skips)) => format!("skipped {:?}", skips.spans),
                 Some(Control::Idle { from, to }) => format!("may rest @{from} @{to}"),
                 Some(Control::Gone(gone)) => format!(

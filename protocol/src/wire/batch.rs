@@ -244,7 +244,7 @@ impl Batch {
     pub(crate) fn terms(&self, slow: SlowMembers, now: Time) -> Option<BatchTerms> {
         let deadline = self.deadline();
         let wants_each = self.wants_each_answer();
-        if slow == SlowMembers::Wait && deadline.is_none() && !wants_each {
+        if slow == SlowMembers::WaitUnlessStuck && deadline.is_none() && !wants_each {
             return None;
         }
         let mut key_hashes = Vec::new();

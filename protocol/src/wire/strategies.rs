@@ -14,6 +14,7 @@ use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::packed::{PackedContent, PackedHead, PackedRoute, RouteName};
+use crate::wire::readers::{Readers, Reading, Waiting};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame};
 use crate::wire::terms::{BatchTerms, CallTerms, Policy, TimeLeft};
 use crate::wire::{
@@ -170,6 +171,7 @@ fn call_terms() -> impl Strategy<Value = CallTerms> {
 
 fn batch_terms() -> impl Strategy<Value = Option<BatchTerms>> {
     let slow = prop_oneof![
+        Just(Policy::WaitUnlessStuck),
         Just(Policy::Wait),
         Just(Policy::KeepLast),
         any::<u32>().prop_map(|after_ms| Policy::Evict { after_ms }),
@@ -386,6 +388,13 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
         1 => (epoch(), 0..4_u32, 0..8_u64, any::<u64>()).prop_map(|(to, flow, first, last)| {
             let spans = vec![Span { first, last }];
             Control::Skips(Skips { to, flow: FlowId(flow), spans })
+        }),
+        1 => (epoch(), 0..4_u32, 0..4_u32, number(), any::<bool>()).prop_map(|(from, flow, unread, last, others_wait)| {
+            Control::Waiting(Waiting { from, flow: FlowId(flow), unread: FlowId(unread), last, others_wait })
+        }),
+        1 => (epoch(), 0..4_u32, 0..8_u64, 0..4_usize).prop_map(|(to, flow, last, index)| {
+            let readers = [Readers::Advance, Readers::AwaitPayload, Readers::Idle, Readers::Stuck][index];
+            Control::Reading(Reading { to, flow: FlowId(flow), last, readers })
         }),
     ]
 }

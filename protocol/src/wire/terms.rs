@@ -41,6 +41,7 @@ pub(crate) struct TimeLeft(pub(crate) u32);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Policy {
     #[default]
+    WaitUnlessStuck,
     Wait,
     KeepLast,
     Evict {
@@ -67,6 +68,7 @@ impl From<SlowMembers> for Policy {
     #[inline]
     fn from(slow: SlowMembers) -> Self {
         match slow {
+            SlowMembers::WaitUnlessStuck => Policy::WaitUnlessStuck,
             SlowMembers::Wait => Policy::Wait,
             SlowMembers::KeepLast => Policy::KeepLast,
             SlowMembers::Evict { after } => Policy::Evict {
@@ -80,6 +82,7 @@ impl From<Policy> for SlowMembers {
     #[inline]
     fn from(policy: Policy) -> Self {
         match policy {
+            Policy::WaitUnlessStuck => SlowMembers::WaitUnlessStuck,
             Policy::Wait => SlowMembers::Wait,
             Policy::KeepLast => SlowMembers::KeepLast,
             Policy::Evict { after_ms } => SlowMembers::Evict {

@@ -51,9 +51,12 @@ impl Pair {
             pair.settle();
             pair.now = pair.now + STEP;
         }
-        let opened =
-            pair.sender
-                .open_flow(pair.now, role, Dissemination::Digest, SlowMembers::Wait);
+        let opened = pair.sender.open_flow(
+            pair.now,
+            role,
+            Dissemination::Digest,
+            SlowMembers::WaitUnlessStuck,
+        );
         pair.flow = opened.expect("it is the only one");
         pair
     }

@@ -73,7 +73,7 @@ pub(super) fn stuck_holders(survey: &Survey) -> Vec<Finding> {
             names(survey, &[holder]),
             names(survey, &senders)
         );
-        let remedy = "Restart that program, or make it read faster. To go on without it, stop it. For multicasts, you can also let it subscribe with `skip_when_behind` (over HTTP, without `slow=wait`), or send with `SlowReceivers::Evict`.";
+        let remedy = "Restart that program, or stop it if the role can do without it.";
         Finding::critical("stuck-holder", problem, remedy)
             .about(role)
             .at([holder])

@@ -13,6 +13,8 @@ pub(crate) struct Reader {
     task: AtomicU64,
     /// Whether it has taken an item, and has not found the inbox empty since.
     is_busy: AtomicBool,
+    /// Whether it has read anything since the driver last looked.
+    has_read: AtomicBool,
     /// Whether it makes a shutdown wait by itself.
     is_exempt: AtomicBool,
     /// How many [`InUse`] there are.
@@ -53,6 +55,16 @@ impl Reader {
     pub(super) fn on_taking(&self) {
         self.task.store(current_task(), Ordering::Relaxed);
         self.is_busy.store(true, Ordering::Release);
+    }
+
+    #[inline]
+    pub(crate) fn on_read(&self) {
+        self.has_read.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it has read anything since the last call.
+    pub(crate) fn take_has_read(&self) -> bool {
+        self.has_read.swap(false, Ordering::Relaxed)
     }
 
     #[inline]

@@ -148,6 +148,11 @@ impl Inbox {
         self.poll_item(cx)
     }
 
+    /// Says that a program behind the relay has advanced, although the relay takes no further item yet.
+    pub(crate) fn note_progress(&self) {
+        self.reader.on_read();
+    }
+
     /// From here on, taking a multicast does not acknowledge it. Call [`Inbox::take_ack`] after each item.
     pub(crate) fn defer_acks(&mut self) {
         self.defers_acks = true;

@@ -186,7 +186,8 @@ impl<'a> IntoFuture for StartSubscription<'a> {
 
 /// A stream of whole messages, and of reports that some are lost; see [`Node::subscribe`].
 ///
-/// Keep reading it: unread multicasts hold their senders back, and with them the other subscriptions, unless it [skips](StartSubscription::skip_when_behind).
+/// Keep reading it: unread multicasts hold their senders back, unless it [skips](StartSubscription::skip_when_behind).
+/// If it reads nothing for 10 s while another receiver waits, it is [left behind](crate::SlowReceivers::WaitUnlessStuck).
 /// When it is dropped, the receipts of its unread multicasts report that.
 /// The calls that it has not begun go to another subscription, or to another holder.
 #[must_use = "dropped, it ends"]
@@ -207,7 +208,7 @@ pub enum Loss {
     /// Messages were skipped because this subscription was slow; see [`SlowReceivers`](crate::SlowReceivers) and [`StartSubscription::skip_when_behind`].
     #[error("the messages {} to {} of node {} were skipped, because this subscription was too slow", .0.first.0, .0.last.0, .0.origin.node)]
     Lagged(Lagged),
-    /// A sender has sent messages to the role without this subscription: it could not reach this node, had no room for an observer, or had evicted it for unread messages in too many roles.
+    /// A sender has sent messages to the role without this subscription: it could not reach this node, had no room for an observer, or had left it behind for not reading.
     ///
     /// An inbox tells the first cause from the others, as [`Gap::PassedOver`] and [`Gap::Evicted`].
     #[error("node {origin} sent messages that could not reach this subscription")]

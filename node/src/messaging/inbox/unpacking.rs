@@ -74,6 +74,7 @@ impl Inbox {
     pub(super) fn next_of_batch(&mut self) -> Option<Message> {
         let current = self.current.as_mut()?;
         let message = current.next();
+        self.reader.on_read();
         if current.messages.len() == 0 {
             let ticket = current.ticket;
             self.current = None;
@@ -85,6 +86,7 @@ impl Inbox {
     /// The next message of the totally ordered batch that is being unpacked.
     pub(super) fn next_in_order(&mut self) -> Option<Message> {
         let ordered = self.ordered.as_mut()?;
+        self.reader.on_read();
         let (payload, seq) = loop {
             let Some(payload) = ordered.messages.next() else {
                 ordered.window.on_taken(ordered.bytes);
@@ -107,6 +109,7 @@ impl Inbox {
 
     /// Turns an arrival into an item, or into the batch to unpack.
     pub(super) fn open(&mut self, arrival: Arrival) -> Option<InboxItem> {
+        self.reader.on_read();
         match arrival {
             Arrival::Delivery(Delivery::Messages {
                 origin,
@@ -191,6 +194,7 @@ impl Inbox {
         let source = self.source(from.origin, addressing, Seq(0), alone(headers));
         let source = Arc::new(source.with_deadline(deadline.filter(|_| wants_reply)));
         let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
+        self.reader.on_read();
         self.shared.consume(ticket);
         // The driver has refused the requests that were still queued, and another holder may already have this one.
         if let Some(responder) = &mut responder
@@ -226,7 +230,12 @@ impl Inbox {
         let source = Arc::new(self.source(origin, addressing, seq, alone(headers)));
         // A relay reports the skips of its programs itself.
         let unread = Some(large).filter(|_| !self.reader.is_exempt());
-        let reader = PayloadReader::new(Arc::clone(&source), download, unread);
+        let reader = PayloadReader::new(
+            Arc::clone(&source),
+            download,
+            Arc::clone(&self.reader),
+            unread,
+        );
         LargeMessage {
             source,
             seq: Some(seq),

@@ -54,9 +54,7 @@ pub struct MulticastStream<'a> {
     source: Source<'a>,
     length: Option<u64>,
     headers: Draft,
-    timeout: Option<Duration>,
-    /// For how long the transfer may stand still.
-    stall_timeout: Option<Duration>,
+    timeout: Option<Timeout>,
     needs_receiver: bool,
 }
 
@@ -94,7 +92,7 @@ impl<'a> MulticastStream<'a> {
     pub(crate) fn from_bytes(
         channel: &'a Channel,
         payload: Bytes,
-        timeout: Option<Duration>,
+        timeout: Option<Timeout>,
     ) -> Self {
         let length = Some(payload.len() as u64);
         MulticastStream {
@@ -111,7 +109,6 @@ impl<'a> MulticastStream<'a> {
             length: None,
             headers: Draft::EMPTY,
             timeout: None,
-            stall_timeout: None,
             needs_receiver: true,
         }
     }
@@ -136,30 +133,33 @@ impl<'a> MulticastStream<'a> {
     header_setters!(headers);
 
     /// Gives up if the whole payload is not in flight within this time.
-    /// Without a timeout, the wait for a slow holder, or for a slow source, has no end.
+    /// Without a timeout, it waits for a slow holder as the channel's [`SlowReceivers`](crate::SlowReceivers) says, and for a slow source without limit.
     pub fn timeout(self, timeout: Duration) -> Self {
-        let timeout = Some(timeout);
+        let timeout = Some(Timeout::Total(timeout));
         MulticastStream { timeout, ..self }
     }
 
     /// Sets a timeout of either kind.
     pub(crate) fn within(mut self, timeout: Timeout) -> Self {
-        match timeout {
-            Timeout::Total(duration) => self.timeout = Some(duration),
-            Timeout::Stall(duration) => self.stall_timeout = Some(duration),
-        }
+        self.timeout = Some(timeout);
         self
     }
 
     pub(crate) async fn run(self, is_published: bool) -> Result<Receipt, SendError> {
         let outbox = Arc::clone(self.channel.destination()?);
         let headers = self.headers.get().map_err(NotSent::from)?.clone();
-        let timeout = self.timeout.or(self.channel.slow.deadline());
+        let timeout = self.timeout.or_else(|| self.channel.default_timeout());
+        let stall = timeout.and_then(Timeout::stall);
         let shared = &self.channel.shared;
         let earlier = || Transfer::of_outbox(&outbox);
         let stalled = || why_stalled(shared, &outbox);
-        let turn = take_turn(shared, &outbox, timeout, is_published);
-        let turn = unless_stalled(shared, self.stall_timeout, earlier, turn).await;
+        let turn = take_turn(
+            shared,
+            &outbox,
+            timeout.and_then(Timeout::total),
+            is_published,
+        );
+        let turn = unless_stalled(shared, stall, earlier, turn).await;
         let (turn, reserve_deadline) = turn.ok_or_else(stalled)??;
         let deadline = reserve_deadline.filter(|_| self.timeout.is_some());
         let begin = begin(
@@ -172,17 +172,17 @@ impl<'a> MulticastStream<'a> {
         );
         let place = turn.place();
         let begin = Box::pin(within(self.channel, reserve_deadline, place.during(begin)));
-        let (upload, receipt) = unless_stalled(shared, self.stall_timeout, earlier, begin)
+        let (upload, receipt) = unless_stalled(shared, stall, earlier, begin)
             .await
             .ok_or_else(stalled)?
             .unwrap_or(Err(NotSent::TimedOut))?;
         drop(turn);
-        let chunk_timeout = self.channel.slow.deadline();
+        let chunk_timeout = self.channel.default_timeout();
         let sending = Sending {
             channel: self.channel,
             upload,
             // A timeout for the whole payload replaces the timeout for each chunk.
-            chunk_timeout: chunk_timeout.filter(|_| deadline.is_none()),
+            chunk_timeout: chunk_timeout.filter(|_| self.timeout.is_none()),
         };
         let source = self.source;
         let send = Box::pin(async {
@@ -193,8 +193,8 @@ impl<'a> MulticastStream<'a> {
                 }
             }
         });
-        let transfer = || sending.upload.flow().map(Transfer::Flow).or_else(earlier);
-        let sent = unless_stalled(shared, self.stall_timeout, transfer, send).await;
+        let stall = self.timeout.and_then(Timeout::stall);
+        let sent = unless_stalled(shared, stall, || sending.transfer(), send).await;
         match sent.flatten() {
             Some(Ok(())) => Ok(receipt),
             Some(Err(UploadError::NotSent(NotSent::Closed(_)))) => {
@@ -245,7 +245,7 @@ struct Sending<'a> {
     channel: &'a Channel,
     upload: Arc<Upload>,
     /// How long a chunk may wait for room.
-    chunk_timeout: Option<Duration>,
+    chunk_timeout: Option<Timeout>,
 }
 
 impl Sending<'_> {
@@ -304,11 +304,7 @@ impl Sending<'_> {
             }
             while !bytes.is_empty() {
                 let chunk = bytes.split_to(bytes.len().min(chunk_bytes));
-                let pushed = within(
-                    self.channel,
-                    self.reserve_deadline(),
-                    self.upload.push(chunk),
-                );
+                let pushed = self.wait_for_room(self.upload.push(chunk));
                 match pushed.await.ok_or(UploadError::Stalled)? {
                     Some(true) => self.schedule(),
                     Some(false) => {}
@@ -332,25 +328,30 @@ impl Sending<'_> {
     async fn wait_taken(&self) -> Result<(), UploadError> {
         let mut left = usize::MAX;
         loop {
-            let taken = within(
-                self.channel,
-                self.reserve_deadline(),
-                self.upload.wait_taken(),
-            )
-            .await;
+            let taken = self.wait_for_room(self.upload.wait_taken()).await;
             if let Some(taken) = taken {
                 return taken;
             }
             let before = std::mem::replace(&mut left, self.upload.chunks_left());
-            if left == before {
+            // A timeout for stalls has watched the progress itself.
+            if left == before || matches!(self.chunk_timeout, Some(Timeout::Stall(_))) {
                 return Err(UploadError::Stalled);
             }
         }
     }
 
-    /// The deadline for reserving room for the next chunk.
-    fn reserve_deadline(&self) -> Option<Instant> {
-        self.chunk_timeout.map(deadline_in)
+    /// Awaits a step that needs room for a chunk; `None` on timeout.
+    async fn wait_for_room<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+        let deadline = self.chunk_timeout.and_then(Timeout::total).map(deadline_in);
+        let stall = self.chunk_timeout.and_then(Timeout::stall);
+        let step = within(self.channel, deadline, step);
+        unless_stalled(&self.channel.shared, stall, || self.transfer(), step).await?
+    }
+
+    /// The payload's flow or, until it is announced, what the announcement waits for.
+    fn transfer(&self) -> Option<Transfer> {
+        let earlier = || Transfer::of_outbox(self.channel.destination().ok()?);
+        self.upload.flow().map(Transfer::Flow).or_else(earlier)
     }
 
     /// A chunk size at which several chunks fit into this node's window.

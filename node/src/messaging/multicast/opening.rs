@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use rolecast_protocol::{Engine, FlowId, OpenFlowError, SlowMembers};
+use rolecast_protocol::{Engine, FlowId, OpenFlowError};
 use tokio::sync::oneshot;
 
 use super::Outbox;
@@ -58,7 +58,7 @@ pub(super) async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), No
 #[inline(never)]
 pub(super) fn may_defer(shared: &Shared, outbox: &Outbox) -> bool {
     matches!(outbox.stage(), Stage::Idle)
-        && outbox.policy == SlowMembers::Wait
+        && outbox.policy.is_patient()
         && shared.restrictions.check_sending(&outbox.role.name).is_ok()
         && shared.openings.defer()
 }

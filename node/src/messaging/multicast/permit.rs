@@ -1,6 +1,7 @@
 //! Reserving room for a multicast in advance, and sending without waiting.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
@@ -14,7 +15,9 @@ use super::{awaits_start, check_holders, check_key, reserve};
 use crate::error::{NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::headers::NO_HEADERS;
+use crate::messaging::multicast::why_stalled;
 use crate::messaging::on_demand::start_holder_soon;
+use crate::messaging::stall::with_timeout;
 use crate::runtime::clock::deadline_in;
 
 /// Room for one multicast, from [`Channel::reserve`].
@@ -99,7 +102,7 @@ impl Channel {
     /// Waits until there is room for a multicast of at most `payload_bytes`, which the [`Permit`] then sends at once.
     ///
     /// The program can then build the message at the moment of sending, so that it does not go stale while a slow holder keeps the sender waiting.
-    /// It waits as [`Channel::multicast`] does, in turn, and up to the deadline of [`SlowReceivers::Wait`](crate::SlowReceivers::Wait).
+    /// It waits as [`Channel::multicast`] does, in turn, and for as long as the channel's [`SlowReceivers`](crate::SlowReceivers) says.
     /// Cancel safe: if the future is dropped before it resolved, it takes no room, and the next call begins at the end of the queue.
     ///
     /// # Errors
@@ -108,11 +111,15 @@ impl Channel {
     pub async fn reserve(&self, payload_bytes: usize) -> Result<Permit<'_>, NotSent> {
         let outbox = self.destination()?;
         check_whole(self, payload_bytes)?;
-        let deadline = || self.slow.deadline().map(deadline_in);
-        if self.shared.join_state.delays_sends_to(&outbox.role.name) {
-            Box::pin(self.shared.wait_for_join(deadline())).await;
-        }
-        let room = reserve(&self.shared, outbox, payload_bytes, deadline()).await;
+        let wait = async |total: Option<Duration>| {
+            let deadline = || total.map(deadline_in);
+            if self.shared.join_state.delays_sends_to(&outbox.role.name) {
+                Box::pin(self.shared.wait_for_join(deadline())).await;
+            }
+            reserve(&self.shared, outbox, payload_bytes, deadline()).await
+        };
+        let room = with_timeout(&self.shared, outbox, self.default_timeout(), wait).await;
+        let room = room.unwrap_or_else(|| Err(why_stalled(&self.shared, outbox)));
         let room = room.map_err(|why| self.shared.explain_not_sent(why))?;
         Ok(Permit {
             channel: self,

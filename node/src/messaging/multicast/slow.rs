@@ -4,10 +4,12 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::NodeId;
+use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
 use rolecast_protocol::SlowMembers;
 
 use crate::error::NotSent;
+use crate::messaging::channel::Channel;
+use crate::runtime::timeout::Timeout;
 
 /// What a channel does when a holder does not keep up with its messages.
 ///
@@ -36,10 +38,17 @@ use crate::error::NotSent;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SlowReceivers {
-    /// The sender waits for the slowest holder.
+    /// The sender waits for a receiver that advances, however slowly.
+    ///
+    /// A receiver that has read nothing for 10 s while another one waits is left behind: receipts name its node as [evicted](crate::Outcome::evicted) or [skipped](crate::Outcome::skipped).
+    /// When it has read the earlier messages, it is told what it has missed, and the sender waits for it again.
+    /// If no other receiver waits, nothing is skipped, and a multicast fails with [`NotSent::TimedOut`] once nothing has been read for 30 s.
+    #[default]
+    WaitUnlessStuck,
+    /// The sender waits for the slowest holder, even if that is stuck and stops the others.
     Wait {
         /// After this long nothing is sent, and the multicast fails with [`NotSent::TimedOut`]; without a deadline, the wait has no end.
         deadline: Option<Duration>,
@@ -96,17 +105,10 @@ pub enum SlowReceivers {
 }
 
 impl SlowReceivers {
-    /// How long a multicast waits for room; `None` for no limit.
-    pub(crate) fn deadline(self) -> Option<Duration> {
-        match self {
-            SlowReceivers::Wait { deadline } => deadline,
-            SlowReceivers::Evict { .. } | SlowReceivers::KeepLast => None,
-        }
-    }
-
     /// The part of the policy that distinguishes flows.
     pub(crate) fn policy(self) -> SlowMembers {
         match self {
+            SlowReceivers::WaitUnlessStuck => SlowMembers::WaitUnlessStuck,
             SlowReceivers::Wait { .. } => SlowMembers::Wait,
             SlowReceivers::Evict { after } => SlowMembers::Evict { after },
             SlowReceivers::KeepLast => SlowMembers::KeepLast,
@@ -114,11 +116,21 @@ impl SlowReceivers {
     }
 }
 
-impl Default for SlowReceivers {
-    fn default() -> Self {
-        SlowReceivers::Wait { deadline: None }
+impl Channel {
+    /// How long a multicast without a timeout of its own waits for room; `None` for no limit.
+    pub(crate) fn default_timeout(&self) -> Option<Timeout> {
+        // The payloads of an internal role may wait by design.
+        let is_internal = |role: &RoleName| role.as_str().starts_with(INTERNAL_PREFIX);
+        match self.slow {
+            SlowReceivers::WaitUnlessStuck if self.role().is_some_and(is_internal) => None,
+            SlowReceivers::WaitUnlessStuck => Some(Timeout::Stall(STALLED_AFTER)),
+            SlowReceivers::Wait { deadline } => deadline.map(Timeout::Total),
+            SlowReceivers::Evict { .. } | SlowReceivers::KeepLast => None,
+        }
     }
 }
+
+const STALLED_AFTER: Duration = Duration::from_secs(30);
 
 /// Why [`Channel::try_send`](crate::Channel::try_send) sent nothing, with the unsent payload.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

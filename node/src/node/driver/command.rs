@@ -381,6 +381,7 @@ impl Driver {
         let flows = match transfer {
             Transfer::Flow(flow) => vec![flow],
             Transfer::WithLarges(flow) => self.engine.larges_of(flow).chain([flow]).collect(),
+            Transfer::UnreadBy(node) => Vec::from_iter(self.engine.last_unread_flow(node)),
             Transfer::Matching(pattern) => self.flows.full_matching(&pattern),
         };
         let progress = |flow| Some((flow, self.engine.flow_progress(flow)?));

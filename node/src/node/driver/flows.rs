@@ -499,6 +499,7 @@ impl Driver {
                 self.counters.calls.add(role, 1);
                 slot.sent(self.engine.awaited(call).len());
                 self.begin_call(call, slot);
+                self.engine.refuse_for_left_out(call, id);
             }
             Err(MulticastError::Full) => {
                 return Some(Content::RequestAll(QueuedRequestAll { question, slot }));

@@ -31,6 +31,7 @@ pub(super) struct Inboxes {
     pub(super) shared_calls: SharedCalls,
     /// The inbox for broadcasts, which the program need not open.
     everyone: InboxId,
+    everyone_reader: Option<Arc<Reader>>,
     /// The callers that wait until the members have a version of this node's record, in ascending order.
     announcing: VecDeque<(u64, oneshot::Sender<()>)>,
 }
@@ -42,6 +43,7 @@ impl Inboxes {
             readers: BTreeMap::new(),
             shared_calls: SharedCalls::default(),
             everyone,
+            everyone_reader: None,
             announcing: VecDeque::new(),
         }
     }
@@ -53,6 +55,15 @@ impl Inboxes {
         for (_, done) in self.announcing.drain(..known) {
             // The caller may have gone.
             let _ = done.send(());
+        }
+    }
+
+    /// The reader of an inbox that the program has opened.
+    pub(super) fn reader(&self, inbox: InboxId) -> Option<&Arc<Reader>> {
+        if inbox == self.everyone {
+            self.everyone_reader.as_ref()
+        } else {
+            self.readers.get(&inbox)
         }
     }
 
@@ -412,7 +423,9 @@ impl Driver {
             let queue = Arc::new(Queue::new());
             self.inboxes.queues.insert(everyone, Arc::clone(&queue));
             let shared = Arc::clone(&self.shared);
-            Inbox::new(shared, everyone, RoleName::everyone(), queue)
+            let inbox = Inbox::new(shared, everyone, RoleName::everyone(), queue);
+            self.inboxes.everyone_reader = Some(Arc::clone(inbox.reader()));
+            inbox
         });
         // As in `register`, a caller that has gone must leave the inbox free.
         if let Err(Some(inbox)) = done.send(inbox) {

@@ -183,6 +183,12 @@ impl Entry {
 }
 
 impl Downloads {
+    /// Whether the program of an inbox waits for more of a payload.
+    pub(super) fn is_awaited_in(&self, inbox: InboxId) -> bool {
+        let mut entries = self.entries.iter();
+        entries.any(|(key, entry)| key.inbox == inbox && entry.download.is_awaited())
+    }
+
     /// Marks a large payload as announced, and returns its download.
     pub(super) fn announced(&mut self, key: DownloadKey) -> Arc<Download> {
         let entry = self.entries.entry(key).or_default();

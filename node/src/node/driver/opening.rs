@@ -1,6 +1,6 @@
 //! Opening flows for outboxes, and closing the idle ones.
 //!
-//! A receiver that takes nothing keeps its flows open, until it has as many as it may. Further outboxes for its roles then wait here, under `Evict` until the engine goes on without it.
+//! A receiver that takes nothing keeps its flows open, until it has as many as it may. Further outboxes for its roles then wait here, until the engine goes on without it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl Waiter {
             return false;
         };
         match self.outbox.policy {
-            SlowMembers::Wait => true,
+            SlowMembers::WaitUnlessStuck | SlowMembers::Wait => true,
             SlowMembers::Evict { after } => now.since(since) < after.max(REVIEW_EVERY),
             SlowMembers::KeepLast => now.since(since) < REVIEW_EVERY,
         }

@@ -1,10 +1,12 @@
-//! Tells operators of the holders that do not read: in the log, and through the vitals in `rolecast doctor` and the metrics.
+//! Holders that do not read: tells the engine of those in this node, and operators of those for which messages wait.
+//!
+//! Operators find them in the log, and through the vitals in `rolecast doctor` and the metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
-use rolecast_protocol::FlowId;
+use rolecast_protocol::{Activity, FlowId};
 
 use super::Driver;
 
@@ -36,7 +38,7 @@ impl Driver {
         let holders = self.engine.stuck_holders();
         for (role, holder) in &holders {
             if self.stuck.awaited.insert(self.now, *holder) {
-                tracing::warn!(%role, %holder, "messages wait for a holder that does not read them; to go on without it, stop its program, or for multicasts let it subscribe with `skip_when_behind` or send with `SlowReceivers::Evict`");
+                tracing::warn!(%role, %holder, "messages wait for a holder that does not read them");
             }
         }
         let longest = holders.into_iter().next();
@@ -44,6 +46,18 @@ impl Driver {
             self.stuck.published.clone_from(&longest);
             self.change_vitals(|vitals| vitals.stuck = longest);
         }
+    }
+
+    /// Tells the engine what the programs of its inboxes have done.
+    pub(super) fn review_readers(&mut self) {
+        let activity = |inbox| match self.inboxes.reader(inbox) {
+            // The library itself reads the inboxes of internal roles.
+            None => Activity::Read,
+            Some(reader) if reader.take_has_read() => Activity::Read,
+            Some(_) if self.downloads.is_awaited_in(inbox) => Activity::AwaitsPayload,
+            Some(_) => Activity::Idle,
+        };
+        self.engine.review_readers(self.now, activity);
     }
 
     /// Logs the holders without which a flow was opened.

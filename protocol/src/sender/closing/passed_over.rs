@@ -1,4 +1,4 @@
-//! Flows with `Evict` that are opened without a holder, because that holder has used up its [share](super::shares).
+//! Flows that are opened without a holder, because that holder has used up its [share](super::shares).
 //!
 //! The holder is in no destination set of such a flow, so the flow closes like any other, and its receipts list the holder as evicted.
 //! The sender remembers only under which of its names the holder has missed something, however many roles that concerns.
@@ -65,8 +65,8 @@ impl Sender {
     pub(super) fn readmit_passed_over(&mut self, cx: &mut Context) {
         let shares = &self.closing.shares;
         let changed = self.flows.values_mut().filter_map(|flow| {
-            let delay = flow.eviction_delay();
-            let has_changed = flow.retain_passed_over(|holder| shares.is_evicted(holder, delay));
+            let slow = flow.slow();
+            let has_changed = flow.retain_passed_over(|holder| shares.is_evicted(holder, slow));
             has_changed.then_some(flow.id)
         });
         for id in Vec::from_iter(changed) {

@@ -14,8 +14,9 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use super::{FLOWS_KEPT, FLOWS_PER_RECEIVER_MAX};
+use crate::api::FlowId;
 use crate::api::error::OpenFlowError;
-use crate::api::mode::SlowMembers;
+use crate::api::mode::{Mode, SlowMembers};
 use crate::context::Context;
 use crate::group::Holder;
 use crate::sender::stuck::Wait;
@@ -24,7 +25,7 @@ use crate::wire::closed::OPEN_FLOWS_MAX;
 
 /// Who uses the room for flows. It is empty while so few flows are open that every holder has room.
 #[derive(Debug, Default)]
-pub(super) struct Shares {
+pub(crate) struct Shares {
     is_counted: bool,
     usage: Usage,
     refusals: BTreeMap<Account, Refusal>,
@@ -62,13 +63,29 @@ struct Refusal {
     unread: usize,
     /// The role of the first flow that was refused; `None` once the flow has gone on without it.
     role: Option<RoleName>,
+    /// Whether a flow was refused that would go on for another holder if this one were stuck.
+    others_wait: bool,
+    /// Whether the holder has said so.
+    is_stuck: bool,
 }
 
-/// Further flows with `Evict` pass an account over, until it has read half of its flows.
+impl Refusal {
+    /// Whether a flow with this policy has waited long enough.
+    fn is_overdue(&self, now: Time, slow: SlowMembers) -> bool {
+        match slow.eviction_delay() {
+            Some(delay) => now >= self.since + delay,
+            None => slow == SlowMembers::WaitUnlessStuck && self.is_stuck,
+        }
+    }
+}
+
+/// Further flows pass an account over, until it has read half of its flows.
 #[derive(Debug)]
 struct Eviction {
     /// How long it had been refused. A flow with a longer delay still waits for it.
     waited: Duration,
+    /// Whether it was stuck. Otherwise the flows that wait for a slow holder still do.
+    is_stuck: bool,
     unread: usize,
 }
 
@@ -143,11 +160,39 @@ impl Shares {
         self.advances >= self.usage.unread_by(&account) / 4
     }
 
-    /// Whether the flows with this eviction delay pass a holder over.
-    pub(super) fn is_evicted(&self, holder: &Holder, delay: Option<Duration>) -> bool {
+    /// Whether the flows with this policy pass a holder over.
+    pub(super) fn is_evicted(&self, holder: &Holder, slow: SlowMembers) -> bool {
         let accounts = Account::both_of(holder).into_iter();
         let mut evictions = accounts.filter_map(|account| self.evictions.get(&account));
-        evictions.any(|eviction| delay.is_some_and(|delay| delay <= eviction.waited))
+        evictions.any(|eviction| match slow.eviction_delay() {
+            Some(delay) => delay <= eviction.waited,
+            None => slow == SlowMembers::WaitUnlessStuck && eviction.is_stuck,
+        })
+    }
+
+    /// Records a holder's answer to the question whether its programs read.
+    pub(crate) fn on_reading(&mut self, holder: &Holder, is_stuck: bool) {
+        for account in Account::both_of(holder) {
+            if let Some(refusal) = self.refusals.get_mut(&account) {
+                refusal.is_stuck = is_stuck;
+            }
+        }
+    }
+
+    /// The policy for a flow to these holders: passing over stuck holders has a use only if enough others are left.
+    fn policy_for(&self, holders: &[Holder], mode: Mode, slow: SlowMembers) -> SlowMembers {
+        if slow != SlowMembers::WaitUnlessStuck {
+            return slow;
+        }
+        let full = self.usage.full_accounts(holders);
+        let has_room = |holder: &&Holder| {
+            !self.is_evicted(holder, slow) && full.iter().all(|(own, _)| own != *holder)
+        };
+        if holders.iter().filter(has_room).count() >= usize::from(mode.k_safe).max(1) {
+            slow
+        } else {
+            SlowMembers::Wait
+        }
     }
 
     /// This node has stalled, and does not know what its holders have read meanwhile.
@@ -168,10 +213,10 @@ impl Shares {
         })
     }
 
-    /// The accounts for which a flow with this eviction delay has to wait.
-    fn blockers(&self, holders: &[Holder], delay: Option<Duration>) -> Vec<Account> {
+    /// The accounts for which a flow with this policy has to wait.
+    fn blockers(&self, holders: &[Holder], slow: SlowMembers) -> Vec<Account> {
         let full = self.usage.full_accounts(holders).into_iter();
-        let awaited = full.filter(|(holder, _)| !self.is_evicted(holder, delay));
+        let awaited = full.filter(|(holder, _)| !self.is_evicted(holder, slow));
         awaited.map(|(_, account)| account).collect()
     }
 }
@@ -183,17 +228,17 @@ impl Sender {
         cx: &Context,
         now: Time,
         role: &RoleName,
+        mode: Mode,
         slow: SlowMembers,
         holders: &[Holder],
     ) -> Result<Vec<Holder>, OpenFlowError> {
         if self.by_role.len() < FLOWS_PER_RECEIVER_MAX {
             return Ok(Vec::new());
         }
-        let delay = slow.eviction_delay();
-        self.check_shares(now, role, delay, holders)?;
+        let slow = self.check_shares(now, role, mode, slow, holders)?;
         self.check_tables(cx, now, holders)?;
         let shares = &mut self.closing.shares;
-        let is_evicted = |holder: &Holder| shares.is_evicted(holder, delay);
+        let is_evicted = |holder: &Holder| shares.is_evicted(holder, slow);
         let (passed_over, members): (Vec<_>, Vec<_>) =
             holders.iter().copied().partition(is_evicted);
         shares.usage.on_opened(members.iter());
@@ -201,39 +246,51 @@ impl Sender {
     }
 
     /// Refuses a flow if one of its holders has used up its share, or evicts that holder if the flow has waited long enough.
+    /// Returns the policy that applies to these holders.
     fn check_shares(
         &mut self,
         now: Time,
         role: &RoleName,
-        delay: Option<Duration>,
+        mode: Mode,
+        slow: SlowMembers,
         holders: &[Holder],
-    ) -> Result<(), OpenFlowError> {
-        let is_overdue =
-            |refusal: &Refusal| delay.is_some_and(|delay| now >= refusal.since + delay);
+    ) -> Result<SlowMembers, OpenFlowError> {
         let shares = &self.closing.shares;
+        let estimated = shares.policy_for(holders, mode, slow);
         let needs_decision = |account: &Account| {
             let refusal = shares.refusals.get(account);
-            refusal.is_none_or(is_overdue)
+            refusal.is_none_or(|refusal| refusal.is_overdue(now, estimated))
         };
-        if !shares.is_counted || shares.blockers(holders, delay).iter().any(needs_decision) {
+        if !shares.is_counted
+            || shares
+                .blockers(holders, estimated)
+                .iter()
+                .any(needs_decision)
+        {
             self.count_flows();
             self.closing.is_due |= self.closing.shares.has_freed;
         }
         let shares = &mut self.closing.shares;
+        let slow = shares.policy_for(holders, mode, slow);
         let mut fullest = None;
-        for account in shares.blockers(holders, delay) {
+        for account in shares.blockers(holders, slow) {
             let unread = shares.usage.unread_by(&account);
             let refusal = shares.refusals.entry(account).or_insert(Refusal {
                 since: now,
                 unread,
                 role: None,
+                others_wait: false,
+                is_stuck: false,
             });
-            if is_overdue(refusal) {
+            refusal.others_wait |= slow == SlowMembers::WaitUnlessStuck;
+            if refusal.is_overdue(now, slow) {
                 refusal.role = None;
-                let waited = now.since(refusal.since).max(delay.unwrap_or_default());
-                shares
-                    .evictions
-                    .insert(account, Eviction { waited, unread });
+                let eviction = Eviction {
+                    waited: now.since(refusal.since),
+                    is_stuck: refusal.is_stuck,
+                    unread,
+                };
+                shares.evictions.insert(account, eviction);
             } else {
                 refusal.role.get_or_insert_with(|| role.base());
                 fullest = fullest.max(Some((unread, account.node, refusal.since)));
@@ -241,8 +298,32 @@ impl Sender {
         }
         match fullest {
             Some((_, node, since)) => Err(OpenFlowError::Full { node, since }),
-            None => Ok(()),
+            None => Ok(slow),
         }
+    }
+
+    /// For each holder that is refused further flows, an unread flow to ask about, and whether another holder waits.
+    pub(crate) fn flows_that_fill_shares(&self) -> Vec<(NodeId, FlowId, bool)> {
+        let shares = &self.closing.shares;
+        let refused = shares.refusals.iter();
+        let mut accounts = BTreeMap::from_iter(shares.evictions.keys().map(|own| (own, false)));
+        accounts.extend(refused.map(|(account, refusal)| (account, refusal.others_wait)));
+        let flows = accounts.into_iter().filter_map(|(account, others_wait)| {
+            let is_charged = |holder: &Holder| Account::both_of(holder).contains(account);
+            let flow = self.last_unread_flow(is_charged)?;
+            Some((account.node, flow, others_wait))
+        });
+        flows.collect()
+    }
+
+    /// The most recent flow that leaves stuck members behind, and that one of these holders has not read.
+    pub(crate) fn last_unread_flow(&self, is_wanted: impl Fn(&Holder) -> bool) -> Option<FlowId> {
+        let flows = self.flows.ordinary().filter(|(_, flow)| {
+            let mut members = flow.members.active();
+            flow.slow() == SlowMembers::WaitUnlessStuck
+                && members.any(|(holder, own)| own.acked < flow.next - 1 && is_wanted(holder))
+        });
+        flows.map(|(id, _)| id).max()
     }
 
     /// Refuses a flow for which this node or a holder has no room at all, and names the node that has most unread flows.

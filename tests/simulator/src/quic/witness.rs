@@ -153,7 +153,7 @@ impl ProcessWitness {
         self.slow.insert(flow, slow);
         self.watch.opened(self.process, flow, role);
         match slow {
-            SlowMembers::Wait => {}
+            SlowMembers::WaitUnlessStuck | SlowMembers::Wait => {}
             SlowMembers::Evict { after } => {
                 self.report_in_order(Observation::Evicts { flow, after });
             }

@@ -312,7 +312,7 @@ impl Workload {
         let after_us = self.evict_after_us.get(usize::from(node)).copied();
         let after = after_us.flatten().map(Duration::from_micros);
         let evict = |after| SlowMembers::Evict { after };
-        (after.map_or(SlowMembers::Wait, evict), 0)
+        (after.map_or(SlowMembers::WaitUnlessStuck, evict), 0)
     }
 
     /// How many messages a node asks for that were sent before it takes up a role.

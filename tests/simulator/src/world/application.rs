@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{
-    Batch, BatchBuilder, CallId, FlowId, Headers, InboxId, Mode, Origin, Refusal, ReplyTo,
-    SlowMembers, Ticket,
+    Activity, Batch, BatchBuilder, CallId, FlowId, Headers, InboxId, Mode, Origin, Refusal,
+    ReplyTo, SlowMembers, Ticket,
 };
 use rolecast_sim::internal::{Purpose, Stream};
 
@@ -56,6 +56,8 @@ pub(crate) struct AppInbox {
     pace: Pace,
     items: VecDeque<Item>,
     taking: bool,
+    /// Whether something was taken since the engine last asked.
+    has_read: bool,
     /// The large payloads of which something came.
     downloads: BTreeMap<(Origin, FlowId), Download>,
 }
@@ -180,6 +182,7 @@ impl Application {
             pace: self.pace,
             items: VecDeque::new(),
             taking: false,
+            has_read: false,
             downloads: BTreeMap::new(),
         };
         self.inboxes.insert(inbox, entry);
@@ -270,11 +273,22 @@ impl Application {
         let count = count.min(entry.items.len());
         let taken = entry.items.drain(..count).collect();
         entry.taking = !entry.items.is_empty();
+        entry.has_read = true;
         let again = entry.taking;
         (
             taken,
             again.then(|| now + entry.pace.delay(&mut self.stream)),
         )
+    }
+
+    /// What the application has done with an inbox since the last call. It never pauses for long enough to be left behind.
+    pub(crate) fn activity(&mut self, inbox: InboxId) -> Activity {
+        let entry = self.inboxes.get_mut(&inbox);
+        if entry.is_none_or(|entry| std::mem::take(&mut entry.has_read) || !entry.taking) {
+            Activity::Read
+        } else {
+            Activity::Idle
+        }
     }
 
     /// Thinks about a request: an answer and when it is given, or nothing at all.

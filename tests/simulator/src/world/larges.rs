@@ -44,7 +44,7 @@ impl World<'_> {
         };
         let slot = self.name(process).slot;
         let slow = match self.scenario.workload.slow_holders(slot, mode).0 {
-            SlowMembers::KeepLast => SlowMembers::Wait,
+            SlowMembers::KeepLast => SlowMembers::WaitUnlessStuck,
             slow => slow,
         };
         let flow = self.flow(now, process, role, mode, slow)?;

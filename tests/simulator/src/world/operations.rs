@@ -79,7 +79,7 @@ impl World<'_> {
                 bytes,
                 within_us,
             } => {
-                let flow = self.flow(now, process, role, mode, SlowMembers::Wait)?;
+                let flow = self.flow(now, process, role, mode, SlowMembers::WaitUnlessStuck)?;
                 let deadline = self.clock(process).at(now) + Duration::from_micros(within_us);
                 self.gather(now, process, flow, payload(mark << 8, bytes), deadline)
             }
@@ -459,7 +459,7 @@ impl World<'_> {
                 entry.app.flows.insert(key, flow);
                 entry.app.senders.insert(flow, sender);
                 match slow {
-                    SlowMembers::Wait => {}
+                    SlowMembers::WaitUnlessStuck | SlowMembers::Wait => {}
                     SlowMembers::Evict { after } => {
                         self.observe(now, process, Observation::Evicts { flow, after })?;
                     }

@@ -338,6 +338,13 @@ impl World<'_> {
                 }
             }
             Event::Holders(_) => entry.forget_destinations(),
+            Event::ReadersAwaited => {
+                let app = &mut entry.app;
+                let own_now = entry.clock.at(now);
+                entry
+                    .engine
+                    .review_readers(own_now, |inbox| app.activity(inbox));
+            }
             Event::Stalled(inbox) => {
                 entry.shared.inboxes.stall(*inbox);
                 self.report_taken(now, process)?;

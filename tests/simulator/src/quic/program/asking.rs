@@ -187,7 +187,7 @@ impl Program {
             complete,
         } = large;
         let slow = match self.0.workload.slow_holders(self.0.slot, mode).0 {
-            SlowMembers::KeepLast => SlowMembers::Wait,
+            SlowMembers::KeepLast => SlowMembers::WaitUnlessStuck,
             slow => slow,
         };
         let channel = channel(&self.0.node, &role, mode).slow_receivers(receivers(slow));
@@ -367,7 +367,8 @@ fn channel_to(node: &Node, role: &RoleName) -> Channel {
 /// What a channel does with slow holders.
 fn receivers(slow: SlowMembers) -> SlowReceivers {
     match slow {
-        SlowMembers::Wait => SlowReceivers::default(),
+        SlowMembers::WaitUnlessStuck => SlowReceivers::WaitUnlessStuck,
+        SlowMembers::Wait => SlowReceivers::Wait { deadline: None },
         SlowMembers::Evict { after } => SlowReceivers::Evict { after },
         SlowMembers::KeepLast => SlowReceivers::KeepLast,
     }

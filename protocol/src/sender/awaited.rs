@@ -1,0 +1,153 @@
+//! Asks the members that a flow waits for whether their programs read, and leaves the stuck ones behind.
+//!
+//! This is the origin's side of [`SlowMembers::WaitUnlessStuck`]; `engine/readers.rs` has the member's side.
+//! Acknowledgements cannot tell a slow program from a stuck one: a batch may take minutes to read, and an inbox also reads other flows.
+//! So a flow that stands still sends a [`Waiting`] at every tick, and only a member that answers [`Readers::Stuck`] is evicted.
+//! A member behind a slow or broken link never says that.
+
+use std::collections::BTreeMap;
+
+use rolecast_membership::{NodeId, Time};
+
+use crate::api::FlowId;
+use crate::api::mode::SlowMembers;
+use crate::context::{Context, TICK};
+use crate::sender::{FlowOut, Sender};
+use crate::wire::readers::{Readers, Reading, Waiting};
+
+/// The flows that waited at the last tick, each with a number that changes when the flow or one of its large payloads advances.
+#[derive(Debug, Default)]
+pub(crate) struct Awaited(BTreeMap<FlowId, u64>);
+
+/// What the members of a flow have answered.
+#[derive(Debug, Default)]
+pub(super) struct Answers {
+    /// How often a member has said that its programs read.
+    pub(super) reads: u64,
+    /// Until when a member counts as waiting for the rest of a large payload.
+    awaits_payload_until: Time,
+}
+
+impl FlowOut {
+    /// Whether the only holders are those that the flow has left behind. Skipping a message would then help nobody.
+    pub(super) fn has_only_stuck_holders(&self) -> bool {
+        self.slow() == SlowMembers::WaitUnlessStuck
+            && self.large.is_none()
+            && self.members().next().is_none()
+            && self.left_out().next().is_some()
+    }
+
+    fn is_unread_by(&self, node: NodeId) -> bool {
+        self.behind().any(|(member, ..)| member == node)
+    }
+}
+
+impl Sender {
+    /// Returns the questions that are due, each with its member; call it at every tick.
+    pub(crate) fn ask_readers(&mut self, cx: &Context, now: Time) -> Vec<(NodeId, Waiting)> {
+        let earlier = std::mem::take(&mut self.awaited.0);
+        let mut questions = Vec::new();
+        let mut ask = |node, flow: &FlowOut, unread, others_wait| {
+            let question = Waiting {
+                from: cx.me.epoch,
+                flow: flow.id,
+                unread,
+                last: flow.next - 1,
+                others_wait,
+            };
+            questions.push((node, question));
+        };
+        // One inbox of a node that was left behind may read again, and must not go on missing messages because of another.
+        for (id, flow) in self.flows.ordinary() {
+            if flow.slow() == SlowMembers::WaitUnlessStuck {
+                flow.evicted().for_each(|node| ask(node, flow, id, false));
+            }
+        }
+        for (id, larges) in self.flows_that_may_wait() {
+            let Some(flow) = self.waiting_flow(id, &larges) else {
+                continue;
+            };
+            let oldest = larges.first().map_or(0, |large| u64::from(large.0));
+            let settled: u64 = larges.iter().map(|large| self.flows[large].settled).sum();
+            let position = flow.settled + oldest + settled;
+            if earlier.get(&id) == Some(&position) {
+                let others_wait = self.has_waiting_member(now, flow, &larges);
+                for (node, _) in flow.members() {
+                    if let Some(unread) = self.first_unread(node, id, &larges) {
+                        ask(node, flow, unread, others_wait);
+                    }
+                }
+            }
+            self.awaited.0.insert(id, position);
+        }
+        for (node, id, others_wait) in self.flows_that_fill_shares() {
+            ask(node, &self.flows[&id], id, others_wait);
+        }
+        questions
+    }
+
+    /// Handles a member's answer.
+    pub(crate) fn on_reading(&mut self, cx: &mut Context, node: NodeId, answer: Reading) {
+        let now = cx.links.now;
+        let Some(flow) = self.flows.get_mut(&answer.flow) else {
+            return;
+        };
+        let Some((&holder, _)) = flow.members.of(node) else {
+            return;
+        };
+        let is_stuck = answer.readers == Readers::Stuck;
+        self.closing.shares.on_reading(&holder, is_stuck);
+        match answer.readers {
+            Readers::Advance => flow.answers.reads += 1,
+            Readers::AwaitPayload => flow.answers.awaits_payload_until = now + 4 * TICK,
+            // The member has agreed to miss what follows `last`, and would not notice the loss of anything later.
+            Readers::Stuck if answer.last == flow.next - 1 => {
+                self.leave_behind(cx, now, answer.flow, node);
+            }
+            Readers::Stuck | Readers::Idle => {}
+        }
+    }
+
+    /// Evicts a stuck member from a flow and its large payloads, if that still lets another member go on.
+    fn leave_behind(&mut self, cx: &mut Context, now: Time, id: FlowId, node: NodeId) {
+        let larges = Vec::from_iter(self.larges_of(id));
+        let flow = self.waiting_flow(id, &larges);
+        if !flow.is_some_and(|flow| self.has_waiting_member(now, flow, &larges))
+            || self.first_unread(node, id, &larges).is_none()
+        {
+            return;
+        }
+        self.evict(cx, id, node);
+        for &large in &larges {
+            let flow = &self.flows[&large];
+            if flow.is_unfinished_large() || flow.is_unread_by(node) {
+                self.evict(cx, large, node);
+            }
+        }
+        for flow in larges.into_iter().chain([id]) {
+            self.settle_flow(cx, flow);
+        }
+    }
+
+    /// The flow, if it leaves stuck members behind and its program has something to send for which there is no room.
+    fn waiting_flow(&self, id: FlowId, larges: &[FlowId]) -> Option<&FlowOut> {
+        let flow = self.flows.get(&id)?;
+        let mut all = larges.iter().chain([&id]);
+        let waits = all.any(|id| self.refused.contains(id))
+            || flow.awaits_room_for_large() && self.is_full_of_larges(id);
+        (waits && flow.slow() == SlowMembers::WaitUnlessStuck).then_some(flow)
+    }
+
+    /// Whether a member has read all that it can, and would get more if the flow went on without another one.
+    fn has_waiting_member(&self, now: Time, flow: &FlowOut, larges: &[FlowId]) -> bool {
+        let has_read_all = |(node, _)| self.first_unread(node, flow.id, larges).is_none();
+        flow.member_count() > usize::from(flow.mode.k_safe).max(1)
+            && (now < flow.answers.awaits_payload_until || flow.members().any(has_read_all))
+    }
+
+    /// The oldest large payload that a member has not acknowledged, or else the flow itself.
+    fn first_unread(&self, node: NodeId, id: FlowId, larges: &[FlowId]) -> Option<FlowId> {
+        let mut all = larges.iter().copied().chain([id]);
+        all.find(|id| self.flows[id].is_unread_by(node))
+    }
+}

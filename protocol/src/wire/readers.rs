@@ -1,0 +1,44 @@
+//! An origin's question whether a member's programs read, and the answer; see `sender::awaited`.
+
+use rolecast_membership::Epoch;
+use serde::{Deserialize, Serialize};
+
+use crate::api::FlowId;
+
+/// A flow waits for the receiver, or has left it behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Waiting {
+    /// The origin's incarnation.
+    pub(crate) from: Epoch,
+    pub(crate) flow: FlowId,
+    /// What the receiver has not acknowledged: one of the flow's large payloads, or the flow itself.
+    pub(crate) unread: FlowId,
+    /// The last message of the flow.
+    pub(crate) last: u64,
+    /// Whether another member waits because of the receiver.
+    pub(crate) others_wait: bool,
+}
+
+/// The answer to a [`Waiting`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reading {
+    /// The origin's incarnation.
+    pub(crate) to: Epoch,
+    pub(crate) flow: FlowId,
+    /// As in the question.
+    pub(crate) last: u64,
+    pub(crate) readers: Readers,
+}
+
+/// What the programs do that have unread messages of a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Readers {
+    /// One of them has read something lately.
+    Advance,
+    /// One of them cannot read on before more of a large payload arrives.
+    AwaitPayload,
+    /// None of them has read anything lately.
+    Idle,
+    /// All of them are stuck while another member waits, so the origin may go on without this node.
+    Stuck,
+}
