@@ -22,6 +22,7 @@ mod replies;
 mod seeds;
 mod silence;
 mod stop;
+mod stuck;
 mod tasks;
 mod transfers;
 mod usage;
