@@ -156,7 +156,7 @@ impl LargeMessage {
 
     /// Waits until the payload is complete, and gives all of it.
     ///
-    /// Dropped before it resolved, what had come is lost, and the message counts as taken.
+    /// Dropped before it resolved, what had come is lost, and the sender's receipt lists this node as skipped.
     ///
     /// # Errors
     /// [`PayloadError`]: the payload did not arrive completely.
@@ -167,7 +167,7 @@ impl LargeMessage {
 
     /// Waits until the payload is complete, and gives the message whole, as if it were small.
     ///
-    /// Dropped before it resolved, what had come is lost, and the message counts as taken.
+    /// Dropped before it resolved, what had come is lost, and the sender's receipt lists this node as skipped.
     ///
     /// # Errors
     /// [`PayloadError`]: the payload did not arrive completely.
@@ -393,10 +393,16 @@ impl PayloadBuffer {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, PayloadError>> {
-        while let Some(chunk) = ready!(self.reader.poll_chunk(cx)) {
+        let unread = self.reader.unread;
+        while let Poll::Ready(chunk) = self.reader.poll_chunk(cx) {
+            let Some(chunk) = chunk else {
+                return Poll::Ready(Ok(std::mem::take(&mut self.gathered).freeze()));
+            };
             self.gathered.extend_from_slice(&chunk?);
         }
-        Poll::Ready(Ok(std::mem::take(&mut self.gathered).freeze()))
+        // The program has nothing of the payload before it has all of it.
+        self.reader.unread = unread;
+        Poll::Pending
     }
 }
 

@@ -324,14 +324,16 @@ async fn a_holder_that_stops_gathering_a_large_payload_blocks_no_sender() {
                     panic!("a large payload was expected");
                 };
                 if polls % 2 == 0 {
-                    drop(dropped_after(polls, film.into_bytes()).await);
+                    dropped_after(polls, film.into_bytes()).await.is_some()
                 } else {
-                    drop(dropped_after(polls, film.into_message()).await);
+                    dropped_after(polls, film.into_message()).await.is_some()
                 }
             };
-            let (sent, ()) = tokio::join!(sending, reading);
+            let (sent, is_read) = tokio::join!(sending, reading);
             let outcome = sent.expect("there is a holder").acked().await;
-            assert!(outcome.expect("the node is not closed").is_complete());
+            let outcome = outcome.expect("the node is not closed");
+            assert_eq!(outcome.is_complete(), is_read);
+            assert_eq!(outcome.skipped.len(), usize::from(!is_read));
         }
     })
     .await;
