@@ -258,6 +258,11 @@ pub enum ClosedReason {
     /// [`Node::shutdown`](crate::Node::shutdown) was called.
     #[error("the node was shut down")]
     Shutdown,
+    /// The node has stopped before all messages that it had accepted reached their holders, so some may be lost.
+    ///
+    /// Only [`Node::shutdown`](crate::Node::shutdown) and [`Node::shutdown_within`](crate::Node::shutdown_within) return this.
+    #[error("the node has stopped before its messages reached all their holders")]
+    Unsent,
     /// The last [`Node`](crate::Node) handle was dropped.
     #[error("the last handle of the node was dropped")]
     Dropped,

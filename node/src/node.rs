@@ -54,6 +54,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
+use tokio::runtime::RuntimeFlavor;
 use tokio::sync::oneshot;
 
 use crate::error::{ClosedReason, SendError, WaitError};
@@ -70,8 +71,8 @@ use crate::runtime::queue::Queue;
 /// A process's membership of the mesh; cheap to clone.
 ///
 /// The node runs until [`Node::shutdown`] or until its last `Node` handle is dropped; channels and inboxes do not keep it running.
-/// A node that was dropped leaves the mesh as in a shutdown with a timeout of one second, as long as the runtime runs.
-/// The program does not learn whether the last messages arrived.
+/// A node that was dropped leaves the mesh as in a shutdown, but waits only a second for anything other than its unsent messages.
+/// Outside a task, as at the end of `main`, the drop blocks until the node has left, unless the node runs on a current-thread runtime of the program.
 /// Several nodes may run in one process.
 ///
 /// ```
@@ -105,13 +106,20 @@ struct Handle {
     everyone: Channel,
     /// Where the node runs, if that is not the runtime in which it was started.
     thread: OnceLock<OwnThread>,
+    /// Whether worker threads run the node, also while the thread of `main` blocks.
+    has_workers: bool,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
         self.shared
             .request_shutdown(ClosedReason::Dropped, DROP_TIMEOUT);
-        if let Some(thread) = self.thread.take() {
+        let thread = self.thread.take();
+        // The process may be about to exit. A task must not block, and its runtime goes on without it.
+        if (self.has_workers || thread.is_some()) && tokio::task::try_id().is_none() {
+            self.shared.block_until_closed();
+        }
+        if let Some(thread) = thread {
             thread.end();
         }
     }
@@ -150,6 +158,8 @@ impl Node {
                 addr,
                 everyone,
                 thread: OnceLock::new(),
+                has_workers: tokio::runtime::Handle::current().runtime_flavor()
+                    == RuntimeFlavor::MultiThread,
             }),
         }
     }
@@ -285,7 +295,8 @@ impl Node {
     /// The node takes no new work.
     /// Other tasks that are reading subscriptions and inboxes get what has arrived, and can still send, take locks and submit jobs.
     /// It waits up to [`SHUTDOWN_PATIENCE`] until the program has answered the requests that it has taken, and every live peer has acknowledged what was sent.
-    /// That time starts over while a backlog is on its way to a peer, as on a slow link.
+    /// Beyond that time, it waits for the messages that have not reached their holders' nodes, however slow the holders or the links are.
+    /// If those messages stand still for 30 s, it gives them up, and returns [`ClosedReason::Unsent`].
     /// Then it tells the mesh that it leaves, and closes every link.
     /// Requests that the program has not taken out of its inboxes go to other holders.
     /// Cancel safe: the node stops even if the future is dropped.
@@ -293,7 +304,7 @@ impl Node {
         let shared = self.shared();
         shared.note_shutdown_timeout(true);
         shared.request_shutdown(ClosedReason::Shutdown, SHUTDOWN_PATIENCE);
-        self.closed().await
+        self.outcome_of_shutdown().await
     }
 
     /// As [`Node::shutdown`], with a timeout that limits the whole shutdown; if it is called several times, the earliest deadline applies.
@@ -302,7 +313,16 @@ impl Node {
         let shared = self.shared();
         shared.note_shutdown_timeout(false);
         shared.request_shutdown(ClosedReason::Shutdown, patience);
-        self.closed().await
+        self.outcome_of_shutdown().await
+    }
+
+    async fn outcome_of_shutdown(&self) -> ClosedReason {
+        let reason = self.closed().await;
+        if self.shared().has_unsent() {
+            ClosedReason::Unsent
+        } else {
+            reason
+        }
     }
 
     /// Whether accepted messages wait at this node, or much data is on its way to a peer. Cancel safe.

@@ -83,7 +83,7 @@ use crate::node::driver::memory::MemoryReview;
 use crate::node::driver::mesh::IncarnationWatches;
 use crate::node::driver::observers::Counters;
 use crate::node::driver::opening::Blocked;
-use crate::node::driver::shutdown::Phase;
+use crate::node::driver::shutdown::{Phase, Unsent};
 use crate::node::driver::stuck::StuckReports;
 use crate::node::driver::work::WorkCount;
 use crate::node::identity_lock::IdentityLock;
@@ -138,6 +138,8 @@ pub(crate) struct Driver {
     counters: Counters,
     work: WorkCount,
     phase: Phase,
+    /// Set once a shutdown has outlasted its timeout.
+    unsent: Option<Unsent>,
     sealed: Sealed,
     join: JoinPhase,
     entry: Entry,
@@ -222,6 +224,7 @@ impl Driver {
             counters,
             work: WorkCount::default(),
             phase: Phase::Running,
+            unsent: None,
             sealed: Sealed::default(),
             join,
             entry: Entry::default(),

@@ -203,7 +203,8 @@ async fn a_request_to_all_that_never_went_out_was_not_sent() {
         let asking = async { channel.request_all("?").timeout(LONG).await.map(drop) };
         let closing = mesh[0].shutdown_within(Duration::ZERO);
         let (asked, reason) = tokio::join!(asking, closing);
-        assert_eq!(asked, Err(NotSent::Closed(reason).into()));
+        assert_eq!(reason, ClosedReason::Unsent);
+        assert_eq!(asked, Err(NotSent::Closed(ClosedReason::Shutdown).into()));
     })
     .await;
 }

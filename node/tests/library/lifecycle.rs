@@ -558,8 +558,8 @@ async fn a_shorter_shutdown_does_not_wait_for_a_longer_one() {
             tokio::spawn(async move { node.shutdown_within(Duration::from_secs(3_600)).await });
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!patient.is_finished(), "no holder has taken it");
-        mesh[0].shutdown_within(Duration::ZERO).await;
-        assert_eq!(patient.await.expect("no panic"), ClosedReason::Shutdown);
+        let reason = mesh[0].shutdown_within(Duration::ZERO).await;
+        assert_eq!(patient.await.expect("no panic"), reason);
     })
     .await;
 }
@@ -676,6 +676,54 @@ async fn an_acknowledgement_for_which_a_shutdown_has_waited_is_sent() {
         };
         tokio::join!(holder.shutdown_within(PATIENCE), wake_it);
         assert_eq!(receipt.acked().await.unwrap().acknowledged, 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_program_that_returns_from_main_has_sent_its_messages_and_left() {
+    const COUNT: usize = 1_000;
+    within(async {
+        let secret = MeshSecret::generate();
+        let node = builder(&secret).start().await.unwrap();
+        let mut events = node.watch();
+        for has_own_thread in [false, true] {
+            let mut subscription = node.subscribe("news").await.unwrap();
+            let mut start = builder(&secret).seeds([node.addr()]);
+            let mut runtime = tokio::runtime::Builder::new_multi_thread();
+            if has_own_thread {
+                start = start.own_thread();
+                runtime = tokio::runtime::Builder::new_current_thread();
+            }
+            let main = async {
+                let node = start.start().await.unwrap();
+                node.wait_for("news", 1).await.unwrap();
+                let news = node.channel("news");
+                for _ in 0..COUNT {
+                    news.publish(vec![7; 1_000]).await.unwrap();
+                }
+                news
+            };
+            let (returned, exit) = tokio::sync::oneshot::channel();
+            std::thread::spawn(move || {
+                let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
+                let news = runtime.block_on(main);
+                // A process would exit here, so the node has to be closed already.
+                let _context = runtime.enter();
+                let late =
+                    futures_util::FutureExt::now_or_never(news.publish("late").into_future());
+                returned.send(late).unwrap();
+            });
+            for _ in 0..COUNT {
+                subscription.next().await.unwrap().unwrap();
+            }
+            let late = exit.await.unwrap();
+            assert!(
+                matches!(late, Some(Err(SendError::NotSent(NotSent::Closed(_))))),
+                "{late:?}"
+            );
+            while !matches!(events.next().await.unwrap(), MeshEvent::Left(_)) {}
+        }
     })
     .await;
 }

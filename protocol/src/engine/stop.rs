@@ -8,12 +8,13 @@
 
 use rolecast_membership::{KEEPER_PREFIX, NodeId, RoleName, Time};
 
-use crate::api::{Event, Refusal, ReplyTo};
+use crate::api::{Event, FlowId, Refusal, ReplyTo};
 use crate::calls::RequestLocation;
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::session::Session;
 use crate::receiver::FlowIn;
+use crate::sender::FlowOut;
 use crate::wire::FlowKey;
 
 impl Engine {
@@ -101,6 +102,42 @@ impl Engine {
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.cx.lifecycle.drained
+    }
+
+    /// The flows with messages that a holder has not acknowledged. The sender of an incomplete payload has not been told that it was sent, so that does not count.
+    pub fn unacknowledged_flows(&self) -> impl Iterator<Item = FlowId> {
+        let is_unacknowledged = |flow: &&FlowOut| {
+            !flow.is_settled() && flow.large.as_ref().is_none_or(|large| large.ended)
+        };
+        self.sender
+            .flows
+            .values()
+            .filter(is_unacknowledged)
+            .map(|flow| flow.id)
+    }
+
+    /// Whether a message could be lost if this node left at once, because it may not have reached a holder's node.
+    #[must_use]
+    pub fn has_messages_on_their_way(&self) -> bool {
+        self.unacknowledged_flows().any(|id| {
+            let flow = &self.sender.flows[&id];
+            flow.acknowledged().into_iter().any(|(node, upto)| {
+                node != self.cx.me.id && upto + 1 < flow.next() && !self.has_all_arrived_at(node)
+            })
+        })
+    }
+
+    /// Whether a peer has received what this node has sent it, directly or through this node's daemon.
+    fn has_all_arrived_at(&self, peer: NodeId) -> bool {
+        let daemon = self
+            .record()
+            .attached
+            .as_ref()
+            .map(|attached| attached.daemon);
+        let peers = daemon.into_iter().chain([peer]);
+        let mut sessions = peers.filter_map(|node| self.cx.links.get(node)?.session.as_ref());
+        sessions
+            .all(|session| session.is_settled() || self.cx.lifecycle.draining && session.may_stop())
     }
 
     /// Tells the mesh that this node leaves; the driver closes the links when the farewell has gone out.

@@ -7,6 +7,7 @@
 //! 5. The node announces that it leaves, and closes its links.
 //!
 //! When the shutdown's timeout expires, the driver skips to the last step.
+//! A default timeout does not end the wait for messages that would be lost, unless they have stopped advancing.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use super::finishing::Sealed;
 use super::mesh::IncarnationWatches;
 use super::opening::Blocked;
 use crate::error::ClosedReason;
+use crate::messaging::stall::Sample;
 use crate::node::SHUTDOWN_PATIENCE;
 use crate::node::members::send_closed;
 use crate::node::simulation::Sight;
@@ -30,6 +32,11 @@ const EPOCH_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of a shutdown's time the program leaves for the later steps, unless that is more than half.
 const DRAINS_WITHIN: Duration = Duration::from_secs(1);
+
+/// How long unsent messages may stand still before a shutdown gives them up, as a send would.
+const UNSENT_PATIENCE: Duration = Duration::from_secs(30);
+/// How often a shutdown that has outlasted its timeout looks at them.
+const UNSENT_REVIEW_EVERY: Duration = Duration::from_millis(250);
 
 /// Added to two round trips, because the announcement is not sent at once and peers may be busy.
 const ANNOUNCE_MARGIN: Duration = Duration::from_millis(10);
@@ -88,6 +95,12 @@ impl Phase {
             Phase::Running | Phase::Over(_) => None,
         }
     }
+}
+
+/// How far the messages have come for which a shutdown waits, and since when.
+pub(super) struct Unsent {
+    flows: Sample,
+    since: Time,
 }
 
 fn finishing_ends_at(since: Time, until: Time) -> Time {
@@ -188,6 +201,7 @@ impl Driver {
         if matches!(self.phase, Phase::Running) {
             return None;
         }
+        self.shared.note_shutdown_step();
         // The callers of the program's unanswered requests may have stopped waiting.
         let answered = !self.shared.has_requests_to_answer() || !self.engine.is_asked();
         self.report_progress(answered);
@@ -217,12 +231,7 @@ impl Driver {
         } = self.phase
             && (self.have_readers_finished() || finishing_ends_at(since, until) <= self.now)
         {
-            self.phase = Phase::Emptying { reason, until };
-            self.shared.note_finished();
-            for outbox in self.shared.refuse_multicasts(reason) {
-                self.send_outbox(&outbox);
-            }
-            self.carry_out();
+            self.begin_emptying(reason, until);
         }
         if matches!(self.phase, Phase::Emptying { .. } | Phase::Draining { .. }) {
             self.give_up_withholding_roles();
@@ -246,13 +255,62 @@ impl Driver {
         }
         self.extend_for_transfers();
         if self.deadline().is_some_and(|until| until <= self.now) {
-            tracing::warn!("the node stops before its peers have acknowledged everything");
-            self.phase = Phase::Over(self.closing_reason());
+            self.on_deadline();
         }
         match self.phase {
             Phase::Over(reason) => Some(reason),
             _ => None,
         }
+    }
+
+    fn begin_emptying(&mut self, reason: ClosedReason, until: Time) {
+        self.phase = Phase::Emptying { reason, until };
+        self.shared.note_finished();
+        for outbox in self.shared.refuse_multicasts(reason) {
+            self.send_outbox(&outbox);
+        }
+        self.carry_out();
+    }
+
+    /// Ends the shutdown, unless its timeout is the default and it would lose messages that still advance.
+    fn on_deadline(&mut self) {
+        let reason = self.closing_reason();
+        let Some(since) = self.review_unsent() else {
+            tracing::info!("the node stops before its peers have acknowledged everything");
+            self.phase = Phase::Over(reason);
+            return;
+        };
+        if self.shared.has_fixed_shutdown_timeout() || self.now.since(since) >= UNSENT_PATIENCE {
+            tracing::warn!("the node stops before its messages have reached all their holders");
+            self.shared.note_unsent();
+            self.phase = Phase::Over(reason);
+            return;
+        }
+        let later = self.now + UNSENT_REVIEW_EVERY;
+        match &mut self.phase {
+            Phase::Emptying { until, .. } | Phase::Draining { until, .. } => *until = later,
+            // A program that went on sending would keep the node from ever stopping.
+            _ => self.begin_emptying(reason, later),
+        }
+    }
+
+    /// When the messages last advanced that have not reached their holders' nodes; `None` if there are none.
+    fn review_unsent(&mut self) -> Option<Time> {
+        if self.flows.is_empty()
+            && !self.blocked.has_messages()
+            && !self.engine.has_messages_on_their_way()
+        {
+            return None;
+        }
+        let progress = |id| Some((id, self.engine.flow_progress(id)?));
+        let flows = Sample::from_iter(self.engine.unacknowledged_flows().filter_map(progress));
+        let is_unchanged = |earlier: &Unsent| {
+            earlier.flows == flows && !flows.values().any(|flow| flow.is_in_transit)
+        };
+        let earlier = self.unsent.take().filter(is_unchanged);
+        let since = earlier.map_or(self.now, |earlier| earlier.since);
+        self.unsent = Some(Unsent { flows, since });
+        Some(since)
     }
 
     /// Starts a default timeout over if it is about to end a transfer that advances.

@@ -1,14 +1,18 @@
 //! How far a shutdown has come, and the guards that it waits for.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Condvar, OnceLock, PoisonError};
 use std::time::Duration;
 
 use super::Shared;
 use crate::error::ClosedReason;
 use crate::messaging::inbox::reader::current_task;
 use crate::node::driver::command::Command;
+use crate::runtime::mutex::Mutex;
 use crate::runtime::watch;
+
+/// A driver that runs looks at a dropped node's shutdown at least once a second.
+const STEP_PATIENCE: Duration = Duration::from_secs(2);
 
 /// How far a shutdown has come, and what it waits for.
 #[derive(Default)]
@@ -35,6 +39,11 @@ pub(super) struct Lifecycle {
     /// Why the node accepts no more work.
     closing: OnceLock<ClosedReason>,
     closed: watch::Sender<bool>,
+    /// Whether the shutdown has given up messages that had not reached their holders.
+    has_unsent: AtomicBool,
+    /// How often the driver has looked at the shutdown, for a thread that blocks until its end.
+    steps: Mutex<u64>,
+    stepped: Condvar,
 }
 
 impl Shared {
@@ -60,6 +69,37 @@ impl Shared {
     /// Marks the node as closed, after [`Shared::refuse_all`].
     pub(crate) fn close(&self) {
         self.lifecycle.closed.send_replace(true);
+        self.note_shutdown_step();
+    }
+
+    pub(crate) fn note_shutdown_step(&self) {
+        *self.lifecycle.steps.lock() += 1;
+        self.lifecycle.stepped.notify_all();
+    }
+
+    /// Blocks the thread until the node is closed, or its driver has stopped working on the shutdown.
+    pub(crate) fn block_until_closed(&self) {
+        let closed = self.watch_closed();
+        let mut steps = self.lifecycle.steps.lock();
+        while !*closed.borrow() {
+            let before = *steps;
+            let waited =
+                (self.lifecycle.stepped)
+                    .wait_timeout_while(steps, STEP_PATIENCE, |steps| *steps == before);
+            (steps, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            if *steps == before {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn note_unsent(&self) {
+        self.lifecycle.has_unsent.store(true, Ordering::Release);
+    }
+
+    /// Whether the shutdown has given up messages that had not reached their holders.
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.lifecycle.has_unsent.load(Ordering::Acquire)
     }
 
     /// Why the node is closed, or is about to be.
@@ -93,7 +133,11 @@ impl Shared {
     /// Whether a shutdown may outlast its timeout while data is on its way.
     pub(crate) fn may_extend_shutdown(&self) -> bool {
         self.lifecycle.has_default_timeout.load(Ordering::Acquire)
-            && !self.lifecycle.has_fixed_timeout.load(Ordering::Acquire)
+            && !self.has_fixed_shutdown_timeout()
+    }
+
+    pub(crate) fn has_fixed_shutdown_timeout(&self) -> bool {
+        self.lifecycle.has_fixed_timeout.load(Ordering::Acquire)
     }
 
     pub(crate) fn stopping_task(&self) -> u64 {
