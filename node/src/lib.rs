@@ -117,9 +117,7 @@ pub mod sending {
     pub use crate::electors::total_order::{
         OrderedMulticast, OrderedMulticasting, OrderedReceipt, TotalOrder,
     };
-    pub use crate::messaging::calls::request::{
-        Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request,
-    };
+    pub use crate::messaging::calls::request::{Anycast, Delivered, Reply, Request};
     pub use crate::messaging::calls::request_all::{Answer, Answers, RequestAll};
     pub use crate::messaging::headers::{Envelope, Outgoing};
     pub use crate::messaging::holders::{HolderChange, HolderChanges, WaitForHolders};
@@ -128,6 +126,7 @@ pub mod sending {
     pub use crate::messaging::multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
     pub use crate::messaging::multicast::slow::SlowReceivers;
     pub use crate::messaging::multicast::{Multicast, Multicasting};
+    pub use crate::runtime::timeout::DEFAULT_TIMEOUT;
 }
 
 /// What goes with a [`Subscription`], and the [`Inbox`], which also streams large payloads and replays messages.

@@ -265,7 +265,7 @@ def test_a_user_that_is_removed_is_detached(machine: Machine) -> None:
     assert machine.ok(*ASK) == "here"
     machine.configure(SLEEPS)
     machine.ok("reload")
-    eventually(lambda: machine.attempt("request", "app", "x").returncode == 1)
+    eventually(lambda: machine.attempt("request", "app", "x", "--timeout=2s").returncode == 1)
 
 
 def test_messages_name_the_cause(machine: Machine) -> None:

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use rolecast::{Channel, DEFAULT_TIMEOUT, Node, Subscription};
+use rolecast::{Channel, Node, Subscription};
 use serde::Deserialize;
 use tokio::time::{Instant, interval};
 
@@ -85,9 +85,7 @@ async fn send(channel: Channel, traffic: Traffic, number: u64) {
     let has_succeeded = if traffic.kind == Kind::Publish {
         channel.publish(payload).await.is_ok()
     } else {
-        let timeout = traffic
-            .timeout_s
-            .map_or(DEFAULT_TIMEOUT, Duration::from_secs);
+        let timeout = Duration::from_secs(traffic.timeout_s.unwrap_or(5));
         let mut request = channel.request(payload).timeout(timeout);
         if traffic.kind == Kind::Idempotent {
             request = request.idempotent();

@@ -177,7 +177,11 @@ impl Agent {
         let mut end = pin!(end);
         let mut commands = Vec::new();
         loop {
-            let wakes = [self.claims.poll_timeout(), self.receiver.poll_timeout()];
+            let wakes = [
+                self.claims.poll_timeout(),
+                self.receiver.poll_timeout(),
+                self.orders.poll_timeout(),
+            ];
             let wake = match wakes.into_iter().flatten().min() {
                 Some(time) => self.core.clock().next_look(time),
                 None => Instant::now() + IDLE,
@@ -296,7 +300,7 @@ impl Agent {
             }
             AgentCommand::Settle(done) => self.settling.push(done),
             AgentCommand::Requeue(lease) => self.claims.requeue(now, &lease),
-            AgentCommand::Order(order) => self.orders.push(order),
+            AgentCommand::Order(order) => self.orders.push(now, order),
             AgentCommand::Begin(pending) => self.feeds.begin(now, &mut self.receiver, pending),
             AgentCommand::Attach {
                 role,
@@ -340,8 +344,9 @@ impl Agent {
         let epoch = self.core.epoch();
         let mut free = 0;
         while let Some((batch_id, outcome)) = self.claims.process_events() {
-            free += self.orders.on_outcome(batch_id, outcome);
+            free += self.orders.on_outcome(now, batch_id, outcome);
         }
+        free += self.orders.handle_timeout(now);
         let claimant = self.claims.claimant(now, LeaseLength::DEFAULT);
         free += self.orders.send_next(now, claimant, epoch);
         if free > 0 {

@@ -1,6 +1,7 @@
 //! Messages of this node's program that wait for their positions.
 //!
 //! One batch is in flight at a time; messages that are sent meanwhile form the next batch.
+//! The queue ends the waits of the messages that have no timer of their own, so that a message does not have to pay for one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,17 +14,27 @@ use tokio::sync::oneshot;
 
 use crate::Headers;
 use crate::error::{NotSent, SendError, Unknown};
+use crate::runtime::timeout::DEFAULT_TIMEOUT;
 
 /// A message that waits for its position.
 pub(crate) struct Order {
     pub(crate) channel: RoleName,
     pub(crate) payload: Bytes,
     pub(crate) headers: Headers,
-    /// Set if the sender may withdraw the message.
+    /// Set if the sender has a timer, and withdraws the message itself.
     pub(crate) stage: Option<Arc<Stage>>,
     pub(crate) done: oneshot::Sender<Result<u64, SendError>>,
     /// The permits that it holds until it has its position.
     pub(crate) cost: u32,
+}
+
+impl Order {
+    /// Tells the sender that the message was not sent, and returns its permits.
+    fn refuse(self, why: NotSent) -> usize {
+        // The caller may have gone.
+        let _ = self.done.send(Err(why.into()));
+        self.cost as usize
+    }
 }
 
 /// Whether a message can still be withdrawn.
@@ -51,23 +62,75 @@ impl Stage {
 
 type Done = oneshot::Sender<Result<u64, SendError>>;
 
+/// A sender that waits for the position of its message.
+struct Waiter {
+    /// `None` once the wait has timed out.
+    done: Option<Done>,
+    /// When the message was queued, if the queue has to end the wait.
+    since: Option<Time>,
+}
+
 /// The messages that are in flight together.
 struct Sent {
     batch_id: BatchId,
-    done: Vec<Done>,
+    waiters: Vec<Waiter>,
     cost: usize,
 }
 
 /// The waiting messages, and the batch in flight.
 #[derive(Default)]
 pub(crate) struct OrderQueue {
-    waiting: VecDeque<Order>,
+    /// Each message with the time at which it was queued.
+    waiting: VecDeque<(Time, Order)>,
     sent: Option<Sent>,
+    /// When the last batch had its outcome.
+    advanced_at: Time,
+    /// No wait times out before this.
+    review_at: Option<Time>,
 }
 
 impl OrderQueue {
-    pub(super) fn push(&mut self, order: Order) {
-        self.waiting.push_back(order);
+    pub(super) fn push(&mut self, now: Time, order: Order) {
+        if order.stage.is_none() {
+            self.review_at.get_or_insert(now + DEFAULT_TIMEOUT);
+        }
+        self.waiting.push_back((now, order));
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        self.review_at
+    }
+
+    /// Fails the messages without a timer for which the queue has not advanced in time. Returns the permits that are freed.
+    pub(super) fn handle_timeout(&mut self, now: Time) -> usize {
+        if self.review_at.take_if(|at| *at <= now).is_none() {
+            return 0;
+        }
+        let mut is_overdue = |since: Time| {
+            let deadline = since.max(self.advanced_at) + DEFAULT_TIMEOUT;
+            if deadline > now {
+                self.review_at = Some(self.review_at.map_or(deadline, |at| at.min(deadline)));
+            }
+            deadline <= now
+        };
+        for waiter in self.sent.iter_mut().flat_map(|sent| &mut sent.waiters) {
+            if let Some(done) = waiter
+                .done
+                .take_if(|_| waiter.since.is_some_and(&mut is_overdue))
+            {
+                // The caller may have gone.
+                let _ = done.send(Err(Unknown::TimedOut.into()));
+            }
+        }
+        let mut free = 0;
+        for (since, order) in std::mem::take(&mut self.waiting) {
+            if order.stage.is_none() && is_overdue(since) {
+                free += order.refuse(NotSent::TimedOut);
+            } else {
+                self.waiting.push_back((since, order));
+            }
+        }
+        free
     }
 
     /// Sends the next messages for one channel, unless a batch is in flight or no elector would take them. Returns the permits of withdrawn messages.
@@ -80,21 +143,23 @@ impl OrderQueue {
             return 0;
         }
         let mut batch = BatchBuilder::default();
-        let mut done = Vec::new();
+        let mut waiters = Vec::new();
         let mut cost = 0;
         let mut withdrawn = 0;
         let mut channel: Option<RoleName> = None;
         while !batch.is_full()
-            && let Some(next) = self.waiting.front()
+            && let Some((_, next)) = self.waiting.front()
             && channel
                 .as_ref()
                 .is_none_or(|channel| *channel == next.channel)
-            && let Some(order) = self.waiting.pop_front()
+            && let Some((since, order)) = self.waiting.pop_front()
         {
+            let since = order.stage.is_none().then_some(since);
             if order.stage.is_none_or(|stage| stage.send()) {
                 batch.push(&order.payload);
                 batch.set_headers(order.headers.encoded().as_bytes());
-                done.push(order.done);
+                let done = Some(order.done);
+                waiters.push(Waiter { done, since });
                 cost += order.cost as usize;
                 channel.get_or_insert(order.channel);
             } else {
@@ -105,7 +170,7 @@ impl OrderQueue {
             let batch_id = claimant.append(now, channel, batch.finish(epoch));
             self.sent = Some(Sent {
                 batch_id,
-                done,
+                waiters,
                 cost,
             });
         }
@@ -114,20 +179,23 @@ impl OrderQueue {
 
     /// Fails all waiting messages, because the electors have no room for this process. Returns their permits.
     pub(super) fn refuse_waiting(&mut self) -> usize {
-        let refuse = |order: Order| {
-            // The caller may have gone.
-            let _ = order.done.send(Err(NotSent::ElectorsFull.into()));
-            order.cost as usize
-        };
+        let refuse = |(_, order): (Time, Order)| order.refuse(NotSent::ElectorsFull);
         self.waiting.drain(..).map(refuse).sum()
     }
 
     /// Reports the outcome to the senders; returns the permits that are freed.
-    pub(super) fn on_outcome(&mut self, batch_id: BatchId, outcome: AppendOutcome) -> usize {
+    pub(super) fn on_outcome(
+        &mut self,
+        now: Time,
+        batch_id: BatchId,
+        outcome: AppendOutcome,
+    ) -> usize {
         let Some(sent) = self.sent.take_if(|sent| sent.batch_id == batch_id) else {
             return 0;
         };
-        for (offset, done) in (0..).zip(sent.done) {
+        self.advanced_at = now;
+        for (offset, waiter) in (0..).zip(sent.waiters) {
+            let Some(done) = waiter.done else { continue };
             let result = match outcome {
                 AppendOutcome::At(first) => Ok(first.saturating_add(offset)),
                 AppendOutcome::Refused => Err(NotSent::TooManyOrderedRoles.into()),
@@ -149,14 +217,17 @@ mod tests {
         let mut orders = OrderQueue::default();
         let mut outcomes = [3, 4].map(|cost| {
             let (done, outcome) = oneshot::channel();
-            orders.push(Order {
-                channel: "news".parse().unwrap(),
-                payload: Bytes::new(),
-                headers: Headers::default(),
-                stage: None,
-                done,
-                cost,
-            });
+            orders.push(
+                Time::ZERO,
+                Order {
+                    channel: "news".parse().unwrap(),
+                    payload: Bytes::new(),
+                    headers: Headers::default(),
+                    stage: None,
+                    done,
+                    cost,
+                },
+            );
             outcome
         });
         assert_eq!(orders.refuse_waiting(), 7);

@@ -19,7 +19,7 @@ use crate::error::{NotSent, SendError, Unknown};
 use crate::node::layer::{Core, Draft, header_setters};
 use crate::runtime::clock::deadline_in;
 use crate::runtime::line::{Line, Turn};
-use crate::runtime::timeout::Timeout;
+use crate::runtime::timeout::{DEFAULT_TIMEOUT, Timeout};
 use crate::{Channel, Envelope, Headers, Outgoing};
 
 impl Channel {
@@ -120,7 +120,7 @@ pub struct OrderedMulticast<'a> {
 impl<'a> OrderedMulticast<'a> {
     header_setters!(headers);
 
-    /// Gives up after this time; without it, the multicast waits until a majority of the electors is in reach.
+    /// Gives up after this time, instead of after [`DEFAULT_TIMEOUT`] in which no earlier message has got its position.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.within(Timeout::Total(timeout))
     }
@@ -159,7 +159,7 @@ impl<'a> OrderedMulticast<'a> {
             };
             // If the node is closed, the sender is dropped here, which reports the closure.
             let _ = core.electors().agent.send(AgentCommand::Order(order));
-            return Progress::Sent(core, position);
+            return Progress::Sent(self.channel, position);
         }
         Progress::Boxed(Box::pin(self.run()))
     }
@@ -187,12 +187,9 @@ impl<'a> OrderedMulticast<'a> {
             place.during(send).await
         };
         let send = pin!(send);
-        let sent = match self.timeout {
-            None => Some(send.await),
-            Some(Timeout::Total(timeout)) => core.timeout_at(deadline_in(timeout), send).await,
-            Some(Timeout::Stall(timeout)) => {
-                self.channel.plain.unless_order_stalls(timeout, send).await
-            }
+        let sent = match self.timeout.unwrap_or(Timeout::Stall(DEFAULT_TIMEOUT)) {
+            Timeout::Total(timeout) => core.timeout_at(deadline_in(timeout), send).await,
+            Timeout::Stall(timeout) => self.channel.plain.unless_order_stalls(timeout, send).await,
         };
         let position = sent.unwrap_or_else(|| {
             if stage.withdraw() {
@@ -308,8 +305,8 @@ type Boxed<'a> = Pin<Box<dyn Future<Output = Result<OrderedReceipt, SendError>> 
 /// The progress of an ordered multicast.
 enum Progress<'a> {
     New(OrderedMulticast<'a>),
-    /// The message was handed over at once, as most are.
-    Sent(&'a Core, oneshot::Receiver<Result<u64, SendError>>),
+    /// The message was handed over at once, as most are. It needs no timer, because the agent ends its wait.
+    Sent(&'a TotalOrder, oneshot::Receiver<Result<u64, SendError>>),
     /// The message has to wait first, or has a timeout.
     Boxed(Boxed<'a>),
     Over,
@@ -325,10 +322,13 @@ impl Future for OrderedMulticasting<'_> {
             self.progress = new.begin();
         }
         let result = match &mut self.progress {
-            Progress::Sent(core, position) => {
+            Progress::Sent(channel, position) => {
                 let position = ready!(Pin::new(position).poll(cx));
-                let closed = |_| Err(Unknown::Closed(core.closed_reason()).into());
+                let closed = |_| Err(Unknown::Closed(channel.core.closed_reason()).into());
                 let position = position.unwrap_or_else(closed);
+                if position.is_ok() {
+                    channel.plain.note_ordered();
+                }
                 position.map(|position| OrderedReceipt { position })
             }
             Progress::Boxed(sending) => ready!(sending.as_mut().poll(cx)),

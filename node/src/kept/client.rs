@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::finding::KnownLeader;
 use super::{KeptError, keeper_channel};
-use crate::DEFAULT_TIMEOUT;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -65,6 +64,9 @@ pub(super) fn checked_role(
     Ok(consumer.role)
 }
 
+/// How long a query to the keepers may take that sends no message, such as a lookup or a purge.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Checks that this process may run operations on the whole store.
 pub(super) fn check_operator(core: &Core, action: &str) -> Result<(), KeptError> {
     if core.is_unrestricted() {
@@ -80,7 +82,7 @@ pub(super) async fn read(core: &Core, query: &Query) -> Result<Reply, KeptError>
     let mut attempts = Attempts::new();
     attempts.awaits_transfer = true;
     let reply = attempts
-        .until(core, query, deadline_in(DEFAULT_TIMEOUT))
+        .until(core, query, deadline_in(QUERY_TIMEOUT))
         .await;
     reply.map_err(|error| match error {
         KeptError::Unknown { reason } => KeptError::Unavailable { reason },

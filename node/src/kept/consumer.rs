@@ -13,7 +13,7 @@ use rolecast_queue::BackOff;
 use super::client::checked_role;
 use super::{Admission, KeptError};
 use crate::node::layer::{BoxFuture, Core};
-use crate::{DEFAULT_TIMEOUT, StartWorker, Worker};
+use crate::{StartWorker, Worker};
 
 /// The first message of a consumer that is [created](Subscribe::start_at) or [rewound](crate::Kept::rewind).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,7 +132,7 @@ macro_rules! consumer_setters {
             self
         }
 
-        /// Sets how long to wait for the keepers, in place of [`DEFAULT_TIMEOUT`].
+        /// Sets how long to wait for the keepers, in place of five seconds.
         pub fn timeout(mut self, timeout: Duration) -> Self {
             self.subscribe().timeout = timeout;
             self
@@ -150,7 +150,7 @@ impl Subscribe {
             settings: ConsumerSettings::default(),
             tuning: Tuning::default(),
             start: KeptStart::Oldest,
-            timeout: DEFAULT_TIMEOUT,
+            timeout: super::client::QUERY_TIMEOUT,
         }
     }
 

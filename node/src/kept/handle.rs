@@ -22,7 +22,7 @@ use super::consumer::{conditions_of, millis};
 use super::options::check_name;
 use super::{KeptError, KeptStart, Subscribe, message_id};
 use crate::node::layer::{BoxFuture, Core, header_getter};
-use crate::{DEFAULT_TIMEOUT, Headers, Node, NotSent};
+use crate::{Headers, Node, NotSent};
 
 impl Node {
     /// A handle on the [kept messages](crate::Channel::keep) of a role, or the [kept jobs](crate::Submit::keep) of a queue.
@@ -252,7 +252,7 @@ impl Kept {
     }
 
     async fn change_consumer(&self, query: &Query) -> Result<Option<u64>, KeptError> {
-        match client::change(&self.core, query, DEFAULT_TIMEOUT).await? {
+        match client::change(&self.core, query, client::QUERY_TIMEOUT).await? {
             Reply::Count(count) => Ok(Some(count)),
             Reply::NoConsumer => Ok(None),
             _ => Err(KeptError::unexpected()),
@@ -277,7 +277,7 @@ impl Kept {
     }
 
     async fn count(&self, query: &Query) -> Result<u64, KeptError> {
-        match client::change(&self.core, query, DEFAULT_TIMEOUT).await? {
+        match client::change(&self.core, query, client::QUERY_TIMEOUT).await? {
             Reply::Count(count) => Ok(count),
             _ => Err(KeptError::unexpected()),
         }
@@ -627,7 +627,7 @@ impl IntoFuture for Purge {
             let mut total = 0_u64;
             while !selection.positions.is_empty() {
                 let query = Query::Purge(selection.clone(), scope);
-                let reply = client::change(&self.kept.core, &query, DEFAULT_TIMEOUT).await?;
+                let reply = client::change(&self.kept.core, &query, client::QUERY_TIMEOUT).await?;
                 let Reply::Purged(count, rest) = reply else {
                     return Err(KeptError::unexpected());
                 };

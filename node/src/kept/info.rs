@@ -90,7 +90,7 @@ impl Node {
     /// Cancel safe.
     ///
     /// # Errors
-    /// The keepers do not answer within [`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT).
+    /// The keepers do not answer within five seconds.
     pub async fn kept_roles(&self) -> Result<Vec<KeptInfo>, KeptError> {
         roles(&self.core(), None, None, usize::MAX).await
     }

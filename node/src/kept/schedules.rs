@@ -16,7 +16,7 @@ use super::consumer::millis;
 use super::options::check_name;
 use super::{KeptError, KeptTicket, ScheduleInfo, ticket_id};
 use crate::node::layer::{BoxFuture, Core};
-use crate::{DEFAULT_TIMEOUT, Headers, Node, Submit};
+use crate::{Headers, Node, Submit};
 
 /// The time to live of a schedule's jobs, unless it sets one. A dead letter outlasts a weekend.
 const DEFAULT_TIME_TO_LIVE: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -416,7 +416,7 @@ impl Schedule {
             change,
             only_for: self.only_for.clone(),
         });
-        let reply = client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
+        let reply = client::change(&self.core, &query, client::QUERY_TIMEOUT).await?;
         let Reply::Schedule(reply) = reply else {
             return Err(KeptError::unexpected());
         };

@@ -12,7 +12,7 @@ use super::client::{self, Attempts, checked_role};
 use super::{KeptError, ticket_id};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::{DEFAULT_TIMEOUT, JobResult, Node};
+use crate::{JobResult, Node};
 
 /// How long the leader holds one query for an outcome.
 const WAIT: Duration = Duration::from_secs(5);
@@ -261,7 +261,7 @@ impl KeptTicket {
             conditions: Vec::new(),
         };
         let query = Query::Purge(selection, PurgeScope::All);
-        client::change(&self.core, &query, DEFAULT_TIMEOUT).await?;
+        client::change(&self.core, &query, client::QUERY_TIMEOUT).await?;
         if !matches!(before, Outcome::Waiting | Outcome::Dead { .. }) {
             return Ok(false);
         }

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -88,6 +89,15 @@ impl Channel {
             Ok(_) if self.refuses_sends => Err(NotSent::NotOneRole),
             Ok(outbox) => Ok(outbox),
             Err(error) => Err(error.clone().into()),
+        }
+    }
+
+    /// Records that a message in total order has its position, so that the default timeouts of later ones start again.
+    #[inline]
+    pub(crate) fn note_ordered(&self) {
+        if let Ok(outbox) = &self.outbox {
+            let now_us = self.shared.clock.now().as_micros();
+            outbox.role.ordered_at_us.store(now_us, Ordering::Relaxed);
         }
     }
 
@@ -351,7 +361,7 @@ impl Channel {
 
     /// Sends to any one holder, without a reply.
     ///
-    /// Resolves when the message is in the holder's inbox, and gives up after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Anycast::timeout`] says otherwise.
+    /// Resolves when the message is in the holder's inbox, and gives up after 30 seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Anycast::timeout`] says otherwise.
     /// Dropped before it resolved, the message may or may not have been sent.
     ///
     /// # Errors
@@ -374,7 +384,7 @@ impl Channel {
 
     /// Asks any one holder, and awaits its reply.
     ///
-    /// Gives up after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Request::timeout`] says otherwise.
+    /// Gives up after 30 seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Request::timeout`] says otherwise.
     /// Dropped before it resolved, the request is cancelled: the holder is told, and may or may not have acted on it.
     ///
     /// # Errors
@@ -389,7 +399,7 @@ impl Channel {
 
     /// Sends a request to every holder, and resolves to the stream of their replies, in which each holder appears exactly once.
     ///
-    /// The stream ends after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`RequestAll::timeout`] says otherwise.
+    /// The stream ends after 30 seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`RequestAll::timeout`] says otherwise.
     /// A holder that has not answered by then is named with [`Unknown::TimedOut`](crate::Unknown::TimedOut).
     /// Dropped before it resolved, the request is cancelled: holders that have received it are told.
     ///

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use rolecast_membership::{INTERNAL_PREFIX, NodeId, RoleName};
 use rolecast_transport::DialError;
@@ -14,6 +13,7 @@ use super::Node;
 use crate::error::{JoinError, NotSent, SendError};
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
+use crate::runtime::timeout::DEFAULT_TIMEOUT;
 use crate::runtime::watch;
 
 impl Node {
@@ -228,7 +228,7 @@ impl JoinState {
 
     /// Until when a publish that begins now, with this deadline, waits for the mesh; `None` if this node is in its mesh.
     pub(crate) fn mesh_deadline(&self, deadline: Option<Instant>) -> Option<Instant> {
-        let by_default = || deadline_in(MESH_TIMEOUT);
+        let by_default = || deadline_in(DEFAULT_TIMEOUT);
         self.is_outside()
             .then(|| deadline.unwrap_or_else(by_default))
     }
@@ -373,6 +373,3 @@ impl Shared {
         reason.map_or(why, |reason| NotSent::NotJoined(Box::new(reason)))
     }
 }
-
-/// How long a publish without a timeout waits for the mesh. It equals the default timeout of HTTP and the clients.
-const MESH_TIMEOUT: Duration = Duration::from_secs(30);

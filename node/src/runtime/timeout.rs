@@ -4,6 +4,12 @@ use std::time::Duration;
 
 use rolecast_protocol::Renewal;
 
+/// The timeout of a send that sets none, in the library, the command and the HTTP API.
+///
+/// It does not run while a long payload is on its way, and it starts again for a message whenever an earlier one is taken, ordered or stored.
+/// A timeout that you set limits the whole call.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// When a send gives up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {

@@ -225,7 +225,7 @@ impl Actor {
         let channel = self.node.channel(role);
         let text = |bytes: rolecast::Bytes| String::from_utf8_lossy(&bytes).into_owned();
         let answers = if all {
-            let answers = channel.request_all(question).await;
+            let answers = channel.request_all(question).timeout(ANSWERED_WITHIN).await;
             let answers = answers.map_err(|error| error.to_string())?.collect().await;
             let answers = answers.into_iter().map(|answer| HolderAnswer {
                 node: answer.node.to_hex(),
@@ -233,7 +233,7 @@ impl Actor {
             });
             answers.collect()
         } else {
-            let reply = channel.request(question).await;
+            let reply = channel.request(question).timeout(ANSWERED_WITHIN).await;
             let reply = reply.map_err(|error| error.to_string())?;
             vec![HolderAnswer {
                 node: reply.node.to_hex(),
@@ -348,3 +348,6 @@ const ANNOUNCED_AT_ONCE: u64 = 100;
 const TICK: Duration = Duration::from_millis(1);
 /// How many ticks make a second.
 const TICKS_PER_S: u64 = 1_000;
+
+/// How long a question waits for a holder that does not answer.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(5);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use rolecast::internal::{KeptSubmitExt as _, Ticket, Timeout};
-use rolecast::{JobResult, JobStatus, KeptError, KeptSubmit, KeptTicket};
+use rolecast::{DEFAULT_TIMEOUT, JobResult, JobStatus, KeptError, KeptSubmit, KeptTicket};
 use rolecast_gateway::describe::{add_job_status, add_payload};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -62,8 +62,8 @@ pub(crate) async fn submit(
 ) -> Result<(), Failure> {
     job = job.done_within(patience.filter(|_| !waits));
     // The patience for a result may be hours, and an outage of the keepers is to be reported sooner.
-    let limit = patience.map(|patience| patience.min(STORED_WITHIN));
-    job = job.within(Timeout::new(limit, STORED_WITHIN));
+    let limit = patience.map(|patience| patience.min(DEFAULT_TIMEOUT));
+    job = job.within(Timeout::new(limit, DEFAULT_TIMEOUT));
     let stored = tokio::select! {
         biased;
         stored = job.later() => stored,
@@ -249,8 +249,6 @@ fn parse_ticket(text: &str) -> Result<String, String> {
 
 /// `EX_TEMPFAIL`, as with `rolecast lock --no-wait`.
 const NOT_FINISHED: u8 = 75;
-/// As the default timeout of `rolecast send`.
-const STORED_WITHIN: Duration = Duration::from_secs(10);
 const STATUS_WITHIN: Duration = Duration::from_secs(2);
 /// People hear the ticket if the result takes longer than this.
 const TOLD_AFTER: Duration = Duration::from_secs(1);

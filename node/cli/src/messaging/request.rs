@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rolecast::internal::{RequestAllExt as _, RequestExt as _, Timeout};
 use rolecast::{
-    Answer, Bytes, Channel, Headers, Limits, NoAnswer, NodeId, Refusal, RoleName, SendError,
-    Unknown,
+    Answer, Bytes, Channel, DEFAULT_TIMEOUT, Headers, Limits, NoAnswer, NodeId, Refusal, RoleName,
+    SendError, Unknown,
 };
 use rolecast_gateway::describe::{self, add_payload};
 use serde_json::json;
@@ -38,7 +38,7 @@ pub(crate) struct RequestArgs {
     role: String,
     /// The request [default: all of stdin]
     message: Option<String>,
-    /// How long to wait for the reply [default: 2s, plus the time that a long request or reply travels]
+    /// How long to wait for the reply [default: 30s, plus the time that a long request or reply travels]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Send the request to every holder instead of any one
@@ -331,9 +331,6 @@ impl PendingRequest<'_> {
         }
     }
 }
-
-/// How long a holder has for its reply without `--timeout`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "Examples:
   # Ask any one holder, and write its reply to stdout

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rolecast::internal::{AnycastExt as _, MulticastExt as _, Timeout};
 use rolecast::{
-    Bytes, Channel, Headers, MemberInfo, NodeId, NotSent, Order, Receipt, SendError, SlowReceivers,
+    Bytes, Channel, DEFAULT_TIMEOUT, Headers, MemberInfo, NodeId, NotSent, Order, Receipt,
+    SendError, SlowReceivers,
 };
 use tokio::io::AsyncReadExt as _;
 
@@ -92,7 +93,7 @@ pub(crate) struct PublishArgs {
     /// How long to wait for the mesh
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
-    /// How long to wait for buffer space, and for the final acknowledgements [default: 10s without progress]
+    /// How long to wait for buffer space, and for the final acknowledgements [default: 30s without progress]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
@@ -119,7 +120,7 @@ pub(crate) struct SendPatience {
     /// How long to wait for a holder, at the start and whenever the last one leaves. With --keep, how long to wait for a keeper
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
-    /// How long to wait for buffer space, and for the final acknowledgements. With --keep, how long to wait for each message to be stored [default: 10s without progress]
+    /// How long to wait for buffer space, and for the final acknowledgements. With --keep, how long to wait for each message to be stored [default: 30s without progress]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
 }
@@ -627,9 +628,6 @@ const NOT_KEPT: [&str; 7] = [
     "keep_last",
     "total_order",
 ];
-
-/// For how long a transfer may stand still without `--timeout`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Of so many keys the last receipts are kept apart.
 const KEYS_MAX: usize = 16_384;

@@ -11,7 +11,10 @@ use rolecast::internal::{
     AnycastExt as _, MulticastExt as _, MulticastStreamExt as _, NodeExt as _,
     OrderedMulticastExt as _, ReceiptExt as _, RequestAllExt as _, RequestExt as _, Timeout,
 };
-use rolecast::{Channel, Headers, MessageId, NodeId, NotSent, Pick, Receipt, RoleName, SendError};
+use rolecast::{
+    Channel, DEFAULT_TIMEOUT, Headers, MessageId, NodeId, NotSent, Pick, Receipt, RoleName,
+    SendError,
+};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::submitting::set;
@@ -33,8 +36,6 @@ const BUFFERED_BYTES_MAX: usize = 64 << 10;
 const UNCOUNTED_BYTES_MAX: u64 = 2 << 10;
 /// An estimate of the buffers of a multicast that is streamed.
 const STREAM_BYTES: u64 = 512 << 10;
-/// The timeout of a message or a request that does not set one.
-pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a multicast's id before responding without it.
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 

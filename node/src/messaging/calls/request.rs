@@ -28,13 +28,7 @@ use crate::node::driver::command::Command;
 use crate::node::layer::Core;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::timeout::Timeout;
-
-/// The timeout of a request, or of a message to one holder, that sets none.
-///
-/// It does not run while a long payload is on its way to the holder or back, and it starts again for a message whenever the holder takes an earlier one.
-/// A timeout that you set limits the whole call.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::runtime::timeout::{DEFAULT_TIMEOUT, Timeout};
 
 /// Defines the constructor and the options that [`Request`] and [`Anycast`] share. The argument is further documentation for `sticky`.
 macro_rules! call_options {

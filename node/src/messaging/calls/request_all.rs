@@ -14,7 +14,6 @@ use rolecast_protocol::{Headers, Payload, Renewal};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-use super::request::DEFAULT_TIMEOUT;
 use super::{CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
@@ -22,7 +21,7 @@ use crate::messaging::headers::{Draft, Envelope, Outgoing, header_getters, heade
 use crate::messaging::multicast::{Outbox, pattern, reserve, take_turn};
 use crate::node::shared::{CallPermit, Shared};
 use crate::runtime::queue::Queue;
-use crate::runtime::timeout::Timeout;
+use crate::runtime::timeout::{DEFAULT_TIMEOUT, Timeout};
 
 /// A request to every holder, to be awaited; see [`Channel::request_all`].
 /// Dropped before it resolved, the request is cancelled: holders that already have it are told.

@@ -9,7 +9,7 @@ use rolecast_protocol::SlowMembers;
 
 use crate::error::NotSent;
 use crate::messaging::channel::Channel;
-use crate::runtime::timeout::Timeout;
+use crate::runtime::timeout::{DEFAULT_TIMEOUT, Timeout};
 
 /// What a channel does when a holder does not keep up with its messages.
 ///
@@ -123,14 +123,12 @@ impl Channel {
         let is_internal = |role: &RoleName| role.as_str().starts_with(INTERNAL_PREFIX);
         match self.slow {
             SlowReceivers::WaitUnlessStuck if self.role().is_some_and(is_internal) => None,
-            SlowReceivers::WaitUnlessStuck => Some(Timeout::Stall(STALLED_AFTER)),
+            SlowReceivers::WaitUnlessStuck => Some(Timeout::Stall(DEFAULT_TIMEOUT)),
             SlowReceivers::Wait { deadline } => deadline.map(Timeout::Total),
             SlowReceivers::Evict { .. } | SlowReceivers::KeepLast => None,
         }
     }
 }
-
-const STALLED_AFTER: Duration = Duration::from_secs(30);
 
 /// Why [`Channel::try_send`](crate::Channel::try_send) sent nothing, with the unsent payload.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rolecast::internal::{KeptMulticastExt as _, KeptSubmitExt as _, Timeout};
 use rolecast::simulation::Disk;
 use rolecast::{DEFAULT_CONSUMER, KeptError, Node, NodeBuilder};
 use rolecast_kept::BYTES_MIN;
@@ -355,7 +356,8 @@ impl Store {
                 .queue(JOBS)
                 .submit(payload.to_owned())
                 .priority(number as u8 % 3)
-                .keep(order.time_to_live);
+                .keep(order.time_to_live)
+                .within(STORED_WITHIN);
             if let Some(id) = id {
                 job = job.id(id);
             }
@@ -377,7 +379,7 @@ impl Store {
             return Ok(());
         }
         let channel = member.node.channel(order.role).keep(order.time_to_live);
-        let mut message = channel.multicast(payload.to_owned());
+        let mut message = channel.multicast(payload.to_owned()).within(STORED_WITHIN);
         if let Some(id) = id {
             message = message.id(id);
         }
@@ -514,3 +516,6 @@ pub(super) fn scarcity(stream: &mut Stream) -> Scarcity {
         percent: *stream.pick(&[2, 20, 100]),
     }
 }
+
+/// Many outages last longer, so that senders give up and send again.
+const STORED_WITHIN: Timeout = Timeout::Stall(Duration::from_secs(5));

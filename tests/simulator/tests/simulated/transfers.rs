@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rolecast::internal::{
-    MulticastExt as _, NodeExt as _, OrderedMulticastExt as _, ReceiptExt as _, Share, Timeout,
+    AnycastExt as _, MulticastExt as _, NodeExt as _, OrderedMulticastExt as _, ReceiptExt as _,
+    Share, Timeout,
 };
 use rolecast::{
     Channel, CutShort, DEFAULT_TIMEOUT, Inbox, InboxItem, LargeMessage, Limits, Node, NotSent,
@@ -15,6 +16,8 @@ use rolecast_test_support::effort;
 
 /// This takes eight seconds on the slow link.
 const LONG_BYTES: usize = 160_000;
+/// This takes forty seconds, which is longer than the default timeout.
+const HUGE_BYTES: usize = 800_000;
 
 #[track_caller]
 fn check<Ending: Future<Output = ()>>(test: impl Fn(Sim) -> Ending) {
@@ -29,13 +32,17 @@ fn long() -> Vec<u8> {
     vec![7; LONG_BYTES]
 }
 
+fn huge() -> Vec<u8> {
+    vec![7; HUGE_BYTES]
+}
+
 /// A channel of the first node to a subscription of the second, which pauses after each message, and gives an empty request a long reply.
 async fn served(nodes: &[Node], pause: Duration) -> Channel {
     let mut subscription = nodes[1].subscribe("files").await.unwrap();
     tokio::spawn(async move {
         while let Some(Ok(message)) = subscription.next().await {
             let bytes = if message.payload().is_empty() {
-                LONG_BYTES
+                HUGE_BYTES
             } else {
                 0
             };
@@ -67,11 +74,11 @@ fn long_requests_and_replies_outlast_only_the_default_timeout() {
         let nodes = sim.start(2).await;
         let files = served(&nodes, Duration::ZERO).await;
         slow_down(&sim);
-        files.request(long()).await.unwrap();
+        files.request(huge()).await.unwrap();
         files.request("").await.unwrap();
-        let mut answers = files.request_all(long()).await.unwrap();
+        let mut answers = files.request_all(huge()).await.unwrap();
         answers.next().await.unwrap().result.unwrap();
-        let limited = files.request(long()).timeout(DEFAULT_TIMEOUT).await;
+        let limited = files.request(huge()).timeout(DEFAULT_TIMEOUT).await;
         assert_eq!(limited, Err(Unknown::TimedOut.into()));
     });
 }
@@ -82,8 +89,8 @@ fn a_long_idempotent_request_is_resent_after_it_has_outlasted_the_default_timeou
         let mut nodes = sim.start(2).await;
         let files = served(&nodes, Duration::ZERO).await;
         slow_down(&sim);
-        let request = tokio::spawn(async move { files.request(long()).idempotent().await });
-        sim.sleep(secs(6)).await;
+        let request = tokio::spawn(async move { files.request(huge()).idempotent().await });
+        sim.sleep(DEFAULT_TIMEOUT + secs(1)).await;
         sim.crash(1);
         nodes[1] = sim.restart(1).await;
         served(&nodes, Duration::ZERO).await;
@@ -122,7 +129,7 @@ fn a_role_that_advances_does_not_hide_a_stuck_role_of_the_same_pattern() {
 fn messages_wait_for_a_holder_that_takes_the_earlier_ones() {
     check(|sim| async move {
         let nodes = sim.start(2).await;
-        let files = served(&nodes, secs(2)).await;
+        let files = served(&nodes, secs(8)).await;
         for sent in join_all((0..6).map(|_| files.anycast("x").into_future())).await {
             sent.unwrap();
         }
@@ -169,7 +176,12 @@ fn other_traffic_does_not_hide_a_holder_that_hangs() {
         let began = sim.now();
         let mut hanging = Vec::new();
         for _ in 0..3 {
-            hanging.push(tokio::spawn(calls.anycast("x").into_future()));
+            hanging.push(tokio::spawn(
+                calls
+                    .anycast("x")
+                    .within(Timeout::Stall(secs(5)))
+                    .into_future(),
+            ));
             sim.sleep(secs(1)).await;
         }
         slow_down(&sim);
@@ -194,7 +206,7 @@ fn kept_and_ordered_messages_wait_behind_those_that_advance() {
         ledger.multicast("x").await.unwrap();
         slow_down(&sim);
         let (first, limited, last) = tokio::join!(
-            orders.multicast(long()),
+            orders.multicast(huge()),
             async {
                 sim.sleep(secs(1)).await;
                 orders.multicast("x").timeout(DEFAULT_TIMEOUT).await
@@ -224,6 +236,32 @@ fn kept_and_ordered_messages_wait_behind_those_that_advance() {
         for sent in join_all(sends).await {
             sent.unwrap();
         }
+    });
+}
+
+#[test]
+fn an_ordered_message_times_out_while_the_electors_have_no_majority() {
+    check(|sim| async move {
+        let mut electors = Vec::new();
+        for seat in 1..=3 {
+            let builder = sim.builder().elector(seat, 3).state_dir("state");
+            electors.push(builder.start().await.unwrap());
+        }
+        let ledger = electors[0].channel("ledger").total_order();
+        ledger.multicast("x").timeout(secs(60)).await.unwrap();
+        let outage = sim.isolate(0);
+        let send_after = async |pause| {
+            sim.sleep(pause).await;
+            let began = sim.now();
+            let sent = tokio::time::timeout(secs(60), ledger.multicast("y")).await;
+            assert_eq!((sim.now() - began).as_secs(), DEFAULT_TIMEOUT.as_secs());
+            sent.unwrap().unwrap_err()
+        };
+        let errors = tokio::join!(send_after(secs(0)), send_after(secs(1)));
+        assert_eq!(errors, (Unknown::TimedOut.into(), NotSent::TimedOut.into()));
+        sim.mend(outage);
+        sim.sleep(secs(30)).await;
+        ledger.multicast("z").await.unwrap();
     });
 }
 

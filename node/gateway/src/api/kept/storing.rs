@@ -10,14 +10,14 @@ use rolecast::internal::{
     KeepOptions, KeptMulticastExt as _, KeptSubmitExt as _, Spelling, Timeout,
 };
 use rolecast::{
-    Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeptChannel, KeptError, KeptMulticast,
-    KeptTicket, RoleName,
+    DEFAULT_TIMEOUT, Headers, JobPhase, JobStatus, KEPT_BYTES_MAX, KeptChannel, KeptError,
+    KeptMulticast, KeptTicket, RoleName,
 };
 use rolecast_usage::units::{DefaultZone, Delay, parse_delay};
 use tokio::time::{Instant, timeout};
 
 use super::PATIENCE;
-use crate::api::sending::{CHOICE, DEFAULT_TIMEOUT, PLACE};
+use crate::api::sending::{CHOICE, PLACE};
 use crate::api::submitting::{Submission, cancelled, result, set};
 use crate::api::{Api, accepted, object};
 use crate::describe::jobs::{Ticket, TicketId};

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rolecast::internal::{AnycastExt as _, RequestExt as _, Timeout};
 use rolecast::{Node, Subscription, Worker};
 use rolecast_sim::{millis, secs};
 use tokio::time::{interval, sleep};
@@ -182,9 +183,15 @@ impl World {
             }
             Feature::News => _ = channel.publish(payload).await?,
             Feature::Ordered => _ = channel.total_order().multicast(payload).await?,
-            Feature::Request => _ = channel.request(payload).await?,
-            Feature::Idempotent => _ = channel.request(payload).idempotent().await?,
-            Feature::Anycast => _ = channel.anycast(payload).await?,
+            Feature::Request => _ = channel.request(payload).within(ANSWERED_WITHIN).await?,
+            Feature::Idempotent => {
+                _ = channel
+                    .request(payload)
+                    .idempotent()
+                    .within(ANSWERED_WITHIN)
+                    .await?;
+            }
+            Feature::Anycast => _ = channel.anycast(payload).within(ANSWERED_WITHIN).await?,
             Feature::Job => _ = node.queue(role(feature)).submit(payload).await?,
             Feature::Lock => {
                 let guard = node.lock(format!("lock:{index}")).await?;
@@ -201,3 +208,6 @@ fn role(feature: Feature) -> String {
         _ => format!("{feature:?}").to_lowercase(),
     }
 }
+
+/// A call that takes longer counts as failed.
+const ANSWERED_WITHIN: Timeout = Timeout::Stall(std::time::Duration::from_secs(5));

@@ -5,6 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
+use rolecast::internal::{
+    AnycastExt as _, KeptSubmitExt as _, RequestAllExt as _, RequestExt as _, Timeout,
+};
 use rolecast::{InboxItem, Node, SlowReceivers};
 use rolecast_sim::{millis, secs};
 use serde_json::{Value, json};
@@ -357,10 +360,11 @@ async fn perform(node: Node, traffic: Traffic, index: usize) -> Result<(), Strin
                 news.publish(payload).await?;
             }
             Traffic::Ordered => _ = news.total_order().multicast(payload).await?,
-            Traffic::Request => _ = desk.request(payload).await?,
-            Traffic::Anycast => _ = desk.anycast(payload).await?,
+            Traffic::Request => _ = desk.request(payload).within(ANSWERED_WITHIN).await?,
+            Traffic::Anycast => _ = desk.anycast(payload).within(ANSWERED_WITHIN).await?,
             Traffic::RequestToAll => {
-                let answers: Vec<_> = desk.request_all(payload).await?.collect().await;
+                let answers = desk.request_all(payload).within(ANSWERED_WITHIN).await?;
+                let answers: Vec<_> = answers.collect().await;
                 if answers
                     .iter()
                     .filter(|answer| answer.result.is_ok())
@@ -370,10 +374,16 @@ async fn perform(node: Node, traffic: Traffic, index: usize) -> Result<(), Strin
                     return Err(format!("{answers:?}").into());
                 }
             }
-            _ => _ = node.queue("kept").submit(payload).keep(secs(600)).await?,
+            _ => {
+                let job = node.queue("kept").submit(payload).keep(secs(600));
+                job.within(ANSWERED_WITHIN).await?;
+            }
         }
         Ok(())
     }
     .await;
     outcome.map_err(|error| error.to_string())
 }
+
+/// A move must not make a call wait this long.
+const ANSWERED_WITHIN: Timeout = Timeout::Stall(std::time::Duration::from_secs(5));
