@@ -149,13 +149,14 @@ impl Node {
 
     /// Whether it is a fault if this node has no peers.
     ///
-    /// Being alone is normal if the node is its own only seed, or if it is the only elector and no seed refuses it.
+    /// Being alone is normal if the node is its own only seed, or if it is the only elector, has reached its seeds before, and no seed refuses it.
     #[must_use]
     pub(crate) fn expects_peers(&self) -> bool {
         let core = self.core();
         let is_only_elector = core.electors().watch_own_seat().borrow().seats == 1;
         let is_refused = self.why_alone().is_some_and(|why| why.lasts());
-        core.has_other_seeds() && (!is_only_elector || is_refused)
+        let is_outside = self.shared().join_state.is_outside();
+        core.has_other_seeds() && (!is_only_elector || is_refused || is_outside)
     }
 
     /// The elector on this node; `None` if the node is not an elector.

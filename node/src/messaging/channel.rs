@@ -265,6 +265,8 @@ impl Channel {
     ///
     /// A node that is joining its mesh does not know the holders yet, so every send first waits for the join.
     /// That wait ends when the join has made no progress for two seconds, as when no seed answers, or at the send's timeout.
+    /// On a node that has never reached its seeds, a publish, and a multicast that has only local holders, then wait for the mesh until their timeout.
+    /// A node without seeds, or with only itself as a seed, is a mesh.
     ///
     /// A payload of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) travels in chunks on a stream of its own, at a lower priority than small messages, and holders get it as [`InboxItem::Large`](crate::InboxItem::Large).
     /// Such a multicast resolves when the whole payload is in flight.
@@ -283,9 +285,6 @@ impl Channel {
     /// The message is then dropped: its [`Receipt`](crate::Receipt) reports no acknowledgements, and has the number 0 unless the role is observed.
     /// A subscriber that this node could not know of, because it was cut off from it, is told of the loss when they meet.
     ///
-    /// On a node that has never reached its seeds, a publish waits for the mesh until its timeout, or for 30 seconds if it has none.
-    /// A node without seeds, or with only itself as a seed, is a mesh.
-    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -299,7 +298,7 @@ impl Channel {
     ///
     /// # Errors
     /// As [`Channel::multicast`].
-    /// It fails with [`NotJoined`](crate::NotSent::NotJoined) if that wait ends or the seeds refuse the node, even if the node has a subscriber itself.
+    /// It fails with [`NotJoined`](crate::NotSent::NotJoined) if the node does not reach its seeds in time, even if the node has a subscriber itself.
     /// It fails with [`NoHolder`](crate::NotSent::NoHolder) only if its timeout ends while the node is still learning the roles of its mesh.
     pub fn publish(&self, payload: impl Into<Bytes>) -> Multicast<'_> {
         self.multicast(payload).published()

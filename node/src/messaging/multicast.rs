@@ -284,7 +284,7 @@ impl<'a> Multicasting<'a> {
         if bytes > max {
             return Poll::Ready(Ok(Step::Large));
         }
-        let awaits_mesh = !self.multicast.needs_receiver && shared.join_state.is_outside();
+        let awaits_mesh = shared.join_state.holds_back(&outbox.role.name);
         let at_once = if self.room.is_none() && !awaits_mesh {
             try_reserve(shared, outbox, self.multicast.room_bytes())
         } else {
@@ -455,6 +455,10 @@ pub(crate) async fn reserve_for<'a>(
                 .excuse_no_receiver(why.clone().into())
                 .map_err(|_| why)?;
             outbox.role.was_only_observed.store(true, Ordering::Release);
+        }
+        // A local holder does not stand in for those that the node cannot know yet.
+        if shared.join_state.holds_back(&outbox.role.name) {
+            Box::pin(shared.wait_until_inside(deadline)).await?;
         }
         outbox.reserve(bytes).await
     };

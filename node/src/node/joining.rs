@@ -217,6 +217,12 @@ impl JoinState {
         self.is_outside.load(Ordering::Acquire)
     }
 
+    /// Whether a multicast to this role has to wait until the node is in its mesh. The library repeats the sends to its own roles instead.
+    #[inline]
+    pub(crate) fn holds_back(&self, role: &RoleName) -> bool {
+        self.is_outside() && !role.as_str().starts_with(INTERNAL_PREFIX)
+    }
+
     pub(crate) fn outside(&self) -> Option<Outside> {
         *self.outside.borrow()
     }
@@ -226,14 +232,14 @@ impl JoinState {
         (self.outside).send_if_modified(|was| std::mem::replace(was, outside) != outside);
     }
 
-    /// Until when a publish that begins now, with this deadline, waits for the mesh; `None` if this node is in its mesh.
+    /// Until when a multicast that begins now, with this deadline, waits for the mesh; `None` if this node is in its mesh.
     pub(crate) fn mesh_deadline(&self, deadline: Option<Instant>) -> Option<Instant> {
         let by_default = || deadline_in(DEFAULT_TIMEOUT);
         self.is_outside()
             .then(|| deadline.unwrap_or_else(by_default))
     }
 
-    /// The error of a publish, if this node is outside its mesh.
+    /// The error of a multicast, if this node is outside its mesh.
     fn why_outside(&self) -> Option<NotSent> {
         if !self.is_outside() {
             return None;
@@ -344,6 +350,15 @@ impl Shared {
         self.join_state.why_outside().map_or(Ok(()), Err)
     }
 
+    /// Waits for the mesh as [`Shared::wait_for_mesh`] does, and then for the join, which resumes when the first peer answers.
+    pub(crate) async fn wait_until_inside(&self, deadline: Option<Instant>) -> Result<(), NotSent> {
+        if let Some(mesh_deadline) = self.join_state.mesh_deadline(deadline) {
+            self.wait_for_mesh(mesh_deadline).await?;
+            self.wait_for_join(deadline).await;
+        }
+        Ok(())
+    }
+
     /// Handles the failure of a published message: without a receiver it is dropped, unless this node is outside its mesh or still joining it.
     pub(crate) fn excuse_no_receiver(&self, error: SendError) -> Result<(), SendError> {
         if let SendError::NotSent(NotSent::NoHolder { .. } | NotSent::TimedOut) = error
@@ -358,7 +373,7 @@ impl Shared {
         }
     }
 
-    /// Replaces a "no holder" error by the join error, if this node cannot join its mesh.
+    /// Replaces a "no holder" error or a timeout by the join error, if this node cannot join its mesh.
     pub(crate) fn explain(&self, error: SendError) -> SendError {
         match error {
             SendError::NotSent(why) => self.explain_not_sent(why).into(),
@@ -368,6 +383,9 @@ impl Shared {
 
     /// Like [`Shared::explain`], for a [`NotSent`].
     pub(crate) fn explain_not_sent(&self, why: NotSent) -> NotSent {
+        if why == NotSent::TimedOut {
+            return self.join_state.why_outside().unwrap_or(why);
+        }
         let no_holder = matches!(why, NotSent::NoHolder { .. });
         let reason = no_holder.then(|| self.why_not_joined()).flatten();
         reason.map_or(why, |reason| NotSent::NotJoined(Box::new(reason)))

@@ -15,7 +15,7 @@ use super::Api;
 /// What the node says of itself in its hello.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Standing {
-    /// Whether it has seeds and sees no other node, so that a publish would reach only its own programs.
+    /// Whether it has seeds and sees no other node, so that a publish would fail or reach only its own programs.
     pub(crate) is_cut_off: bool,
     /// Whether it sees no majority of the electors, so that locks and kept messages would fail.
     pub(crate) is_in_minority: bool,
@@ -57,7 +57,16 @@ impl Api {
             });
             loop {
                 // Only an event that can change the answer leads to another look at the members.
-                match events.next().await {
+                let event = if is_cut_off {
+                    // No event says that a seed has turned out to be this node.
+                    let Ok(event) = timeout(ASK_AGAIN_AFTER, events.next()).await else {
+                        break;
+                    };
+                    event
+                } else {
+                    events.next().await
+                };
+                match event {
                     Some(MeshEvent::Joined(_) | MeshEvent::Restarted(_)) if is_cut_off => break,
                     Some(MeshEvent::Left(_) | MeshEvent::Down(_)) if !is_cut_off => break,
                     Some(MeshEvent::Lagged(_) | MeshEvent::Renewed(_)) => break,

@@ -29,7 +29,7 @@ pub(super) struct Machine {
 
 pub(super) fn alone(survey: &Survey) -> Vec<Finding> {
     let problem = "This node reaches no other node.";
-    let remedy = "Check whether its seeds run, and whether UDP passes between the machines.";
+    let remedy = "Check whether its seeds run, and whether UDP passes between the machines. A machine that runs alone needs no seeds.";
     let finding = || Finding::critical("alone", problem.to_owned(), remedy);
     Vec::from_iter(survey.machine.is_alone.then(finding))
 }

@@ -208,6 +208,9 @@ impl Channel {
             start_holder_soon(&self.shared, &outbox.role);
         }
         check_holders(&self.shared, outbox).map_err(not_sent)?;
+        if self.shared.join_state.holds_back(&outbox.role.name) {
+            return Err(TrySendError::NotReady { payload });
+        }
         let room = outbox.try_reserve(payload.len() + key.len());
         let Some(room) = room.filter(|_| outbox.line.is_empty()) else {
             return Err(TrySendError::Full {

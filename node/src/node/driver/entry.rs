@@ -1,6 +1,6 @@
 //! Telling publishers whether this node is in the mesh that its seeds lead to.
 //!
-//! A publish succeeds without a subscriber, so on a node outside that mesh it would report a loss as a success.
+//! A publish succeeds without a subscriber and a multicast with a local one, so on a node outside that mesh they would report a loss as a success.
 //! A node that has reached a seed is inside for good, and later partitions are reported to the subscribers.
 //! A node that only others have found is inside while it sees one of them, which may be a command that soon leaves.
 //! Attached processes and guests bring no mesh with them: they are inside when their daemon is, which they read in its vitals.

@@ -192,7 +192,19 @@ fn a_publish_fails_on_a_node_that_has_never_reached_its_seed() {
         sim.meet([&node, &visitor]).await;
         visitor.shutdown().await;
         sim.sleep(secs(10)).await;
-        node.channel("news:1").multicast("").await.unwrap();
+        let own = node.channel("news:1");
+        let sent = tokio::join!(
+            own.multicast(""),
+            own.multicast(vec![0; 70_000]).timeout(secs(3))
+        );
+        for sent in [sent.0, sent.1] {
+            let is_outside = matches!(sent, Err(SendError::NotSent(NotSent::NotJoined(_))));
+            assert!(is_outside, "{sent:?}");
+        }
+        assert!(matches!(
+            own.try_send(""),
+            Err(TrySendError::NotReady { .. })
+        ));
 
         let began = sim.now();
         for published in publish_each_kind(&node).await {
@@ -233,6 +245,25 @@ fn a_publish_waits_for_a_seed_that_comes_later() {
         seed.shutdown().await;
         sim.sleep(secs(10)).await;
         assert_eq!(publish_each_kind(&node).await, [Ok(0), Ok(0), Ok(0), Ok(0)]);
+    });
+}
+
+#[test]
+fn a_multicast_to_a_local_holder_waits_for_a_seed_that_comes_later() {
+    Check::new().seeds(0..2).run(|sim| async move {
+        let seed = sim.start(1).await.remove(0);
+        let _far = seed.subscribe("news").await.unwrap();
+        let builder = sim.builder();
+        let outage = sim.isolate(0);
+        let node = builder.start().await.unwrap();
+        let _own = node.subscribe("news").await.unwrap();
+        let comes_later = async {
+            sim.sleep(secs(10)).await;
+            sim.mend(outage);
+        };
+        let news = node.channel("news");
+        let (sent, ()) = tokio::join!(news.multicast(""), comes_later);
+        assert_eq!(sent.unwrap().holders(), 2);
     });
 }
 

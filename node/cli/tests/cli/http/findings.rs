@@ -93,13 +93,14 @@ fn scheduled_jobs_are_no_problem_and_paused_ones_are_named() {
 }
 
 #[test]
-fn a_single_machine_is_healthy_whatever_its_seeds() {
+fn a_single_machine_is_healthy_only_if_it_is_its_own_seed() {
     let place = Place::new();
     let (_socket, nobody) = silent();
     let elector = Served::start(&place, &["--elector", "1/1", "--seed", &nobody]);
-    expect(&elector, &[]);
-    eventually("it is ready", || {
-        elector.get("readyz?restart=true", &[]).status == 200
+    expect(&elector, &["critical alone"]);
+    eventually("it is not ready", || {
+        let check = elector.get("readyz", &[]);
+        check.status == 503 && check.body.contains("has not found the mesh")
     });
 
     let lost = Served::start(&place, &["--seed", &nobody]);
@@ -117,11 +118,15 @@ fn a_single_machine_is_healthy_whatever_its_seeds() {
         "127.0.0.1:0",
         "--seed",
         &seed,
+        "--elector",
+        "1/1",
     ]);
     let url = node.event("started")["http"].as_str().unwrap().to_owned();
     let single = Served { node, url };
     expect(&single, &[]);
-    assert_eq!(single.get("readyz", &[]).status, 200);
+    eventually("it is ready", || {
+        single.get("readyz?restart=true", &[]).status == 200
+    });
 }
 
 #[test]
