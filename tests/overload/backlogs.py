@@ -67,7 +67,7 @@ async def kept_groups(mesh: Mesh) -> str:
             accepted.update(stored)
             if len(stored) < BATCH:
                 check_refusal(answer if was_full and not stored else replace(answer, seconds=0))
-                has_refused |= answer.status == 200
+                has_refused |= answer.status == 424
             if has_refused and numbers.stop > overload * len(accepted):
                 return
 

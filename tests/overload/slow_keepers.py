@@ -76,9 +76,7 @@ class Store:
         for first in range(0, count, BATCH):
             messages = [{"payload": "x", "group": str(n)} for n in range(first, first + BATCH)]
             path = f"/v1/roles/{role}/messages/batch?keep=1d"
-            answer = check_status(await http.post(path, {"messages": messages}), 200)
-            if b"urn:rolecast" in answer.body:
-                raise Failure(f"a batch is refused: {answer.body[-300:]!r}")
+            check_status(await http.post(path, {"messages": messages}), 200)
 
     async def send(self) -> None:
         http = Http(self.gateway)

@@ -1,6 +1,7 @@
 //! The resources that do in one call what others do for one message or job.
 //!
 //! A batch is checked as a whole before anything is done. After that, each of its items has a result of its own.
+//! A failed item makes the response an error that carries all results, except in frames, where the client makes that error.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -9,6 +10,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_util::future::{join_all, maybe_done};
 use hyper::header::CONTENT_TYPE;
+use hyper::{Response, StatusCode};
 use rolecast::internal::{Charge, KeepOptions, MessageIdExt as _, MulticastExt as _, Spelling};
 use rolecast::{Channel, Headers, MessageId, Receipt, RoleName, SendError, Unknown};
 use schemars::JsonSchema;
@@ -23,7 +25,7 @@ use super::sending::{Deadlines, Multicasting};
 use super::{Api, ApiResult, Call, unsorted_object};
 use crate::describe::sending::{SentToAll, SentToKeepers};
 use crate::frames::batch::{self, BATCH};
-use crate::http::body::{self, BODY_BYTES_MAX};
+use crate::http::body::{self, BODY_BYTES_MAX, Body};
 use crate::http::budget::MemoryBudget;
 use crate::http::given_headers::GivenHeaders;
 use crate::http::problem::{Problem, ProblemObject};
@@ -158,6 +160,36 @@ pub(super) struct EndResults {
     results: Vec<Option<ProblemObject>>,
 }
 
+/// The error of a batch in which items have failed.
+#[derive(Serialize)]
+struct FailedBatch<'a, T> {
+    #[serde(flatten)]
+    problem: ProblemObject,
+    #[serde(flatten)]
+    results: &'a T,
+}
+
+/// The results of a batch.
+trait Results: Serialize {
+    /// The error of each item; `None` for a success.
+    fn failures(&self) -> impl Iterator<Item = Option<&ProblemObject>>;
+}
+
+impl Results for SendResults {
+    fn failures(&self) -> impl Iterator<Item = Option<&ProblemObject>> {
+        self.results.iter().map(|result| match result {
+            SendResult::Failed(problem) => Some(&**problem),
+            SendResult::Stored(_) | SendResult::Sent(_) | SendResult::Run(_) => None,
+        })
+    }
+}
+
+impl Results for EndResults {
+    fn failures(&self) -> impl Iterator<Item = Option<&ProblemObject>> {
+        self.results.iter().map(Option::as_ref)
+    }
+}
+
 /// A message of a batch that was checked.
 struct Checked {
     payload: Bytes,
@@ -203,7 +235,7 @@ impl Api {
             }
             results
         };
-        Ok(unsorted_object(&SendResults { results }))
+        Ok(respond(&SendResults { results }, call.exchange.is_some()))
     }
 
     async fn keep_all(
@@ -274,7 +306,7 @@ impl Api {
             self.end_attempt(client, job, outcome).await
         };
         let ended = join_all(ends.into_iter().map(end)).await;
-        Ok(unsorted_object(&EndResults::of(ended)))
+        Ok(respond(&EndResults::of(ended), call.exchange.is_some()))
     }
 
     pub(super) async fn reply_many(&self, call: Call<'_>) -> ApiResult {
@@ -290,7 +322,7 @@ impl Api {
             requests.reply(request, payload, headers).await
         };
         let replied = join_all(replies.into_iter().map(reply)).await;
-        Ok(unsorted_object(&EndResults::of(replied)))
+        Ok(respond(&EndResults::of(replied), call.exchange.is_some()))
     }
 }
 
@@ -326,6 +358,32 @@ impl EndResults {
         let results = problems.map(|problem| Some(problem?.object())).collect();
         EndResults { results }
     }
+}
+
+/// Responds with the results, and with an error status if an item has failed.
+///
+/// The status is one that no proxy or HTTP library retries by itself, because other items may have succeeded.
+fn respond(results: &impl Results, is_in_frames: bool) -> Response<Body> {
+    let mut failures = results.failures().flatten();
+    let Some(first) = failures.next().filter(|_| !is_in_frames) else {
+        return unsorted_object(results);
+    };
+    let count = 1 + failures.count();
+    let detail = format!(
+        "{count} of the batch's items failed, the first because: {}",
+        first.detail
+    );
+    let has_arrived =
+        |failure: Option<&ProblemObject>| failure.is_none_or(|own| own.may_have_arrived);
+    let problem = Problem::new(StatusCode::FAILED_DEPENDENCY, "batch-failed", detail)
+        .may_have_arrived(results.failures().any(has_arrived));
+    let failed = FailedBatch {
+        problem: problem.object(),
+        results,
+    };
+    let mut response = problem.response();
+    *response.body_mut() = unsorted_object(&failed).into_body();
+    response
 }
 
 /// Sends in order, and nothing after a message that has failed.

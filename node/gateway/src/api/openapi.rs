@@ -227,6 +227,9 @@ fn usual_meaning(status: u16) -> &'static str {
         408 => "No part of the body came for 30 s",
         413 => "The body exceeds the size limit of a message",
         415 => "The request has a `Content-Encoding` other than `identity`",
+        424 => {
+            "Items of the batch have failed (`batch-failed`); the member `results` has one result for each entry"
+        }
         502 => "The receiver refused the message or job, failed, or became unreachable",
         503 => "No receiver is available, a limit is reached, or the node is shutting down",
         504 => "No answer came in time",

@@ -43,9 +43,9 @@ pub(crate) struct ProblemObject {
     /// The HTTP status.
     status: u16,
     /// What exactly went wrong.
-    detail: String,
+    pub(crate) detail: String,
     /// If false, nothing reached a program, and trying again is safe.
-    may_have_arrived: bool,
+    pub(crate) may_have_arrived: bool,
     #[serde(flatten)]
     job: JobDetails,
 }

@@ -8,8 +8,16 @@ use crate::place::Place;
 
 #[track_caller]
 fn results(served: &Served, path: &str, batch: &Value) -> Vec<Value> {
-    let answer: Value = serde_json::from_str(&served.post(path, &batch.to_string())).unwrap();
-    answer["results"].as_array().unwrap().clone()
+    let response = served.get(path, &["-d", &batch.to_string()]);
+    let answer: Value = serde_json::from_str(&response.body).unwrap();
+    let results = answer["results"].as_array().unwrap().clone();
+    let has_failed = |result: &Value| result["status"].is_u64();
+    if results.iter().any(has_failed) {
+        response.is_problem(424, "batch-failed", !results.iter().all(has_failed));
+    } else {
+        assert_eq!(response.status, 200, "{response:?}");
+    }
+    results
 }
 
 #[test]

@@ -158,7 +158,9 @@ impl Guarded {
 
     #[track_caller]
     fn assert_item_refused(&self, line: &str, batch: &str) {
-        let answer = self.json("shop", line, &["-d", batch]);
+        let got = self.call("shop", line, &["-d", batch]);
+        got.is_problem(424, "batch-failed", false);
+        let answer: Value = serde_json::from_str(&got.body).unwrap();
         assert_eq!(answer["results"][0]["status"], 403, "{answer}");
     }
 }

@@ -307,6 +307,7 @@ fn end_many() -> Route {
         .at_stake(Stake::Outcome)
         .json::<JobEnds>("At most 10,000 jobs, and 16 MiB")
         .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
+        .fails(&[424])
 }
 
 fn work() -> Route {

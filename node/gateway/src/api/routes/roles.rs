@@ -294,6 +294,7 @@ fn send_many() -> Route {
         .takes(PLACE)
         .json::<OutgoingMessages>("At most 10,000 messages, and 16 MiB")
         .answers(Success::new(200, "One result for each entry of the batch").json::<SendResults>())
+        .fails(&[424])
 }
 
 fn reply_many() -> Route {
@@ -304,6 +305,7 @@ fn reply_many() -> Route {
     .access(Need::InHandler, Scope::Instance)
     .json::<Replies>("At most 10,000 replies, and 16 MiB")
     .answers(Success::new(200, "One result for each entry of the batch").json::<EndResults>())
+    .fails(&[424])
 }
 
 fn switch() -> Route {
