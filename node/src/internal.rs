@@ -127,6 +127,8 @@ export! {
         fn trust(self: &Self) -> Trust;
         /// Why the node has refused to reload its secret, certificate or credential files, if it has.
         fn trust_refusal(self: &Self) -> Option<String>;
+        /// Publishes the URLs at which the node serves HTTP.
+        fn set_http_urls(self: &Self, urls: Vec<String>);
         /// Publishes when the node's HTTPS certificates expire.
         fn set_https_chain<'a>(self: &Self, chain: impl IntoIterator<Item = &'a [u8]>);
         /// Issues a visitor token within the rights of `asker`, another node in this process.

@@ -27,6 +27,8 @@ pub struct Vitals {
     pub https_warning_unix_s: Option<u64>,
     /// Whether it has never reached its seeds, so that its attached processes and guests have not joined the mesh either.
     pub is_outside: bool,
+    /// The URLs at which it serves HTTP.
+    pub http_urls: Vec<String>,
 }
 
 /// Tells lasting packet loss on one link from a burst, and from the odd lost packet of an idle link.

@@ -89,6 +89,7 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
         .settings(Part::visitor("electors", deletes), output)?;
     let seeds = settings.seeds.clone();
     let mesh_name = settings.mesh_name();
+    let url_check = settings.url_check.clone();
     let on_interrupt = if args.watch {
         OnInterrupt::Done
     } else {
@@ -96,6 +97,7 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
     };
     with_node(settings, on_interrupt, output, async |node, _| {
         let view = find(node, &seeds, mesh.wait).await?;
+        url_check.run(node).await?;
         match &args.action {
             Some(Action::Resize { args, .. }) => return resize::run(args, node, output).await,
             Some(Action::Recover { args, .. }) => {

@@ -79,6 +79,8 @@ pub struct MemberInfo {
     pub version: Option<String>,
     /// When its certificate or its CA expires, if it has certificate files.
     pub certificate_expires: Option<SystemTime>,
+    /// The URLs at which it serves the HTTP API, as seen from its own machine.
+    pub http_urls: Vec<String>,
     /// When the certificate expires with which it serves HTTPS, if it does.
     pub https_expires: Option<SystemTime>,
     /// From when its certificate or its CA should have been renewed: a week before the expiry, or in the last quarter of a shorter life.
@@ -134,6 +136,20 @@ pub enum LinkState {
     Down,
 }
 
+impl Node {
+    /// Tells the mesh at which URLs this node serves HTTP.
+    pub(crate) fn set_http_urls(&self, urls: Vec<String>) {
+        self.change_vitals(|vitals| vitals.http_urls = urls);
+    }
+
+    pub(super) fn change_vitals(&self, change: impl FnOnce(&mut Vitals) + Send + 'static) {
+        // A closed node tells nothing.
+        let _ = self
+            .shared()
+            .submit(Command::ChangeVitals(Box::new(change)));
+    }
+}
+
 impl MemberInfo {
     pub(crate) fn new(member: Member, link: LinkState) -> Self {
         let mut record = member.record;
@@ -154,6 +170,7 @@ impl MemberInfo {
             profile,
             loses_packets_to: vitals.lossy,
             short_of_memory: vitals.short_of_memory,
+            http_urls: vitals.http_urls,
             link_addr: None,
             unreachable: record.unreachable.iter().copied().collect(),
             takes_service: record.roles.contains_key(&service),

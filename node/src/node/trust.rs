@@ -109,10 +109,9 @@ impl Node {
         let chain = Vec::from_iter(chain.into_iter().map(Into::into));
         let unix_s = chain.iter().filter_map(expiry_of).min();
         let warning_unix_s = chain.iter().filter_map(expiry_warning_of).min();
-        // A closed node tells nothing.
-        let _ = self.shared().submit(Command::HttpsExpires {
-            unix_s,
-            warning_unix_s,
+        self.change_vitals(move |vitals| {
+            vitals.https_expires_unix_s = unix_s;
+            vitals.https_warning_unix_s = warning_unix_s;
         });
     }
 

@@ -7,8 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
-use rolecast::internal::NodeExt as _;
-use rolecast::{MemberInfo, Node, NodeBuilder, NodeId};
+use rolecast::{Node, NodeBuilder, NodeId};
 use rolecast_gateway::findings::Examiner;
 use rolecast_gateway::{AskDaemon, ClientSocket, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, HttpPlaces, Request};
@@ -22,6 +21,7 @@ use tokio::task::JoinHandle;
 
 use crate::host::reload::{KeyFiles, show_applied};
 use crate::mesh::doctor::report_of;
+use crate::settings::client_url;
 use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::ElectorNumber;
 use crate::terminal::failure::Failure;
@@ -70,12 +70,7 @@ pub(crate) async fn start(
         refusal_log(sender.clone()),
         key_files.http.control,
     );
-    let urls = gateway
-        .url()
-        .into_iter()
-        .chain(key_files.http.public_url.clone());
     let hooks = Arc::new(NodeParts {
-        urls: urls.collect(),
         runtime: Handle::current(),
         config,
         key_files,
@@ -95,8 +90,6 @@ pub(crate) async fn start(
 
 /// The parts of the node that its daemon needs.
 struct NodeParts {
-    /// Where the node serves HTTP.
-    urls: Vec<String>,
     /// A reload reads its files on a thread outside the runtime.
     runtime: Handle,
     config: DaemonConfig,
@@ -145,21 +138,7 @@ impl Hooks for NodeParts {
     }
 
     fn http_places(&self) -> BoxFuture<'_, HttpPlaces> {
-        Box::pin(async {
-            let members = self.node.members_with(|_, _| false).await;
-            let own_ip = self.node.addr().ip();
-            // On this machine, only the port tells one mesh from another.
-            let is_elsewhere = |member: &MemberInfo| {
-                let ip = member.addr.ip();
-                member.daemon.is_none() && ip != own_ip && !ip.is_loopback()
-            };
-            let others = members.into_iter().filter(is_elsewhere);
-            let names = others.flat_map(|member| [member.addr.ip().to_string(), member.host]);
-            HttpPlaces {
-                urls: self.urls.clone(),
-                machines: names.filter(|name| !name.is_empty()).collect(),
-            }
-        })
+        Box::pin(client_url::places_of(&self.node))
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
+use rolecast::internal::NodeExt as _;
 use rolecast::{Filter, Inbox, MeshEvent, MeshEvents, Node, RoleName};
 use rolecast_gateway::describe::role_names;
 use rolecast_gateway::findings::StartCheck;
@@ -193,6 +194,11 @@ pub(crate) fn run_plan(
             Some(settings) => open(settings).await?,
             None => Gateway::default(),
         };
+        let urls = gateway
+            .url()
+            .into_iter()
+            .chain(http_options.public_url.clone());
+        node.set_http_urls(urls.collect());
         if !banner.other_seeds(node).is_empty() {
             gateway.report_being_alone();
         }

@@ -48,8 +48,10 @@ pub(crate) fn visit_named(
 ) -> Result<(), Failure> {
     let settings = options.settings(part, output)?;
     let mesh = settings.mesh_name();
+    let url_check = settings.url_check.clone();
     session::visit(settings, output, async |node, seeds| {
         find_keepers(node, seeds, wait).await?;
+        url_check.run(node).await?;
         work(node, &mesh).await
     })
 }

@@ -234,8 +234,10 @@ fn revoke(
         .settings(Part::visitor("credential", !is_dry_run), output)?;
     let trust = settings.trust.clone();
     let mesh_name = settings.mesh_name();
+    let url_check = settings.url_check.clone();
     visit(settings, output, async |node, seeds| {
         let members = find_mesh(&mut View::of(node), seeds, mesh.wait).await?;
+        url_check.run(node).await?;
         if let Some(secret) =
             secret.filter(|id| !members.iter().any(|member| member.secrets.contains(id)))
         {

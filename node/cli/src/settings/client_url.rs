@@ -2,15 +2,20 @@
 //!
 //! The command sends nothing to that URL. It asks its daemon where its own mesh is, and compares.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
+use rolecast::Node;
+use rolecast::internal::NodeExt as _;
 use rolecast_host::control::{self, HttpPlaces};
 use tokio::net::lookup_host;
 use tokio::runtime::Builder;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::settings::node_options::SEED_VARIABLE;
 use crate::settings::url::parse_url;
 use crate::terminal::failure::Failure;
 use crate::terminal::human;
@@ -23,7 +28,7 @@ const COMPARED_WITHIN: Duration = Duration::from_secs(3);
 const COMPARED_BEFORE_DELETING_WITHIN: Duration = Duration::from_secs(30);
 
 /// The host and the port of a URL.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Authority {
     host: String,
     port: u16,
@@ -45,18 +50,80 @@ pub(crate) fn refuse_if_elsewhere(socket: &Path) -> Result<(), Failure> {
     let other = other_mesh(socket, COMPARED_BEFORE_DELETING_WITHIN);
     match other.map_err(|why| Failure::failed(human::text(&why)))? {
         None => Ok(()),
-        Some(place) => Err(Failure::usage(format!(
-            "{URL_VARIABLE} points to {place}, but this command would delete in the mesh of the daemon at {}, so it has done nothing: name the mesh with --seed and --secret-file, or unset {URL_VARIABLE}",
-            socket.display()
-        ))),
+        Some(place) => Err(refusal(
+            &place,
+            &format!("the daemon at {}", socket.display()),
+        )),
     }
+}
+
+/// The variable's URLs, which a command compares with its mesh once it has joined, before it deletes anything.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UrlCheck(Vec<Authority>);
+
+impl UrlCheck {
+    pub(crate) fn of_environment() -> Self {
+        let urls = std::env::var(URL_VARIABLE).unwrap_or_default();
+        UrlCheck(urls.split(',').filter_map(Authority::parse).collect())
+    }
+
+    /// Fails unless there is no URL, or one that leads into the mesh of this node.
+    pub(crate) async fn run(&self, node: &Node) -> Result<(), Failure> {
+        let Some(first) = self.0.first() else {
+            return Ok(());
+        };
+        let places = places_of(node).await;
+        let is_among = timeout(
+            COMPARED_BEFORE_DELETING_WITHIN,
+            is_any_among(&self.0, &places),
+        );
+        if is_among.await == Ok(true) {
+            Ok(())
+        } else {
+            Err(refusal(&first.to_string(), SEED_VARIABLE))
+        }
+    }
+}
+
+fn refusal(place: &str, mesh: &str) -> Failure {
+    Failure::usage(format!(
+        "{URL_VARIABLE} points to {place}, but this command would delete in the mesh of {mesh}, so it has done nothing: name the mesh with --seed and --secret-file, or unset {URL_VARIABLE}"
+    ))
+}
+
+/// Where a program on this machine reaches the mesh of this node over HTTP.
+pub(crate) async fn places_of(node: &Node) -> HttpPlaces {
+    let mut places = HttpPlaces {
+        urls: Vec::new(),
+        machines: BTreeSet::new(),
+    };
+    for member in node.members_with(|_, _| false).await {
+        let ip = member.addr.ip();
+        // On this machine, only the port tells one mesh from another.
+        let is_here = is_local(ip);
+        if !is_here && member.daemon.is_none() {
+            let names = [ip.to_string(), member.host].into_iter();
+            places
+                .machines
+                .extend(names.filter(|name| !name.is_empty()));
+        }
+        let is_usable =
+            |url: &String| is_here || Authority::parse(url).is_some_and(|url| url.is_public());
+        places
+            .urls
+            .extend(member.http_urls.into_iter().filter(is_usable));
+    }
+    places
+}
+
+fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Where the variable points, if that is not known to be in the daemon's mesh. Fails if the daemon does not answer.
 fn other_mesh(socket: &Path, within: Duration) -> Result<Option<String>, String> {
-    let urls = std::env::var(URL_VARIABLE).unwrap_or_default();
-    let wanted = Vec::from_iter(urls.split(',').filter_map(Authority::parse));
-    let Some(Authority { host, port }) = wanted.first() else {
+    let UrlCheck(wanted) = UrlCheck::of_environment();
+    let Some(first) = wanted.first() else {
         return Ok(None);
     };
     let runtime = Builder::new_current_thread().enable_all().build();
@@ -70,7 +137,7 @@ fn other_mesh(socket: &Path, within: Duration) -> Result<Option<String>, String>
         Ok(timeout_at(deadline, is_any_among(&wanted, &places)).await == Ok(true))
     });
     runtime.shutdown_background();
-    is_among.map(|is_among| (!is_among).then(|| format!("port {port} of {}", human::text(host))))
+    is_among.map(|is_among| (!is_among).then(|| first.to_string()))
 }
 
 async fn is_any_among(wanted: &[Authority], places: &HttpPlaces) -> bool {
@@ -105,11 +172,21 @@ impl Authority {
         (!host.is_empty()).then_some(Authority { host, port })
     }
 
+    /// Whether it is a name that means the same on every machine.
+    fn is_public(&self) -> bool {
+        self.host != "localhost" && self.host.parse::<IpAddr>().is_err()
+    }
+
     /// Whether a listener of this machine that is bound to this host gets the connections to an address.
     fn listens_at(&self, ip: IpAddr) -> bool {
-        let is_local = || UdpSocket::bind((ip, 0)).is_ok();
         let bound = self.host.parse::<IpAddr>();
-        bound.is_ok_and(|bound| bound == ip || bound.is_unspecified() && is_local())
+        bound.is_ok_and(|bound| bound == ip || bound.is_unspecified() && is_local(ip))
+    }
+}
+
+impl fmt::Display for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "port {} of {}", self.port, human::text(&self.host))
     }
 }
 

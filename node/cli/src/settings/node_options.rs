@@ -9,7 +9,7 @@ use rolecast::{Limits, Node, NodeBuilder, Profile, StartError};
 use rolecast_host::{Mesh, find_socket};
 use serde::Deserialize;
 
-use crate::settings::client_url::{self, URL_VARIABLE};
+use crate::settings::client_url::{self, URL_VARIABLE, UrlCheck};
 use crate::settings::config_file::ConfigFile;
 use crate::settings::daemon_config::DaemonConfig;
 use crate::settings::elector_number::ElectorNumber;
@@ -133,6 +133,8 @@ pub(crate) struct Settings {
     /// How it serves HTTP, as the configuration file says.
     pub(crate) http: HttpOptions,
     profile: MeshProfile,
+    /// What a command that deletes has to check once it has joined.
+    pub(crate) url_check: UrlCheck,
     /// Whether the configuration file describes a daemon.
     has_socket: bool,
 }
@@ -179,7 +181,12 @@ impl NodeOptions {
             None => ConfigFile::default(),
         };
         let Some(socket) = self.daemon_socket(&file, part) else {
-            return self.settings_with(file, part, |name| std::env::var(name).ok(), output);
+            let mut settings =
+                self.settings_with(file, part, |name| std::env::var(name).ok(), output)?;
+            if matches!(part, Part::Deleter(_)) && !self.names_mesh() {
+                settings.url_check = UrlCheck::of_environment();
+            }
+            return Ok(settings);
         };
         if self.config.is_none() {
             match part {
@@ -324,6 +331,7 @@ impl NodeOptions {
             store,
             http,
             profile,
+            url_check: UrlCheck::default(),
             has_socket,
         })
     }
@@ -587,7 +595,7 @@ fn start_failure(error: &StartError) -> Failure {
 const ANY_PORT: &str = "0.0.0.0:0";
 
 /// The environment variable with the seeds, commas between them.
-const SEED_VARIABLE: &str = "ROLECAST_SEED";
+pub(crate) const SEED_VARIABLE: &str = "ROLECAST_SEED";
 
 #[cfg(test)]
 mod tests {

@@ -141,6 +141,11 @@ fn nothing_is_deleted_while_the_url_names_another_mesh() {
     machine.shell("rolecast send orders x --keep 1h");
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let other = format!("http://{}", other.local_addr().unwrap());
+    let seed = machine.addr.to_string();
+    let by_seed = [
+        ("ROLECAST_SEED", seed.as_str()),
+        ("ROLECAST_SECRET_FILE", "mesh.secret"),
+    ];
     for line in [
         "kept purge orders",
         "kept forget orders billing",
@@ -152,10 +157,17 @@ fn nothing_is_deleted_while_the_url_names_another_mesh() {
         "electors resize 1",
         "electors recover --yes",
     ] {
-        let mut command = machine.command(&Vec::from_iter(line.split(' ')));
-        command.env("ROLECAST_URL", &other);
-        run(command, "").assert_error(2, &["ROLECAST_URL points to", "has done nothing"]);
+        for variables in [&[][..], &by_seed] {
+            let mut command = machine.command(&Vec::from_iter(line.split(' ')));
+            command
+                .env("ROLECAST_URL", &other)
+                .envs(variables.iter().copied());
+            run(command, "").assert_error(2, &["ROLECAST_URL points to", "has done nothing"]);
+        }
     }
+    let mut command = machine.command(&["kept", "purge", "mail"]);
+    command.env("ROLECAST_URL", &machine.page).envs(by_seed);
+    assert_eq!(run(command, "").stdout, "purged 0 messages of mail\n");
     let purge = |url: &str, flags: &str| {
         let line = format!("export ROLECAST_URL={url}; rolecast kept purge orders {flags}");
         machine.shell(&line).stdout

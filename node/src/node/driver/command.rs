@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{
-    Confirmations, Description, Epoch, NodeId, RecordError, Revocation, RoleName,
+    Confirmations, Description, Epoch, NodeId, RecordError, Revocation, RoleName, Vitals,
 };
 use rolecast_protocol::{
     CallId, CallKind, CallOptions, Filter, InboxId, LastTaken, Payload, Refusal, Renewal, ReplyTo,
@@ -154,11 +154,8 @@ pub(crate) enum Command {
     Direct { role: RoleName, is_added: bool },
     /// This node's certificate or its CAs may have been replaced.
     TrustChanged,
-    /// Publish when the certificate for HTTPS expires.
-    HttpsExpires {
-        unix_s: Option<u64>,
-        warning_unix_s: Option<u64>,
-    },
+    /// Change what the node tells operators.
+    ChangeVitals(Box<dyn FnOnce(&mut Vitals) + Send>),
     /// Revoke a credential, and report what has been confirmed so far; `None` if there is no room.
     Revoke {
         entry: Revocation,
@@ -328,15 +325,7 @@ impl Driver {
             Command::ProcessEnded { node } => self.engine.declare_ended(self.now, node),
             Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
             Command::TrustChanged => self.on_trust_changed(),
-            Command::HttpsExpires {
-                unix_s,
-                warning_unix_s,
-            } => {
-                self.change_vitals(|vitals| {
-                    vitals.https_expires_unix_s = unix_s;
-                    vitals.https_warning_unix_s = warning_unix_s;
-                });
-            }
+            Command::ChangeVitals(change) => self.change_vitals(change),
             Command::Revoke { entry, done } => {
                 self.revocations();
                 drop(done.send(self.engine.revoke(self.now, &entry)));
