@@ -50,7 +50,8 @@ pub use record::place::{Place, Placed};
 pub use record::vitals::{LossHistory, Vitals};
 pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
-    Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
+    Readiness, Record, RecordError, Registration, RoleName, RoleNameError, Service,
+    UNREACHABLE_MAX,
 };
 pub use simulation::schedule::{Due, Schedule};
 pub use time::{Profile, Time};

@@ -197,6 +197,17 @@ impl fmt::Debug for RoleName {
 )]
 pub struct Registration(pub u64);
 
+/// Which calls to a role should go to one of its holders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Readiness {
+    /// Its program is not ready, so other holders are preferred.
+    Unready,
+    /// It takes its share of the calls.
+    Ready,
+    /// It only watches, for its whole registration: it is asked no request, and gets a message to one holder only if all holders watch.
+    Watching,
+}
+
 /// A node's service, and its instance number there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
@@ -240,8 +251,8 @@ pub struct Record {
     pub is_watching: bool,
     /// The mesh secrets that the node trusts, the signing one first; empty if it has certificates, or is simulated.
     pub secrets: Vec<SecretId>,
-    /// The roles whose programs are not ready, so that calls should go to other holders.
-    pub unready: BTreeSet<RoleName>,
+    /// The roles that are not [`Readiness::Ready`], so that calls should go to other holders.
+    pub unready: BTreeMap<RoleName, Readiness>,
     /// What the node tells operators. A simulated node tells nothing.
     pub vitals: Option<Box<Vitals>>,
 }
@@ -277,7 +288,7 @@ impl Record {
             inherited: BTreeMap::new(),
             is_watching: false,
             secrets: Vec::new(),
-            unready: BTreeSet::new(),
+            unready: BTreeMap::new(),
             vitals: None,
         }
     }
@@ -314,12 +325,34 @@ impl Record {
         if self.unready.is_empty() {
             return true;
         }
-        let is_ready = |held: &RoleName| !self.unready.contains(held);
+        let is_ready = |held: &RoleName| self.readiness(held) != Readiness::Unready;
         if role.is_pattern() {
             (self.roles.keys()).any(|held| role.matches(held) && is_ready(held))
         } else {
             is_ready(&role.base())
         }
+    }
+
+    /// Whether the node only watches a role that it holds. For a pattern, it has to watch every role that matches.
+    #[must_use]
+    #[inline]
+    pub fn watches(&self, role: &RoleName) -> bool {
+        if self.unready.is_empty() {
+            return false;
+        }
+        let watches = |held: &RoleName| self.readiness(held) == Readiness::Watching;
+        if role.is_pattern() {
+            self.roles
+                .keys()
+                .filter(|held| role.matches(held))
+                .all(watches)
+        } else {
+            watches(&role.base())
+        }
+    }
+
+    pub(crate) fn readiness(&self, name: &RoleName) -> Readiness {
+        self.unready.get(name).copied().unwrap_or(Readiness::Ready)
     }
 
     /// Checks every limit.
@@ -492,7 +525,9 @@ mod tests {
                 (roles, replays, placed, unreachable),
             )| Record {
                 secrets: vec![SecretId([7; 4])],
-                unready: (roles.keys().filter(|role| !role.is_pattern()).cloned()).collect(),
+                unready: (roles.keys().filter(|role| !role.is_pattern()))
+                    .map(|role| (role.clone(), Readiness::Unready))
+                    .collect(),
                 inherited: roles.clone(),
                 vitals: (version % 3 == 0).then(Box::default),
                 is_watching: version % 5 == 0,

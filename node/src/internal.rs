@@ -34,9 +34,9 @@ use crate::{
     Anycast, Bytes, Inbox, InboxItem, Job, JobError, JobInfo, JobResult, KeptError, KeptInfo,
     KeptMulticast, KeptSubmit, LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId,
     Multicast, MulticastStream, Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError,
-    Purge, Queue, QueueInfo, Receipt, RegisterError, ReplyError, Request, RequestAll, RoleName,
-    Schedule, ScheduleInfo, SendError, SetSchedule, StartError, Submit, Subscribe, Unknown,
-    VisitorToken, VisitorTokenError, Worker,
+    Purge, Queue, QueueInfo, Receipt, Register, RegisterError, ReplyError, Request, RequestAll,
+    RoleName, Schedule, ScheduleInfo, SendError, SetSchedule, StartError, Submit, Subscribe,
+    Unknown, VisitorToken, VisitorTokenError, Worker,
 };
 
 /// Declares extension traits, and implements each method by calling the type's own method of the same name.
@@ -185,6 +185,11 @@ export! {
 
 // Receiving messages and holding locks for another process.
 export! {
+    trait RegisterExt for Register<'_> {
+        /// Leaves the role's requests to its other holders.
+        fn watching(self: Self) -> Self;
+    }
+
     trait InboxExt for Inbox {
         /// Polls for the next item, without yielding to the runtime while there is one.
         fn poll_relayed(self: &mut Self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>>;

@@ -5,7 +5,7 @@ pub(crate) mod scope;
 
 use std::collections::BTreeMap;
 
-use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Time};
+use rolecast_membership::{Epoch, Membership, NodeId, Readiness, Registration, RoleName, Time};
 
 use crate::api::error::TakeUpError;
 use crate::api::filter_index::FilterIndex;
@@ -112,11 +112,14 @@ impl Group {
         role: &RoleName,
         replay: u32,
         filter: Filter,
+        readiness: Readiness,
     ) -> Result<OwnRole, TakeUpError> {
         if self.roles.contains_key(role) {
             return Err(TakeUpError::Held);
         }
-        let registration = self.membership.take_up(now, role.clone(), replay)?;
+        let registration = self
+            .membership
+            .take_up_as(now, role.clone(), replay, readiness)?;
         self.fans_out |= role.is_pattern() || !filter.is_empty();
         let inbox = self.add_inbox(now, role, filter, InboxKind::Exclusive);
         let own = OwnRole {
@@ -142,7 +145,7 @@ impl Group {
             };
             (self.add_inbox(now, role, filter, kind), self.roles[role])
         } else {
-            let mut own = self.register(now, role, 0, filter)?;
+            let mut own = self.register(now, role, 0, filter, Readiness::Ready)?;
             let first = self.inboxes.get_mut(&own.inbox);
             first.expect("`register` has added the inbox").kind = InboxKind::Subscription {
                 predates_fan_out: !self.fans_out,
@@ -331,6 +334,20 @@ impl Group {
         } else {
             (self.membership.member(node)).is_some_and(|member| member.record.is_ready(role))
         }
+    }
+
+    /// Whether a holder, which may be this node, only watches a role.
+    #[inline]
+    pub(crate) fn watches(&self, node: NodeId, role: &RoleName) -> bool {
+        self.record_of(node)
+            .is_some_and(|record| record.watches(role))
+    }
+
+    /// The holders of a role that take requests.
+    pub(crate) fn callable(&self, role: &RoleName) -> Vec<Holder> {
+        let mut holders = self.holders_of(role);
+        holders.retain(|holder| !self.watches(holder.node, role));
+        holders
     }
 
     /// The epoch in which another node is a member.

@@ -182,7 +182,11 @@ mod tests {
         let held = HeldRole {
             registration: Registration(at),
             replay: u32::from(at.is_multiple_of(3)),
-            is_ready: !at.is_multiple_of(5) || name.is_pattern(),
+            readiness: if !at.is_multiple_of(5) || name.is_pattern() {
+                crate::Readiness::Ready
+            } else {
+                crate::Readiness::Unready
+            },
         };
         let mut states = stored.record().states_without(&name);
         if !stored.record().roles.contains_key(&name) {

@@ -13,8 +13,8 @@ use crate::record::difference::{Changed, ChangedRoles, HeldRole, RoleState};
 use crate::wire::entry::Stamp;
 use crate::wire::frame::Frame;
 use crate::{
-    Event, May, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
-    SecretId, Service, Time, UNREACHABLE_MAX, Vitals,
+    Event, May, Membership, NodeId, Output, ROLES_MAX, Readiness, Record, RecordError,
+    Registration, RoleName, SecretId, Service, Time, UNREACHABLE_MAX, Vitals,
 };
 
 /// A node's location, service and labels.
@@ -88,6 +88,20 @@ impl Membership {
         role: RoleName,
         replay: u32,
     ) -> Result<Registration, RecordError> {
+        self.take_up_as(now, role, replay, Readiness::Ready)
+    }
+
+    /// Like [`Membership::take_up`], with the readiness that the registration has from its start.
+    ///
+    /// # Errors
+    /// [`RecordError`] if the record would pass a limit.
+    pub fn take_up_as(
+        &mut self,
+        now: Time,
+        role: RoleName,
+        replay: u32,
+        readiness: Readiness,
+    ) -> Result<Registration, RecordError> {
         let own = self.registry.own();
         if let Some(registration) = own.roles.get(&role) {
             return Ok(*registration);
@@ -100,10 +114,16 @@ impl Membership {
             return Err(RecordError::TooManyRoles { roles });
         }
         let registration = Registration(own.version + 1);
+        // The subscriber of a pattern gets no calls anyway, and a record lists only roles as unready.
+        let readiness = if role.is_pattern() {
+            Readiness::Ready
+        } else {
+            readiness
+        };
         let held = Some(HeldRole {
             registration,
             replay,
-            is_ready: true,
+            readiness,
         });
         let state = RoleState {
             held,
@@ -126,9 +146,15 @@ impl Membership {
     /// Publishes whether this node is ready for calls to a role that it holds, if that has changed.
     pub fn set_ready(&mut self, now: Time, role: &RoleName, is_ready: bool) {
         let mut state = self.registry.own().state(role);
+        let readiness = if is_ready {
+            Readiness::Ready
+        } else {
+            Readiness::Unready
+        };
         // The subscriber of a pattern gets no calls.
         if let Some(held) = state.held.as_mut().filter(|_| !role.is_pattern())
-            && std::mem::replace(&mut held.is_ready, is_ready) != is_ready
+            && held.readiness != Readiness::Watching
+            && std::mem::replace(&mut held.readiness, readiness) != readiness
         {
             self.publish_roles(now, [(role.clone(), state)]);
         }

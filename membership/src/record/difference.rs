@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::record::patterns::with_patterns;
-use crate::{Identity, ROLES_MAX, Record, Registration, RoleName};
+use crate::{Identity, ROLES_MAX, Readiness, Record, Registration, RoleName};
 
 /// How the record of a live node changed within its incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(crate) struct RoleState {
 pub(crate) struct HeldRole {
     pub(crate) registration: Registration,
     pub(crate) replay: u32,
-    pub(crate) is_ready: bool,
+    pub(crate) readiness: Readiness,
 }
 
 /// A value, and the version of the record at which it last changed.
@@ -108,7 +108,11 @@ impl RoleState {
                 0 => 0,
                 replay => name_bytes + varint(replay.into()),
             };
-            let unready = if held.is_ready { 0 } else { name_bytes };
+            let unready = if held.readiness == Readiness::Ready {
+                0
+            } else {
+                name_bytes + 1
+            };
             name_bytes + varint(held.registration.0) + replay + unready
         });
         held + (self.inherited).map_or(0, |since| name_bytes + varint(since.0))
@@ -195,7 +199,7 @@ impl Record {
         let held = |&registration: &Registration| HeldRole {
             registration,
             replay: self.replays.get(name).copied().unwrap_or(0),
-            is_ready: !self.unready.contains(name),
+            readiness: self.readiness(name),
         };
         RoleState {
             held: self.roles.get(name).map(held),
@@ -208,11 +212,12 @@ impl Record {
         set(&mut self.roles, name, state.registration());
         set(&mut self.replays, name, replay.filter(|&replay| replay > 0));
         set(&mut self.inherited, name, state.inherited);
-        if state.held.is_some_and(|held| !held.is_ready) {
-            self.unready.insert(name.clone());
-        } else {
-            self.unready.remove(name);
-        }
+        let readiness = state.held.map(|held| held.readiness);
+        set(
+            &mut self.unready,
+            name,
+            readiness.filter(|&own| own != Readiness::Ready),
+        );
     }
 
     /// The names of which the record says anything; some may come twice.

@@ -89,7 +89,7 @@ pub(super) async fn register_role(
         feed,
         attached,
     });
-    if access != Access::Exclusive {
+    if !access.is_exclusive() {
         // Until then, the role's messages would go only to its other subscriptions.
         let _ = is_attached.await;
     }
@@ -281,7 +281,7 @@ impl Feeds {
         self.prune(receiver);
         let mut attempts = 1;
         if let Some(held) = self.held.get_mut(&role) {
-            let is_shared = held.attempts > 0 && access != Access::Exclusive;
+            let is_shared = held.attempts > 0 && !access.is_exclusive();
             held.attempts += 1;
             attempts = held.attempts;
             // The role's inboxes continue, whether this one joins them or is refused. Dropping `begun` ends the wait too.

@@ -134,7 +134,7 @@ impl Consensus for Electors {
             AtLimit::Refuse
         };
         let within = match access {
-            Access::Exclusive | Access::Shared => FIRST_POSITION_WITHIN,
+            Access::Exclusive | Access::Watching | Access::Shared => FIRST_POSITION_WITHIN,
             _ => RELAYED_POSITION_WITHIN,
         };
         Box::pin(register_role(

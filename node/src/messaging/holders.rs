@@ -224,7 +224,7 @@ impl WaitForHolders<'_> {
         }
     }
 
-    /// Does not count pattern subscribers, which get multicasts only. Use this before a request or a message to one holder.
+    /// Does not count pattern subscribers or a `rolecast listen` without a reply, which take no requests. Use this before a request or a message to one holder.
     pub fn without_subscribers(self) -> Self {
         WaitForHolders {
             counts_subscribers: false,

@@ -48,7 +48,7 @@ pub(crate) struct HolderEntry {
     began: Holder,
     /// The version of the node's record at which the driver saw it last.
     seen: u64,
-    /// Whether the node only subscribes to a pattern, and so takes no calls.
+    /// Whether the node only watches or subscribes to a pattern, and so takes no requests.
     pub(crate) is_subscriber: bool,
 }
 

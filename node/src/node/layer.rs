@@ -100,6 +100,8 @@ pub(crate) trait Consensus: Any + Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Exclusive,
+    /// An inbox that has its role to itself, and that senders of requests pass by.
+    Watching,
     Shared,
     /// A subscription that leaves the calls to others.
     WithoutCalls,
@@ -114,9 +116,13 @@ pub(crate) enum Access {
 }
 
 impl Access {
+    pub(crate) fn is_exclusive(self) -> bool {
+        matches!(self, Access::Exclusive | Access::Watching)
+    }
+
     pub(crate) fn buffer_bytes(self) -> Option<usize> {
         match self {
-            Access::Exclusive | Access::Shared | Access::WithoutCalls => None,
+            Access::Exclusive | Access::Watching | Access::Shared | Access::WithoutCalls => None,
             Access::Skipping { buffer_bytes } | Access::Observing { buffer_bytes } => {
                 Some(buffer_bytes)
             }

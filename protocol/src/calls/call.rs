@@ -55,7 +55,7 @@ impl Calls {
             tried.insert(cx.me.id);
         }
         let (node, epoch) = self
-            .choose_holder(cx, &target, &tried)
+            .choose_holder(cx, &target, kind, &tried)
             .ok_or(CallError::NoHolder)?;
         let at = Recipient { node, epoch };
         let session = cx.links.get(at.node).and_then(|peer| peer.session.as_ref());
@@ -103,8 +103,40 @@ impl Calls {
         Ok(call)
     }
 
-    /// Chooses a holder that was not tried yet. Holders that are responsive and ready are preferred, unless the target or a sticky key determines the holder.
+    /// Chooses a holder that was not tried yet.
+    ///
+    /// A holder that only watches gets no request, and a one-way message only if all holders watch. A call that names its node goes there anyway.
+    #[inline]
     pub(super) fn choose_holder(
+        &mut self,
+        cx: &mut Context,
+        target: &Target,
+        kind: CallKind,
+        tried: &BTreeSet<NodeId>,
+    ) -> Option<(NodeId, Epoch)> {
+        let chosen = self.choose_untried(cx, target, tried)?;
+        match target {
+            Target::Any(role, _) | Target::Near { role, .. }
+                if cx.group.watches(chosen.0, role) =>
+            {
+                let holders = cx
+                    .group
+                    .holders_of(role)
+                    .into_iter()
+                    .map(|holder| holder.node);
+                let (watchers, others): (BTreeSet<_>, _) =
+                    holders.partition(|node| cx.group.watches(*node, role));
+                if kind == CallKind::OneWay && others.is_empty() {
+                    return Some(chosen);
+                }
+                self.choose_untried(cx, target, &(tried | &watchers))
+            }
+            _ => Some(chosen),
+        }
+    }
+
+    /// Holders that are responsive and ready are preferred, unless the target or a sticky key determines the holder.
+    fn choose_untried(
         &mut self,
         cx: &mut Context,
         target: &Target,
@@ -126,7 +158,7 @@ impl Calls {
             Target::Any(role, pick) => (role, pick),
             Target::Near { role, first, pick } => {
                 let near = Target::Any(first.clone(), pick.clone());
-                let near = self.choose_holder(cx, &near, tried);
+                let near = self.choose_untried(cx, &near, tried);
                 // A holder that is stopping, silent or not ready is the last resort.
                 let near = near.filter(|&(node, epoch)| {
                     !cx.links.is_stopping(node, epoch)
@@ -134,7 +166,7 @@ impl Calls {
                             || cx.group.is_ready(node, role) && !cx.links.is_silent(node))
                 });
                 let anywhere = || Target::Any(role.clone(), pick.clone());
-                return near.or_else(|| self.choose_holder(cx, &anywhere(), tried));
+                return near.or_else(|| self.choose_untried(cx, &anywhere(), tried));
             }
         };
         if let Some(holder) = cx.group.sole_holder(role).filter(|_| tried.is_empty()) {
@@ -398,8 +430,9 @@ impl Calls {
                 let from = one.at.node;
                 let target = one.target.clone();
                 let role = one.role.clone();
+                let kind = one.kind;
                 let avoided = &one.tried | &stalled.nodes;
-                let other = self.choose_holder(cx, &target, &avoided);
+                let other = self.choose_holder(cx, &target, kind, &avoided);
                 let other = other.filter(|&(node, epoch)| {
                     cx.group.is_ready(node, &role) && !cx.links.is_stopping(node, epoch)
                 });
@@ -433,7 +466,7 @@ impl Calls {
         answer: Answer,
         deadline: Time,
     ) {
-        match self.choose_holder(cx, &one.target, &one.tried) {
+        match self.choose_holder(cx, &one.target, one.kind, &one.tried) {
             Some((node, epoch)) => {
                 self.place_at(cx, call, one, Recipient { node, epoch }, deadline);
             }
@@ -685,7 +718,10 @@ pub(super) fn role_at(cx: &mut Context, node: NodeId, target: &Target) -> RoleNa
     }
     let mut held = cx.group.roles_matching(role);
     held.retain(|role| cx.group.holders_of(role).iter().any(|h| h.node == node));
-    if cx.group.is_ready(node, role) {
+    if !cx.group.watches(node, role) {
+        held.retain(|role| !cx.group.watches(node, role));
+    }
+    if held.iter().any(|role| cx.group.is_ready(node, role)) {
         held.retain(|role| cx.group.is_ready(node, role));
     }
     if held.is_empty() {

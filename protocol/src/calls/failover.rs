@@ -118,7 +118,8 @@ impl Calls {
         }
         let bytes = one.payload.bytes.len();
         let tried = one.tried.clone();
-        let (node, epoch) = self.choose_holder(cx, &target, &tried)?;
+        let kind = one.kind;
+        let (node, epoch) = self.choose_holder(cx, &target, kind, &tried)?;
         let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
         let is_suitable = (node == cx.me.id || cx.links.is_responsive(node))
             && cx.group.is_ready(node, role)

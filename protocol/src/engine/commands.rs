@@ -436,8 +436,8 @@ impl Engine {
         if flow.keeps_last() {
             return Err(MulticastError::NotKeepLast);
         }
-        // Pattern subscribers are members too, and pass the request over.
-        let holders = self.cx.group.holders_of(&flow.role);
+        // Pattern subscribers and watchers are members too, and their answers are not awaited.
+        let holders = self.cx.group.callable(&flow.role);
         let holds =
             |(node, _): &(NodeId, Epoch)| holders.binary_search_by_key(node, |h| h.node).is_ok();
         let (mut waiting, mut unawaited): (BTreeMap<NodeId, Epoch>, _) =

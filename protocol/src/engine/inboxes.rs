@@ -1,6 +1,6 @@
 //! Registering and dropping roles, patterns and subscriptions, also while other inboxes of this node share their flows.
 
-use rolecast_membership::{RoleName, Time};
+use rolecast_membership::{Readiness, RoleName, Time};
 
 use crate::api::error::TakeUpError;
 use crate::api::headers::Filter;
@@ -55,11 +55,29 @@ impl Engine {
         replay: u32,
         filter: Filter,
     ) -> Result<InboxId, TakeUpError> {
+        self.take_up_as(now, role, replay, filter, Readiness::Ready)
+    }
+
+    /// Like `take_up_matching`, with the readiness that the registration has from its start.
+    ///
+    /// # Errors
+    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
+    pub fn take_up_as(
+        &mut self,
+        now: Time,
+        role: RoleName,
+        replay: u32,
+        filter: Filter,
+        readiness: Readiness,
+    ) -> Result<InboxId, TakeUpError> {
         if self.cx.lifecycle.draining {
             return Err(TakeUpError::Leaving);
         }
         self.cx.links.now = now;
-        let own = self.cx.group.register(now, &role, replay, filter)?;
+        let own = self
+            .cx
+            .group
+            .register(now, &role, replay, filter, readiness)?;
         self.join_shared_flows(own.inbox, &role);
         self.add_holder(self.cx.me.id, self.cx.me.epoch, own.registration, &role);
         self.finish_step(now);

@@ -136,7 +136,7 @@ impl Engine {
 
     fn other_ready_holders(&self, role: &RoleName) -> impl Iterator<Item = NodeId> {
         let cx = &self.cx;
-        let ready = cx.group.holders_of(role).into_iter().filter(|holder| {
+        let ready = cx.group.callable(role).into_iter().filter(|holder| {
             holder.node != cx.me.id
                 && cx.group.is_ready(holder.node, role)
                 && !cx.links.is_stopping(holder.node, holder.epoch)
@@ -162,10 +162,10 @@ impl Engine {
         self.cx.group.receivers_of(role)
     }
 
-    /// As [`Engine::holders`], without the nodes that only subscribe to a pattern and so take no calls.
+    /// As [`Engine::holders`], without the nodes that only watch or subscribe to a pattern, and so take no requests.
     #[must_use]
     pub fn callable(&self, role: &RoleName) -> Vec<NodeId> {
-        let holders = self.cx.group.holders_of(role).into_iter();
+        let holders = self.cx.group.callable(role).into_iter();
         holders.map(|holder| holder.node).collect()
     }
 

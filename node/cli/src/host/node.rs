@@ -214,14 +214,14 @@ pub(crate) fn run_plan(
         let mut log = MeshLog::new(output);
         let all = Filter::new();
         // Broadcasts are always shown, but their senders wait for the output only if `*` is among the roles.
-        let mut broadcasts = vec![take_up(node, &RoleName::everyone(), 0, &all).await?];
+        let mut broadcasts = vec![take_up(node, &RoleName::everyone(), 0, &all, false).await?];
         let mut inboxes = Vec::new();
         if roles.contains(&RoleName::everyone()) {
             inboxes.append(&mut broadcasts);
         }
         for role in narrowest_first(&roles) {
             if *role != RoleName::everyone() {
-                inboxes.push(take_up(node, role, 0, &all).await?);
+                inboxes.push(take_up(node, role, 0, &all, false).await?);
             }
         }
         let (socket, programs, task) = match daemon {

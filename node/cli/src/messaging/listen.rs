@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt as _;
+use rolecast::internal::RegisterExt as _;
 use rolecast::{Filter, Inbox, MeshEvent, Node, RegisterError, RoleName};
 use rolecast_gateway::describe::role_names;
 use serde_json::json;
@@ -111,7 +112,7 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
             claims = Claims::make(node, &roles, args.lease).await?;
         } else {
             for role in narrowest_first(&roles) {
-                inboxes.push(take_up(node, role, args.replay, &filter).await?);
+                inboxes.push(take_up(node, role, args.replay, &filter, answerer.is_some()).await?);
             }
         }
         if !args.raw {
@@ -282,6 +283,7 @@ pub(crate) async fn take_up(
     role: &RoleName,
     replay: u32,
     filter: &Filter,
+    takes_requests: bool,
 ) -> Result<Inbox, Failure> {
     if *role == RoleName::everyone() {
         let inbox = node.broadcasts().await;
@@ -291,6 +293,11 @@ pub(crate) async fn take_up(
         node.register_service()
     } else {
         node.register(role.as_str())
+    };
+    let register = if takes_requests {
+        register
+    } else {
+        register.watching()
     };
     register
         .replay(replay)
@@ -369,7 +376,7 @@ const EXAMPLES: &str = "Examples:
 
 The examples need a mesh: run `rolecast dev`, or pass --seed and --secret-file.
 
-Without --reply or --reply-with, requests are not shown, and go to the role's other holders.
+Without --reply or --reply-with, it takes no requests, and an anycast only if no other holder would.
 A pattern receives multicasts and ordered messages, but no requests or anycasts.
 With --kept, a message is acknowledged once it is printed. To acknowledge only after a command succeeds, use `rolecast work --kept`.
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rolecast::internal::{RequestAllExt as _, RequestExt as _, Timeout};
 use rolecast::{
-    Answer, Bytes, Channel, DEFAULT_TIMEOUT, Headers, Limits, NoAnswer, NodeId, Refusal, RoleName,
-    SendError, Unknown,
+    Answer, Bytes, Channel, DEFAULT_TIMEOUT, Headers, Limits, NoAnswer, Node, NodeId, Refusal,
+    RoleName, SendError, Unknown,
 };
 use rolecast_gateway::describe::{self, add_payload};
 use serde_json::json;
@@ -92,10 +92,9 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
                 output,
                 interrupt,
             };
-            let mut view = View::of(node);
             let found = tokio::select! {
                 biased;
-                found = find_holders(&mut view, &address, &seeds, args.wait) => found,
+                found = find_answerer(node, &address, &seeds, args.wait) => found,
                 refusal = refusal(node, seeds.len()) => Err(refusal),
                 () = pending.interrupt.wait() => Err(interrupted()),
             };
@@ -111,6 +110,29 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
             }
         },
     )
+}
+
+/// Waits for a holder that takes requests, or for a daemon that would start one.
+async fn find_answerer(
+    node: &Node,
+    address: &Address,
+    seeds: &[String],
+    wait: Duration,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    let members = find_holders(&mut View::of(node), address, seeds, wait).await?;
+    if members.iter().any(|member| address.is_started_by(member)) {
+        return Ok(());
+    }
+    let channel = address.channel(node);
+    let answerers = channel.wait_for_holders(1).without_subscribers();
+    let found = answerers
+        .timeout(wait.saturating_sub(began.elapsed()))
+        .await;
+    found.map(drop).map_err(|error| match address.listener() {
+        Some(listener) => Failure::failed(format!("not sent: the holders only watch, and take no requests; a holder answers with `{listener} --reply TEXT` or in its program")),
+        None => Failure::failed(format!("not sent: {error}")),
+    })
 }
 
 /// Reads the whole standard input, before any node in the mesh waits for it.

@@ -443,8 +443,13 @@ fn a_request_to_all_names_the_holders_that_did_not_answer() {
     said.sort_by_key(Value::to_string);
     assert_eq!(said, ["one", "two"]);
 
-    let _mute = place.start_listener(&seed, &["work"]);
+    let _watcher = place.start_listener(&seed, &["work"]);
     // The third one: the events of the others have been read.
+    await_holders(&node, &["work"]);
+    let watched = ask();
+    assert_eq!((watched.code, watched.objects().len()), (Some(0), 2));
+
+    let _failing = place.start_listener(&seed, &["work", "--reply-with", "exit 3"]);
     await_holders(&node, &["work"]);
     let refused = ask();
     assert_eq!(refused.code, Some(1), "{refused:?}");

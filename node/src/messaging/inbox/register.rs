@@ -44,6 +44,13 @@ impl<'a> Register<'a> {
         Register { access, ..self }
     }
 
+    /// Tells senders that the inbox takes no requests, and a message to one holder only if all holders watch.
+    ///
+    /// A request to all, or to this very node, still arrives and has to be handed back.
+    pub(crate) fn watching(self) -> Self {
+        self.with_access(Access::Watching)
+    }
+
     /// Refuses a pattern.
     pub(super) fn exact(self) -> Self {
         let role = self.role.and_then(|role| RoleName::exact(role.as_str()));

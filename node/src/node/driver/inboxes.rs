@@ -5,7 +5,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use rolecast_membership::{INTERNAL_PREFIX, RoleName};
+use rolecast_membership::{INTERNAL_PREFIX, Readiness, RoleName};
 use rolecast_protocol::{
     Delivery, Filter, Gap, InboxId, LagReason, LastTaken, Origin, Subscribed, TakeUpError,
 };
@@ -291,7 +291,8 @@ impl Driver {
         }
         self.witnessed.saw(&self.engine, || Sight::Asks);
         let opened = match access {
-            Access::Exclusive => self.take_up(&role, replay, &filter),
+            Access::Exclusive => self.take_up(&role, replay, &filter, Readiness::Ready),
+            Access::Watching => self.take_up(&role, replay, &filter, Readiness::Watching),
             Access::Shared | Access::WithoutCalls | Access::Skipping { .. } => {
                 self.subscribe(&role, &role, &filter, access)
             }
@@ -321,9 +322,10 @@ impl Driver {
         role: &RoleName,
         replay: u32,
         filter: &Filter,
+        readiness: Readiness,
     ) -> Result<Inbox, TakeUpError> {
         let inbox =
-            (self.engine).take_up_matching(self.now, role.clone(), replay, filter.clone())?;
+            (self.engine).take_up_as(self.now, role.clone(), replay, filter.clone(), readiness)?;
         tracing::debug!(%role, "took up a role");
         let sight = || Sight::TookUp {
             inbox,

@@ -101,6 +101,42 @@ fn a_command_that_cannot_reply_leaves_the_requests_to_the_service() {
             assert_eq!(served.post(&path, "shoes"), "80");
         }
     }
+    let all = served.post("v1/roles/prices/requests?to=all&timeout=50", "shoes");
+    let all: Value = serde_json::from_str(&all).unwrap();
+    assert_eq!(all["answers"].as_array().unwrap().len(), 1, "{all}");
+    assert_eq!(all["answers"][0]["payload"], "80");
+    for _ in 0..3 {
+        let taken = served.post("v1/roles/prices/messages?to=one&timeout=50", "an anycast");
+        assert!(
+            taken.contains(all["answers"][0]["node"].as_str().unwrap()),
+            "{taken}"
+        );
+    }
     served.post("v1/roles/prices/messages", "a multicast");
     assert_eq!(watcher.event("message")["payload"], "a multicast");
+}
+
+#[test]
+fn no_request_is_sent_to_a_command_that_cannot_reply() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let watcher = place.start_listener(&served.addr(), &["prices"]);
+    eventually("it holds the role", || {
+        served.json("v1/roles/prices")["holders"][0].is_string()
+    });
+    for path in [
+        "prices/requests",
+        "prices/requests?to=all",
+        "pr*/requests?pattern=true",
+    ] {
+        let refused = served.get(&format!("v1/roles/{path}"), &["-d", "shoes"]);
+        refused.is_problem(503, "no-holder", false);
+    }
+    let asked = place.visit(
+        &served.addr(),
+        &["request", "prices", "shoes", "--wait", "2s"],
+    );
+    assert_eq!(asked.code, Some(1), "{asked:?}");
+    served.post("v1/roles/prices/messages?to=one", "an anycast");
+    assert_eq!(watcher.event("message")["payload"], "an anycast");
 }

@@ -177,7 +177,7 @@ impl Calls {
 fn is_preferred(caller: &Process, node: NodeId, role: &RoleName) -> bool {
     let member = caller.engine.other(node);
     let record = member.map_or(caller.engine.record(), |member| &member.record);
-    !record.unready.contains(&role.base())
+    !record.unready.contains_key(&role.base())
         && member.is_none_or(|member| member.liveness == Liveness::Alive)
 }
 
