@@ -161,7 +161,7 @@ fn a_filter_applies_to_every_kind_of_listener_and_never_to_a_call() {
     let mut listeners = Vec::new();
     for (site, listens, to) in [
         ("unique", "db --unique", "db"),
-        ("everyone", "*", "*"),
+        ("everyone", "*", "* --pattern"),
         (
             "service",
             "--own-service --service shop",
