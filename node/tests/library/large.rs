@@ -48,6 +48,9 @@ async fn the_wait_for_unread_messages_ends_with_a_large_one_or_with_the_node() {
 #[tokio::test]
 async fn holders_that_begin_with_different_payloads_get_both_in_bounded_memory() {
     const LENGTH: usize = 12 << 20;
+    // No two chunks are equal, so a chunk in the wrong place shows.
+    let words = (0..LENGTH as u32 / 4).flat_map(u32::to_le_bytes);
+    let snapshot = Bytes::from_iter(words);
     within(async {
         let limits = Limits {
             flow_window_bytes: 512 << 10,
@@ -56,9 +59,6 @@ async fn holders_that_begin_with_different_payloads_get_both_in_bounded_memory()
         let small = |builder: NodeBuilder| builder.limits(limits.clone()).memory_max(64 << 20);
         let mesh = mesh_of(&MeshSecret::generate(), 2, small).await;
         let inboxes = register_on(&mesh, &[0, 1], "snapshots").await;
-        // No two chunks are equal, so a chunk in the wrong place shows.
-        let words = (0..LENGTH as u32 / 4).flat_map(u32::to_le_bytes);
-        let snapshot = Bytes::from_iter(words);
         let exchange = async |(node, mut inbox): (&rolecast::Node, Inbox)| {
             let snapshots = node.channel("snapshots");
             let send = async {
