@@ -20,7 +20,7 @@
 //! let message = changes.next().await.expect("the node runs")?;
 //! assert_eq!(message.payload(), "user 17 changed");
 //! assert_eq!(receipt.acked().await?.acknowledged, 1);
-//! other.shutdown().await;                                          // or what was just sent is lost
+//! other.shutdown().await;
 //! node.shutdown().await;
 //! # Ok(())
 //! # }
@@ -57,7 +57,8 @@
 //! With [`NodeBuilder::own_thread`], a node has a thread and a runtime of its own, and can be used from anywhere.
 //! Code that computes or blocks for long belongs in [`tokio::task::spawn_blocking`], even on a multi-threaded runtime.
 //! Otherwise the node may have to wait for the busy thread, and peers declare a node down that stalls for some seconds.
-//! End the program with [`Node::shutdown`]: when a runtime ends, its nodes end with it, and what they sent a moment before is lost.
+//! End the program with [`Node::shutdown`], which waits until its last messages have arrived.
+//! Dropping the [`Node`] at the end of `main` waits too, but not on a current-thread runtime, or while a task still has a clone.
 //!
 //! # Cryptography
 //!
