@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::RoleName;
 use crate::record::credential::{CredentialInfo, Right};
-use crate::record::patterns::OBSERVER_PREFIX;
+use crate::record::patterns::{EXACT_SUFFIX, OBSERVER_PREFIX};
 
 /// The roles that a process may hold and send to; by default all.
 ///
@@ -155,8 +155,9 @@ impl May {
     }
 }
 
-/// The library's roles for a queue, an on-demand start or observers count as the name that they end with. Also returns whether it is a consumer's queue.
+/// The library's roles for a queue, an on-demand start or observers count as the name that they end with, and an exact pattern as its role. Also returns whether it is a consumer's queue.
 fn subject(role: &str) -> (&str, bool) {
+    let role = role.strip_suffix(EXACT_SUFFIX).unwrap_or(role);
     let inner = SERVING_PREFIXES
         .iter()
         .find_map(|prefix| role.strip_prefix(prefix));

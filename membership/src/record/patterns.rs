@@ -5,7 +5,7 @@
 //! It must not change while any matching registration remains, or the remaining inboxes would lose the messages in flight.
 //! So a registration that ends passes its number on, in [`Record::inherited`].
 //!
-//! A pattern is an entry of [`Record::roles`].
+//! A pattern is an entry of [`Record::roles`]. An *exact* pattern, such as `user:1**`, matches one role: its node gets the multicasts, and no calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -20,8 +20,38 @@ use crate::{ROLES_MAX, Record, Registration, RoleName, RoleNameError};
 pub const INTERNAL_PREFIX: &str = "rolecast:";
 
 pub(crate) const OBSERVER_PREFIX: &str = "rolecast:observer:";
+pub(crate) const EXACT_SUFFIX: &str = "**";
 
 impl RoleName {
+    /// The pattern that matches only this role. A pattern stays as it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_pattern(&self) -> RoleName {
+        if self.is_pattern() {
+            return self.clone();
+        }
+        RoleName::unchecked(&format!("{self}{EXACT_SUFFIX}"))
+    }
+
+    /// The role of an exact pattern; `None` for any other name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn only_match(&self) -> Option<RoleName> {
+        RoleName::exact(self.as_str().strip_suffix(EXACT_SUFFIX)?).ok()
+    }
+
+    /// Parses a name that a node has registered: what [`RoleName::address`] takes, or an exact pattern.
+    ///
+    /// # Errors
+    /// [`RoleNameError`] says what is wrong with it.
+    #[doc(hidden)]
+    pub fn registered(name: &str) -> Result<RoleName, RoleNameError> {
+        match name.strip_suffix(EXACT_SUFFIX) {
+            Some(role) => Ok(RoleName::exact(role)?.to_pattern()),
+            None => RoleName::address(name),
+        }
+    }
+
     /// The name that the observers of this role or pattern register.
     ///
     /// # Errors
@@ -55,7 +85,8 @@ impl RoleName {
         let may_match = !map.is_empty() && !self.is_internal();
         let name = if may_match { self.as_str() } else { "" };
         let end = name.bytes().position(|byte| matches!(byte, b' ' | b'*'));
-        let name = &name[..end.unwrap_or(name.len())];
+        let (name, rest) = name.split_at(end.unwrap_or(name.len()));
+        let mut is_exact_due = may_match && (!rest.starts_with('*') || rest == EXACT_SUFFIX);
         // Unless the name has a character below the star, its wider patterns sort first.
         // The key that follows one pattern then shows which of the next ones cannot exist.
         let are_sorted = name.bytes().all(|byte| byte > b'*');
@@ -63,7 +94,13 @@ impl RoleName {
         let mut prefix_bytes = 1;
         std::iter::from_fn(move || {
             loop {
-                let end = (prefix_bytes..=name.len()).find(|end| name.is_char_boundary(*end))?;
+                let mut ends = prefix_bytes..=name.len();
+                let Some(end) = ends.find(|end| name.is_char_boundary(*end)) else {
+                    // The last pattern had the whole name as its prefix.
+                    pattern.push('*');
+                    let is_due = std::mem::take(&mut is_exact_due);
+                    return is_due.then(|| map.get_key_value(pattern.as_str()))?;
+                };
                 pattern.clear();
                 pattern.reserve(name.len() + 1);
                 pattern.push_str(&name[..end]);
@@ -154,6 +191,9 @@ fn covered_by<'a>(
             Some(prefix) => key.as_str().starts_with(prefix),
             None => *key == name,
         })
+        .filter(move |key| {
+            !name.as_str().ends_with(EXACT_SUFFIX) || *key == name || name.matches(key)
+        })
 }
 
 /// For `deserialize_with`: a map whose keys may be patterns. A [`RoleName`] by itself is never read as a pattern.
@@ -164,7 +204,7 @@ where
 {
     let entries = BTreeMap::<&str, V>::deserialize(deserializer)?;
     let parse = |(text, value)| {
-        let name = RoleName::parse_any(text).or_else(|_| RoleName::address(text));
+        let name = RoleName::parse_any(text).or_else(|_| RoleName::registered(text));
         Ok((name.map_err(D::Error::custom)?, value))
     };
     entries.into_iter().map(parse).collect()
@@ -177,11 +217,13 @@ mod tests {
     use super::*;
     use crate::{Epoch, Identity, NodeId};
 
-    const NAMES: [&str; 8] = ["a*", "ab*", "abc*", "ac*", "ab", "abc", "acé", "b"];
+    const NAMES: [&str; 11] = [
+        "a*", "ab*", "abc*", "ac*", "ab", "abc", "acé", "b", "a**", "ab**", "b**",
+    ];
     const ROLES: [&str; 8] = ["a", "ab", "abc", "abcd", "abd", "acé", "ad", "b"];
 
     fn name(text: &str) -> RoleName {
-        RoleName::address(text).unwrap()
+        RoleName::registered(text).unwrap()
     }
 
     fn record(names: &[&str]) -> Record {
@@ -198,7 +240,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_patterns_of_a_name_are_those_with_its_prefixes(
-            keys in prop::collection::vec("[aéè#]{1,3}[*]?", 0..30),
+            keys in prop::collection::vec("[aéè#]{1,3}[*]{0,2}", 0..30),
             sought in "[aéè#]{1,4}",
         ) {
             let map = BTreeMap::from_iter(keys.iter().map(|key| (name(key), ())));
@@ -238,6 +280,20 @@ mod tests {
                 prop_assert_eq!(Record::decode(&record.encode()), Some(record.clone()));
             }
         }
+    }
+
+    #[test]
+    fn an_exact_pattern_matches_one_role_and_is_no_address() {
+        let pattern = name("user:1").to_pattern();
+        let record = record(&[pattern.as_str()]);
+        for (role, is_matched) in [("user:1", true), ("user:17", false), ("user:", false)] {
+            assert_eq!(record.registration(&name(role)).is_some(), is_matched);
+        }
+        assert_eq!(pattern.only_match(), Some(name("user:1")));
+        assert_eq!(
+            RoleName::address(pattern.as_str()),
+            Err(RoleNameError::Star)
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 use std::fmt::Write as _;
 
+use crate::record::patterns::EXACT_SUFFIX;
 use crate::record::{LABEL_BYTES_MAX, RoleName, RoleNameError};
 use crate::{NodeId, Record, Registration};
 
@@ -221,14 +222,18 @@ impl RoleName {
             return None;
         }
         let name = name.split_once(' ').map_or(name, |(base, _)| base);
-        name.strip_suffix('*').filter(|prefix| !prefix.is_empty())
+        let prefix = name.strip_suffix('*').filter(|prefix| !prefix.is_empty())?;
+        Some(prefix.strip_suffix('*').unwrap_or(prefix))
     }
 
     /// Whether this is a pattern that matches `role`.
     #[must_use]
     pub fn matches(&self, role: &RoleName) -> bool {
-        let prefix = self.prefix();
-        prefix.is_some_and(|prefix| role.as_str().starts_with(prefix) && !role.is_pattern())
+        let rest = (self.prefix()).and_then(|prefix| role.as_str().strip_prefix(prefix));
+        rest.is_some_and(|rest| {
+            (rest.is_empty() || rest.starts_with(' ') || !self.as_str().ends_with(EXACT_SUFFIX))
+                && !role.is_pattern()
+        })
     }
 
     /// Whether it is scoped to a place.

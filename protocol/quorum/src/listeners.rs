@@ -97,7 +97,9 @@ impl TryFrom<String> for Pattern {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let pattern = RoleName::address(&text).ok().filter(RoleName::is_pattern);
+        let pattern = RoleName::registered(&text)
+            .ok()
+            .filter(RoleName::is_pattern);
         pattern.map(Pattern).ok_or("not a pattern")
     }
 }

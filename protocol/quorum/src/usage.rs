@@ -172,7 +172,9 @@ impl Usage {
         self.ancestors(current)
             .find(|(number, _)| *number == since)?;
         let channel_for = |name: &RoleName| match name.prefix() {
-            Some(prefix) => RoleName::new(&format!("{prefix}0")).ok(),
+            Some(prefix) => {
+                (name.only_match()).or_else(|| RoleName::new(&format!("{prefix}0")).ok())
+            }
             None => Some(name.clone()),
         };
         let used = names.filter(|name| self.is_used_since(since, current, name));
