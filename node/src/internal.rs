@@ -24,19 +24,19 @@ pub use rolecast_kept::{JobSelection, PurgePlan, Ticket};
 pub use crate::jobs::label_jobs_by_queue;
 pub use crate::kept::{Admission, ForeignAttempt, JobOptions, KeepOptions, Spelling};
 pub use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
-pub use crate::messaging::inbox::relaying::{DeferredAck, Relayed, SkipReport};
+pub use crate::messaging::inbox::relaying::{DeferredAck, DeferredChunk, Relayed, SkipReport};
 pub use crate::node::state_dir::check_directory;
 pub use crate::runtime::memory::{Charge, Memory, Share};
 pub use crate::runtime::mutex::Mutex;
 pub use crate::runtime::timeout::Timeout;
 pub use crate::runtime::watch;
 use crate::{
-    Anycast, Bytes, Inbox, InboxItem, Job, JobError, JobInfo, JobResult, KeptError, KeptInfo,
+    Anycast, Inbox, InboxItem, Job, JobError, JobInfo, JobResult, KeptError, KeptInfo,
     KeptMulticast, KeptSubmit, LargeMessage, Lock, LockGuard, MemberInfo, Message, MessageId,
-    Multicast, MulticastStream, Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, PayloadError,
-    Purge, Queue, QueueInfo, Receipt, Register, RegisterError, ReplyError, Request, RequestAll,
-    RoleName, Schedule, ScheduleInfo, SendError, SetSchedule, StartError, Submit, Subscribe,
-    Unknown, VisitorToken, VisitorTokenError, Worker,
+    Multicast, MulticastStream, Node, NodeBuilder, NodeId, OrderedMulticast, Outcome, Purge, Queue,
+    QueueInfo, Receipt, Register, RegisterError, ReplyError, Request, RequestAll, RoleName,
+    Schedule, ScheduleInfo, SendError, SetSchedule, StartError, Submit, Subscribe, Unknown,
+    VisitorToken, VisitorTokenError, Worker,
 };
 
 /// Declares extension traits, and implements each method by calling the type's own method of the same name.
@@ -203,8 +203,6 @@ export! {
         /// Waits until the members know of this inbox, except for those that are silent.
         /// Cancel safe.
         fn announced_to_responsive(self: &Self) -> impl Future<Output = ()> + Send;
-        /// Says that a program begins or ceases to read a name within this pattern, for the receipts.
-        fn narrow(self: &Self, name: RoleName, is_read: bool);
         /// Sets whether this subscription takes calls.
         fn set_availability(self: &Self, availability: Availability);
         /// Stops acknowledging multicasts as they are taken. Call `take_ack` after each item.
@@ -226,9 +224,8 @@ export! {
     trait LargeMessageExt for LargeMessage {
         /// A handle for telling the sender that the program has skipped this payload.
         fn skip_report(self: &Self) -> SkipReport;
-        /// Reads the whole payload, and defers the last acknowledgement.
-        /// Dropped before it resolved, the payload is lost, and the message counts as taken.
-        fn into_unacknowledged(self: Self) -> impl Future<Output = Result<(Bytes, Option<DeferredAck>), PayloadError>> + Send;
+        /// Polls for the next chunk of the payload, and defers its acknowledgement.
+        fn poll_deferred(self: &mut Self, cx: &mut Context<'_>) -> Poll<Option<DeferredChunk>>;
     }
 
     trait LockExt for Lock {

@@ -3,7 +3,6 @@
 mod buffers;
 pub(crate) mod fan_out;
 mod holes;
-mod narrowing;
 mod observers;
 
 use std::collections::VecDeque;

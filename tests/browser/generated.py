@@ -79,7 +79,7 @@ def check_roles(client: Client, stack: ExitStack, url: str) -> None:
 
     role, total = "orders:new", models.SendOrder.TOTAL
     answer = send.sync(role, client=client, body=file(BINARY), ack=True)
-    same(sent(models.SentToAll, answer).acknowledged, 1)
+    same(sent(models.SentToAll, answer).acknowledged, 0)
     answer = send.sync("orders:*", client=client, body=file(BINARY), pattern=True)
     same(sent(models.SentToAll, answer).roles, [models.SentToRole(role=role, holders=1)])
     sent(models.SentToOne, send.sync(role, client=client, body=file(BINARY), to="one"))

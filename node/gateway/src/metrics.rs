@@ -96,7 +96,7 @@ impl Losses {
         let mut logged_at = self.logged_at.lock();
         if logged_at.is_none_or(|at| at.elapsed() >= SKIPS_LOGGED_EVERY) {
             *logged_at = Some(Instant::now());
-            tracing::warn!(%role, events, "a reader over HTTP has missed events, because it is too slow or has gone; with slow=wait, the senders wait for a slow reader");
+            tracing::warn!(%role, events, "a reader over HTTP has missed events, because it is stuck, has gone, or is slow and does not confirm its events");
         }
     }
 }

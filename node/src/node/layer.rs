@@ -109,6 +109,10 @@ pub(crate) enum Access {
     Skipping {
         buffer_bytes: usize,
     },
+    /// A subscription that leaves the calls to others, and never counts as acknowledging. With a buffer, it skips what exceeds that.
+    Unacknowledging {
+        buffer_bytes: Option<usize>,
+    },
     /// An observer's subscription, which skips what exceeds its buffer.
     Observing {
         buffer_bytes: usize,
@@ -126,6 +130,7 @@ impl Access {
             Access::Skipping { buffer_bytes } | Access::Observing { buffer_bytes } => {
                 Some(buffer_bytes)
             }
+            Access::Unacknowledging { buffer_bytes } => buffer_bytes,
         }
     }
 }

@@ -231,6 +231,12 @@ impl Filter {
         })
     }
 
+    /// Whether it asks for two different values of one header, as the filter of a subscription does that takes only calls.
+    pub(crate) fn accepts_nothing(&self) -> bool {
+        let exact = || self.conditions().filter(|(_, value)| !value.ends_with('*'));
+        exact().any(|(name, value)| exact().any(|(other, own)| other == name && own != value))
+    }
+
     /// The name and the value of each condition.
     pub fn conditions(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (&**name, &**value))

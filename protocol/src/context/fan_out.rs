@@ -21,7 +21,6 @@ use crate::api::{
     TicketKind,
 };
 use crate::context::buffers::Source;
-use crate::context::narrowing::Narrowings;
 use crate::context::{Context, Notice};
 use crate::flow::LARGE_OPEN_MAX;
 use crate::group::patterns::Outlet;
@@ -54,7 +53,8 @@ pub(crate) struct FanOut {
     /// The flows that were closed last in a later incarnation of their origin than the one in which they began.
     /// Messages of the earlier incarnations may still be delivered, or reported as lost.
     closed: VecDeque<SharedFlow>,
-    pub(crate) narrowings: Narrowings,
+    /// The inboxes whose programs confirm nothing; see `Engine::exclude_from_acks`.
+    pub(crate) unacknowledging: BTreeSet<InboxId>,
 }
 
 /// How close this node is to being evicted from a flow.
@@ -372,10 +372,6 @@ impl Context {
         let Some(&mut ticket) = ticket_of(&mut delivery) else {
             return;
         };
-        if !self.fan_out.narrowings.is_empty() && self.is_unread(role) {
-            self.notices
-                .push_back(Notice::Skipped(key, span_of(&delivery)));
-        }
         let first = match &delivery {
             Delivery::Messages { first, batch, .. } => {
                 if holders > 0 && batch.has_requests() {
@@ -409,17 +405,13 @@ impl Context {
         self.review_pressure(key);
     }
 
-    /// Whether this node gets a role only for programs that read other roles. Observers never count in a receipt.
-    fn is_unread(&self, role: &RoleName) -> bool {
-        let counts = |inbox: &InboxId| self.group.inboxes[inbox].role.observed().is_none();
-        let mut inboxes = self
-            .group
-            .inboxes_for(role)
-            .into_iter()
-            .filter(counts)
-            .peekable();
-        inboxes.peek().is_some()
-            && !inboxes.any(|inbox| self.fan_out.narrowings.is_read(inbox, role))
+    /// Makes the receipt of a delivery report a skip, because it has gone only to programs that confirm nothing.
+    fn report_unacknowledged(&mut self, key: FlowKey, delivery: &Delivery) {
+        self.notices
+            .push_back(Notice::Skipped(key, span_of(delivery)));
+        if let Delivery::Large { large, .. } = *delivery {
+            self.report_missed_payload(FlowKey { flow: large, ..key });
+        }
     }
 
     /// Makes the receipt of a large payload report a skip.
@@ -444,6 +436,8 @@ impl Context {
             }
             _ => None,
         };
+        // `None` until an inbox has got a part.
+        let mut is_acknowledged = None;
         for inbox in self.group.inboxes_accepting(role, headers) {
             let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
             parts.extend(started.map(Delivery::Started));
@@ -452,6 +446,9 @@ impl Context {
             }
             let has_ticket = parts.iter_mut().any(|part| ticket_of(part).is_some());
             all.holders += usize::from(has_ticket && !self.group.inboxes[&inbox].role.is_pattern());
+            if has_ticket && is_acknowledged != Some(true) {
+                is_acknowledged = Some(!self.fan_out.unacknowledging.contains(&inbox));
+            }
             if self.buffers.contains(inbox) && self.choose_buffer(inbox, source) {
                 for part in parts.drain(..) {
                     all.busy += usize::from(!self.deliver_buffered(inbox, source, part));
@@ -469,6 +466,9 @@ impl Context {
                 }
                 self.deliver_part(inbox, role, part);
             }
+        }
+        if is_acknowledged == Some(false) {
+            self.report_unacknowledged(key, delivery);
         }
         all.waiting.sort_by_key(|part| part.inbox);
         all
@@ -561,7 +561,7 @@ impl Context {
     /// Stops waiting for an inbox that was dropped.
     pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
         self.buffers.remove(inbox);
-        self.fan_out.narrowings.remove(inbox);
+        self.fan_out.unacknowledging.remove(&inbox);
         self.copies.forget_inbox(inbox);
         self.fan_out.starts.retain(|(_, own), _| *own != inbox);
         for untaken in self.fan_out.untaken.values_mut().flatten() {
@@ -733,12 +733,13 @@ impl Context {
         }
     }
 
-    /// The inboxes that may wait for a role's messages: neither observers nor those that were left behind.
+    /// The inboxes that may wait for a role's messages: not observers, those that were left behind, or those that take only calls.
     pub(crate) fn receivers_of(&self, role: &RoleName) -> impl Iterator<Item = InboxId> {
         let inboxes = self.group.inboxes_for(role).into_iter();
         inboxes.filter(|inbox| {
             self.group.inboxes[inbox].role.observed().is_none()
                 && !self.buffers.is_left_behind(*inbox)
+                && !self.group.inboxes[inbox].filter.accepts_nothing()
         })
     }
 }

@@ -189,13 +189,11 @@ impl Engine {
         self.cx.buffers.widen(inbox, bytes_max);
     }
 
-    /// Says that a program behind a subscription begins or ceases to read a role or a pattern.
+    /// Says that the programs behind a subscription confirm nothing, so that it cannot make this node count as acknowledging.
     ///
-    /// From the first call on, receipts report a multicast as skipped if no program of this node reads its role.
-    pub fn narrow(&mut self, inbox: InboxId, name: RoleName, is_read: bool) {
-        if self.cx.group.inboxes.contains_key(&inbox) {
-            self.cx.fan_out.narrowings.count(inbox, name, is_read);
-        }
+    /// Receipts report a multicast as skipped if it goes only to such subscriptions.
+    pub fn exclude_from_acks(&mut self, inbox: InboxId) {
+        self.cx.fan_out.unacknowledging.insert(inbox);
     }
 
     /// Publishes whether the program behind this inbox is ready for calls. Senders prefer holders that are.

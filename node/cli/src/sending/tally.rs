@@ -32,7 +32,7 @@ pub(crate) struct Tally {
     lost: BTreeMap<NodeId, u64>,
     /// How many messages each holder did not get because it was slow and later ones of the same keys took their place.
     superseded: BTreeMap<NodeId, u64>,
-    /// How many messages each holder has skipped for one of its HTTP readers.
+    /// How many messages each holder has skipped for one of its receivers, or given only to readers that confirm nothing.
     skipped: BTreeMap<NodeId, u64>,
     /// Of how many messages it is not remembered who has taken them.
     forgotten: u64,
@@ -246,7 +246,7 @@ impl Tally {
         }
         if !self.skipped.is_empty() {
             output.line(format_args!(
-                "skipped for readers over HTTP that were too slow: {}",
+                "skipped, or given only to readers that confirm nothing: {}",
                 by_name(&self.skipped)
             ))?;
         }
@@ -306,7 +306,7 @@ impl Tally {
         }
         if !self.skipped.is_empty() {
             problems.push(format!(
-                "readers of {role} over HTTP have missed messages, which they avoid with slow=wait: {}",
+                "receivers of {role} have missed messages, or are event streams that confirm nothing: {}",
                 by_name(&self.skipped)
             ));
         }

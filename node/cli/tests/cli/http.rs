@@ -246,12 +246,16 @@ fn programs_hold_roles_and_send_to_them() {
     ));
     assert_eq!(stranger.next("skipped").1["events"], Value::Null);
 
-    // An anycast that arrives while there is no reader goes to the next reader, which may be a different one.
+    // An anycast that arrives while there is no reader waits for the next reader, which may be a different one.
     drop((other, back, stranger));
     served.await_readers(0);
-    served.post("v1/roles/chat/messages?to=one", "is anybody there?");
+    let sending = served.begin(
+        "v1/roles/chat/messages?to=one",
+        &["-f", "-d", "is anybody there?"],
+    );
     let new = served.read("chat", None);
     assert_eq!(new.next("message").1["payload"], "is anybody there?");
+    output(sending);
 
     // A request whose sender has gone is forgotten.
     let mut asking = served.begin("v1/roles/chat/requests", &["-d", "never mind"]);

@@ -50,7 +50,7 @@ impl Client {
             )),
 Client::Visitor(token) if call.route.need == Need::Right(Right::Send) => authorize_send(token, call),
             Client::Visitor(token) if matches!(call.route.need, Need::Right(_)) => {
-                granting(token, &call.role_or_pattern()?).map(drop)
+                authorize_subscribing(token, &call.role_or_pattern()?)
             }
             _ => Ok(()),
         }
@@ -97,7 +97,7 @@ impl Api {
                 name().map_or(Ok(()), |name| token.require(Right::Hold, name.as_str()))
             }
             Client::Visitor(token) => {
-                name().map_or(Ok(()), |name| granting(token, &name).map(drop))
+                name().map_or(Ok(()), |name| authorize_subscribing(token, &name))
             }
             // An instance has resources of its own, which know only its ids.
             Client::Instance(_) | Client::RestrictedUser | Client::Other => Ok(()),
@@ -105,21 +105,15 @@ impl Api {
     }
 }
 
-/// The entry of a visitor's token that covers a role or a pattern.
-pub(super) fn granting<'a>(
-    token: &'a VisitorToken,
-    name: &RoleName,
-) -> Result<&'a RoleName, Problem> {
-    token
-        .names()
-        .iter()
-        .find(|entry| covers(entry, name))
-        .ok_or_else(|| {
-            let names = Vec::from_iter(token.names().iter().map(RoleName::as_str)).join(", ");
-            not_allowed(format!(
-                "this visitor's token does not cover {name}, and may subscribe to {names}"
-            ))
-        })
+/// Requires that a visitor's token covers a role or a pattern.
+fn authorize_subscribing(token: &VisitorToken, name: &RoleName) -> Result<(), Problem> {
+    if token.names().iter().any(|entry| covers(entry, name)) {
+        return Ok(());
+    }
+    let names = Vec::from_iter(token.names().iter().map(RoleName::as_str)).join(", ");
+    Err(not_allowed(format!(
+        "this visitor's token does not cover {name}, and may subscribe to {names}"
+    )))
 }
 
 /// Whether a token can replace another on an open connection: it lasts longer, and covers every stream that may be open.

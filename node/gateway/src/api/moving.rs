@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Client, VISITOR_BYTES_MAX};
-use super::reading::subscribed_and_chosen;
+use super::reading::hub_key;
 use super::{Api, ApiResult, Call, no_content, unsorted_object};
 use crate::frames::mover::{MOVES_WITHIN, Mover};
 use crate::http::body::{self, BODY_BYTES_MAX};
@@ -59,7 +59,7 @@ impl Api {
 
     /// Ends a reader here and responds with its bookmark, or lets a standby continue from the bookmark in the body.
     pub(super) async fn move_reader(&self, call: Call<'_>) -> ApiResult {
-        let (key, _) = subscribed_and_chosen(&call)?;
+        let key = hub_key(&call)?;
         let id_in = |name| call.query.text(name).and_then(EventId::parse);
         let claim_of = |id| match call.client {
             Client::Visitor(_) => None,

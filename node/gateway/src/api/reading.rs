@@ -10,13 +10,12 @@ use hyper::header::HeaderName;
 use rolecast::{RegisterError, RoleName};
 use tokio::time::sleep;
 
-use super::access::{Client, granting};
+use super::access::Client;
 use super::{Api, ApiResult, Call, events, no_content, object};
 use crate::http::body::{self, BODY_BYTES_MAX};
 use crate::http::headers;
 use crate::http::problem::Problem;
 use crate::streams::claims::ClaimOptions;
-use crate::streams::event::Selection;
 use crate::streams::event_log::EventId;
 use crate::streams::hub::{Audience, Reading};
 use crate::streams::payloads::Payloads;
@@ -31,15 +30,12 @@ const LINGER: HeaderName = HeaderName::from_static("rolecast-linger");
 impl Api {
     /// Holds or claims a role for a reader, or subscribes to a pattern. `HEAD` does none of that.
     pub(super) async fn listen(&self, call: Call<'_>) -> ApiResult {
-        let (key, within) = subscribed_and_chosen(&call)?;
+        let key = hub_key(&call)?;
         let (role, audience) = &key;
         let is_holder = *audience == Audience::Holders;
         let Call { parts, query, .. } = &call;
         let options = ClaimOptions::parse(query)?;
-        let selection = &Selection {
-            filter: headers::filter(query)?,
-            within,
-        };
+        let filter = &headers::filter(query)?;
         let releases = query.flag("release")?;
         let confirms = query.parsed("slow", waits_if_slow)? == Some(true);
         if !is_holder && (confirms || options.is_some() || query.text("program").is_some()) {
@@ -71,21 +67,17 @@ impl Api {
             .and_then(|id| id.to_str().ok())
             .filter(|_| !is_standby);
         let lingers = releases && call.exchange.is_some() && parts.headers.contains_key(LINGER);
-        let program = call.program()?.filter(|_| is_holder).unwrap_or_default();
+        // A node has one inbox for broadcasts, and the successor of a claimant is the next owner.
+        let can_hand_over = *role != RoleName::everyone() && options.is_none();
+        let program = query.name("program")?.filter(|_| can_hand_over);
         if let Some(exchange) = call.exchange.filter(|_| options.is_none()) {
             let name = call.names[0].to_string();
             exchange.set_activity(move |program| program.subscriptions.push(name.clone()));
         }
         let reading = Reading {
             exchange: call.exchange,
-            has_chosen_name: query.text("program").is_some(),
-            // A node has one inbox for broadcasts.
-            program: if *role == RoleName::everyone() {
-                ""
-            } else {
-                program
-            },
-            selection,
+            program: program.unwrap_or_default(),
+            filter,
             last_id,
             releases: releases && !lingers,
             lingers,
@@ -126,7 +118,7 @@ impl Api {
     }
 
     pub(super) async fn stop_reading(&self, call: Call<'_>) -> ApiResult {
-        let (key, _) = subscribed_and_chosen(&call)?;
+        let key = hub_key(&call)?;
         let missing = || Problem::malformed("name the last event that was handled: after=ID");
         let id = call.query.text("after").ok_or_else(missing)?;
         let releases = call.query.flag("release")?;
@@ -138,11 +130,22 @@ impl Api {
     pub(super) async fn confirm(&self, call: Call<'_>) -> ApiResult {
         let key = (call.role_or_pattern()?, Audience::Holders);
         let missing = || Problem::malformed("name the last event that was handled: upto=ID");
-        let id = call.query.text("upto").ok_or_else(missing)?;
+        let (id, is_unread) = match (call.query.text("upto"), call.query.text("unread")) {
+            (Some(id), None) => (id, false),
+            (None, Some(id)) => (id, true),
+            (None, None) => return Err(missing()),
+            (Some(_), Some(_)) => return Err(Problem::malformed("give either upto or unread")),
+        };
         let id = EventId::parse(id).ok_or_else(unknown_reader)?;
         let hub_in = |api: &Api| (api.claims.hub(&key.0, id)).or_else(|| api.readers.hub(&key));
         let hub = hub_in(self).or_else(|| hub_in(self.former.as_deref()?));
-        let is_known = hub.is_some_and(|hub| hub.confirm(id));
+        let is_known = hub.is_some_and(|hub| {
+            if is_unread {
+                hub.report_unread(id)
+            } else {
+                hub.confirm(id)
+            }
+        });
         is_known.then(no_content).ok_or_else(unknown_reader)
     }
 
@@ -182,29 +185,14 @@ impl Api {
     }
 }
 
-/// What the node subscribes to for a reader, and the name that a visitor has chosen within that.
-///
-/// A visitor is served from a pattern, so that the node gets no requests for it.
-/// That is the entry of its token, so that it cannot make the node register ever more names.
-pub(super) fn subscribed_and_chosen(
-    call: &Call<'_>,
-) -> Result<(HubKey, Option<RoleName>), Problem> {
+/// What the node subscribes to for a reader. For a visitor that is always a pattern, so that the node gets no calls for it.
+pub(super) fn hub_key(call: &Call<'_>) -> Result<HubKey, Problem> {
     let name = call.role_or_pattern()?;
-    let covering = match call.client {
-        Client::Visitor(token) => granting(token, &name)?,
-        _ if call.query.flag("observe")? => return Ok(((name, Audience::Observers), None)),
-        _ => return Ok(((name, Audience::Holders), None)),
-    };
-    let mut prefix = covering.prefix().unwrap_or(covering.as_str()).to_owned();
-    let pattern = loop {
-        match RoleName::address(&format!("{prefix}*")) {
-            Ok(pattern) => break pattern,
-            // The longest names leave no room for the star.
-            Err(_) if prefix.pop().is_some() => {}
-            Err(error) => return Err(Problem::malformed(error.to_string())),
-        }
-    };
-    Ok(((pattern, Audience::Visitors), Some(name)))
+    Ok(match call.client {
+        Client::Visitor(_) => (name.to_pattern(), Audience::Visitors),
+        _ if call.query.flag("observe")? => (name, Audience::Observers),
+        _ => (name, Audience::Holders),
+    })
 }
 
 fn waits_if_slow(text: &str) -> Result<bool, String> {

@@ -10,8 +10,7 @@ use crate::describe::values::Hex;
 /// The names that the members have registered, each with the indices of these members.
 pub(super) struct Registrations<'a> {
     members: &'a [MemberInfo],
-    by_name: BTreeMap<&'a RoleName, Vec<usize>>,
-    patterns: BTreeMap<&'a str, &'a RoleName>,
+    by_name: BTreeMap<RoleName, Vec<usize>>,
 }
 
 impl<'a> Registrations<'a> {
@@ -19,29 +18,24 @@ impl<'a> Registrations<'a> {
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
         for (index, member) in members.iter().enumerate() {
             for role in &member.roles {
-                by_name.entry(role).or_default().push(index);
+                by_name.entry(role.clone()).or_default().push(index);
+                // An exact pattern is listed as a subscriber of its role.
+                if let Some(only) = role.only_match() {
+                    by_name.entry(only).or_default();
+                }
             }
         }
-        let names = by_name.keys();
-        let patterns = names.filter_map(|&name| Some((name.prefix()?, name)));
-        Registrations {
-            members,
-            patterns: patterns.collect(),
-            by_name,
-        }
+        Registrations { members, by_name }
     }
 
     /// All names, in alphabetical order.
-    pub(super) fn names(&self) -> impl Iterator<Item = &'a RoleName> {
-        self.by_name.keys().copied()
+    pub(super) fn names(&self) -> impl Iterator<Item = &RoleName> {
+        (self.by_name.keys()).filter(|name| name.only_match().is_none())
     }
 
     /// The nodes that have registered this very name, and those with a pattern that covers it.
     pub(super) fn describe(&self, role: &RoleName) -> Role {
-        let text = role.prefix().unwrap_or(role.as_str());
-        let prefixes = (0..=text.len()).filter_map(|end| text.get(..end));
-        let patterns = prefixes.filter_map(|prefix| self.patterns.get(prefix).copied());
-        let covering = patterns.filter(|pattern| role.is_pattern() || pattern.subscribes_to(role));
+        let covering = role.patterns_in(&self.by_name).map(|(pattern, _)| pattern);
         Role {
             role: role.as_str().to_owned(),
             holders: self.nodes_with([role]),

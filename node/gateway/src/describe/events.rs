@@ -20,6 +20,9 @@ pub struct MessageLine<'a> {
     origin: &'a str,
     /// The sender's incarnation.
     epoch: u64,
+    /// Over HTTP, for a multicast: the sender's flow, which has its own sequence numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flow: Option<u32>,
     /// The sequence number among the sender's multicasts.
     seq: Option<u64>,
     /// Its position, if it was sent in total order.
@@ -53,6 +56,7 @@ impl<'a> MessageLine<'a> {
             role: message.role().as_str(),
             origin,
             epoch: message.epoch().0,
+            flow: None,
             seq: message.seq().map(|seq| seq.0),
             position: message.position(),
             request: None,
@@ -77,6 +81,7 @@ pub(crate) struct Envelope {
     pub(crate) role: RoleName,
     pub(crate) origin: NodeId,
     pub(crate) epoch: u64,
+    pub(crate) flow: Option<u32>,
     pub(crate) seq: Option<u64>,
     pub(crate) position: Option<u64>,
     pub(crate) request: Option<u64>,
@@ -91,6 +96,7 @@ impl Envelope {
             role: message.role().clone(),
             origin: message.origin(),
             epoch: message.epoch().0,
+            flow: message.flow().map(|flow| flow.0),
             seq: message.seq().map(|seq| seq.0),
             position: message.position(),
             request,
@@ -103,7 +109,7 @@ impl Envelope {
     pub(crate) fn continues(&self, earlier: &Envelope) -> bool {
         self.seq.is_some()
             && earlier.seq.is_some()
-            && (self.kind, self.epoch) == (earlier.kind, earlier.epoch)
+            && (self.kind, self.epoch, self.flow) == (earlier.kind, earlier.epoch, earlier.flow)
             && (self.position, self.request) == (earlier.position, earlier.request)
             && self.origin == earlier.origin
             && self.role == earlier.role
@@ -141,6 +147,7 @@ pub(crate) enum NoticeKind {
     Large {
         origin: Hex,
         epoch: u64,
+        flow: Option<u32>,
         seq: Option<u64>,
         bytes: Option<u64>,
         headers: HeaderObject,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use rolecast::internal::{
     Charge, DeferredAck, LargeMessageExt as _, Memory, MessageExt as _, Share,
 };
@@ -16,15 +17,11 @@ use crate::describe::values::{HeaderObject, Hex};
 use crate::metrics::Losses;
 use crate::streams::event::{Data, Event, EventKind, Serialized};
 use crate::streams::marks::Mark;
-use crate::streams::payloads::{Audience, Payloads};
+use crate::streams::payloads::{Audience, Download, Payloads};
 use crate::streams::requests::Requests;
 
 /// A longer payload, or one of unknown length, is not inlined: the reader fetches it.
 const LARGE_BYTES_MAX: u64 = 8 << 20;
-/// What a multicast uses of its sender's window besides its payload, if it travels alone.
-const MESSAGE_WINDOW_BYTES: usize = 192;
-/// A large payload counts as a sixteenth of the default window, because that many hold a sender back.
-const LARGE_WINDOW_BYTES: usize = 256 << 10;
 
 /// Holds the requests that readers reply to, and the payloads that they fetch.
 pub(crate) struct Arrivals {
@@ -71,15 +68,16 @@ impl Arrivals {
         has_room.then(|| self.memory.charge(Share::Events, bytes))
     }
 
-    /// The event of a payload that readers have to fetch. Their time for that begins when `reached` resolves.
+    /// The event of a payload that readers have to fetch. See [`Payloads::insert`] for the rest.
     pub(super) fn spool(
         &self,
         large: LargeMessage,
         audience: Audience,
         reached: impl Future<Output = ()> + Send + 'static,
+        acknowledge: impl FnOnce(DeferredAck) + Send + 'static,
     ) -> Event {
         let event = describer(&large)(LargeContent::default());
-        let payload = self.payloads.insert(large, audience, reached, &self.memory);
+        let payload = (self.payloads).insert(large, audience, reached, acknowledge, &self.memory);
         Event {
             fetched: Some(payload),
             ..event
@@ -107,12 +105,10 @@ pub(super) fn message_event(message: &Message, request: Option<u64>) -> Event {
 /// The event of a multicast or an ordered message.
 pub(super) fn multicast_event(message: &Message) -> Event {
     Event {
-        role: Some(message.role().clone()),
         mark: Mark::of_message(message),
         kind: EventKind::ToAll {
             headers: message.headers().clone(),
             report: message.skip_report(),
-            window_bytes: message.payload().len() + MESSAGE_WINDOW_BYTES,
         },
         ..message_event(message, None)
     }
@@ -122,15 +118,21 @@ pub(super) fn multicast_event(message: &Message) -> Event {
 pub(super) async fn load(large: LargeMessage) -> (Event, Option<DeferredAck>) {
     let describe = describer(&large);
     let mut content = LargeContent::default();
-    match large.into_unacknowledged().await {
-        Ok((payload, ack)) => {
+    let payload = Vec::with_capacity(large.length().unwrap_or(0) as usize);
+    let mut download = Download::new(large);
+    let append = async |mut payload: Vec<u8>, chunk: Bytes| {
+        payload.extend_from_slice(&chunk);
+        Ok(payload)
+    };
+    match download.chunks().try_fold(payload, append).await {
+        Ok(payload) => {
             let mut event = describe(content);
-            event.payload = Some(payload);
-            (event, ack)
+            event.payload = Some(payload.into());
+            (event, download.finish())
         }
         Err(problem) => {
             content.problem = Some(problem.to_string());
-            (describe(content), None)
+            (describe(content), download.finish())
         }
     }
 }
@@ -149,7 +151,6 @@ pub(super) fn notice_event(role: &RoleName, item: InboxItem) -> Option<Event> {
         _ => return None,
     };
     Some(Event {
-        role: Some(role.clone()),
         mark,
         ..Event::notice(Serialized::of(&kind.at(role, unix_ms())))
     })
@@ -160,6 +161,7 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
     let role = large.role().clone();
     let origin = Hex(large.origin());
     let epoch = large.epoch().0;
+    let flow = large.flow().map(|flow| flow.0);
     let seq = large.seq().map(|seq| seq.0);
     let bytes = large.length();
     let headers = large.headers().clone();
@@ -170,6 +172,7 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
         let kind = NoticeKind::Large {
             origin,
             epoch,
+            flow,
             seq,
             bytes,
             headers: HeaderObject(headers.clone()),
@@ -177,13 +180,8 @@ fn describer(large: &LargeMessage) -> impl FnOnce(LargeContent) -> Event + use<>
         };
         let notice = Serialized::of(&kind.at(&role, arrived_ms));
         Event {
-            role: Some(role),
             mark,
-            kind: EventKind::ToAll {
-                headers,
-                report,
-                window_bytes: LARGE_WINDOW_BYTES,
-            },
+            kind: EventKind::ToAll { headers, report },
             ..Event::notice(notice)
         }
     }

@@ -1,29 +1,30 @@
 //! The recent events of one program that reads a role, and the position of each of its readers.
 //!
-//! A holder has a log of its own, which also gets its calls. Visitors and observers with the same selection share one.
-//! A connected holder that lags by a whole log misses the *newest* events: those are not acknowledged yet, so their senders can be told.
+//! A holder has a log of its own, which also gets its calls. Visitors and observers with the same filter share one.
+//! Senders wait for a reader that confirms. Of the others, a connected holder that lags by a whole log misses the *newest* events, so that its calls stay.
 //! Any other reader misses the oldest ones.
 //!
 //! `succession.rs` has readers that come and go, and `moving.rs` those that change their node.
-//! `receipts.rs` decides when a multicast is acknowledged, and `selections.rs` finds the logs that want it.
+//! `receipts.rs` decides when a multicast is acknowledged, and `stalls.rs` when a reader is left behind.
 
 mod moving;
 mod receipts;
-mod selections;
+mod stalls;
 mod succession;
 
 use std::collections::{BTreeMap, HashMap};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use rolecast::internal::Memory;
-use rolecast::{Headers, RoleName};
+use rolecast::internal::{FilterIndex, Memory};
+use rolecast::{Filter, Headers};
 use tokio::time::Instant;
 
 use self::moving::Move;
 use self::receipts::Receipts;
-use self::selections::Selections;
-use crate::streams::event::{Event, EventKind, Selection, Serialized};
+pub(crate) use self::stalls::Stall;
+use self::stalls::Stalls;
+use crate::streams::event::{Event, EventKind, Serialized};
 use crate::streams::event_log::{BYTES_MIN, Entry, EventId, EventLog, EventMemory};
 use crate::streams::writer::{EventWriter, Format};
 
@@ -37,12 +38,11 @@ const ENTRY_BYTES: usize = size_of::<(usize, Entry)>();
 /// Who the readers of a backlog are.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Readership {
-    /// Whether they hold the role or subscribe to the pattern, and so count in receipts.
+    /// Whether they hold the role or subscribe to the pattern as programs, unlike visitors and observers.
     pub(crate) are_holders: bool,
-    /// Whether they are browsers, whose tokens may have been issued to different people.
-    pub(crate) are_visitors: bool,
-    pub(crate) reads_pattern: bool,
-    /// Whether they have stated their program's name. Otherwise they may belong to different programs.
+    /// Whether they confirm their events. Only then do senders wait for them, and count them in receipts.
+    pub(crate) confirms: bool,
+    /// Whether they have stated their program's name, and so stand in for each other. Otherwise they are unrelated.
     pub(crate) is_named: bool,
 }
 
@@ -52,8 +52,7 @@ pub(crate) struct Newcomer<'a> {
     pub(crate) number: u64,
     /// The tag of its event ids.
     pub(crate) tag: u64,
-    pub(crate) selection: &'a Selection,
-    pub(crate) confirms: bool,
+    pub(crate) filter: &'a Filter,
     /// Whether it has been reading at another node, and so may have had the events that wait for its program here.
     pub(crate) has_moved: bool,
     /// Whether it is still reading at another node, and gets nothing here until it is activated.
@@ -72,16 +71,20 @@ pub(crate) struct Backlog {
     readership: Readership,
     /// By the number of their first reader. They are boxed, because a map allocates room for eleven values, and most have one.
     logs: BTreeMap<u64, Box<EventLog>>,
-    selections: Selections,
-    shared_logs: HashMap<Selection, u64>,
+    /// Finds the logs that want a multicast, without asking each one.
+    filters: FilterIndex<u64>,
+    shared_logs: HashMap<Filter, u64>,
     readers: BTreeMap<u64, Box<Reader>>,
     /// The readers that are not connected.
     absences: BTreeMap<u64, Absence>,
     /// The readers that are coming from another node, or have just come.
     moves: BTreeMap<u64, Move>,
+    /// The readers that continue at another node, with the times at which they were cut.
+    cuts: BTreeMap<u64, Instant>,
     /// Whether its logs record marks, because the node stops.
     is_marking: bool,
     receipts: Receipts,
+    stalls: Stalls,
     /// An empty list that saves an allocation for each event.
     spare_keys: Vec<u64>,
     last_serial: u64,
@@ -103,8 +106,6 @@ struct Reader {
     unconfirmed: Option<u64>,
     /// The number of the first event that it may ask for again. The earlier ones were not for it, or it has said that it has handled them.
     resumable: u64,
-    /// Whether its program's name is a client's default, such as `main.py`, which other programs may have too.
-    has_default_name: bool,
     /// Whether its client says itself which events the program has taken. It may buffer the others for any time.
     frees_events: bool,
     /// If it continues at another node: the number of the first event that it does not get here.
@@ -119,8 +120,6 @@ struct Absence {
     owed_from: u64,
     /// Whether the next reader that confirms begins at its position.
     is_vacant: bool,
-    /// How much of their senders' windows the multicasts use that wait for it.
-    window_bytes: usize,
 }
 
 impl Reader {
@@ -139,24 +138,21 @@ impl Backlog {
         }
     }
 
-    /// How many readers, connected or not, would get a multicast to this role with these headers.
-    pub(crate) fn readers_accepting(&self, role: &RoleName, headers: &Headers) -> usize {
-        let logs = self.logs_accepting(role, headers);
+    /// How many readers, connected or not, would get a multicast with these headers.
+    pub(crate) fn readers_accepting(&self, headers: &Headers) -> usize {
+        let logs = self.logs_accepting(headers);
         logs.map(|key| self.logs[&key].readers.len()).sum()
     }
 
     /// Whether there is such a reader.
-    pub(crate) fn accepts(&self, role: &RoleName, headers: &Headers) -> bool {
-        self.logs_accepting(role, headers).next().is_some()
+    pub(crate) fn accepts(&self, headers: &Headers) -> bool {
+        self.logs_accepting(headers).next().is_some()
     }
 
-    fn logs_accepting<'a>(
-        &'a self,
-        role: &'a RoleName,
-        headers: &'a Headers,
-    ) -> impl Iterator<Item = u64> {
-        let candidates = self.selections.candidates(role, headers);
-        candidates.filter(|key| self.logs[key].selection.accepts(Some(role), Some(headers)))
+    fn logs_accepting<'a>(&'a self, headers: &'a Headers) -> impl Iterator<Item = u64> {
+        let matching = self.filters.matching(|name| headers.get(name));
+        let candidates = self.filters.unindexed().chain(matching);
+        candidates.filter(|key| self.logs[key].filter.accepts(headers))
     }
 
     /// Adds a multicast or a notice for all readers that want it.
@@ -164,30 +160,29 @@ impl Backlog {
         let entry = self.next_entry(event);
         let event = entry.event().expect("a new entry has not been erased");
         let mut keys = std::mem::take(&mut self.spare_keys);
-        match (&event.role, &event.kind) {
-            (Some(role), EventKind::ToAll { headers, .. }) if !role.is_pattern() => {
-                keys.extend(self.logs_accepting(role, headers));
-            }
-            _ => {
-                let logs = self
-                    .logs
-                    .iter()
-                    .filter(|(_, log)| event.is_for(&log.selection));
-                keys.extend(logs.map(|(key, _)| *key));
-            }
+        match &event.kind {
+            EventKind::ToAll { headers, .. } => keys.extend(self.logs_accepting(headers)),
+            _ => keys.extend(self.logs.keys()),
+        }
+        // This has an effect only for broadcasts. The library keeps the other subscriptions of such readers out of receipts.
+        if !self.readership.confirms {
+            event.report_skip();
         }
         for found in keys.drain(..) {
             if let Some(mark) = event.mark.as_ref().filter(|_| self.is_marking) {
                 self.log_mut(found).marks.raise(mark);
             }
-            if self.make_room(found) {
+            // A holder's log has its reader's number.
+            let is_left_behind = self.is_left_behind(found);
+            if is_left_behind {
+                event.report_skip();
+            }
+            if !(is_left_behind && self.has_backlog(found)) && self.make_room(found) {
                 self.append(found, entry.clone());
-                self.note_owed(found, event);
             } else {
                 self.log_mut(found).skipped += 1;
                 self.skipped += 1;
                 self.lagged += 1;
-                event.report_skip();
             }
         }
         self.spare_keys = keys;
@@ -288,7 +283,7 @@ impl Backlog {
             }
             // Erased calls write nothing, so there may be no chunk although the reader has advanced.
             let chunk = (writer.len() > 0).then(|| writer.finish());
-            self.confirm_duplicates(cursor.reader);
+            self.confirm_implied(cursor.reader);
             if chunk.is_some() {
                 return Poll::Ready(chunk);
             }
@@ -323,6 +318,10 @@ impl Backlog {
         self.readership.is_named
     }
 
+    pub(crate) fn confirms(&self) -> bool {
+        self.readership.confirms
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed
     }
@@ -339,8 +338,8 @@ impl Backlog {
         self.readers.len() - self.absences.len()
     }
 
-    pub(crate) fn selection_of(&self, reader: u64) -> &Selection {
-        &self.log_of(reader).selection
+    pub(crate) fn filter_of(&self, reader: u64) -> &Filter {
+        &self.log_of(reader).filter
     }
 
     /// Where a reader is in its log.
@@ -424,7 +423,7 @@ impl Backlog {
             if self.readership.are_holders && self.first_needed(key).is_some_and(|own| own <= first)
             {
                 // Its senders wait for a reader that confirms, so their windows bound its log. Only a move takes more than a full log.
-                return self.readers[&key].unconfirmed.is_some();
+                return self.readership.confirms;
             }
             self.drop_oldest(key);
         }

@@ -1,8 +1,7 @@
 //! The subscription from which one reader takes its calls, and the calls that it has taken.
 //!
 //! The library decides which calls a subscription may take, and where those go that are put back.
-//! A message to one holder counts as delivered when it is written to the reader or, with `slow=wait`, confirmed.
-//! A program that has not chosen a name may send to itself before it reads, so its messages are delivered when they are written, or stored for the next reader.
+//! A message to one holder counts as delivered when the reader has confirmed it or, if the reader confirms nothing, when it is written.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +29,6 @@ pub(super) struct ReaderCalls {
     pub(super) subscription: Option<Inbox>,
     /// Its call, if it speaks the client protocol.
     pub(super) exchange: Option<Arc<Exchange>>,
-    pub(super) has_chosen_name: bool,
     /// The last requests to all that it has had: at its old node, and here since this node began to stop.
     pub(super) requests_to_all: Marks,
     availability: Availability,
@@ -40,10 +38,10 @@ pub(super) struct ReaderCalls {
     /// The calls in its log, in order.
     taken: VecDeque<Taken>,
     taken_bytes: usize,
+    /// How many messages to one holder it has ever taken.
+    taken_messages: usize,
     /// How many of them it has handled.
     handled: usize,
-    /// The number of the first event that was not written to it.
-    unsent: u64,
     /// When it took its last call, on the hub's count.
     last_turn: u64,
     /// Whether it had no room for a call when it was last reviewed.
@@ -55,6 +53,8 @@ struct Taken {
     number: u64,
     /// The length of the calls before it.
     bytes_before: usize,
+    /// How many of these were messages.
+    messages_before: usize,
     call: TakenCall,
 }
 
@@ -79,15 +79,14 @@ impl ReaderCalls {
             reader,
             subscription,
             exchange: None,
-            has_chosen_name: false,
             requests_to_all: Marks::default(),
             availability: Availability::Ready,
             load: Arc::default(),
             signs: Arc::default(),
             taken: VecDeque::new(),
             taken_bytes: 0,
+            taken_messages: 0,
             handled: 0,
-            unsent: 0,
             last_turn: 0,
             is_full: false,
         }
@@ -111,6 +110,12 @@ impl ReaderCalls {
     pub(super) fn may_hand_back(&self) -> bool {
         let is_message = |taken: &Taken| matches!(taken.call, TakenCall::Message(_));
         self.taken.iter().any(is_message) || self.load.has_requests()
+    }
+
+    /// Whether a message after this event counts as delivered already, as it does for a reader that confirms nothing.
+    pub(super) fn has_delivered_after(&self, number: u64) -> bool {
+        let mut handled = self.taken.iter().take(self.handled);
+        handled.any(|own| own.number > number && matches!(own.call, TakenCall::Message(_)))
     }
 
     /// Whether its client wants another call. An event stream cannot say so.
@@ -149,16 +154,8 @@ impl ReaderCalls {
         if backlog.is_standby(self.reader) {
             return None;
         }
-        if backlog.is_cut(self.reader) {
+        if backlog.is_cut(self.reader) || !backlog.is_connected(self.reader) {
             self.set_availability(Availability::Away);
-            return None;
-        }
-        if !backlog.is_connected(self.reader) {
-            self.set_availability(if self.has_chosen_name {
-                Availability::Away
-            } else {
-                Availability::Storing
-            });
             return None;
         }
         let Workload {
@@ -178,18 +175,15 @@ impl ReaderCalls {
         } = backlog.progress(self.reader);
         let first = self.taken.get(self.handled);
         let ahead = first.map_or(0, |first| self.taken_bytes.wrapping_sub(first.bytes_before));
-        let unconfirmed = if confirms {
-            self.taken.len() - self.handled
-        } else {
-            0
-        };
+        let first = first.filter(|_| confirms);
+        let messages = first.map_or(0, |first| {
+            self.taken_messages.wrapping_sub(first.messages_before)
+        });
         self.is_full = ahead >= AHEAD_BYTES_MAX || backlog.is_too_much(lag_bytes);
         (!self.is_full).then_some(Turn {
             hangs,
             lags: lag_bytes >= AHEAD_BYTES_MAX,
-            // An open request is usually unconfirmed too, so a sum would count it twice.
-            busy_for: pace
-                .saturating_mul(u32::try_from(requests.max(unconfirmed)).unwrap_or(u32::MAX)),
+            busy_for: pace.saturating_mul(u32::try_from(requests + messages).unwrap_or(u32::MAX)),
             last_turn: self.last_turn,
         })
     }
@@ -220,9 +214,12 @@ impl ReaderCalls {
         };
         let bytes_before = self.taken_bytes;
         self.taken_bytes = bytes_before.wrapping_add(event.bytes());
+        let messages_before = self.taken_messages;
+        self.taken_messages = messages_before.wrapping_add(usize::from(request.is_none()));
         self.taken.push_back(Taken {
             number: backlog.push_call(self.reader, event, is_repeat),
             bytes_before,
+            messages_before,
             call,
         });
         if let Some(exchange) = &self.exchange {
@@ -237,17 +234,6 @@ impl ReaderCalls {
             return;
         }
         let progress = backlog.progress(self.reader);
-        let written = std::mem::replace(&mut self.unsent, progress.unsent)..progress.unsent;
-        // Such a program may await its own send before it reads, so delivery cannot wait for its confirmation.
-        if progress.confirms && !self.has_chosen_name {
-            let first = self
-                .taken
-                .partition_point(|taken| taken.number < written.start);
-            let later = self.taken.range_mut(first..);
-            later
-                .take_while(|taken| taken.number < written.end)
-                .for_each(Taken::confirm);
-        }
         // A reader that does not confirm also moves past events that were dropped unread. Those are not delivered.
         while let Some(next) = self.taken.get_mut(self.handled)
             && next.number < progress.unhandled
@@ -300,6 +286,11 @@ impl ReaderCalls {
             TakenCall::Request(_) => None,
             TakenCall::Message(message) => Some(repeat(*message)),
         })));
+    }
+
+    /// Drops the messages that the reader has got and not confirmed, whose senders hear that they may have arrived.
+    pub(super) fn drop_unconfirmed(&mut self, backlog: &mut Backlog) {
+        self.withdraw(self.handled, backlog);
     }
 
     /// Takes the calls from this index on out of the reader's log.

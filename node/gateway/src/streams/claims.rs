@@ -196,8 +196,9 @@ impl Claims {
             let (activation, activated) = oneshot::channel();
             (events, Start::Standby(activated, turn), Some(activation))
         } else {
-            let (_, events) =
-                (hub.enter(reading.program)).join(reading, &greeting(number), None, None);
+            let (_, events) = hub
+                .enter(reading)
+                .join(reading, &greeting(number), None, None);
             (
                 events,
                 Start::Queued(self.queue_up(&hub, options).await?),
@@ -448,7 +449,7 @@ impl Claims {
         loop {
             let owned = async {
                 let owned = locking.await?;
-                let subscriptions = self.subscribe(&claim.hub.role).await?;
+                let subscriptions = self.subscribe(&claim.hub).await?;
                 Ok(claim.own(owned, Some(subscriptions)))
             };
             match owned.await {
@@ -470,9 +471,9 @@ impl Claims {
     }
 
     /// Subscribes for the multicasts and the calls of a role.
-    async fn subscribe(&self, role: &RoleName) -> Result<(Inbox, Inbox), RegisterError> {
-        let relay = |relayed| self.node.relay(role, relayed);
-        try_join(relay(Relayed::Multicasts), relay(Relayed::Calls)).await
+    async fn subscribe(&self, hub: &Hub) -> Result<(Inbox, Inbox), RegisterError> {
+        let relay = |relayed| self.node.relay(&hub.role, relayed);
+        try_join(relay(hub.relayed_for_claimant()), relay(Relayed::Calls)).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rolecast::internal::SkipReport;
-use rolecast::{Filter, Headers, RoleName};
+use rolecast::{Filter, Headers};
 use serde::Serialize;
 
 use crate::describe;
@@ -22,8 +22,6 @@ pub(crate) struct Event {
     pub(crate) payload: Option<Bytes>,
     /// The payload, if readers have to fetch it.
     pub(crate) fetched: Option<Arc<Payload>>,
-    /// The role that it concerns, behind a pattern.
-    pub(crate) role: Option<RoleName>,
     pub(crate) kind: EventKind,
     /// What identifies it at another node.
     pub(crate) mark: Option<Mark>,
@@ -49,19 +47,9 @@ pub(crate) enum EventKind {
     ToAll {
         headers: Headers,
         report: Option<SkipReport>,
-        /// How much of its sender's window it uses.
-        window_bytes: usize,
     },
     /// A request, or a message to one holder.
     Call,
-}
-
-/// Which of a role's or a pattern's events a reader wants.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Selection {
-    pub(crate) filter: Filter,
-    /// The role or the narrower pattern that a visitor has chosen among those of its token.
-    pub(crate) within: Option<RoleName>,
 }
 
 impl Event {
@@ -71,7 +59,6 @@ impl Event {
             data,
             payload: None,
             fetched: None,
-            role: None,
             kind: EventKind::Notice,
             mark: None,
         }
@@ -92,11 +79,11 @@ impl Event {
         data + self.payload.as_ref().map_or(0, Bytes::len)
     }
 
-    pub(crate) fn is_for(&self, selection: &Selection) -> bool {
-        let role = self.role.as_ref();
+    /// Whether it goes to every reader with this filter.
+    pub(crate) fn passes(&self, filter: &Filter) -> bool {
         match &self.kind {
-            EventKind::Notice => selection.accepts(role, None),
-            EventKind::ToAll { headers, .. } => selection.accepts(role, Some(headers)),
+            EventKind::Notice => true,
+            EventKind::ToAll { headers, .. } => filter.accepts(headers),
             EventKind::Call => false,
         }
     }
@@ -132,16 +119,5 @@ impl Serialized {
             role: None,
             unix_ms: None,
         })
-    }
-}
-
-impl Selection {
-    /// Whether it includes the events of a role with these headers. Those of no particular role concern everyone.
-    pub(crate) fn accepts(&self, role: Option<&RoleName>, headers: Option<&Headers>) -> bool {
-        let is_within = |(own, role): (&RoleName, &RoleName)| {
-            role.is_pattern() || own == role || own.matches(role)
-        };
-        self.within.as_ref().zip(role).is_none_or(is_within)
-            && headers.is_none_or(|headers| self.filter.accepts(headers))
     }
 }

@@ -1,6 +1,6 @@
 //! A log of recent events.
 //!
-//! A message that a log's [`Selection`] leaves out never enters it.
+//! A message that a log's [`Filter`] leaves out never enters it.
 //! So it takes no room there, has no number, and is not counted when a reader is told what it has missed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,9 +9,10 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast::Filter;
 use rolecast::internal::{Charge, Memory, Share};
 
-use crate::streams::event::{Event, Selection};
+use crate::streams::event::Event;
 use crate::streams::marks::Marks;
 
 /// How many bytes a reader may fall behind.
@@ -51,7 +52,7 @@ pub(crate) struct Entry {
 
 /// Consecutively numbered events, of which the oldest are dropped.
 pub(crate) struct EventLog {
-    pub(crate) selection: Selection,
+    pub(crate) filter: Filter,
     /// The numbers of its readers, connected or not. Only those that hold nothing share a log.
     pub(crate) readers: BTreeSet<u64>,
     /// How many events it has left out since its last entry.
@@ -132,9 +133,9 @@ impl Drop for Stored {
 }
 
 impl EventLog {
-    pub(crate) fn new(selection: Selection) -> Self {
+    pub(crate) fn new(filter: Filter) -> Self {
         EventLog {
-            selection,
+            filter,
             readers: BTreeSet::new(),
             skipped: 0,
             marks: Marks::default(),

@@ -1,6 +1,7 @@
 //! The programs that read one role or have one claim, and their connections.
 //!
-//! A multicast is owed to a *program*, so that a reader which replaces another misses nothing: its readers share one subscription for those.
+//! The readers of a *program* share one subscription for multicasts. If the program has a name, a reader that replaces another misses nothing.
+//! Readers without a name only share the subscription, and each is owed its own multicasts. Readers that confirm share none with those that do not.
 //! A call is for one process, so each reader has another subscription of its own.
 //! This file has readers that come and go, and `moving.rs` those that change their node.
 //! `pump.rs` moves what arrives into their logs, and `upkeep.rs` does what is due with time.
@@ -18,8 +19,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use rolecast::internal::{Charge, InboxExt as _, Mutex, Share};
-use rolecast::{Inbox, LockGuard, RoleName};
+use rolecast::internal::{Charge, InboxExt as _, Mutex, Relayed, Share};
+use rolecast::{Filter, Inbox, LockGuard, RoleName};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -30,12 +31,12 @@ use crate::http::signal::Signal;
 use crate::streams::arrivals::Arrivals;
 use crate::streams::backlog::{Backlog, Cursor, Newcomer, Readership};
 use crate::streams::calls::ReaderCalls;
-use crate::streams::event::{Selection, Serialized};
+use crate::streams::event::Serialized;
 use crate::streams::event_log::{EventId, KEEP_ALIVE, KEEP_ALIVE_INTERVAL};
 use crate::streams::requests::Requests;
 use crate::streams::writer::Format;
 
-/// How long a disconnected reader may resume, and how long its program is waited for.
+/// How long a disconnected reader may resume, and how long a program with a name is waited for.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// The same for a reader that lingers. A proxy restarts within this time.
 const LINGER: Duration = Duration::from_secs(3);
@@ -54,11 +55,9 @@ pub(crate) type Events = BoxStream<'static, Bytes>;
 /// What a client asks for when it connects.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading<'a> {
-    /// The name of its program; empty if it has stated none.
+    /// The name under which its program hands over to its next reader; empty if it does not.
     pub(crate) program: &'a str,
-    /// Whether the program has stated that name itself, and not its client by default.
-    pub(crate) has_chosen_name: bool,
-    pub(crate) selection: &'a Selection,
+    pub(crate) filter: &'a Filter,
     /// The event after which it resumes.
     pub(crate) last_id: Option<&'a str>,
     /// Whether it ends as soon as it disconnects.
@@ -88,6 +87,18 @@ pub(crate) enum Audience {
     Observers,
     /// The one reader of the claim with this number, which lasts as long as that.
     Claimant(u64),
+}
+
+impl Audience {
+    /// The kind of subscription that brings its multicasts.
+    pub(super) fn relayed(self, confirms: bool) -> Relayed {
+        match self {
+            Audience::Observers => Relayed::Observed,
+            Audience::Visitors => Relayed::Unawaited,
+            _ if confirms => Relayed::Multicasts,
+            _ => Relayed::Unconfirmed,
+        }
+    }
 }
 
 pub(crate) struct Hub {
@@ -138,6 +149,8 @@ struct Program {
     joiners: usize,
     /// How many large payloads hold up the later messages.
     obstacles: usize,
+    /// Whether multicasts may be waiting in its subscription.
+    has_waiting: bool,
     /// How many readers move, and wait until its logs have all earlier messages.
     catching_up: usize,
     /// The calls of its readers that can move.
@@ -171,13 +184,16 @@ impl Hub {
         })
     }
 
-    /// Begins to add a reader of the program with this name.
-    pub(super) fn enter(self: &Arc<Self>, name: &str) -> Joiner {
+    /// Begins to add a reader.
+    pub(super) fn enter(self: &Arc<Self>, reading: Reading<'_>) -> Joiner {
         let mut state = self.state.lock();
-        let known = state
-            .programs
-            .iter()
-            .find(|(_, program)| program.name == name);
+        let name = reading.program;
+        // What waits in a subscription was sent before this reader began. A node has only one inbox for broadcasts.
+        let may_find_backlog =
+            !reading.confirms || !name.is_empty() || self.role == RoleName::everyone();
+        let known = state.programs.iter().find(|(_, program)| {
+            program.is_of(reading) && (may_find_backlog || !program.has_waiting)
+        });
         let known = known.map(|(number, _)| *number);
         let number = known.unwrap_or_else(|| state.next_number());
         let program = state.programs.entry(number).or_insert_with(|| {
@@ -191,14 +207,14 @@ impl Hub {
                             self.audience,
                             Audience::Holders | Audience::Claimant(_)
                         ),
-                        are_visitors: self.audience == Audience::Visitors,
-                        reads_pattern: self.role.is_pattern(),
+                        confirms: reading.confirms,
                         is_named: !name.is_empty(),
                     },
                     &self.arrivals.memory,
                 ),
                 joiners: 0,
                 obstacles: 0,
+                has_waiting: false,
                 catching_up: 0,
                 exchanges: BTreeMap::new(),
             })
@@ -210,7 +226,7 @@ impl Hub {
         }
     }
 
-    /// Connects the reader to which `reading.last_id` belongs, if it is known and has the same program and filter. A claimant may change its filter.
+    /// Connects the reader to which `reading.last_id` belongs, if it is known and has the same program, filter and `slow`. A claimant may change its filter.
     pub(crate) fn resume(
         self: &Arc<Self>,
         reading: Reading<'_>,
@@ -219,14 +235,15 @@ impl Hub {
         let id = EventId::parse(reading.last_id?)?;
         let mut state = self.state.lock();
         let program = state.program_with(id)?;
-        if matches!(self.audience, Audience::Claimant(_)) {
-            program.backlog.select(id.reader, reading.selection);
-        } else if program.name != reading.program
-            || program.backlog.selection_of(id.reader) != reading.selection
-        {
+        if !program.is_of(reading) {
             return None;
         }
-        let cursor = program.backlog.resume(id, reading.confirms);
+        if matches!(self.audience, Audience::Claimant(_)) {
+            program.backlog.select(id.reader, reading.filter);
+        } else if program.backlog.filter_of(id.reader) != reading.filter {
+            return None;
+        }
+        let cursor = program.backlog.resume(id);
         program
             .calls
             .get(&id.reader)
@@ -243,7 +260,9 @@ impl Hub {
         let Some(program) = state.program_with(id) else {
             return false;
         };
-        program.backlog.confirm(id);
+        if program.backlog.confirm(id) {
+            program.note_progress();
+        }
         // A call whose event is dropped before it counts as handled would be repeated.
         program.advance(id.reader);
         program.backlog.forget_handled(id);
@@ -261,19 +280,32 @@ impl Hub {
         true
     }
 
-    /// Disconnects a reader that has handled this event and begun no later one. Returns false if the id is unknown.
-    pub(crate) fn hand_back(&self, id: EventId, releases: bool) -> bool {
+    /// Tells the sender of a multicast that a reader could not get its payload. Returns false if the id is unknown.
+    pub(crate) fn report_unread(&self, id: EventId) -> bool {
+        let mut state = self.state.lock();
+        let program = state.program_with(id);
+        program.map(|own| own.backlog.report_unread(id)).is_some()
+    }
+
+    /// Closes a reader that has handled this event and begun no later one. Only a program with a name outlasts that. Returns false if the id is unknown.
+    pub(crate) fn hand_back(self: &Arc<Self>, id: EventId, releases: bool) -> bool {
         let mut state = self.state.lock();
         let Some(program) = state.program_with(id) else {
             return false;
         };
         program.backlog.confirm(id);
-        program.backlog.rewind(id);
-        program
-            .calls
-            .get(&id.reader)
-            .inspect(|calls| calls.note_sign());
-        self.leave(&mut state, id.reader, releases);
+        // The program may end before the pump runs again.
+        program.backlog.settle();
+        let cursor = program.backlog.rewind(id);
+        let calls = program.calls.get(&id.reader);
+        calls.inspect(|calls| calls.note_sign());
+        // Only as a holder can the node keep later messages from overtaking those that it has to forward.
+        let forwards = calls.is_some_and(|calls| calls.has_delivered_after(id.number));
+        let hands_over = program.backlog.is_named();
+        self.leave(&mut state, id.reader, releases || !(hands_over || forwards));
+        if forwards && !hands_over {
+            self.await_return(cursor);
+        }
         true
     }
 
@@ -282,6 +314,13 @@ impl Hub {
         let mut state = self.state.lock();
         state.is_draining |= from_now_on;
         self.remove_absent(&mut state, |_| true);
+    }
+
+    /// The kind of subscription that brings a claimant's multicasts.
+    pub(super) fn relayed_for_claimant(&self) -> Relayed {
+        let state = self.state.lock();
+        let mut programs = state.programs.values();
+        (self.audience).relayed(programs.any(|own| own.backlog.confirms()))
     }
 
     /// Gives a claimant the lock of its role, and the subscriptions unless it has them from its time as a standby.
@@ -319,6 +358,7 @@ impl Hub {
             && let Some(calls) = program.calls.get_mut(&id.reader)
         {
             program.backlog.confirm(id);
+            program.backlog.settle();
             calls.advance(&program.backlog);
             calls.put_back_from(id.number + 1, &mut program.backlog, &self.arrivals.requests);
         }
@@ -370,14 +410,12 @@ impl Hub {
         let program = state
             .program_of(cursor.reader)
             .expect("a reader joins its program before it connects");
-        (program.backlog).set_default_name(cursor.reader, !reading.has_chosen_name);
         let frees_events = reading.exchange.is_some() && self.audience == Audience::Holders;
         program
             .backlog
             .set_frees_events(cursor.reader, frees_events);
         if let Some(calls) = program.calls.get_mut(&cursor.reader) {
             calls.exchange = reading.exchange.cloned();
-            calls.has_chosen_name = reading.has_chosen_name && program.backlog.is_named();
         }
         if let Some(exchange) = reading.exchange.filter(|own| own.mover.is_some()) {
             program
@@ -488,7 +526,6 @@ impl Hub {
             .expect("a program outlives its readers");
         program.put_back_unconfirmed(reader);
         program.calls.remove(&reader);
-        program.note_choice(program.backlog.selection_of(reader), false);
         // A reader that is about to join may be relying on the program's subscription.
         let is_last = program.backlog.reader_count() == 1 && program.joiners == 0;
         program.backlog.remove(reader, is_last);
@@ -538,7 +575,7 @@ impl Joiner {
         let mut state = hub.state.lock();
         if !state.programs[&self.program]
             .backlog
-            .shares_log_for(reading.selection)
+            .shares_log_for(reading.filter)
         {
             hub.make_room(&mut state);
         }
@@ -554,7 +591,6 @@ impl Joiner {
         if multicasts.is_some() {
             program.multicasts = multicasts;
         }
-        program.note_choice(reading.selection, true);
         let tag = match hub.audience {
             // A claimant that resumes sends only an event id, by whose tag its claim is found.
             Audience::Claimant(claim) => claim,
@@ -564,8 +600,7 @@ impl Joiner {
         let (cursor, succeeded) = backlog.join(Newcomer {
             number: reader,
             tag,
-            selection: reading.selection,
-            confirms: reading.confirms,
+            filter: reading.filter,
             has_moved,
             is_standby: reading.is_standby,
         });
@@ -654,11 +689,14 @@ impl Program {
         }
     }
 
-    /// Tells the library which name a visitor reads, so that no receipt counts the messages to other names.
-    fn note_choice(&self, selection: &Selection, is_read: bool) {
-        if let Some((inbox, name)) = self.multicasts.as_ref().zip(selection.within.clone()) {
-            inbox.narrow(name, is_read);
-        }
+    /// Whether a reader can belong to it.
+    fn is_of(&self, reading: Reading<'_>) -> bool {
+        self.name == reading.program && self.backlog.confirms() == reading.confirms
+    }
+
+    /// Keeps the library from taking its subscription for stuck.
+    fn note_progress(&self) {
+        self.multicasts.iter().for_each(|own| own.note_progress());
     }
 
     /// Ends a claimant's subscriptions.
@@ -696,11 +734,13 @@ impl Connection {
             return Poll::Ready(None);
         };
         let was_full = program.calls.get(&reader).is_some_and(|own| own.is_full());
+        let unconfirmed = program.backlog.first_unconfirmed(reader);
         let next = program.backlog.read(self.cursor, self.format, cx.waker());
         program.advance(reader);
         // The pump does not poll for a full reader's calls, so it has to be told of the room.
-        // It also acknowledges the duplicates that a reader has passed after a move.
-        if (was_full && next.is_ready()) || program.backlog.has_arrived(reader) {
+        // It also sends the acknowledgements that have waited for events which need no confirmation.
+        if (was_full && next.is_ready()) || program.backlog.first_unconfirmed(reader) != unconfirmed
+        {
             state.wake();
         }
         next.map(|chunk| Some(self.count(chunk?)))

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
+use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt as _, stream};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode, Version};
-use rolecast::internal::{Memory, Mutex};
+use rolecast::internal::{DeferredAck, LargeMessageExt as _, Memory, Mutex};
 use rolecast::{Headers, LargeMessage, PayloadError, RoleName};
 
 use crate::http::body::BODY_BYTES_MAX;
@@ -16,7 +18,7 @@ use crate::http::budget::MemoryBudget;
 use crate::http::headers::to_fields;
 use crate::http::ids::next_id;
 use crate::http::problem::Problem;
-use crate::streams::spool::{Chunks, LATECOMER_WAIT, Spool};
+use crate::streams::spool::{Chunks, Patience, Spool};
 
 /// How long a payload can be fetched.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,8 +27,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy)]
 pub(crate) struct Audience {
     pub(crate) readers: usize,
-    /// Whether they hold its role. A sender does not wait long for the subscribers of a pattern.
-    pub(crate) is_holder: bool,
+    /// Whether they confirm their events. Without room, the node does not wait long for any others.
+    pub(crate) is_awaited: bool,
 }
 
 /// A payload that each of its readers can fetch once, under a number of its own.
@@ -44,6 +46,48 @@ pub(crate) struct Payload {
 pub(crate) struct Payloads {
     open: Mutex<BTreeMap<u64, Arc<Payload>>>,
     base_path: String,
+}
+
+/// A large payload that is arriving. Its latest chunk stays unacknowledged, which keeps the sender's receipt open.
+pub(super) struct Download {
+    large: LargeMessage,
+    last_ack: Option<DeferredAck>,
+    bytes: u64,
+    is_complete: bool,
+}
+
+impl Download {
+    pub(super) fn new(large: LargeMessage) -> Self {
+        Download {
+            large,
+            last_ack: None,
+            bytes: 0,
+            is_complete: false,
+        }
+    }
+
+    pub(super) fn chunks(&mut self) -> impl Stream<Item = Result<Bytes, PayloadError>> {
+        stream::poll_fn(|cx| {
+            let next = ready!(self.large.poll_deferred(cx));
+            self.is_complete = next.is_none();
+            Poll::Ready(next).map_ok(|(chunk, ack)| {
+                // This acknowledges the chunk before it, or the sender's window could fill up.
+                self.last_ack = ack;
+                self.bytes += chunk.len() as u64;
+                // A reader that knows the length may leave before the end is reported.
+                self.is_complete = self.large.length() == Some(self.bytes);
+                chunk
+            })
+        })
+    }
+
+    /// Returns the acknowledgement of a payload that was read to its end. Any other payload is reported as skipped.
+    pub(super) fn finish(self) -> Option<DeferredAck> {
+        if !self.is_complete {
+            self.large.skip_report().send();
+        }
+        self.last_ack.filter(|_| self.is_complete)
+    }
 }
 
 impl Payload {
@@ -84,11 +128,14 @@ impl Payloads {
     }
 
     /// Begins to receive a payload. The time to fetch it begins when `reached` resolves.
+    ///
+    /// `acknowledge` gets the payload's acknowledgement when all of it has arrived.
     pub(crate) fn insert(
         self: &Arc<Self>,
         large: LargeMessage,
         audience: Audience,
         reached: impl Future<Output = ()> + Send + 'static,
+        acknowledge: impl FnOnce(DeferredAck) + Send + 'static,
         memory: &Memory,
     ) -> Arc<Payload> {
         let payload = Arc::new(Payload {
@@ -99,10 +146,10 @@ impl Payloads {
             payloads: Arc::clone(self),
             numbers: Mutex::new(Some(BTreeMap::new())),
         });
-        let patience = if audience.is_holder {
-            FETCH_TIMEOUT
+        let patience = if audience.is_awaited {
+            Patience::for_awaited(FETCH_TIMEOUT)
         } else {
-            LATECOMER_WAIT
+            Patience::BRIEF
         };
         let budget = MemoryBudget::for_spools(memory);
         let own = Arc::clone(&payload);
@@ -112,10 +159,14 @@ impl Payloads {
                 own.spool.close_after(FETCH_TIMEOUT).await;
                 own.expire();
             };
-            tokio::join!(
-                own.spool.fill(large.into_reader(), &budget, patience),
-                expiry
-            );
+            let filling = async {
+                let mut download = Download::new(large);
+                own.spool.fill(download.chunks(), &budget, patience).await;
+                if let Some(ack) = download.finish() {
+                    acknowledge(ack);
+                }
+            };
+            tokio::join!(filling, expiry);
         });
         payload
     }

@@ -63,15 +63,15 @@ impl Readers {
         key: &HubKey,
         reading: Reading<'_>,
     ) -> Result<Events, Problem> {
-        let greeting = self.greeting(reading.selection.within.as_ref().unwrap_or(&key.0));
+        let greeting = self.greeting(key.0.only_match().as_ref().unwrap_or(&key.0));
         if let Some(events) = self.hub(key).and_then(|hub| hub.resume(reading, &greeting)) {
             return Ok(events);
         }
         MemoryBudget::new(&self.arrivals.memory, Share::Clients).check(READER_BYTES)?;
-        let joiner = self.enter(key, reading.program)?;
+        let joiner = self.enter(key, reading)?;
         let opening = joiner.hub.opening.lock().await;
         let (multicasts, calls) = loop {
-            let error = match self.subscribe(key, !joiner.is_subscribed()).await {
+            let error = match self.subscribe(key, reading, !joiner.is_subscribed()).await {
                 Ok(subscriptions) => break subscriptions,
                 Err(error) => error,
             };
@@ -116,20 +116,23 @@ impl Readers {
     }
 
     /// Finds or starts a hub. At the limit, a role without a reader makes room.
-    fn enter(self: &Arc<Self>, key: &HubKey, program: &str) -> Result<Joiner, Problem> {
+    fn enter(self: &Arc<Self>, key: &HubKey, reading: Reading<'_>) -> Result<Joiner, Problem> {
         let mut roles = self.roles.lock();
         if let Some(hub) = roles.hubs.get(key) {
-            return Ok(hub.enter(program));
+            return Ok(hub.enter(reading));
         }
-        if roles.hubs.len() >= self.roles_max && !self.evict_oldest(&mut roles) {
-            let detail = format!("at most {} roles have readers at once", self.roles_max);
+        // However many names visitors choose, programs still find room for their roles.
+        let reserve = usize::from(key.1 == Audience::Visitors) * self.roles_max / 16;
+        let roles_max = self.roles_max - reserve;
+        if roles.hubs.len() >= roles_max && !self.evict_oldest(&mut roles) {
+            let detail = format!("at most {roles_max} roles have readers at once");
             return Err(Problem::busy(detail));
         }
         let hub = Hub::new(key.0.clone(), key.1, Arc::clone(&self.arrivals));
         if roles.is_draining {
             hub.stop_waiting(true);
         }
-        let joiner = hub.enter(program);
+        let joiner = hub.enter(reading);
         roles.hubs.insert(key.clone(), Arc::clone(&hub));
         tokio::spawn(Arc::clone(self).run(key.clone(), hub));
         Ok(joiner)
@@ -139,14 +142,11 @@ impl Readers {
     async fn subscribe(
         &self,
         (role, audience): &HubKey,
+        reading: Reading<'_>,
         is_first: bool,
     ) -> Result<(Option<Inbox>, Option<Inbox>), RegisterError> {
-        let relayed = match audience {
-            Audience::Visitors => Relayed::Unawaited,
-            Audience::Observers => Relayed::Observed,
-            Audience::Holders | Audience::Claimant(_) => Relayed::Multicasts,
-        };
-        let gets_calls = relayed == Relayed::Multicasts && !role.is_pattern();
+        let relayed = audience.relayed(reading.confirms);
+        let gets_calls = *audience == Audience::Holders && !role.is_pattern();
         let multicasts = OptionFuture::from(is_first.then(|| self.relay(role, relayed)));
         let calls = OptionFuture::from(gets_calls.then(|| self.relay(role, Relayed::Calls)));
         let (multicasts, calls) = join(multicasts, calls).await;
@@ -236,10 +236,9 @@ pub(crate) fn unknown_reader() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use rolecast::MeshSecret;
+    use rolecast::{Filter, MeshSecret};
 
     use super::*;
-    use crate::streams::event::Selection;
 
     #[tokio::test]
     async fn at_the_limit_the_role_that_has_been_unread_for_longest_gives_way() {
@@ -252,14 +251,13 @@ mod tests {
         });
         let reading = Reading {
             program: "",
-            selection: &Selection::default(),
+            filter: &Filter::new(),
             last_id: None,
             releases: false,
             lingers: false,
             confirms: false,
             is_standby: false,
             exchange: None,
-            has_chosen_name: false,
         };
         let read = async |role: &str| {
             let key = (role.parse().unwrap(), Audience::Holders);

@@ -2,7 +2,7 @@
 //!
 //! While there is room, the spool takes chunks as fast as they come, so no reader delays the sender.
 //! It is open to further readers until all that are expected have begun, and from then on frees what they have passed.
-//! Without room it closes early, and the payload goes on as fast as its slowest reader.
+//! Without room it closes early, and the payload goes on as fast as its slowest reader, for as long as its [`Patience`] lasts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -18,10 +18,35 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::http::budget::MemoryBudget;
 
 /// How long a spool without room waits for its other readers, once one has begun.
-pub(crate) const LATECOMER_WAIT: Duration = Duration::from_secs(2);
+const LATECOMER_WAIT: Duration = Duration::from_secs(2);
 
 /// A payload as a stream. An error aborts a response, so that the reader does not mistake a part for the whole.
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, PayloadError>>;
+
+/// How long a spool without room keeps its sender waiting.
+#[derive(Clone, Copy)]
+pub(crate) struct Patience {
+    /// For the first reader, from the start of the payload.
+    for_first: Duration,
+    /// In all. Then the payload is cut short.
+    total: Duration,
+}
+
+impl Patience {
+    /// For readers that senders do not wait for. It lets a healthy one catch up, and is a guess.
+    pub(crate) const BRIEF: Patience = Patience {
+        for_first: LATECOMER_WAIT,
+        total: Duration::from_secs(5),
+    };
+
+    /// For readers that senders wait for, however slowly they fetch.
+    pub(crate) fn for_awaited(for_first: Duration) -> Self {
+        Patience {
+            for_first,
+            total: Duration::MAX,
+        }
+    }
+}
 
 #[derive(Clone)]
 pub(crate) struct Spool(watch::Sender<State>);
@@ -65,18 +90,22 @@ impl Spool {
         Some(chunks.boxed())
     }
 
-    /// Takes chunks until the payload ends or no reader is left. Without room, it waits up to `patience` from now for the first reader.
+    /// Takes chunks until the payload ends or no reader is left.
     pub(crate) async fn fill(
         &self,
         source: impl Stream<Item = Result<Bytes, PayloadError>>,
         budget: &MemoryBudget,
-        patience: Duration,
+        patience: Patience,
     ) {
         let mut source = pin!(source);
-        let first_by = Instant::now() + patience;
+        let first_by = Instant::now() + patience.for_first;
+        let mut left = patience.total;
         let filling = async {
             while let Some(chunk) = source.next().await.transpose()? {
-                let permit = self.room_for(chunk.len(), budget, first_by).await;
+                let began_at = Instant::now();
+                let permit = timeout(left, self.room_for(chunk.len(), budget, first_by)).await;
+                let permit = permit.map_err(|_| PayloadError::CutShort)?;
+                left = left.saturating_sub(began_at.elapsed());
                 self.change(|state| state.chunks.push_back((chunk, permit)));
             }
             Ok(())
@@ -200,14 +229,27 @@ mod tests {
             let _others = budget.reserve((256 << 20) - room).unwrap();
             let spool = Spool::new(2);
             let [one, other] = [(); 2].map(|()| first_bytes(spool.read().unwrap()));
-            let filling = spool.fill(source(), &budget, Duration::ZERO);
+            let filling = spool.fill(source(), &budget, Patience::for_awaited(Duration::ZERO));
             let ((), one, other) = tokio::join!(filling, one, other);
             assert_eq!((one, other), (Ok((0..9).collect()), Ok((0..9).collect())));
 
             let unread = Spool::new(1);
-            unread.fill(source(), &budget, Duration::ZERO).await;
+            unread
+                .fill(source(), &budget, Patience::for_awaited(Duration::ZERO))
+                .await;
             assert!(unread.read().is_none() && budget.reserve(room).is_ok());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_reader_that_is_not_awaited_loses_the_payload_instead_of_holding_it_up() {
+        let budget = MemoryBudget::for_spools(&Memory::default());
+        let _others = budget.reserve(256 << 20).unwrap();
+        let spool = Spool::new(1);
+        let stalled = spool.read().unwrap();
+        let filling = spool.fill(source(), &budget, Patience::BRIEF);
+        timeout(Duration::from_secs(6), filling).await.unwrap();
+        assert_eq!(first_bytes(stalled).await, Err(PayloadError::CutShort));
     }
 
     #[tokio::test]
@@ -218,7 +260,7 @@ mod tests {
             .fill(
                 broken,
                 &MemoryBudget::for_spools(&Memory::default()),
-                Duration::ZERO,
+                Patience::BRIEF,
             )
             .await;
         assert_eq!(

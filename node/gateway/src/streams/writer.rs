@@ -220,6 +220,9 @@ fn write_envelope(text: &mut Vec<u8>, envelope: &Envelope) {
     text.extend_from_slice(&origin);
     text.push(b'"');
     write_member(text, "epoch", &envelope.epoch);
+    if let Some(flow) = &envelope.flow {
+        write_member(text, "flow", flow);
+    }
     write_member(text, "seq", &envelope.seq);
     if let Some(position) = &envelope.position {
         write_member(text, "position", position);
@@ -288,6 +291,7 @@ mod tests {
             role: "news".parse().unwrap(),
             origin: NodeId::from_bytes([7; 32]),
             epoch: 5,
+            flow: Some(3),
             seq: Some(seq),
             position: None,
             request: None,
@@ -343,7 +347,7 @@ mod tests {
             message(2, "", 100, b"\xff"),
         ];
         let start = format!(
-            r#"{{"event":"message","kind":"multicast","role":"news","origin":"{}","epoch":5"#,
+            r#"{{"event":"message","kind":"multicast","role":"news","origin":"{}","epoch":5,"flow":3"#,
             "07".repeat(32)
         );
         let expected = format!(

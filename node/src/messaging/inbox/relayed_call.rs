@@ -47,8 +47,6 @@ pub enum Availability {
     Unready,
     /// It does not. Without a sibling that does, calls go to a ready node if there is one, and otherwise wait.
     Away,
-    /// Like `Away`, except that a one-way message that has to wait counts as delivered, as in an inbox.
-    Storing,
 }
 
 impl Availability {

@@ -3,7 +3,6 @@
 //! None of this is part of the library's stable interface.
 
 use std::fmt;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -33,6 +32,9 @@ pub struct DeferredAck {
     guard: Option<ShutdownGuard>,
 }
 
+/// A chunk of a large payload, with its acknowledgement unless that has been sent.
+pub type DeferredChunk = Result<(Bytes, Option<DeferredAck>), PayloadError>;
+
 /// Can tell the sender of a multicast that it was skipped, until it is acknowledged.
 #[derive(Clone)]
 pub struct SkipReport {
@@ -45,7 +47,9 @@ pub struct SkipReport {
 pub enum Relayed {
     /// The multicasts and ordered messages, whose senders wait for the relay.
     Multicasts,
-    /// The multicasts and ordered messages, without the relay appearing in receipts.
+    /// The multicasts and ordered messages, for programs that confirm nothing. The relay never counts as acknowledging.
+    Unconfirmed,
+    /// Like `Unconfirmed`, and no sender waits even for the relay.
     Unawaited,
     /// What an [observer](crate::StartSubscription::observe) gets.
     Observed,
@@ -66,7 +70,13 @@ impl Node {
         let register = |access| Register::of(self, Ok(role.clone())).with_access(access);
         let mut inbox = match relayed {
             Relayed::Multicasts => register(Access::WithoutCalls).await?,
-            Relayed::Unawaited => register(Access::Skipping { buffer_bytes }).await?,
+            Relayed::Unconfirmed => {
+                register(Access::Unacknowledging { buffer_bytes: None }).await?
+            }
+            Relayed::Unawaited => {
+                let buffer_bytes = Some(buffer_bytes);
+                register(Access::Unacknowledging { buffer_bytes }).await?
+            }
             Relayed::Observed => register(Access::Observing { buffer_bytes }).await?,
             Relayed::Calls => {
                 // A header has one value, so no message meets both conditions, and the electors need not be asked.
@@ -132,17 +142,6 @@ impl Inbox {
         }
     }
 
-    /// Says that a program begins or ceases to read a name within this pattern. Receipts report the other roles' multicasts as skipped.
-    pub(crate) fn narrow(&self, name: RoleName, is_read: bool) {
-        let inbox = self.id;
-        // A closed node acknowledges nothing.
-        let _ = self.shared.submit(Command::Narrow {
-            inbox,
-            name,
-            is_read,
-        });
-    }
-
     /// The next item. Unlike [`Inbox::next`], it never yields while there is one.
     pub(crate) fn poll_relayed(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
         self.poll_item(cx)
@@ -201,22 +200,11 @@ impl LargeMessage {
         }
     }
 
-    /// As [`LargeMessage::into_bytes`], but defers the acknowledgement of a payload whose length is known.
-    ///
-    /// Dropped before it resolved, what had come is lost, and the message counts as taken.
-    pub(crate) async fn into_unacknowledged(
-        mut self,
-    ) -> Result<(Bytes, Option<DeferredAck>), PayloadError> {
-        let mut payload = Vec::with_capacity(self.length.unwrap_or(0).min(8 << 20) as usize);
-        let mut last = None;
-        while let Some(next) = poll_fn(|cx| self.reader.poll_untaken(cx)).await {
-            let (chunk, ticket) = next?;
-            payload.extend_from_slice(&chunk);
-            // The earlier chunks are acknowledged at once, or the sender's window could fill up.
-            let ack = ticket.map(|ticket| DeferredAck::new(self.source.shared(), ticket));
-            last = ack.filter(|_| self.length == Some(payload.len() as u64));
-        }
-        Ok((payload.into(), last))
+    /// The next chunk, which counts as taken only when its acknowledgement is dropped; `None` after the last one.
+    pub(crate) fn poll_deferred(&mut self, cx: &mut Context<'_>) -> Poll<Option<DeferredChunk>> {
+        let next = self.reader.poll_untaken(cx);
+        let defer = |ticket| DeferredAck::new(self.source.shared(), ticket);
+        next.map_ok(|(chunk, ticket)| (chunk, ticket.map(defer)))
     }
 }
 

@@ -61,12 +61,6 @@ pub(crate) enum Command {
         inbox: InboxId,
         availability: Availability,
     },
-    /// Say that a program behind a relay begins or ceases to read a name.
-    Narrow {
-        inbox: InboxId,
-        name: RoleName,
-        is_read: bool,
-    },
     /// Leave these calls to other subscriptions.
     PutBack(Vec<RelayedCall>),
     /// The messages of a backlog have reached another holder, except for these.
@@ -280,11 +274,6 @@ impl Driver {
                 inbox,
                 availability,
             } => self.set_availability(inbox, availability),
-            Command::Narrow {
-                inbox,
-                name,
-                is_read,
-            } => self.engine.narrow(inbox, name, is_read),
             Command::PutBack(calls) => self.put_back(calls),
             Command::Forwarded { role, refused } => self.on_forwarded(&role, refused),
             Command::ReviewBacklogs => self.on_backlog_review(),

@@ -293,9 +293,10 @@ impl Driver {
         let opened = match access {
             Access::Exclusive => self.take_up(&role, replay, &filter, Readiness::Ready),
             Access::Watching => self.take_up(&role, replay, &filter, Readiness::Watching),
-            Access::Shared | Access::WithoutCalls | Access::Skipping { .. } => {
-                self.subscribe(&role, &role, &filter, access)
-            }
+            Access::Shared
+            | Access::WithoutCalls
+            | Access::Skipping { .. }
+            | Access::Unacknowledging { .. } => self.subscribe(&role, &role, &filter, access),
             Access::Observing { .. } => match role.observers() {
                 Ok(registered) => self.subscribe(&role, &registered, &filter, access),
                 Err(error) => return drop(done.send(Err(error.into()))),
@@ -355,12 +356,15 @@ impl Driver {
         if buffer_bytes.is_some() {
             self.downloads.exempt.insert(inbox);
         }
-        if access != Access::WithoutCalls {
-            self.set_availability(inbox, Availability::Ready);
+        match access {
+            Access::WithoutCalls => {}
+            Access::Unacknowledging { .. } => self.engine.exclude_from_acks(inbox),
+            _ => self.set_availability(inbox, Availability::Ready),
         }
-        Ok(self
-            .open_inbox(inbox, role)
-            .sharing(waiting, buffer_bytes.is_none()))
+        Ok(self.open_inbox(inbox, role).sharing(
+            waiting,
+            matches!(access, Access::Shared | Access::WithoutCalls),
+        ))
     }
 
     fn open_inbox(&mut self, id: InboxId, role: &RoleName) -> Inbox {

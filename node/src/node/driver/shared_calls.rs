@@ -13,9 +13,6 @@ use crate::messaging::inbox::arrival::{Arrival, refuse};
 use crate::messaging::inbox::calls::{KeyedCalls, WaitingCalls};
 use crate::messaging::inbox::relayed_call::{Availability, RelayedCall};
 
-/// What a stored message takes besides its content.
-const STORED_OVERHEAD_BYTES: usize = 512;
-
 #[derive(Default)]
 pub(super) struct SharedCalls {
     /// By the engine's inbox for a role's calls.
@@ -39,8 +36,6 @@ struct RoleCalls {
     ready: usize,
     /// Whether the last of those that took calls has gone. A relay's first subscription takes none.
     is_deserted: bool,
-    /// How many more bytes of one-way messages count as delivered while it is deserted; see [`Availability::Storing`].
-    storable_bytes: usize,
 }
 
 impl SharedCalls {
@@ -82,7 +77,6 @@ impl SharedCalls {
             present: 0,
             ready: 0,
             is_deserted: false,
-            storable_bytes: 0,
         });
         calls.subscriptions += 1;
         Arc::clone(&calls.waiting)
@@ -122,42 +116,13 @@ impl Driver {
         if all_hang && may_move && self.engine.has_other_ready_holder(&calls.role) {
             return self.hand_back(Arrival::Delivery(call));
         }
-        let mut call = Arrival::Delivery(call);
+        let call = Arrival::Delivery(call);
         if self.inboxes.shared_calls.queues[&queue].is_deserted {
             self.inboxes.shared_calls.note_deserted(queue);
-            call = self.store(queue, call);
         }
         match key {
             Some(key) => self.queue_keyed_call(queue, key, call),
             None => self.inboxes.shared_calls.queues[&queue].waiting.push(call),
-        }
-    }
-
-    /// Confirms a one-way message that no holder can take yet, if the subscriptions have asked for that.
-    fn store(&mut self, queue: InboxId, call: Arrival) -> Arrival {
-        let calls = self.inboxes.shared_calls.queues.get_mut(&queue);
-        let role = self.engine.role_of_inbox(queue);
-        match (call, calls.zip(role)) {
-            (
-                Arrival::Delivery(
-                    call @ Delivery::Call {
-                        wants_reply: false,
-                        is_narrowed,
-                        ..
-                    },
-                ),
-                Some((calls, role)),
-            ) if calls.storable_bytes > 0 && (is_narrowed || !self.engine.has_substitute(role)) => {
-                let mut call = RelayedCall::one_way(&self.shared, role, queue, call);
-                let message = call.message();
-                let bytes = message.payload().len() + message.headers().encoded().len();
-                calls.storable_bytes = calls
-                    .storable_bytes
-                    .saturating_sub(bytes + STORED_OVERHEAD_BYTES);
-                call.confirm();
-                call.into()
-            }
-            (call, _) => call,
         }
     }
 
@@ -274,11 +239,6 @@ impl Driver {
         calls.ready += usize::from(availability == Availability::Ready);
         calls.ready -= usize::from(before == Availability::Ready);
         calls.is_deserted = calls.present == 0;
-        if availability == Availability::Storing {
-            calls.storable_bytes = self.shared.limits.inbox_bytes_max;
-        } else if !calls.is_deserted {
-            calls.storable_bytes = 0;
-        }
         self.engine.set_ready(self.now, queue, calls.ready > 0);
         if calls.is_deserted {
             shared.note_deserted(queue);

@@ -53,7 +53,7 @@ struct World {
     has_printers: bool,
     /// When processes begin to fail.
     faults_begin_at: Duration,
-    /// Whether the readers of messages to one holder state their programs' names, which released clients do not.
+    /// Whether the readers of messages to one holder state their programs' names, and so hand over.
     is_mail_named: bool,
     /// Whether most processes speak the client protocol.
     uses_client_protocol: bool,
@@ -85,7 +85,7 @@ pub(super) async fn run(sim: Sim, uses_client_protocol: bool) {
         uses_client_protocol,
         sim,
     };
-    world.history.lock().is_mail_confirmed = world.is_mail_named && !world.has_printers;
+    world.history.lock().is_mail_confirmed = !world.has_printers;
     let mut processes = JoinSet::new();
     let clients = GATEWAYS.map(|place| client::serve(&world.sim, &nodes, place));
     for client in &clients {

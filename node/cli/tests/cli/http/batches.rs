@@ -50,7 +50,7 @@ fn a_batch_of_messages_arrives_in_order_or_is_refused_as_a_whole() {
 
     let batch = json!({ "messages": [good, { "payload_hex": "ff" }, {}] });
     let sent = results(&served, path, &batch);
-    assert!(sent.len() == 3 && sent.iter().all(|sent| sent["acknowledged"] == 1));
+    assert!(sent.len() == 3 && sent.iter().all(|sent| sent["acknowledged"] == 0));
     let [first, second, third] = [(); 3].map(|()| reader.next("message").1);
     assert_eq!(
         (&first["payload"], &first["headers"]),

@@ -170,20 +170,20 @@ fn a_node_that_stops_gives_a_role_up_as_soon_as_its_program_has_released_it() {
 }
 
 #[test]
-fn a_multicast_between_two_readers_goes_to_the_second() {
+fn a_multicast_between_two_readers_goes_to_the_second_only_if_their_program_has_a_name() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
-    drop(served.read("news", None));
-    served.await_readers(0);
-    let unread = served.get(
-        "v1/roles/news/messages?ack=true&timeout=200ms",
-        &["-d", "one"],
-    );
-    unread.is_problem(504, "no-answer", true);
-    let next = served.read("news", None);
-    assert_eq!(next.next("message").1["payload"], "one");
-    let acked = served.post("v1/roles/news/messages?ack=true", "two");
-    assert!(acked.contains("\"acknowledged\":1"), "{acked}");
+    for (role, query, expected) in [("a", "program=billing", "one"), ("b", "", "two")] {
+        let path = format!("v1/roles/{role}/messages");
+        let read = || served.stream(&format!("{path}?{query}"), None);
+        read().next("holding");
+        served.await_readers(0);
+        served.post(&format!("{path}?ack=true"), "one");
+        let next = read();
+        next.next("holding");
+        served.post(&path, "two");
+        assert_eq!(next.next("message").1["payload"], expected);
+    }
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn a_role_without_a_reader_holds_no_sender_back_and_reports_its_losses() {
     let mut flood = served.begin("v1/roles/news/messages?timeout=[20-99]", &flood);
     assert_eq!(flood.finish().code, Some(0));
     let receipt: Value = serde_json::from_str(&output(first)).unwrap();
-    assert_eq!(receipt["lost"], json!([served.json("v1/node")["node"]]));
+    assert_eq!(receipt["skipped"], json!([served.json("v1/node")["node"]]));
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn what_is_published_to_nobody_is_dropped() {
 
     let reader = served.read("user:17", None);
     served.post(path, "mail");
-    assert!(publish().stdout.contains("acknowledged by all"));
+    assert!(publish().stdout.contains("readers that confirm nothing"));
     for payload in ["mail", "hello"] {
         assert_eq!(reader.next("message").1["payload"], payload);
     }
@@ -71,7 +71,7 @@ fn what_is_published_to_nobody_is_dropped() {
     served.await_readers(0);
     let unread = publish();
     assert_eq!(unread.code, Some(0), "{unread:?}");
-    assert!(unread.stdout.contains("no acknowledgement"), "{unread:?}");
+    assert!(unread.stdout.contains("acknowledged by 0"), "{unread:?}");
     for verb in ["publish", "send", "request"] {
         for args in [&[verb, "user:*", "hi"][..], &[verb, "*", "hi", "--exact"]] {
             let refused = place.visit(&served.addr(), args);
@@ -83,7 +83,7 @@ fn what_is_published_to_nobody_is_dropped() {
 }
 
 #[test]
-fn a_reader_releases_its_role_at_once_if_it_says_so() {
+fn a_reader_releases_its_role_at_once_if_it_closes_or_cannot_resume() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
     drop(served.subscribe("stays/messages"));
@@ -97,7 +97,7 @@ fn a_reader_releases_its_role_at_once_if_it_says_so() {
     let other = served.stream("v1/roles/other/messages", None);
     let (other_id, _) = other.next("holding");
     for (role, id) in [("stays", id), ("other", other_id)] {
-        let path = format!("v1/roles/{role}/messages?after={id}&release=true");
+        let path = format!("v1/roles/{role}/messages?after={id}");
         assert_eq!(served.get(&path, &["-X", "DELETE"]).status, 204);
     }
     assert!(!served.is_held("other"));
@@ -108,7 +108,9 @@ fn a_reader_releases_its_role_at_once_if_it_says_so() {
 fn roles_and_filters_without_a_reader_cause_no_refusal() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
-    served.come_and_go(1_100, |number| format!("session:{number}/messages"));
+    served.come_and_go(1_100, |number| {
+        format!("session:{number}/messages?slow=wait")
+    });
     served.come_and_go(300, |number| format!("orders/messages?where=user={number}"));
     served.await_readers(0);
     let _last = served.subscribe("orders/messages?where=user=last");

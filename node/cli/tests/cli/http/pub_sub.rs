@@ -273,9 +273,9 @@ fn a_subscriber_or_a_filter_that_is_away_delays_no_sender_and_loses_nothing() {
     let place = Place::new();
     let served = Served::start(&place, &[]);
     for (target, role, flood) in [
-        ("p:*/messages?where=region=eu", "p:x", 100),
-        ("q/messages?where=region=eu", "q", 100),
-        ("r:*/messages", "r:x", 0),
+        ("p:*/messages?program=a&where=region=eu", "p:x", 100),
+        ("q/messages?program=a&where=region=eu", "q", 100),
+        ("r:*/messages?program=a", "r:x", 0),
     ] {
         drop(read(&served, target, None));
         served.await_readers(0);
@@ -293,7 +293,10 @@ fn a_subscriber_or_a_filter_that_is_away_delays_no_sender_and_loses_nothing() {
             "other".to_owned()
         };
         output(served.begin(&path, &["-f", "-d", &body]));
-        assert_eq!(is_skipped("us", "not mine"), !target.contains("where"));
+        assert!(
+            is_skipped("us", "not mine"),
+            "a plain stream acknowledges nothing"
+        );
         assert_eq!(
             read(&served, target, None).next("message").1["payload"],
             "mine"
@@ -309,7 +312,7 @@ fn each_reader_can_fetch_a_large_payload_and_its_sender_waits_for_none() {
     place.write("file", &"x".repeat(9 << 20));
     let file = format!("@{}", place.path("file").display());
     let sent = send(&served, "f:x/messages?ack=true&timeout=25", "eu", &file);
-    assert!(sent.contains("\"acknowledged\":1"), "{sent}");
+    assert!(sent.contains("\"acknowledged\":0"), "{sent}");
     for reader in &readers[..2] {
         let (_, large) = reader.next("large");
         let fetch = || served.get(&large["payload_at"].as_str().unwrap()[1..], &[]);
@@ -322,14 +325,14 @@ fn each_reader_can_fetch_a_large_payload_and_its_sender_waits_for_none() {
 
 #[test]
 fn each_reader_has_its_own_filter_and_loses_nothing_while_it_restarts() {
-    const EUROPE: &str = "orders/messages?where=region=eu*&where=Region%3Deu-west";
+    const EUROPE: &str = "orders/messages?program=a&where=region=eu*&where=Region%3Deu-west";
     let place = Place::new();
     let served = Served::start(&place, &[]);
     let europe = read(&served, EUROPE, None);
     let america = read(&served, "orders/messages?where=region=us", None);
     let acked = |region: &str, body: &str| {
         let sent = send(&served, "orders/messages?ack=true", region, body);
-        assert!(sent.contains("\"acknowledged\":1"), "{sent}");
+        assert!(sent.contains("\"lost\":[]"), "{sent}");
     };
     place.write("file", &"x".repeat(9 << 20));
     acked("eu-north", &format!("@{}", place.path("file").display()));
@@ -361,7 +364,7 @@ fn each_reader_has_its_own_filter_and_loses_nothing_while_it_restarts() {
 
     let europe = read(
         &served,
-        "orders/messages?where=region=eu-west&where=region=eu*",
+        "orders/messages?program=a&where=region=eu-west&where=region=eu*",
         None,
     );
     assert_eq!(next(&europe).1["payload"], "restarted");

@@ -40,12 +40,12 @@ fn lazy_reader(served: &Served, path: &str) -> impl Iterator<Item = Value> + use
 }
 
 #[test]
-fn a_receipt_names_the_node_for_exactly_the_messages_that_a_reader_has_missed() {
+fn a_plain_stream_holds_up_no_sender_and_acknowledges_no_message() {
     check_receipts(60_000, "message");
 }
 
 #[test]
-fn a_receipt_names_the_node_for_a_large_message_that_a_reader_has_missed() {
+fn a_plain_stream_holds_up_no_sender_and_acknowledges_no_large_message() {
     check_receipts(120_000, "large");
 }
 
@@ -67,23 +67,25 @@ fn check_receipts(payload_bytes: usize, name: &str) {
         let sending = sender.begin(&path, &["--data-binary", &payload]);
         let receipts = Vec::from_iter(output(sending).lines().map(parse));
         assert_eq!(receipts.len(), count);
-        let (taken, skipped): (Vec<_>, Vec<_>) = (1..)
-            .zip(receipts)
-            .partition(|(_, receipt)| receipt["acknowledged"] == 1);
-        assert!(taken.len() >= count * 46 / 100, "16 MiB fit");
-        assert!(!skipped.is_empty(), "36 MB do not");
-        for (seq, receipt) in taken {
-            assert_eq!(receipt["skipped"], json!([]));
-            let message = slow.find(|event| event["event"] == name).unwrap();
-            assert_eq!(message["seq"], seq);
+        for receipt in receipts {
+            assert_eq!(
+                (&receipt["acknowledged"], &receipt["skipped"]),
+                (&json!(0), &json!([node]))
+            );
         }
-        assert!(
-            skipped
-                .iter()
-                .all(|(_, receipt)| receipt["skipped"] == json!([node]))
-        );
-        assert_eq!(slow.next().unwrap()["event"], "skipped");
-        skipped_in_all += skipped.len();
+        let mut taken = 0;
+        let skipped = loop {
+            let event = slow.next().unwrap();
+            if event["event"] == name {
+                taken += 1;
+                assert_eq!(event["seq"], taken);
+            } else if let Some(skipped) = event["events"].as_u64() {
+                break skipped as usize;
+            }
+        };
+        assert!(taken >= count * 46 / 100, "16 MiB fit");
+        assert_eq!(taken + skipped, count);
+        skipped_in_all += skipped;
         let counted = holder.figures([
             "rolecast_http_events_skipped_total",
             "rolecast_http_events_lagged_total",
@@ -111,7 +113,8 @@ fn a_slow_observer_misses_messages_and_fails_no_sender() {
 fn with_back_pressure_only_what_is_confirmed_is_acknowledged() {
     let place = Place::new();
     let (holder, sender) = two_nodes(&place);
-    let reader = holder.stream("v1/roles/news/messages?slow=wait", None);
+    let path = "v1/roles/news/messages?slow=wait&program=billing";
+    let reader = holder.stream(path, None);
     reader.next("holding");
     let send = |timeout| format!("v1/roles/news/messages?ack=true&timeout={timeout}");
     let unconfirmed = sender.get(&send("300ms"), &["-d", "first"]);
@@ -126,7 +129,7 @@ fn with_back_pressure_only_what_is_confirmed_is_acknowledged() {
     reader.next("message");
     drop(reader);
     holder.await_readers(0);
-    let successor = holder.stream("v1/roles/news/messages?slow=wait", None);
+    let successor = holder.stream(path, None);
     let (greeting, _) = successor.next("holding");
     assert_eq!(successor.next("message").1["payload"], "third");
     let leave = format!("v1/roles/news/messages?after={greeting}&release=true");
@@ -163,7 +166,7 @@ fn a_short_message_does_not_overtake_a_large_one() {
     let (holder, sender) = two_nodes(&place);
     let reader = holder.read("document", None);
     let lines = format!("{}\npatch\n", "x".repeat(500_000)).repeat(5);
-    let sent = place.visit_with_input(&sender.addr(), &["send", "document"], &lines);
+    let sent = place.visit_with_input(&sender.addr(), &["publish", "document"], &lines);
     assert_eq!(sent.code, Some(0));
     for seq in 1..=10 {
         let name = if seq % 2 == 1 { "large" } else { "message" };
@@ -210,17 +213,18 @@ fn a_message_for_one_node_waits_there_for_the_next_reader() {
     let node = restarts.json("v1/node")["node"].clone();
     let to_node = format!("v1/roles/mail/messages?to={}", node.as_str().unwrap());
     let _excluded = other.read("mail", None);
-    let closing = restarts.stream("v1/roles/mail/messages", None);
+    let closing = restarts.stream("v1/roles/mail/messages?program=mailer", None);
     let (first_id, _) = closing.next("holding");
     other.post(&to_node, "unread");
     closing.next("message");
     let leave = format!("v1/roles/mail/messages?after={first_id}");
     assert_eq!(restarts.get(&leave, &["-X", "DELETE"]).status, 204);
-    other.post(&to_node, "meanwhile");
+    let meanwhile = other.begin(&to_node, &["-f", "-d", "meanwhile"]);
     let next = restarts.read("mail", None);
     for payload in ["unread", "meanwhile"] {
         assert_eq!(next.next("message").1["payload"], payload);
     }
+    output(meanwhile);
 }
 
 #[test]

@@ -48,9 +48,9 @@ fn a_visitor_subscribes_to_its_names_at_any_node_and_can_do_nothing_else() {
     let reading = other.curl("v1/roles/user:17:chat/messages", &["-H", &bearer]);
     let visitor = Reader(spawn(reading));
     visitor.next("holding");
-    for (role, text) in [("user:17:mail", "other"), ("user:17:chat", "own")] {
+    for (role, text, status) in [("user:17:mail", "other", 503), ("user:17:chat", "own", 200)] {
         let path = format!("v1/roles/{role}/messages?ack=true");
-        assert_eq!(call(&other, WEB, &path, &["-d", text]).status, 200);
+        assert_eq!(call(&other, WEB, &path, &["-d", text]).status, status);
     }
     assert_eq!(visitor.next("message").1["payload"], "own");
     let asked = call(&other, WEB, "v1/roles/user:17:chat/requests", &["-d", "?"]);
@@ -219,7 +219,7 @@ fn only_the_pages_of_an_allowed_origin_can_read_responses() {
 }
 
 #[test]
-fn a_receipt_counts_no_visitor_that_reads_another_name() {
+fn a_visitor_receives_only_its_own_name_and_acknowledges_nothing() {
     let place = Place::new();
     let served = start(&place, &[]);
     let listen = |name: &str| {
@@ -238,12 +238,11 @@ fn a_receipt_counts_no_visitor_that_reads_another_name() {
         serde_json::from_str::<Value>(&sent.body).unwrap()["acknowledged"].as_u64()
     };
     let _first = listen("user:1");
-    assert_eq!(
-        [acknowledged("user:1"), acknowledged("user:17")],
-        [Some(1), Some(0)]
-    );
+    assert_eq!(acknowledged("user:1"), Some(0));
+    let other = call(&served, WEB, "v1/roles/user:17/messages", &["-d", "hello"]);
+    other.is_problem(503, "no-holder", false);
     let _other = listen("user:17");
-    assert_eq!(acknowledged("user:17"), Some(1));
+    assert_eq!(acknowledged("user:17"), Some(0));
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn stop_reading() -> Route {
     })
     .named(
         "stopReading",
-        "Stop a reader, and pass its unhandled events to the next reader",
+        "Close a reader, which releases its role unless it has a `program`",
     )
     .access(Need::Right(Right::Hold), Scope::Instance)
     .for_visitors()
@@ -136,21 +136,21 @@ fn send() -> Route {
 fn listen() -> Route {
     Route::get("/v1/roles/{role}/messages", |api, call| Box::pin(api.listen(call)))
         .named("listen", "Receive the messages of a role or a pattern as an event stream")
-        .details("The client of this stream is called a reader. The node holds the role while a reader is connected, and for 30 s afterwards, so that the next reader of the same `program` gets the messages that arrive in between. If the disconnected reader has a pattern or a filter and no `slow=wait`, the senders' receipts report those messages as skipped.\n\nA reader of a pattern gets the multicasts and ordered messages of every matching role, and cannot use `unique`.\n\nWith `unique`, each reader makes its own claim to own the role. Without `renew`, the claim ends 3 s after the connection closes. When a claim ends, the stream sends `lost` if the reader owned the role, and then `closed`.\n\nThe node sends a keep-alive comment every 4 s. A `HEAD` request returns the response headers without holding the role.")
+        .details("The client of this stream is called a reader. The node holds the role until the reader is closed with `DELETE`, or for 30 s after its connection has broken, so that the reader can resume.\n\nA reader of a pattern gets the multicasts and ordered messages of every matching role, and cannot use `unique`.\n\nWith `unique`, each reader makes its own claim to own the role. Without `renew`, the claim ends 3 s after the connection closes. When a claim ends, the stream sends `lost` if the reader owned the role, and then `closed`.\n\nThe node sends a keep-alive comment every 4 s. A `HEAD` request returns the response headers without holding the role.")
         .access(Need::Right(Right::Hold), Scope::Instance)
         .at_stake(Stake::Stream)
         .for_visitors()
         .takes([
             ROLE,
             query("observe", Kind::Flag, "Watch the role's multicasts and ordered messages without holding the role. Senders get the same receipts and errors as without this reader. Cannot be combined with `unique`, `slow=wait` or `program`"),
-            query("program", Kind::NAME, "The name of the reader's program. When a reader disconnects, only a reader with the same name gets its unread messages. All readers without a name count as one program").example("billing"),
+            query("program", Kind::NAME, "Hand over under this name: the node holds the role for 30 s even after `DELETE`, and the next reader with the same name gets the unhandled messages").example("billing"),
             query("where", Kind::Conditions, "Receive only the multicasts and ordered messages with this header: `NAME=VALUE`, or `NAME=PREFIX*`. If you repeat the parameter, a message must meet all conditions. The filter applies only to this reader").example("region=eu*"),
             query("unique", Kind::Flag, "Claim the role as its only owner"),
             query("lease", Kind::Seconds(1, 60), "With `unique`: the length of the lease in seconds, 2 by default. A longer lease requires an elector with a state directory"),
             query("renew", Kind::Flag, "With `unique`: the reader must renew its claim at `/v1/claims/{claim}/renew`, starting when it gets the `holding` event. The claim ends when the reader releases it, or 1.25 leases after the last renewal. A broken connection does not end it"),
             query("release", Kind::Flag, "Release the role and the filter as soon as this connection ends, so the reader cannot resume the stream. Cannot be combined with `unique`"),
             field("Last-Event-ID", Kind::Text, "When reconnecting: the `id` of the last event that the reader received. The stream resumes after that event. A reader with `unique` keeps its claim, unless the claim has already ended"),
-            query("slow", Kind::Choice(&["skip", "wait"]), "What happens if the reader is slow. With `skip`, the default, it misses events once it is 16 MiB behind. With `wait`, senders wait for the reader, which must confirm the events that it has handled at `/v1/roles/{role}/ack`"),
+            query("slow", Kind::Choice(&["skip", "wait"]), "With `wait`, the reader confirms its events at `/v1/roles/{role}/ack`, which acknowledges them, and senders wait for it. With `skip`, the default, it makes no sender wait, acknowledges nothing, and misses events once it is 16 MiB behind"),
         ])
         .answers(Success::new(200, "Events, each with a `RoleEvent` in `data`").text("text/event-stream"))
         .fails_with(409, "The node's process holds the role itself, as with `--role`, or the electors refuse a lease of this length")
@@ -273,8 +273,8 @@ fn confirm() -> Route {
             Kind::Text,
             "The `id` of the last event that the reader has handled",
         )
-        .required()
         .example("17-1-5"),
+        query("unread", Kind::Text, "Instead of `upto`: the `id` of an event whose payload the reader could not fetch. Its sender's receipt reports a skip"),
     ])
     .answers(Success::new(
         204,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rolecast::internal::Charge;
 use tokio::time::Instant;
 
-use super::{Backlog, Cursor};
+use super::{Backlog, Cursor, Reader};
 use crate::streams::event::Serialized;
 use crate::streams::event_log::Entry;
 use crate::streams::marks::{Bookmark, Marks};
@@ -17,6 +17,9 @@ use crate::streams::writer::{EventWriter, Format};
 
 /// How long after a move a message that the reader has had may still reach this node: a sender that takes longer is declared failed.
 const DUPLICATES_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long a reader that was cut has to confirm its last events. The rest of its move has to fit into the time for which its node waits.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) enum Move {
     Standby,
@@ -50,11 +53,6 @@ impl Backlog {
         matches!(self.moves.get(&reader), Some(Move::Standby))
     }
 
-    /// Whether a reader has just come from another node, so that events may count as handled when it is given them.
-    pub(crate) fn has_arrived(&self, reader: u64) -> bool {
-        matches!(self.moves.get(&reader), Some(Move::Arrived { .. }))
-    }
-
     /// Whether a reader gets its further events from another node.
     pub(crate) fn is_cut(&self, reader: u64) -> bool {
         self.readers[&reader].end.is_some()
@@ -80,6 +78,7 @@ impl Backlog {
         log.wake_reader(reader);
         let end = log.end();
         let marks = log.marks.clone();
+        self.cuts.insert(reader, Instant::now());
         let reader = self
             .readers
             .get_mut(&reader)
@@ -92,6 +91,30 @@ impl Backlog {
     pub(crate) fn has_left(&self, reader: u64) -> bool {
         let reader = &self.readers[&reader];
         reader.end.is_some_and(|end| reader.position() >= end)
+    }
+
+    /// The readers that were cut and have been sent all their events, but whose programs are too busy to confirm them.
+    pub(crate) fn late_for_move(&self, now: Instant) -> Vec<u64> {
+        let is_late = |(number, since): &(&u64, &Instant)| {
+            let reader = &self.readers[*number];
+            now >= **since + CONFIRMED_WITHIN
+                && reader.end.is_some_and(|end| reader.next >= end)
+                && !self.has_left(**number)
+        };
+        Vec::from_iter(self.cuts.iter().filter(is_late).map(|(number, _)| *number))
+    }
+
+    /// Lets such a reader move. Its program still gets the events, but no receipt can promise that.
+    pub(crate) fn let_go(&mut self, number: u64) {
+        let Reader { log, next, .. } = *self.readers[&number];
+        let unhandled = self.logs[&log].since(self.position_of(number));
+        let sent = unhandled.take_while(|(own, _)| *own < next);
+        for event in sent.filter_map(|(_, entry)| entry.event()) {
+            event.report_skip();
+        }
+        let reader = self.readers.get_mut(&number);
+        reader.expect("the reader was found above").unconfirmed = Some(next);
+        self.log_mut(log).wake_reader(number);
     }
 
     /// Lets a standby continue from a bookmark, or without one from the next event.
@@ -142,25 +165,5 @@ impl Backlog {
             writer.write(reader.next - 1, &Serialized::skipped(None));
             writer.finish()
         })
-    }
-
-    /// Confirms the skipped events that follow a reader's confirmed ones. Its program never sees them.
-    pub(super) fn confirm_duplicates(&mut self, number: u64) {
-        let Some(arrival) = self.moves.get(&number) else {
-            return;
-        };
-        let reader = self
-            .readers
-            .get_mut(&number)
-            .expect("a move ends with its reader");
-        let Some(unconfirmed) = &mut reader.unconfirmed else {
-            return;
-        };
-        for (number, entry) in self.logs[&reader.log].since(*unconfirmed) {
-            if number >= reader.next || !arrival.has_had(entry) {
-                break;
-            }
-            *unconfirmed = number + 1;
-        }
     }
 }

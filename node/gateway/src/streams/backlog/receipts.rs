@@ -1,12 +1,13 @@
 //! When a program has a multicast, so that it can be acknowledged.
 //!
+//! Only readers that confirm their events are waited for.
+//!
 //! | reader | its multicasts |
 //! | --- | --- |
-//! | connected | are acknowledged at once or, with `slow=wait`, when it has confirmed them |
-//! | away, beside a connected reader of its program with the same filter | depend on that one alone |
-//! | away otherwise | wait for it or its successor |
-//!
-//! A reader of a pattern or with a filter is waited for only if it confirms. Otherwise its multicasts are reported as skipped while it is away.
+//! | connected | are acknowledged when it has confirmed them |
+//! | away, beside a connected reader with the same program name and filter | depend on that one alone |
+//! | away otherwise | wait for it or, if its program has a name, for its successor |
+//! | [left behind](super::stalls) | are reported as skipped |
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,28 +15,33 @@ use rolecast::internal::DeferredAck;
 use tokio::sync::oneshot;
 
 use super::Backlog;
-use crate::streams::event::{Event, EventKind};
-use crate::streams::event_log::EventId;
+use crate::streams::event::EventKind;
+use crate::streams::event_log::{Entry, EventId};
 
-/// How many bytes of events a reader may have without confirming them.
-const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;
-/// How long senders wait for a reader that is away and does not confirm: half of their default window.
-const OWED_BYTES_MAX: usize = 2 << 20;
+/// How many bytes of events a reader may have without confirming them. Less would leave a fast reader idle while its confirmations travel.
+const UNCONFIRMED_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Receipts {
     /// The readers that hold up acknowledgements.
-    awaited: BTreeSet<u64>,
-    /// Acknowledgements, each with the serial of the last event that it covers.
-    acks: VecDeque<(u64, DeferredAck)>,
-    /// The absent readers for which too much has waited.
-    overrun: Vec<u64>,
+    pub(super) awaited: BTreeSet<u64>,
+    acks: VecDeque<HeldAck>,
+    /// How much of their senders' windows all multicasts so far have used.
+    window_bytes: usize,
     /// How many large payloads are on their way into an event.
     loading: usize,
     /// The serial of the last event whose payload readers have to fetch.
     fetched_serial: u64,
     /// Closed when the readers that confirm have reached that event.
     fetches: Vec<oneshot::Sender<()>>,
+}
+
+struct HeldAck {
+    /// The serial of the last event that it covers.
+    serial: u64,
+    /// [`Receipts::window_bytes`] at that event.
+    window_bytes: usize,
+    ack: DeferredAck,
 }
 
 impl Drop for Receipts {
@@ -46,17 +52,34 @@ impl Drop for Receipts {
 
 impl Receipts {
     fn forget_acks(&mut self) {
-        self.acks.drain(..).for_each(|(_, ack)| ack.forget());
+        self.acks.drain(..).for_each(|held| held.ack.forget());
+    }
+
+    /// About how much of their senders' windows the unacknowledged multicasts use.
+    pub(super) fn held_bytes(&self) -> usize {
+        let first = self.acks.front();
+        first.map_or(0, |first| {
+            self.window_bytes.wrapping_sub(first.window_bytes)
+        })
     }
 }
 
 impl Backlog {
+    /// Counts an item of the subscription, whether or not a reader wants it.
+    pub(crate) fn count_taken(&mut self, window_bytes: usize) {
+        self.receipts.window_bytes = self.receipts.window_bytes.wrapping_add(window_bytes);
+    }
+
     /// Sends an acknowledgement as soon as the program has all events so far.
     pub(crate) fn acknowledge(&mut self, mut ack: DeferredAck) {
         // If no reader is awaited, the ack is dropped here, which sends it.
         if !self.receipts.awaited.is_empty() {
             ack.delay_shutdown();
-            self.receipts.acks.push_back((self.last_serial, ack));
+            self.receipts.acks.push_back(HeldAck {
+                serial: self.last_serial,
+                window_bytes: self.receipts.window_bytes,
+                ack,
+            });
         }
     }
 
@@ -65,21 +88,62 @@ impl Backlog {
         self.receipts.forget_acks();
     }
 
-    /// Records that a reader has handled all events up to this one.
-    pub(crate) fn confirm(&mut self, id: EventId) {
+    /// Records that a reader has handled all events up to this one. Returns whether it has advanced.
+    pub(crate) fn confirm(&mut self, id: EventId) -> bool {
         let reader = self
             .readers
             .get_mut(&id.reader)
             .expect("the hub has checked the id's reader");
-        if let Some(unconfirmed) = &mut reader.unconfirmed {
-            *unconfirmed = (id.number + 1).max(*unconfirmed);
-        }
+        let Some(unconfirmed) = reader.unconfirmed.as_mut().filter(|own| **own <= id.number) else {
+            return false;
+        };
+        *unconfirmed = id.number + 1;
         if reader.end.is_some() {
             // Its stream ends with the confirmation of its last event.
             let log = reader.log;
             self.log_mut(log).wake_reader(id.reader);
         }
-        self.confirm_duplicates(id.reader);
+        self.confirm_implied(id.reader);
+        self.end_stall(id.reader);
+        true
+    }
+
+    /// Confirms the events that follow a reader's confirmed ones, have been passed, and need no confirmation.
+    ///
+    /// These are the calls that went elsewhere, the duplicates of a move, and notices unless a successor has to get them.
+    pub(super) fn confirm_implied(&mut self, number: u64) {
+        let reader = self.readers.get_mut(&number);
+        let reader = reader.expect("the caller has found the reader");
+        let Some(unconfirmed) = &mut reader.unconfirmed else {
+            return;
+        };
+        let arrival = self.moves.get(&number);
+        let needs_confirmation = |entry: &Entry| {
+            let event = entry.event();
+            event.is_some_and(|own| {
+                self.readership.is_named || !matches!(own.kind, EventKind::Notice)
+            }) && !arrival.is_some_and(|own| own.has_had(entry))
+        };
+        for (number, entry) in self.logs[&reader.log].since(*unconfirmed) {
+            if number >= reader.next || needs_confirmation(entry) {
+                break;
+            }
+            *unconfirmed = number + 1;
+        }
+    }
+
+    /// The number of the first event that a reader has yet to confirm, if it confirms them.
+    pub(crate) fn first_unconfirmed(&self, reader: u64) -> Option<u64> {
+        self.readers[&reader].unconfirmed
+    }
+
+    /// Tells the sender of a multicast that a reader has its event, but not its payload.
+    pub(crate) fn report_unread(&self, id: EventId) {
+        let first = self.log_of(id.reader).since(id.number).next();
+        let entry = first.filter(|(number, _)| *number == id.number);
+        if let Some(event) = entry.and_then(|(_, entry)| entry.event()) {
+            event.report_skip();
+        }
     }
 
     /// Whether multicasts wait, although no reader is connected.
@@ -89,17 +153,19 @@ impl Backlog {
 
     /// Whether a reader has to confirm events before further ones are added.
     pub(crate) fn is_behind(&self) -> bool {
-        let receipts = &self.receipts;
-        let mut awaited = receipts.awaited.iter();
-        awaited.any(|&number| {
-            let reader = &self.readers[&number];
-            let unconfirmed = self.log_of(number).bytes_since(self.position_of(number));
-            reader.unconfirmed.is_some()
-                && (receipts.loading > 0
-                    || unconfirmed >= UNCONFIRMED_BYTES_MAX
-                    || self.is_too_much(unconfirmed)
-                    || self.first_serial(number) <= receipts.fetched_serial)
-        })
+        let mut awaited = self.receipts.awaited.iter();
+        awaited.any(|reader| self.is_loading() || self.holds_up_events(*reader))
+    }
+
+    /// Whether an awaited reader is the cause of that.
+    pub(super) fn holds_up_events(&self, reader: u64) -> bool {
+        self.has_backlog(reader) || self.first_serial(reader) <= self.receipts.fetched_serial
+    }
+
+    /// Whether a reader has as many unconfirmed events as it may.
+    pub(super) fn has_backlog(&self, reader: u64) -> bool {
+        let unconfirmed = self.log_of(reader).bytes_since(self.position_of(reader));
+        unconfirmed >= UNCONFIRMED_BYTES_MAX || self.is_too_much(unconfirmed)
     }
 
     /// Counts readers that confirm as behind while a large payload arrives.
@@ -126,7 +192,7 @@ impl Backlog {
         let awaited = self.receipts.awaited.iter();
         let first = awaited.map(|reader| self.first_serial(*reader)).min();
         let acks = &mut self.receipts.acks;
-        let settled = acks.partition_point(|(serial, _)| *serial < first.unwrap_or(u64::MAX));
+        let settled = acks.partition_point(|held| held.serial < first.unwrap_or(u64::MAX));
         // Dropping an ack sends it.
         acks.drain(..settled);
         if !self.receipts.fetches.is_empty() && !self.is_behind() {
@@ -134,50 +200,16 @@ impl Backlog {
         }
     }
 
-    /// Takes the absent readers that are about to hold their senders back, although they have not asked for that.
-    pub(crate) fn take_overrun(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.receipts.overrun)
-    }
-
-    /// Stops waiting for a reader that stays, and reports its multicasts as skipped until it is back.
-    pub(crate) fn stop_waiting_for(&mut self, reader: u64) {
-        self.report_unhandled(reader);
-        self.receipts.awaited.remove(&reader);
-    }
-
-    /// Decides whether senders wait for a reader, after it has come, gone or been succeeded.
+    /// Decides whether senders wait for a reader, after it has come, gone, been succeeded or been left behind.
     pub(super) fn review(&mut self, number: u64) {
-        let is_awaited = self.readers.get(&number).is_some_and(|reader| {
-            let is_plain =
-                !self.readership.reads_pattern && self.selection_of(number).filter.is_empty();
-            match self.absences.get(&number) {
-                None => reader.unconfirmed.is_some(),
-                Some(absence) => absence.is_owed && (reader.unconfirmed.is_some() || is_plain),
-            }
-        });
+        let is_awaited = self.readership.confirms
+            && self.readers.contains_key(&number)
+            && self.absences.get(&number).is_none_or(|own| own.is_owed)
+            && !self.is_left_behind(number);
         if is_awaited {
             self.receipts.awaited.insert(number);
         } else {
             self.receipts.awaited.remove(&number);
-        }
-    }
-
-    /// Accounts for an event that has entered a log, if that is of a holder which is away.
-    pub(super) fn note_owed(&mut self, reader: u64, event: &Event) {
-        let Some(absence) = self.absences.get_mut(&reader).filter(|own| own.is_owed) else {
-            return;
-        };
-        if !self.receipts.awaited.contains(&reader) {
-            event.report_skip();
-        } else if let EventKind::ToAll { window_bytes, .. } = event.kind
-            && self.readers[&reader].unconfirmed.is_none()
-        {
-            let before = absence.window_bytes;
-            absence.window_bytes += window_bytes;
-            // Only the event that crosses the limit lists the reader, so the hub removes it once.
-            if (before..absence.window_bytes).contains(&OWED_BYTES_MAX) {
-                self.receipts.overrun.push(reader);
-            }
         }
     }
 

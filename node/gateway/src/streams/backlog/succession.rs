@@ -1,35 +1,25 @@
 //! Readers of one program that come, go, resume and succeed each other.
 //!
-//! A reader that is away keeps its log for a while, so that it can resume. A successor gets a copy of what it has left unhandled.
-//! A visitor succeeds no other, and neither does a reader that comes from another node, unless it confirms its events.
+//! A reader that is away keeps its log for a while, so that it can resume.
+//! Only in a program with a name does it have successors, which get a copy of what it has left unhandled.
+//! A reader that comes from another node succeeds no other, unless it confirms its events.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use rolecast::Filter;
 use tokio::time::Instant;
 
 use super::moving::Move;
 use super::{Absence, Backlog, Cursor, Newcomer, Reader};
-use crate::streams::event::{Event, Selection, Serialized};
+use crate::streams::event::{Event, Serialized};
 use crate::streams::event_log::{Entry, EventId, EventLog, Stored};
 use crate::streams::writer::{EventWriter, Format};
-
-impl Newcomer<'_> {
-    /// Whether it gets what its predecessors have left. A reader that confirms prefers a marked repeat to a loss.
-    fn inherits(&self) -> bool {
-        !self.is_standby && (!self.has_moved || self.confirms)
-    }
-}
 
 impl Backlog {
     /// Adds a reader. Returns its cursor, and the absent readers whose place it takes.
     pub(crate) fn join(&mut self, newcomer: Newcomer<'_>) -> (Cursor, Vec<u64>) {
-        let Newcomer {
-            number,
-            tag,
-            confirms,
-            ..
-        } = newcomer;
+        let Newcomer { number, tag, .. } = newcomer;
         let (log, next) = if self.readership.are_holders {
             (number, self.begin_own_log(newcomer))
         } else {
@@ -41,9 +31,8 @@ impl Backlog {
             log,
             connection: 0,
             next,
-            unconfirmed: confirms.then_some(next),
+            unconfirmed: self.readership.confirms.then_some(next),
             resumable: next,
-            has_default_name: false,
             frees_events: false,
             end: None,
         };
@@ -61,13 +50,14 @@ impl Backlog {
     }
 
     /// Connects a reader again, after the event with this id. Its former connection ends.
-    pub(crate) fn resume(&mut self, id: EventId, confirms: bool) -> Cursor {
+    pub(crate) fn resume(&mut self, id: EventId) -> Cursor {
         let cursor = self.rewind(id);
         let reader = self
             .readers
             .get_mut(&id.reader)
             .expect("the hub has checked the id's reader");
-        reader.unconfirmed = confirms.then(|| reader.position());
+        reader.unconfirmed = self.readership.confirms.then(|| reader.position());
+        self.end_stall(id.reader);
         self.absences.remove(&id.reader);
         self.review(id.reader);
         self.relieve_others(id.reader);
@@ -94,13 +84,6 @@ impl Backlog {
         }
     }
 
-    /// Says whether a reader's program has only a default name.
-    pub(crate) fn set_default_name(&mut self, reader: u64, is_default: bool) {
-        if let Some(reader) = self.readers.get_mut(&reader) {
-            reader.has_default_name = is_default;
-        }
-    }
-
     /// Says whether a holder's client confirms the events that its program has taken.
     pub(crate) fn set_frees_events(&mut self, reader: u64, frees_events: bool) {
         if let Some(reader) = self.readers.get_mut(&reader) {
@@ -109,10 +92,10 @@ impl Backlog {
     }
 
     /// Gives a holder another filter for the events to come.
-    pub(crate) fn select(&mut self, reader: u64, selection: &Selection) {
-        let former = std::mem::replace(&mut self.log_mut(reader).selection, selection.clone());
-        self.selections.remove(reader, &former);
-        self.selections.insert(reader, selection);
+    pub(crate) fn select(&mut self, reader: u64, filter: &Filter) {
+        let former = std::mem::replace(&mut self.log_mut(reader).filter, filter.clone());
+        self.filters.remove(reader, former.conditions());
+        self.filters.insert(reader, filter.conditions());
     }
 
     /// The first events of a connection: the greeting, preceded by a `skipped` without a count if its reader `is_lost`.
@@ -143,19 +126,18 @@ impl Backlog {
         };
         let is_owed = self.readership.are_holders
             && !self.is_standby(number)
-            && !self.readers.keys().any(is_relieved_by);
-        let reader = &self.readers[&number];
-        let is_vacant =
-            reader.unconfirmed.is_some() && (is_owed || !self.knows_siblings_of(number));
-        self.log_mut(reader.log).wake_reader(number);
+            && !(self.readership.is_named && self.readers.keys().any(is_relieved_by));
+        self.log_mut(self.readers[&number].log).wake_reader(number);
         let absence = Absence {
             since: now,
             is_owed,
             owed_from: 0,
-            is_vacant,
-            window_bytes: 0,
+            is_vacant: is_owed && self.readership.confirms,
         };
         self.absences.insert(number, absence);
+        if !is_owed {
+            self.end_stall(number);
+        }
         self.review(number);
     }
 
@@ -173,6 +155,8 @@ impl Backlog {
         }
         self.absences.remove(&number);
         self.moves.remove(&number);
+        self.cuts.remove(&number);
+        self.end_stall(number);
         let key = self
             .readers
             .remove(&number)
@@ -183,10 +167,10 @@ impl Backlog {
         log.readers.remove(&number);
         if log.readers.is_empty() {
             let log = self.logs.remove(&key).expect("`log_mut` has found the log");
-            self.selections.remove(key, &log.selection);
-            self.shared_logs.remove(&log.selection);
-            if was_owed {
-                self.owe_again(&log.selection);
+            self.filters.remove(key, log.filter.conditions());
+            self.shared_logs.remove(&log.filter);
+            if was_owed && self.readership.is_named {
+                self.owe_again(&log.filter);
             }
         }
     }
@@ -210,9 +194,9 @@ impl Backlog {
         })
     }
 
-    /// Whether a reader with this selection needs no log of its own.
-    pub(crate) fn shares_log_for(&self, selection: &Selection) -> bool {
-        self.shared_logs.contains_key(selection)
+    /// Whether a reader with this filter needs no log of its own.
+    pub(crate) fn shares_log_for(&self, filter: &Filter) -> bool {
+        self.shared_logs.contains_key(filter)
     }
 
     /// The events that a reader has not been given, or has to confirm.
@@ -221,26 +205,19 @@ impl Backlog {
         entries.filter_map(|(_, entry)| entry.stored.as_deref())
     }
 
-    /// The log for a visitor or an observer, and its first event there. If no other reader is connected, an observer takes over their unread events.
+    /// The log for a visitor or an observer, and its first event there.
     fn find_shared_log(&mut self, newcomer: Newcomer<'_>) -> (u64, u64) {
-        let selection = newcomer.selection;
-        let shared = self.shared_logs.entry(selection.clone());
+        let shared = self.shared_logs.entry(newcomer.filter.clone());
         let key = *shared.or_insert(newcomer.number);
         if !self.logs.contains_key(&key) {
-            self.add_log(key, EventLog::new(selection.clone()));
+            self.add_log(key, EventLog::new(newcomer.filter.clone()));
         }
-        let log = &self.logs[&key];
-        let sent = log.readers.iter().map(|reader| self.readers[reader].next);
-        let is_read = || log.readers.iter().any(|reader| self.is_connected(*reader));
-        // Thousands of visitors may share the log, so joining must not look at each.
-        let inherits = newcomer.inherits() && !self.readership.are_visitors && !is_read();
-        let inherited = if inherits { sent.max() } else { None };
-        (key, inherited.unwrap_or(log.end()))
+        (key, self.logs[&key].end())
     }
 
     /// Begins a holder's log with what its predecessors have not handled. Returns the number of its first event.
     fn begin_own_log(&mut self, newcomer: Newcomer<'_>) -> u64 {
-        let selection = newcomer.selection;
+        let filter = newcomer.filter;
         // Each log has its own numbers. Serials merge the predecessors' events in order, and without duplicates.
         let mut inherited: BTreeMap<u64, Entry> = BTreeMap::new();
         let mut missed = 0;
@@ -250,11 +227,7 @@ impl Backlog {
             let position = self.position_of(predecessor);
             missed = missed.max(log.first().saturating_sub(position) + log.skipped);
             for (number, entry) in log.since(position) {
-                if let Some(stored) = entry
-                    .stored
-                    .as_ref()
-                    .filter(|own| own.event.is_for(selection))
-                {
+                if let Some(stored) = entry.stored.as_ref().filter(|own| own.event.passes(filter)) {
                     let copy = inherited
                         .entry(stored.serial)
                         .or_insert_with(|| entry.clone());
@@ -262,7 +235,7 @@ impl Backlog {
                 }
             }
         }
-        let mut log = EventLog::new(selection.clone());
+        let mut log = EventLog::new(filter.clone());
         if missed > 0 {
             self.skipped += missed;
             let serial = inherited.keys().next().unwrap_or(&self.last_serial);
@@ -276,31 +249,34 @@ impl Backlog {
     }
 
     fn add_log(&mut self, key: u64, log: EventLog) {
-        self.selections.insert(key, &log.selection);
+        self.filters.insert(key, log.filter.conditions());
         self.logs.insert(key, Box::new(log));
+    }
+
+    /// Whether a new reader gets what its predecessors have left. One that confirms prefers a marked repeat to a loss.
+    fn inherits(&self, newcomer: Newcomer<'_>) -> bool {
+        self.readership.is_named
+            && !newcomer.is_standby
+            && (!newcomer.has_moved || self.readership.confirms)
     }
 
     /// The readers whose unhandled events a new one begins with.
     fn predecessors(&self, newcomer: Newcomer<'_>) -> Vec<u64> {
-        if !newcomer.inherits() {
+        if !self.inherits(newcomer) {
             return Vec::new();
         }
-        let Newcomer {
-            selection,
-            confirms,
-            ..
-        } = newcomer;
+        let filter = newcomer.filter;
         let all = || {
             self.readers
                 .keys()
                 .copied()
                 .filter(|own| !self.is_standby(*own))
         };
-        let alike = || all().filter(|reader| self.selection_of(*reader) == selection);
+        let alike = || all().filter(|reader| self.filter_of(*reader) == filter);
         // Any of these may stop, and leave its events to the new one.
         let is_pending = |reader: &u64| {
             let is_vacant = self.absences.get(reader).is_none_or(|own| own.is_vacant);
-            confirms && self.readers[reader].unconfirmed.is_some() && is_vacant
+            self.readership.confirms && is_vacant
         };
         if let Some(furthest_behind) = alike()
             .filter(is_pending)
@@ -312,26 +288,19 @@ impl Backlog {
         let is_changed = self.connected_readers() == 0 && alike().next().is_none();
         let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
         let owed = owed.map(|(reader, _)| *reader);
-        Vec::from_iter(owed.filter(|reader| is_changed || self.selection_of(*reader) == selection))
+        Vec::from_iter(owed.filter(|reader| is_changed || self.filter_of(*reader) == filter))
     }
 
     /// Lets a new reader take the place of absent ones, and returns these.
     fn take_over(&mut self, newcomer: Newcomer<'_>) -> Vec<u64> {
-        let Newcomer {
-            number, confirms, ..
-        } = newcomer;
+        let Newcomer { number, filter, .. } = newcomer;
         self.review(number);
-        if !self.readership.are_holders {
+        if !self.readership.is_named {
             return Vec::new();
         }
-        let selection = self.selection_of(number).clone();
         let has_changed_filter = self.connected_readers() == 1
-            && (confirms || self.readership.is_named)
-            && (self.absences.keys()).all(|other| *self.selection_of(*other) != selection);
-        let is_succeeded = |other: &u64| {
-            self.can_stand_in(number, *other)
-                || (has_changed_filter && (confirms || self.readers[other].unconfirmed.is_none()))
-        };
+            && (self.absences.keys()).all(|other| self.filter_of(*other) != filter);
+        let is_succeeded = |other: &u64| has_changed_filter || self.can_stand_in(number, *other);
         let succeeded = Vec::from_iter(self.absences.keys().copied().filter(is_succeeded));
         // The earlier positions remain for the programs that have yet to return.
         let vacancies = succeeded.iter().filter(|own| self.absences[own].is_vacant);
@@ -339,8 +308,8 @@ impl Backlog {
             .max_by_key(|own| self.first_serial(**own))
             .copied();
         for &other in &succeeded {
-            let is_dropped = !newcomer.inherits() && self.absences[&other].is_owed;
-            let is_excluded = |own: &&Stored| is_dropped || !own.event.is_for(&selection);
+            let is_dropped = !self.inherits(newcomer) && self.absences[&other].is_owed;
+            let is_excluded = |own: &&Stored| is_dropped || !own.event.passes(filter);
             for excluded in self.unhandled(other).filter(is_excluded) {
                 excluded.event.report_skip();
             }
@@ -350,6 +319,7 @@ impl Backlog {
                 .expect("the reader was listed from `absences`");
             absence.is_owed = false;
             absence.is_vacant &= filled != Some(other);
+            self.end_stall(other);
             self.review(other);
         }
         succeeded
@@ -360,26 +330,26 @@ impl Backlog {
         let owed = self.absences.iter().filter(|(_, absence)| absence.is_owed);
         let owed = owed.map(|(other, _)| *other);
         for other in Vec::from_iter(owed.filter(|other| self.can_stand_in(number, *other))) {
-            let is_replaced = self.knows_siblings_of(other);
             let absence = self
                 .absences
                 .get_mut(&other)
                 .expect("the reader was listed from `absences`");
             absence.is_owed = false;
-            absence.is_vacant &= !is_replaced;
+            absence.is_vacant = false;
+            self.end_stall(other);
             self.review(other);
         }
     }
 
-    /// Makes the coming multicasts wait for the absent readers whose stand-in, with this selection, has ended.
-    fn owe_again(&mut self, selection: &Selection) {
+    /// Makes the coming multicasts wait for the absent readers whose stand-in, with this filter, has ended.
+    fn owe_again(&mut self, filter: &Filter) {
         let counts = |backlog: &Self, reader: &u64| {
             (backlog.absences.get(reader)).is_none_or(|own| own.is_owed)
         };
         for number in Vec::from_iter(self.absences.keys().rev().copied()) {
             let mut counting = self.readers.keys().filter(|own| counts(self, own));
             // One with another filter was replaced, and counts again only as the last of its program.
-            let is_covered = if self.selection_of(number) == selection {
+            let is_covered = if self.filter_of(number) == filter {
                 counting.any(|own| self.can_stand_in(*own, number))
             } else {
                 counting.next().is_some()
@@ -393,21 +363,13 @@ impl Backlog {
                 absence.is_owed = true;
                 // Only a vacant position is still owed its old events. Otherwise the stand-in has accounted for them.
                 absence.owed_from = if absence.is_vacant { 0 } else { end };
-                absence.window_bytes = 0;
                 self.review(number);
             }
         }
     }
 
-    /// Whether the other readers surely belong to this one's program. If not, it needs a successor although one of them goes on.
-    fn knows_siblings_of(&self, reader: u64) -> bool {
-        self.readership.is_named && !self.readers[&reader].has_default_name
-    }
-
     /// Whether a program has a multicast for one reader once another reader has it.
     fn can_stand_in(&self, reader: u64, other: u64) -> bool {
-        let confirms = |reader| self.readers[&reader].unconfirmed.is_some();
-        self.selection_of(reader) == self.selection_of(other)
-            && (confirms(reader) || !confirms(other))
+        self.readership.is_named && self.filter_of(reader) == self.filter_of(other)
     }
 }

@@ -51,10 +51,10 @@ impl Claims {
                 "a lock cannot move to a node whose credential restricts it",
             ));
         }
-        let (multicasts, calls) = self.subscribe(&hub.role).await?;
+        let joiner = hub.enter(reading);
+        let (multicasts, calls) = self.subscribe(hub).await?;
         // The role is held in any case.
         let _ = timeout(ANNOUNCE_TIMEOUT, multicasts.announced_to_responsive()).await;
-        let joiner = hub.enter(reading.program);
         let (reader, events) = joiner.join(reading, greeting, Some(multicasts), Some(calls));
         // The task that serves the claim has not begun.
         let pumping = async {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use rolecast::internal::{InboxExt as _, RelayedCall};
+use rolecast::internal::{DeferredAck, InboxExt as _, RelayedCall};
 use rolecast::{InboxItem, LargeMessage};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -26,6 +26,10 @@ const ITEMS_PER_PASS: usize = 128;
 const PASSES_BEHIND_MAX: u32 = 512;
 /// How long a large payload that is still arriving holds up the later messages. Its sender may be slow, or wait for another holder.
 const OVERTAKEN_AFTER: Duration = Duration::from_secs(2);
+/// What a multicast uses of its sender's window besides its payload, if it travels alone.
+const MESSAGE_WINDOW_BYTES: usize = 192;
+/// A large payload counts as a sixteenth of the default window, because that many hold a sender back.
+const LARGE_WINDOW_BYTES: usize = 256 << 10;
 
 /// One program during a pass.
 struct Pump<'a> {
@@ -80,18 +84,6 @@ impl Hub {
             if state.calls_due.take(cx.waker()) && self.take_calls(state, cx) {
                 state.calls_due.raise();
                 has_more = true;
-            }
-        }
-        let programs = state.programs.values_mut();
-        for reader in Vec::from_iter(programs.flat_map(|own| own.backlog.take_overrun())) {
-            let program = state
-                .program_of(reader)
-                .expect("an overrun reader stays until this pass removes it");
-            // Removing a claimant's reader would leave its claim without a program.
-            if matches!(self.audience, Audience::Claimant(_)) {
-                program.backlog.stop_waiting_for(reader);
-            } else {
-                self.remove(state, reader);
             }
         }
         for program in state.programs.values_mut() {
@@ -195,6 +187,17 @@ impl Hub {
         }
     }
 
+    /// Acknowledges a large payload when a program has all its events so far, and never if its subscription has ended.
+    fn acknowledge(&self, number: u64, ack: DeferredAck) {
+        let mut state = self.state.lock();
+        let program = state.programs.get_mut(&number);
+        match program.filter(|own| own.multicasts.is_some()) {
+            Some(program) => program.backlog.acknowledge(ack),
+            None => ack.forget(),
+        }
+        state.wake();
+    }
+
     /// Changes a program, unless it has ended.
     pub(super) fn change(&self, number: u64, change: impl FnOnce(&mut Program)) {
         let mut state = self.state.lock();
@@ -211,15 +214,25 @@ impl Pump<'_> {
         for _ in 0..ITEMS_PER_PASS {
             let program = &mut *self.program;
             // Until the first reader has joined, there is no log, and a multicast would be acknowledged unread.
-            let is_held_up = program.obstacles > 0
-                || program.backlog.is_empty()
-                || (program.backlog.is_behind() && program.catching_up == 0);
+            if program.backlog.is_empty() {
+                return false;
+            }
+            program.has_waiting = true;
+            let is_behind = program.backlog.is_behind() && program.catching_up == 0;
+            let is_held_up =
+                program.obstacles > 0 || (is_behind && !program.backlog.may_leave_behind());
             let Some(inbox) = program.multicasts.as_mut().filter(|_| !is_held_up) else {
                 return false;
             };
             let Poll::Ready(Some(item)) = inbox.poll_relayed(cx) else {
+                program.has_waiting = false;
                 return false;
             };
+            // Only this item shows that a stuck reader has made the others wait.
+            if is_behind {
+                program.backlog.leave_stuck_behind();
+            }
+            program.backlog.count_taken(window_bytes(&item));
             // The ack covers all events so far, so it is queued only after this item's event.
             let ack = inbox.take_ack();
             self.on_item(item);
@@ -241,7 +254,7 @@ impl Pump<'_> {
                 self.on_call(message.into());
             }
             InboxItem::Message(message) => {
-                if backlog.accepts(message.role(), message.headers()) {
+                if backlog.accepts(message.headers()) {
                     arrivals.set_unread(role, true);
                     backlog.push(multicast_event(&message));
                 }
@@ -251,8 +264,9 @@ impl Pump<'_> {
             InboxItem::Closed(_) if matches!(self.hub.audience, Audience::Claimant(_)) => {}
             InboxItem::Closed(reason) => {
                 let reason = reason.to_string();
+                let role = role.only_match().unwrap_or_else(|| role.clone());
                 backlog.announce(Serialized::of(
-                    &NoticeKind::Closed { reason }.at(role, unix_ms()),
+                    &NoticeKind::Closed { reason }.at(&role, unix_ms()),
                 ));
                 backlog.close();
             }
@@ -262,7 +276,10 @@ impl Pump<'_> {
                     .multicasts
                     .as_ref()
                     .expect("the notice came from the program's subscription");
-                if let Some(event) = notice_event(inbox.item_role(), notice) {
+                let only = role.only_match();
+                if let Some(event) =
+                    notice_event(only.as_ref().unwrap_or(inbox.item_role()), notice)
+                {
                     backlog.push(event);
                 }
             }
@@ -287,29 +304,34 @@ impl Pump<'_> {
     fn on_large(&mut self, large: LargeMessage) {
         let Hub { role, arrivals, .. } = &**self.hub;
         let backlog = &mut self.program.backlog;
-        let readers = backlog.readers_accepting(large.role(), large.headers());
+        let readers = backlog.readers_accepting(large.headers());
         if readers == 0 {
             return;
         }
         arrivals.set_unread(role, true);
+        let hub = Arc::clone(self.hub);
+        let number = self.number;
         let Some(permit) = arrivals.reserve_for(&large) else {
-            let is_holder = !role.is_pattern() && self.hub.audience != Audience::Observers;
-            let audience = payloads::Audience { readers, is_holder };
+            let is_awaited = backlog.confirms();
+            let audience = payloads::Audience {
+                readers,
+                is_awaited,
+            };
             // A reader that confirms may have many events before this one.
             let (reaching, reached) = oneshot::channel();
-            backlog.push(arrivals.spool(large, audience, async { drop(reached.await) }));
+            let reached = async { drop(reached.await) };
+            let acknowledge = move |ack| hub.acknowledge(number, ack);
+            backlog.push(arrivals.spool(large, audience, reached, acknowledge));
             return backlog.await_fetch(reaching);
         };
         backlog.begin_loading();
         self.program.obstacles += 1;
-        let hub = Arc::clone(self.hub);
-        let number = self.number;
         tokio::spawn(async move {
             let mut loading = pin!(load(large));
             let in_time = timeout(OVERTAKEN_AFTER, &mut loading).await.ok();
             // A payload that has timed out stops being an obstacle at once, and must not be subtracted twice.
             let is_obstacle = in_time.is_some();
-            let (event, mut ack) = match in_time {
+            let (event, ack) = match in_time {
                 Some(loaded) => loaded,
                 None => {
                     hub.change(number, |program| program.obstacles -= 1);
@@ -321,14 +343,21 @@ impl Pump<'_> {
                 program.backlog.end_loading();
                 if program.multicasts.is_some() {
                     program.backlog.push(event);
-                    ack.take()
-                        .into_iter()
-                        .for_each(|ack| program.backlog.acknowledge(ack));
                 }
             });
-            // Its subscription has ended.
-            ack.into_iter().for_each(|ack| ack.forget());
+            if let Some(ack) = ack {
+                hub.acknowledge(number, ack);
+            }
             drop(permit);
         });
+    }
+}
+
+/// About how much of its sender's window an item uses until it is acknowledged.
+fn window_bytes(item: &InboxItem) -> usize {
+    match item {
+        InboxItem::Message(message) => message.payload().len() + MESSAGE_WINDOW_BYTES,
+        InboxItem::Large(_) => LARGE_WINDOW_BYTES,
+        _ => 0,
     }
 }

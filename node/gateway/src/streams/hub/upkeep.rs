@@ -1,4 +1,4 @@
-//! What a hub does as time passes: it ends the readers that stay away, and frees events.
+//! What a hub does as time passes: it ends the readers that stay away, finds those that are stuck, and frees events.
 //!
 //! A hub whose readers are all connected, and which has no event, is *at rest*, and needs none of this.
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Audience, Hub, Program, RECONNECT_GRACE};
-use crate::streams::backlog::{Trimmed, fair_share};
+use crate::streams::backlog::{Stall, Trimmed, fair_share};
 
 /// How long an event is kept at least, after all its readers have been sent it.
 ///
@@ -31,19 +31,20 @@ impl Hub {
         if is_ageing_due {
             state.aged_at = Some(now);
         }
-        let mut has_hanging_reader = false;
+        let mut is_pump_due = false;
         let mut is_at_rest = true;
         for program in state.programs.values_mut() {
             program.backlog.forget_marks(now);
             if is_ageing_due {
                 program.age();
             }
-            has_hanging_reader |= program.calls.values().any(|calls| calls.hangs());
+            is_pump_due |= program.review_stalls(now);
+            // A reader ceases to count as hanging after a while.
+            is_pump_due |= program.calls.values().any(|calls| calls.hangs());
             is_at_rest &= program.backlog.rest();
         }
         state.is_at_rest = is_at_rest;
-        // A reader ceases to count as hanging after a while.
-        if has_hanging_reader {
+        if is_pump_due {
             state.wake();
         }
     }
@@ -84,6 +85,25 @@ impl Hub {
 }
 
 impl Program {
+    /// Stops waiting for the readers that take too long. Returns whether the pump has to look at that.
+    fn review_stalls(&mut self, now: Instant) -> bool {
+        for reader in self.backlog.late_for_move(now) {
+            if let Some(calls) = self.calls.get_mut(&reader) {
+                calls.drop_unconfirmed(&mut self.backlog);
+            }
+            self.backlog.let_go(reader);
+        }
+        match self.backlog.review_stalls(now) {
+            Stall::None => false,
+            // If the library left the whole subscription behind, the waiting reader would miss messages too.
+            Stall::Recent => {
+                self.note_progress();
+                false
+            }
+            Stall::Overdue => true,
+        }
+    }
+
     /// Frees the events that had been sent when this was last called.
     fn age(&mut self) {
         let Program { calls, backlog, .. } = self;

@@ -1,6 +1,6 @@
 //! More multicasts than a gateway buffers for a reader that does not read.
 //!
-//! The reader is told of every message that it misses, no receipt counts a missed message as acknowledged, and the sender waits only for a reader that confirms.
+//! The reader is told of every message that it misses, and only a reader that confirms makes the sender wait, or counts as acknowledging.
 
 use std::cell::Cell;
 
@@ -19,7 +19,7 @@ enum Reader {
     Stalled,
     /// An observer, which misses the oldest messages.
     Observer,
-    /// A holder that disconnects, and resumes after the node has stopped waiting for it.
+    /// A holder that disconnects and resumes, and so misses the oldest messages.
     Absent,
     /// A holder with `slow=wait`, which misses nothing.
     Confirming,
@@ -39,7 +39,7 @@ pub(super) async fn flood(world: &World, client: Client, node: &Node) {
     let (reader, option, mebibytes) = sim.choose(&[
         (Reader::Stalled, "slow=skip", 18),
         (Reader::Observer, "observe=true", 18),
-        (Reader::Absent, "slow=skip", 3),
+        (Reader::Absent, "slow=skip", 18),
         (Reader::Confirming, "slow=wait", 6),
     ]);
     // The longer payload travels as a large one.
@@ -84,10 +84,9 @@ pub(super) async fn flood(world: &World, client: Client, node: &Node) {
     );
     for (index, receipt) in receipts.into_iter().enumerate() {
         let outcome = receipt.acked().await.unwrap();
-        let is_held = reader != Reader::Observer && seen.indexes.contains(&index);
         assert_eq!(
             outcome.acknowledged > 0,
-            is_held,
+            reader == Reader::Confirming,
             "receipt {index} is {outcome:?}, and {reader:?} has {seen:?}"
         );
     }

@@ -25,12 +25,15 @@ impl Violations {
 pub(crate) fn check(log: &Log) {
     let violations = &mut Violations::default();
     for (&(node, _), program) in &programs_that_read_the_news(log) {
-        receipts_are_true(log, node, program, violations);
+        if program[0].service.confirms() {
+            receipts_are_true(log, node, program, violations);
+        }
         if log.is_calm {
             a_program_that_confirms_misses_nothing(log, program, violations);
             a_successor_continues_where_its_predecessor_ended(log, program, violations);
         }
     }
+    only_programs_that_confirm_acknowledge(log, violations);
     for process in &log.processes {
         multicasts_come_once_and_in_order(log, process, violations);
     }
@@ -88,7 +91,7 @@ fn handled_at(program: &[&Process], index: usize) -> Option<Duration> {
         .min()
 }
 
-/// Invariant 1: a program had handled each message that its node acknowledged. A program that sends no confirmations must at least have been running.
+/// Invariant 1: a program that confirms had handled each message that its node acknowledged.
 fn receipts_are_true(log: &Log, node: NodeId, program: &[&Process], violations: &mut Violations) {
     let first = program[0];
     for (index, multicast) in log.multicasts.iter().enumerate() {
@@ -104,32 +107,47 @@ fn receipts_are_true(log: &Log, node: NodeId, program: &[&Process], violations: 
         {
             continue;
         }
-        let is_true = if first.service.confirms() {
-            handled_at(program, index).is_some_and(|at| at <= *known_at)
-        } else {
-            let was_running = |own: &&Process| {
-                own.since <= *known_at + secs(1)
-                    && own.until.is_none_or(|until| until >= multicast.sent_at)
-            };
-            program.iter().any(was_running)
-        };
+        let is_true = handled_at(program, index).is_some_and(|at| at <= *known_at);
         violations.require(is_true, "a receipt is false", &(index, multicast, program));
     }
 }
 
-/// Invariant 1: a receipt reports a node as skipped or lost only if a program there was not running. A reader with a filter is exempt, because the node does not wait while that reader reconnects.
+/// Invariant 1: a node does not acknowledge a message that only readers without confirmations have got.
+fn only_programs_that_confirm_acknowledge(log: &Log, violations: &mut Violations) {
+    for process in log
+        .processes
+        .iter()
+        .filter(|own| own.service == Service::Cache)
+    {
+        let confirms = |own: &Process| {
+            own.node == process.node && own.service.role() == NEWS && own.service.confirms()
+        };
+        if log.processes.iter().any(confirms) {
+            continue;
+        }
+        for (index, _) in &process.multicasts {
+            let multicast = &log.multicasts[*index];
+            let mut outcomes = multicast.outcome.iter();
+            let holds = outcomes.all(|(own, _)| !own.acknowledged_by.contains(&process.node));
+            violations.require(holds, "a plain stream has acknowledged", multicast);
+        }
+    }
+}
+
+/// Invariant 1: a receipt reports a node as skipped or lost only if a program there that confirms was not running, or if no such program wanted the message.
 fn running_programs_are_not_reported_as_gone(log: &Log, violations: &mut Violations) {
     let programs = programs_that_read_the_news(log);
-    for multicast in &log.multicasts {
+    for (index, multicast) in log.multicasts.iter().enumerate() {
         let Some((outcome, _)) = &multicast.outcome else {
             continue;
         };
-        let is_running = |own: &&Process| {
-            own.since < multicast.sent_at && own.until.is_none() && own.service != Service::Audit
-        };
+        let is_running = |own: &&Process| own.since < multicast.sent_at && own.until.is_none();
         for node in outcome.skipped.iter().chain(&outcome.lost) {
-            let mut local = programs.iter().filter(|((own, _), _)| own == node);
-            let has_cause = local.any(|(_, program)| !program.iter().any(is_running));
+            let local = programs.iter().filter(|((own, _), _)| own == node);
+            let local = local.map(|(_, program)| program);
+            let confirming = Vec::from_iter(local.filter(|program| program[0].service.confirms()));
+            let has_cause = (confirming.iter()).any(|program| !program.iter().any(is_running))
+                || !confirming.iter().any(|program| wants(program[0], index));
             violations.require(has_cause, "a running program counts as gone", multicast);
         }
     }
@@ -188,7 +206,7 @@ fn a_successor_continues_where_its_predecessor_ended(
 fn receipts_are_prompt(log: &Log, violations: &mut Violations) {
     let programs = programs_that_read_the_news(log);
     let mut settled_at = Duration::ZERO;
-    for program in programs.values() {
+    for program in programs.values().filter(|own| own[0].service.confirms()) {
         let has_gone = program.iter().all(|own| own.until.is_some());
         let grace = secs(if has_gone { 30 } else { 0 });
         for process in program {

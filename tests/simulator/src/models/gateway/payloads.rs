@@ -1,6 +1,6 @@
 //! A payload of unknown length, which readers have to fetch.
 //!
-//! Each reader can fetch the payload once before it expires, and never takes a part for the whole. A reader that does not fetch holds up nobody.
+//! Each reader can fetch the payload once before it expires, and never takes a part for the whole. These readers confirm nothing, so they hold up nobody, and do not count as acknowledging.
 
 use std::io;
 
@@ -56,7 +56,7 @@ pub(super) async fn stream_to_readers(world: &World, client: &Client, sender: &N
     let (acknowledged, _) = tokio::join!(sending, join_all(fetches));
     assert_eq!(
         acknowledged,
-        Ok(is_whole.then_some(1)),
+        Ok(is_whole.then_some(0)),
         "the receipt of a fetched payload is false or late"
     );
 }

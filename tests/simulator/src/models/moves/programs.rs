@@ -37,7 +37,7 @@ pub(super) async fn start(world: &Rc<World>, bystander: &Node) {
     let visitor = json!({ "token": issued.unwrap().body["token"] });
     let mut readers = vec![
         (json!({ "program": "plain" }), "news:today", ""),
-        (json!({ "program": "plain" }), "news:today", ""),
+        (json!({ "program": "default" }), "news:today", "slow=wait"),
         (
             json!({ "program": "careful" }),
             "news:today",

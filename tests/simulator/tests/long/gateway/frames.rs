@@ -127,8 +127,8 @@ fn neither_an_unread_subscription_nor_a_large_payload_holds_up_a_renewal() {
 #[test]
 fn a_sibling_takes_over_at_once_what_a_lost_connection_has_not_confirmed() {
     check(async |_, _, connect| {
-        let [first, second] = [(); 2].map(|()| connect(json!({ "program": "mailer" })));
-        let head = "GET /v1/roles/mail/messages?slow=wait";
+        let [first, second] = [(); 2].map(|()| connect(json!({})));
+        let head = "GET /v1/roles/mail/messages?slow=wait&program=mailer";
         let (mut lost, _) = stream(&first, head, 1 << 20, 1).await;
         let _call = second.call("POST /v1/roles/mail/messages?to=one", "hello");
         lost.next().await;
@@ -140,7 +140,7 @@ fn a_sibling_takes_over_at_once_what_a_lost_connection_has_not_confirmed() {
 }
 
 #[test]
-fn a_program_gets_what_it_has_missed_although_another_has_the_same_default_name() {
+fn the_name_in_a_hello_hands_nothing_over() {
     check(async |sim, _, connect| {
         let hello = json!({ "program": "main.py" });
         let [billing, mail] = [(); 2].map(|()| connect(hello.clone()));
@@ -155,7 +155,7 @@ fn a_program_gets_what_it_has_missed_although_another_has_the_same_default_name(
         assert!(mail.call(&ack, "").response().await.status < 300);
         let billing = connect(hello);
         let (mut returned, _) = stream(&billing, head, 1 << 20, 1).await;
-        assert_eq!(payloads(&mut returned).await, ["17"]);
+        assert!(payloads(&mut returned).await.is_empty());
     });
 }
 

@@ -79,6 +79,30 @@ fn a_worker_that_has_moved_gets_the_response_to_its_last_result() {
 }
 
 #[test]
+fn a_busy_reader_moves_in_time_and_its_unconfirmed_messages_are_not_acknowledged() {
+    check().run(async |sim| {
+        let nodes = start(&sim, 1).await;
+        let client = serve(&sim, &nodes, 1);
+        let hello = json!({ "moves": true });
+        let connection = Connection::open(client.clone(), Transport::WebSocket, hello);
+        let mut stream = connection.call("GET /v1/roles/news/messages?slow=wait", "");
+        stream.grant(1 << 20, 1);
+        let greeting = stream.next().await.unwrap();
+        let receipt = nodes[1].channel("news").multicast("x").await.unwrap();
+        stream.next().await.unwrap();
+
+        client.begin_drain();
+        let cut = format!(
+            "POST /v1/roles/news/move?from={}",
+            greeting["id"].as_str().unwrap()
+        );
+        assert_eq!(connection.call(&cut, "").response().await.status, 200);
+        assert_eq!(timeout(secs(5), stream.next()).await, Ok(None));
+        assert_eq!(receipt.acked().await.unwrap().acknowledged, 0);
+    });
+}
+
+#[test]
 fn only_a_few_claims_move_to_a_node_at_once_and_a_stalled_one_holds_up_no_other() {
     check().run(async |sim| {
         let nodes = start(&sim, 1).await;

@@ -30,7 +30,7 @@ fn check() -> Check {
 }
 
 /// Reads up to an event of this kind, and returns that with its id.
-async fn read_until(events: &mut Events, kind: &str) -> (String, Value) {
+pub(super) async fn read_until(events: &mut Events, kind: &str) -> (String, Value) {
     loop {
         let (id, event) = events.next().await.expect("the stream goes on");
         if event["event"] == kind {
