@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import ssl
 import sys
 import time
@@ -46,9 +45,6 @@ _TRANSFER_BYTES_MIN = 32 << 10
 
 _VISITOR_TOKEN_PREFIX = "rcv1."
 _PROGRAM_CHARS_MAX = 128
-# Many programs share these scripts, and differ in an argument such as `shop.web:app`.
-_WEB_SERVERS = {"daphne", "granian", "gunicorn", "hypercorn", "uvicorn"}
-_APPLICATION = re.compile(r"(?!unix:)[\w.]+:[^\W\d][\w.]*(\(.*\))?")
 # This leaves room in the first frame for the encoded headers of a message.
 _HEAD_BYTES_MAX = 38 << 10
 # Calls that differ in these parameters do not wait for each other.
@@ -206,8 +202,8 @@ class Endpoint:
         self._program = _own_name() if program is None else program
         self._token = None if token is None else token.strip()
         self.is_visitor = (self._token or "").startswith(_VISITOR_TOKEN_PREFIX)
-        self.given_program = None if self.is_visitor else program
-        """Only with this name do senders to one holder wait for a listener's confirmations."""
+        self.given_program = program
+        """The name under which its listeners hand over to their successors, if they do."""
         if self._token and not self._token.isprintable():
             raise ValueError("a token has only one line")
 
@@ -285,13 +281,11 @@ def _default_tls() -> ssl.SSLContext:
 
 
 def _own_name() -> str | None:
-    """Name this program: as its daemon does, or by its module or script and its web application."""
+    """Name this program for the node's lists: as its daemon does, or by its module or script."""
     main = sys.modules.get("__main__")
     module = getattr(getattr(main, "__spec__", None), "name", "").removesuffix("__main__")
     script = (getattr(main, "__file__", None) or "").removesuffix(f"{os.sep}__main__.py")
     name = module.rstrip(".") or os.path.basename(script)
-    if name in _WEB_SERVERS:
-        name = " ".join([name, *filter(_APPLICATION.fullmatch, sys.argv[1:])])
     name = os.environ.get("ROLECAST_PROGRAM") or name
     return name.encode(errors="replace").decode()[:_PROGRAM_CHARS_MAX] or None
 

@@ -30,7 +30,7 @@ from .events import MESSAGE_EVENTS
 from .frames import Item
 from .greenlets import native_rlock
 from .lease import Lease, now
-from .subscription import ENDED_WITHIN_S, Subscription
+from .subscription import ENDED_WITHIN_S, Slow, Subscription
 
 logger = logging.getLogger("rolecast")
 
@@ -44,9 +44,7 @@ _VERDICT_WITHIN_S = 5.0
 _LOCK_WITHIN_S = 0.01
 # A node that ends every claim at once is not asked more often.
 _CLAIM_AGAIN_AFTER_S = 0.2
-# What is kept for an owner that does not read, and how long it may take to begin. These are guesses.
-_KEPT_EVENTS_MAX = 1024
-_KEPT_BYTES_MAX = 16 << 20
+# How long an owner may take to begin reading. This is a guess.
 _UNREAD_WARN_AFTER_S = 1.0
 
 
@@ -78,10 +76,12 @@ class Claimant(Watched):
         lease_s: float | None,
         waits: bool = False,
         where: list[str] | None = None,
+        slow: Slow | None = None,
     ) -> None:
         super().__init__()
         self.role = role
         self._where = where
+        self._slow = slow
         self.is_closed = False
         self._driver = caller.driver
         self._caller = caller
@@ -96,7 +96,6 @@ class Claimant(Watched):
         # The lease of which the program was told `owner`, and not yet `lost`.
         self._announced: Lease | None = None
         self._queue: deque[Item] = deque()
-        self._queued_bytes = 0
         self._dropped = 0
         # The stream is read on demand, so that the node sees how far the program really is.
         self._is_wanted = True
@@ -167,7 +166,7 @@ class Claimant(Watched):
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Note that an owner reads its messages during this block, so that none is dropped."""
+        """Note that an owner reads its messages during this block, and so needs no warning."""
         self._count_reader(1)
         try:
             yield
@@ -224,7 +223,8 @@ class Claimant(Watched):
                 event_id = self._queue[0].get("id") or ""
                 if event_id.partition("-")[0] not in map(str, self._claim.former_numbers):
                     self._claim.begun_id = event_id or self._claim.begun_id
-            item = self._pop()
+                    self._source.confirm_for_owner(self._queue[0])
+            item = self._queue.popleft()
             # The stream may lag behind the renewal that made this program the owner.
             if not (self._announced and item["event"] == "taken"):
                 return item
@@ -240,11 +240,6 @@ class Claimant(Watched):
     def _own_event(self, name: str, **data: Any) -> Item:
         return {"event": name, "role": self.role, "unix_ms": int(time.time() * 1000), **data}
 
-    def _pop(self) -> Item:
-        item = self._queue.popleft()
-        self._queued_bytes -= _size(item)
-        return item
-
     def _check_clock(self) -> None:
         claim = self._claim
         if claim is not None and not claim.is_over and claim.lease and claim.lease.lost:
@@ -257,7 +252,7 @@ class Claimant(Watched):
                 self._claim.lease.end(reason)
         kept = deque(queued for queued in self._queue if not _is_message(queued))
         self._dropped += len(self._queue) - len(kept)
-        self._queue, self._queued_bytes = kept, 0
+        self._queue = kept
         self._is_wanted = False
         if not self._source.is_closed:
             self._dropped += sum(map(_is_message, self._source.ready.copy()))
@@ -301,6 +296,7 @@ class Claimant(Watched):
             lease=self._lease_s,
             waits=waits,
             where=self._where,
+            slow=self._slow,
         )
         source.wakers.add(self._advance)
         source.on_activating = partial(setattr, self, "_is_moving", True)
@@ -424,18 +420,8 @@ class Claimant(Watched):
             self._claim.renew_at = 0.0
         elif not self._source.is_closed or name == "closed":
             self._queue.append(item)
-            self._queued_bytes += _size(item)
-            if not self._readers:
-                self._trim()
             if name in MESSAGE_EVENTS and self._claim and self._claim.lease is None:
                 self._claim.renew_at = 0.0
-
-    def _trim(self) -> None:
-        while len(self._queue) > 1 and (
-            len(self._queue) > _KEPT_EVENTS_MAX or self._queued_bytes > _KEPT_BYTES_MAX
-        ):
-            self._pop()
-            self._dropped += 1
 
     def _warn_of_unread(self) -> None:
         if self._has_warned or self._readers:
@@ -446,9 +432,8 @@ class Claimant(Watched):
             self._has_warned = True
             logger.warning(
                 "role %s: messages arrive, but this program does not read `owner.messages()`; "
-                "requests time out, and only the last %d messages are kept",
+                "their senders wait, and requests time out",
                 self.role,
-                _KEPT_EVENTS_MAX,
             )
 
     def _keep(self, claim: _Claim) -> None:
@@ -557,10 +542,6 @@ def verdict_within(timeout: float | None) -> float:
 
 def _is_message(item: Item) -> bool:
     return item["event"] in MESSAGE_EVENTS
-
-
-def _size(item: Item) -> int:
-    return len(item.get("payload") or b"")
 
 
 def _after_fork() -> None:

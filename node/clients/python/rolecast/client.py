@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ssl
+import weakref
 from collections.abc import Sequence
+from typing import Any, TypeVar
 
 from .caller import Caller
 from .calls import Call, Endpoint
@@ -12,9 +14,11 @@ from .operations import role_call
 from .options import check_types
 from .times import Seconds, seconds_of
 
+S = TypeVar("S")
+
 
 class BaseMesh:
-    """The settings of a client, and its workers."""
+    """The settings of a client, its workers, and its streams."""
 
     def __init__(
         self,
@@ -37,6 +41,7 @@ class BaseMesh:
         )
         self._blocking = Caller(self._endpoint)
         self._workers = Workers(drain_on_sigterm)
+        self._streams: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def __repr__(self) -> str:
         return f"Mesh({self._endpoint.url!r})"
@@ -48,6 +53,15 @@ class BaseMesh:
         A `work` that is called afterwards takes no job.
         """
         self._workers.drain()
+
+    def _track(self, stream: S) -> S:
+        """Have `close` close a stream, unless the program has dropped it by then."""
+        self._streams[id(stream)] = stream
+        return stream
+
+    def _open_streams(self) -> list[Any]:
+        # Unlike an iteration, this lets other threads open streams meanwhile.
+        return [stream for ref in self._streams.valuerefs() if (stream := ref()) is not None]
 
     def _role_call(self, role: str, resource: str, to: str | None, timeout: Seconds | None) -> Call:
         if timeout is not None:

@@ -245,8 +245,8 @@ class RoleParser:
         self._class = message
         self._reply = reply
         self._fence = fence
-        self._positions: dict[str, int] = {}
-        """The highest position in each role's total order, with the role used last at the end."""
+        self._highest: dict[object, int] = {}
+        """The highest number in each total order and each flow, with the one used last at the end."""
 
     def __call__(self, data: Item) -> Event:
         """Make an object of an event, which takes over `data`.
@@ -266,20 +266,23 @@ class RoleParser:
         if (request := data.get("request")) is not None:
             data["_reply"] = partial(self._reply, data["via"], request)
         if (position := data.get("position")) is not None:
-            self._mark_repeat(data, position)
+            self._mark_repeat(data, data.get("role"), position)
+        elif request is None and (flow := data.get("flow")) is not None:
+            # Short messages may overtake a large one.
+            self._mark_repeat(data, (data["origin"], data["epoch"], flow, name), data["seq"])
         if "redelivered" in data:
             data["is_redelivered"] = data["redelivered"]
         return with_fields(self._class, data)
 
-    def _mark_repeat(self, data: Item, position: int) -> None:
-        """Mark an ordered message that has come before, as when a crashed node was further ahead."""
-        role = data.get("role", "")
-        highest = self._positions.pop(role, -1)
-        self._positions[role] = max(highest, position)
-        if position <= highest:
+    def _mark_repeat(self, data: Item, sequence: object, number: int) -> None:
+        """Mark a message that has come before, as when a crashed node was further ahead."""
+        highest = self._highest.pop(sequence, -1)
+        if number <= highest:
             data["redelivered"] = True
-        if len(self._positions) > _ORDERED_ROLES_MAX:
-            del self._positions[next(iter(self._positions))]
+            number = highest
+        self._highest[sequence] = number
+        if len(self._highest) > _SEQUENCES_MAX:
+            del self._highest[next(iter(self._highest))]
 
     def _notice(self, name: str, data: Item) -> Event:
         if name in MESSAGE_EVENTS:
@@ -331,7 +334,7 @@ def _data_of(item: Item) -> dict[str, Any]:
     return data
 
 
-_ORDERED_ROLES_MAX = 1024
+_SEQUENCES_MAX = 1024
 _ADDED = ("name", "fence", "_reply", "is_redelivered")
 _MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)
 _KNOWN_ANYWAY = {"event", "role", "unix_ms", "headers"}

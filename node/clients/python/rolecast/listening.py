@@ -11,7 +11,7 @@ from .events import Event, Message, RoleParser, log_event, mesh_event
 from .frames import Item
 from .lease import Lease
 from .options import check_types
-from .subscription import Slow, Subscription, waits_if
+from .subscription import Slow, Subscription, check_slow
 from .times import Seconds, seconds_of
 
 
@@ -47,7 +47,7 @@ class Events(Iterator[Event]):
         self._source.finish(is_interrupted=error is not None)
 
     def close(self) -> None:
-        """Read no more. Without `unique` or `release`, the role waits 30 s for its next reader."""
+        """Read no more, and release the role unless it waits for the next listener of `program`."""
         self._source.close()
 
 
@@ -77,7 +77,7 @@ class Messages(Iterator[Message]):
         self._events.__exit__(error)
 
     def close(self) -> None:
-        """Read no more. Without `unique` or `release`, the role waits 30 s for its next reader."""
+        """Read no more, and release the role unless it waits for the next listener of `program`."""
         self._events.close()
 
 
@@ -103,7 +103,7 @@ class Ownership(BaseOwnership):
     def messages(self) -> Iterator[Message]:
         """Give the messages to the role, until it is lost.
 
-        While nothing reads them, the last 1,024 are kept, requests time out, and a warning is logged.
+        While nothing reads them, their senders wait, requests time out, and a warning is logged.
         """
         with self._claimant.reading():
             while item := self._claimant.until(self._poll):
@@ -140,7 +140,7 @@ class _Source(Iterator[Item]):
         subscription = self._subscription
         self._is_reading = True
         try:
-            if subscription.confirms:
+            if subscription.awaits_handling:
                 subscription.confirm()
             return subscription.poll() or subscription.until(subscription.poll, timeout) or None
         finally:
@@ -198,16 +198,16 @@ def events_of_role(
     lease: float | None,
     where: list[str],
     release: bool,
-    slow: Slow,
+    slow: Slow | None,
 ) -> Events:
     """Hold a role, and read all that comes."""
     check_types(unique=unique, release=release)
     parse = RoleParser(Message, caller.reply)
-    confirms = waits_if(slow, unique)
+    check_slow(slow)
     if unique:
-        return Events(_ClaimSource(Claimant(caller, role, lease, where=where)), parse)
+        return Events(_ClaimSource(Claimant(caller, role, lease, where=where, slow=slow)), parse)
     subscription = Subscription.of_role(
-        caller, role, lease=lease, where=where, release=release, confirms=confirms
+        caller, role, lease=lease, where=where, release=release, slow=slow
     )
     return Events(_Source(subscription), parse)
 

@@ -94,8 +94,9 @@ class Mesh(BaseMesh):
     - `tls`: whom to trust with https, if not the authorities that the system knows.
     - `proxy`: whether to connect through the proxy in `https_proxy` or `http_proxy`, unless `no_proxy`
       exempts the node. By default it does so when a direct connection to another machine fails.
-    - `program`: the name of this program, which all its processes share. What a listener leaves unread
-      goes only to a listener with the same name. By default `ROLECAST_PROGRAM`, or the script's name.
+    - `program`: a name that all processes of this program share, with which its listeners hand over.
+      A listener's role is then held for 30 s after its end, and the next listener with that name gets
+      the messages that were not handled.
     - `drain_on_sigterm`: with False, workers leave SIGTERM to the program, which can call `drain`.
     """
 
@@ -106,14 +107,16 @@ class Mesh(BaseMesh):
         self.close()
 
     def close(self) -> None:
-        """Do what `flush` does, and close the connection once nothing uses it.
+        """Do what `flush` does, close the listeners, and close the connection once nothing uses it.
 
-        The mesh can be used again, and streams go on.
+        The mesh can be used again.
         """
         try:
             if can_wait():
                 self.flush()
         finally:
+            for stream in self._open_streams():
+                stream.close()
             self._blocking.driver.close()
 
     def send(
@@ -285,7 +288,7 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
-        slow: Slow = "skip",
+        slow: Slow | None = None,
     ) -> Messages:
         """Hold a role, and give the messages to it; requests among them wait for `reply`.
 
@@ -294,12 +297,13 @@ class Mesh(BaseMesh):
         with `*` is a prefix.
 
         When this returns, the node holds the role and the other nodes know that, unless it took them
-        more than a second. After `close` the node keeps the role for 30 s, for a program that restarts.
-        With `release=True` it gives the role up as soon as the connection ends: use that for names that
-        do not come back.
+        more than a second. `close` releases the role, unless the mesh has a `program`. After a broken
+        connection the node holds the role for 30 s, so that the listener can resume; with `release=True`
+        it does neither.
 
-        A listener that lags by 16 MiB misses messages. With `slow="wait"` the senders wait for it
-        instead: a message is acknowledged when the program asks for the next one.
+        Senders wait for a slow listener. A message is acknowledged when the program takes it or, with
+        `program`, when it asks for the next one. With `slow="skip"` no sender waits, the listener
+        acknowledges nothing, and it misses messages once it lags by 16 MiB.
 
         With `unique`, the node holds the role when this program's turn comes, and messages come only
         while the program has a valid lease.
@@ -321,12 +325,13 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
-        slow: Slow = "skip",
+        slow: Slow | None = None,
     ) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
-        return listening.events_of_role(
+        events = listening.events_of_role(
             self._blocking, role, unique, seconds_of(lease), conditions_of(where), release, slow
         )
+        return self._track(events)
 
     def own(
         self, role: str, *, lease: Seconds | None = None, timeout: Seconds | None = None
@@ -342,7 +347,7 @@ class Mesh(BaseMesh):
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
-        return listening.events_of_mesh(self._blocking)
+        return self._track(listening.events_of_mesh(self._blocking))
 
     @overload
     def submit(

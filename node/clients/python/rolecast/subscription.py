@@ -6,7 +6,6 @@ Each attribute is written by only one of the two sides, or is a `deque`, unless 
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,24 +25,21 @@ from .session import SILENT_MAX_S
 from .wildcards import warn_of_foreign_wildcard
 
 Slow: TypeAlias = Literal["skip", "wait"]
-"""What happens when a listener is too slow: it misses messages, or their senders wait."""
+"""What happens when a listener is too slow: the senders wait, or it misses messages."""
 
 ENDED_WITHIN_S = 3.0
 """How long a program waits at most until the node knows that it has stopped reading."""
 
-# A send to one holder waits until its message is in this window, so a program that sends itself
-# messages and reads them later needs room. These are the bytes that Linux buffers for a socket, and
-# more slots than fit into them.
+# These are the bytes that Linux buffers for a socket, and more slots than fit into them.
 _WINDOW_BYTES = 4 << 20
 _SLOTS = 1 << 20
 _HAND_BACK_WITHIN_S = 1.0
-# How long a busy listener with `slow="wait"` collects confirmations. This is a guess.
-_CONFIRMED_EVERY_S = 0.02
+# How long a listener collects confirmations that no sender awaits, or while it has a backlog.
+# These are guesses.
+_CONFIRMED_WITHIN_S = 0.02
+_FREED_WITHIN_S = 0.5
 _CONFIRM_AGAIN_AFTER_S = 0.5
 _MOVE_AGAIN_AFTER_S = 0.25
-# Taken messages are confirmed at the second tick from then, which is within a second. All listeners
-# share the ticks, so that their confirmations travel together.
-_RELEASE_TICK_S = 0.4
 _UNHURRIED = {"rolecast-unhurried": "true"}
 
 
@@ -63,7 +59,8 @@ class Subscription(Watched):
         super().__init__()
         call.encode()
         self.ready: deque[Item] = deque()
-        self.confirms = call.query.get("slow") == "wait"
+        self.awaits_handling = False
+        """Whether a message is confirmed only when the program asks for the next one."""
         self.is_closed = False
         self.via: Connection | None = None
         """The connection of the latest event."""
@@ -75,10 +72,11 @@ class Subscription(Watched):
         self._driver = caller.driver
         self._call = call
         self._patience = patience
-        self._hands_back = self._releases_events = False
+        self._is_awaited = call.query.get("slow") == "wait"
+        self._hands_back = self._confirms_taken = False
         self._batches: deque[_Batch] = deque()
-        self._is_release_planned = False
-        """Set by the program after it writes `_taken_id`, and cleared before the session reads it."""
+        self._is_hurried = self._is_planned = False
+        """Set by the program after it writes `_handled_id`, and cleared before the session reads it."""
 
         # The program's side.
         self._is_started = self._is_ending = False
@@ -93,7 +91,7 @@ class Subscription(Watched):
         self._window_bytes = _WINDOW_BYTES
         """What is left of the window, which lasts over all streams."""
         self._greeting_id = self._last_id = self._confirmed_id = ""
-        self._is_confirming = self._is_collecting = self._is_stopped = self._has_ended = False
+        self._is_stopped = self._has_ended = False
         self._is_closed_unread = self._awaits_program = False
         self._error: Exception | None = None
 
@@ -108,24 +106,27 @@ class Subscription(Watched):
         waits: bool = False,
         where: list[str] | None = None,
         release: bool = False,
-        confirms: bool = False,
+        slow: Slow | None = None,
     ) -> Subscription:
         """Read a role; with `waits`, also wait for ever for a node that was never reached."""
+        is_visitor = caller.endpoint.is_visitor
+        program = None if unique or release or is_visitor else caller.endpoint.given_program
         query: Query = {
             "unique": unique or None,
             "renew": unique or None,
             "lease": lease,
             "where": where,
             "release": release or None,
-            "slow": "wait" if confirms else None,
-            "program": caller.endpoint.given_program,
+            "slow": slow or (None if is_visitor else "wait"),
+            "program": program,
         }
         call = Call("GET", f"/v1/roles/{segment(role)}/messages", query, patience=0)
         warn_of_foreign_wildcard(role)
         subscription = cls(caller, call, None if waits else caller.endpoint.stream_patience)
-        subscription._hands_back = not unique and (confirms or not release)
-        # The events that a claim has taken may still go to the next owner.
-        subscription._releases_events = not (confirms or unique or caller.endpoint.is_visitor)
+        subscription._hands_back = not unique
+        subscription.awaits_handling = subscription._is_awaited and program is not None
+        # A claimant takes events ahead of its program, and so confirms them itself.
+        subscription._confirms_taken = not (subscription.awaits_handling or unique or is_visitor)
         return subscription
 
     @classmethod
@@ -143,7 +144,7 @@ class Subscription(Watched):
     def has_unhandled(self) -> bool:
         """Whether `end` would confirm a message that the program may still be handling."""
         taken = self._taken
-        if not self.confirms or taken is None or self._taken_id == self._handled_id:
+        if not self.awaits_handling or taken is None or self._taken_id == self._handled_id:
             return False
         # The node never repeats a request.
         return taken["event"] in MESSAGE_EVENTS and taken.get("kind") != "request"
@@ -156,7 +157,7 @@ class Subscription(Watched):
             raise self._error
         if not self._is_started or self._driver.is_forked:
             self._driver = self._caller.driver
-            self._is_confirming = self._is_collecting = self._is_release_planned = False
+            self._is_hurried = self._is_planned = False
             self._move = None
             self._retry = Retry(f"the stream of {self._call.path}", self._patience)
             self._driver.post(self._subscribe)
@@ -187,17 +188,20 @@ class Subscription(Watched):
                 self._driver.post(self._on_closed_read)
         self._taken, self._fetching = item, None
         self._taken_id = item.get("id") or self._taken_id
-        if not self._is_release_planned and self._releases_events and "payload" in item:
-            self._is_release_planned = True
-            self._driver.post(self._plan_release)
+        if self._confirms_taken and item["event"] in MESSAGE_EVENTS:
+            self._note_handled(self._taken_id, item)
         return item
 
     def confirm(self) -> None:
         """Record that the program has handled the events that it has taken."""
-        if self._handled_id != self._taken_id and not self._is_ending:
-            self._handled_id = self._taken_id
-            if not self._is_confirming and not (self._is_collecting and self.ready):
-                self._driver.post(self._confirm)
+        if self._handled_id != self._taken_id and self._taken and not self._is_ending:
+            self._note_handled(self._taken_id, self._taken)
+
+    def confirm_for_owner(self, message: Item) -> None:
+        """Record that the program has taken this message of a claim."""
+        # Without confirmations, a message may still go to the next owner.
+        if self._is_awaited and (upto := message.get("id")):
+            self._note_handled(upto, message)
 
     def close(self) -> None:
         """Give no more events; `end` has to follow."""
@@ -205,7 +209,7 @@ class Subscription(Watched):
         self._notify()
 
     def end(self, is_interrupted: bool = False) -> None:
-        """Leave the events that the program has not taken to the role's next reader.
+        """Release the role, or leave the events that were not taken to the program's next reader.
 
         If it `is_interrupted`, an unconfirmed message comes again too.
         """
@@ -230,32 +234,29 @@ class Subscription(Watched):
         if self._owed_bytes >= _WINDOW_BYTES // 32:
             self._driver.post(partial(self._grant, self._owed_bytes, self._owed_slots))
             self._owed_bytes = self._owed_slots = 0
-            if self._releases_events and self._taken_id:
-                self._driver.post(partial(self._release, self._taken_id))
+            if self._handled_id:
+                self._hurry()
 
-    def _plan_release(self) -> None:
-        seconds = 2 * _RELEASE_TICK_S - time.monotonic() % _RELEASE_TICK_S
-        self._driver.session.call_later(seconds, self._release_taken)
+    def _note_handled(self, upto: str, item: Item) -> None:
+        self._handled_id = upto
+        # The sender of a request waits for the reply instead.
+        if not self.ready and self._is_awaited and "request" not in item:
+            self._hurry()
+        elif not self._is_planned:
+            self._is_planned = True
+            within = _CONFIRMED_WITHIN_S if self._is_awaited else _FREED_WITHIN_S
+            self._driver.post(partial(self._driver.session.call_later, within, self._on_due))
 
-    def _release_taken(self) -> None:
-        self._is_release_planned = False
-        if self._releases_events and self._taken_id and not self.is_closed:
-            self._release(self._taken_id)
+    def _hurry(self) -> None:
+        if not self._is_hurried:
+            self._is_hurried = True
+            self._driver.post(self._confirm)
 
-    def _release(self, upto: str) -> None:
-        """Let the node forget events that it retains in case this subscription resumes."""
-
-        def on_outcome(outcome: Outcome) -> None:
-            # After any error other than a lack of rights, the next call covers these events.
-            self._releases_events &= getattr(outcome, "status", None) != 403
-
-        call = self._confirmation(upto)
-        call.fields = _UNHURRIED
-        self._driver.session.call(call, on_outcome)
-
-    def _confirmation(self, upto: str) -> Call:
+    def _confirmation(self, query: Query) -> Call:
         path = f"{self._call.path.removesuffix('messages')}ack"
-        return Call("POST", path, {"upto": upto}, timeout=SILENT_MAX_S, patience=0, via=self.via)
+        call = Call("POST", path, query, timeout=SILENT_MAX_S, patience=0, via=self.via)
+        call.fields = _UNHURRIED
+        return call
 
     def _grant(self, size: int, slots: int) -> None:
         self._window_bytes += size
@@ -311,8 +312,9 @@ class Subscription(Watched):
         if not items:
             self._driver.session.grant(stream, size, 0)
             return
-        if self.via is None and items[0]["event"] == "holding":
-            self._greeting_id = items[0].get("id") or ""
+        if not stream.has_batch and (greeting_id := _greeting_id_in(items)):
+            is_resumed = self._greeting_id and _is_same_reader(greeting_id, self._greeting_id)
+            self._greeting_id = self._greeting_id if is_resumed else greeting_id
         for item in reversed(items):
             if event_id := item.get("id"):
                 self._last_id = event_id
@@ -344,42 +346,55 @@ class Subscription(Watched):
             self._notify()
 
     def _fetch(self, item: Item, via: Connection | None) -> None:
-        def complete(found: Item | Exception) -> None:
-            item.update({"problem": str(found)} if isinstance(found, Exception) else found)
+        def complete(found: Item) -> None:
+            item.update(found)
             del item["payload_at"]
             self._notify()
 
-        self._driver.session.run(operations.fetch_payload(item, via), complete)
+        def on_fetched(outcome: Item | Exception) -> None:
+            found = {"problem": str(outcome)} if isinstance(outcome, Exception) else outcome
+            if "problem" in found and self._is_awaited:
+                self._report_unread(item["id"], partial(complete, found))
+            else:
+                complete(found)
+
+        self._driver.session.run(operations.fetch_payload(item, via), on_fetched)
+
+    def _report_unread(self, event_id: str, then: Callable[[], object]) -> None:
+        """Keep the next confirmation from acknowledging a payload that the program does not get."""
+        session = self._driver.session
+
+        def on_outcome(outcome: Outcome) -> None:
+            if _is_final(outcome) or self.is_closed or self._error is not None:
+                then()
+            else:
+                again = partial(self._report_unread, event_id, then)
+                session.call_later(_CONFIRM_AGAIN_AFTER_S, again)
+
+        session.call(self._confirmation({"unread": event_id}), on_outcome)
+
+    def _on_due(self) -> None:
+        self._is_planned = False
+        self._confirm()
 
     def _confirm(self) -> None:
+        self._is_hurried = False
         upto = self._handled_id
-        if self._is_confirming or self._is_stopped or upto == self._confirmed_id:
-            return
-        self._is_confirming = True
-        self._driver.session.call(self._confirmation(upto), partial(self._on_confirmed, upto))
+        if upto != self._confirmed_id and not self._is_stopped:
+            self._confirmed_id = upto
+            call = self._confirmation({"upto": upto})
+            self._driver.session.call(call, partial(self._on_confirmed, upto))
 
     def _on_confirmed(self, upto: str, outcome: Outcome) -> None:
-        session = self._driver.session
-        if isinstance(outcome, Answer) or getattr(outcome, "type", None) == "gone":
-            self._confirmed_id, self._is_confirming = upto, False
-            if not self.ready:
-                self._confirm()
-            elif not self._is_collecting:
-                self._is_collecting = True
-                session.call_later(_CONFIRMED_EVERY_S, self._confirm_collected)
-        elif isinstance(outcome, RolecastError) and outcome.status in (400, 401, 403):
+        # A later confirmation covers these events too.
+        if not self._is_awaited or upto != self._confirmed_id:
+            return
+        if not _is_final(outcome):
+            self._confirmed_id = ""
+            self._driver.session.call_later(_CONFIRM_AGAIN_AFTER_S, self._confirm)
+        elif isinstance(outcome, RolecastError) and outcome.status != 404:
             self._error = outcome
             self._notify()
-        else:
-            session.call_later(_CONFIRM_AGAIN_AFTER_S, self._confirm_again)
-
-    def _confirm_collected(self) -> None:
-        self._is_collecting = False
-        self._confirm()
-
-    def _confirm_again(self) -> None:
-        self._is_confirming = False
-        self._confirm()
 
     def _unsubscribe(self, after: str) -> None:
         self._is_stopped = True
@@ -387,7 +402,7 @@ class Subscription(Watched):
             self._move.cancel()
             self._move = None
         # A program that has read nothing at this node hands back everything after the greeting.
-        if not after or _reader_of(after) != _reader_of(self._last_id):
+        if not after or not _is_same_reader(after, self._last_id):
             after = self._greeting_id
         if self._hands_back and after:
             path, within = self._call.path, _HAND_BACK_WITHIN_S
@@ -402,14 +417,22 @@ class Subscription(Watched):
         self._notify()
 
 
-def waits_if(slow: Slow, unique: bool) -> bool:
-    """Check the argument `slow`, and say whether it asks for back-pressure."""
-    if slow not in ("skip", "wait"):
-        raise ValueError(f"slow is 'skip' or 'wait', and not {slow!r}")
-    if slow == "wait" and unique:
-        raise ValueError("slow='wait' is for ordinary roles: leave out unique=True")
-    return slow == "wait"
+def check_slow(slow: Slow | None) -> None:
+    """Check the argument `slow`."""
+    if slow not in (None, "skip", "wait"):
+        raise ValueError(f"slow is 'wait' or 'skip', and not {slow!r}")
 
 
-def _reader_of(event_id: str) -> str:
-    return event_id.rpartition("-")[0]
+def _is_final(outcome: Outcome) -> bool:
+    """Say whether it is useless to repeat a confirmation."""
+    if isinstance(outcome, RolecastError):
+        return outcome.status in (400, 401, 403, 404)
+    return isinstance(outcome, Answer)
+
+
+def _greeting_id_in(items: list[Item]) -> str | None:
+    return next((item.get("id") for item in items if item["event"] == "holding"), None)
+
+
+def _is_same_reader(event_id: str, other_id: str) -> bool:
+    return event_id.rpartition("-")[0] == other_id.rpartition("-")[0]

@@ -68,5 +68,5 @@ class Prefetching(unittest.TestCase):
         with self.mesh.events(self.id()) as events:
             self.assertIsInstance(events.take(PATIENCE_S), Holding)
             self.assertIsNone(events.take(0.01))
-            self.mesh.send(self.id(), "hello", to="one")
+            self.mesh.send(self.id(), "hello")
             self.assertEqual(events.take(PATIENCE_S).text, "hello")

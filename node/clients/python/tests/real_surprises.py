@@ -6,7 +6,7 @@ import signal
 from rolecast import JobFailed
 
 from .clients import RealCase
-from .harness import PATIENCE_S
+from .harness import PATIENCE_S, eventually
 from .real_job_ends import JobCase
 
 TENANT = contextvars.ContextVar("tenant", default="none")
@@ -45,8 +45,17 @@ class Jobs(JobCase):
     def test_a_program_reads_later_what_it_has_sent_to_itself(self):
         with self.mesh.listen(self.name) as messages:
             for number in range(300):
-                self.mesh.send(self.name, str(number).zfill(4000), to="one")
+                self.mesh.send(self.name, str(number).zfill(4000))
             self.assertEqual([int(next(messages).text) for _ in range(300)], list(range(300)))
+
+    def test_closing_the_mesh_closes_its_listeners(self):
+        mesh = self.connect(self.node.url)
+        messages = mesh.listen(self.name)
+        self.assertEqual(self.mesh.publish(self.name, "x").holders, 1)
+        next(messages)
+        mesh.close()
+        eventually(lambda: self.mesh.publish(self.name, "x").holders == 0)
+        self.assertEqual(list(messages), [])
 
 
 class AioJobs(Jobs):

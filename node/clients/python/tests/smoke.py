@@ -7,6 +7,7 @@ With a token, it is in ROLECAST_HTTP_TOKEN. The exit code is 0 if all is well.
 import os
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -34,10 +35,11 @@ def send_to_all_and_to_one(mesh):
         sent = mesh.send(role, TEXT)
         assert sent.holders == 1, sent
         assert next(messages).text == TEXT
-        sent = mesh.send(role, BYTES, to="one")
-        assert next(messages).payload == BYTES
-        mesh.send(role, b"", to=sent.node)
-        assert next(messages).payload == b""
+        with ThreadPoolExecutor() as pool:
+            sending = pool.submit(mesh.send, role, BYTES, to="one")
+            assert next(messages).payload == BYTES
+            pool.submit(mesh.send, role, b"", to=sending.result().node)
+            assert next(messages).payload == b""
 
 
 def send_much(mesh):

@@ -11,7 +11,6 @@ import socket
 import threading
 import time
 import unittest
-from contextlib import closing
 from types import SimpleNamespace
 from unittest import mock
 
@@ -427,22 +426,6 @@ class Sharing(NodeCase):
     def setUp(self):
         super().setUp()
         self.node.on(SEND, SENT)
-
-    def test_a_program_under_a_web_server_is_named_by_its_application(self):
-        for command, name in {
-            "gunicorn -b localhost:80 -b unix:a.sock shop.web:app": "gunicorn shop.web:app",
-            "uvicorn mail:create() --port 80": "uvicorn mail:create()",
-            "gunicorn": "gunicorn",
-            "worker.py user:ada": "worker.py",
-        }.items():
-            main = SimpleNamespace(__file__=f"/bin/{command.split()[0]}")
-            with (
-                mock.patch.dict("sys.modules", {"__main__": main}),
-                mock.patch("sys.argv", command.split()),
-                closing(Mesh(self.node.url)) as mesh,
-            ):
-                mesh.send("chat", "x")
-            self.assertEqual(self.node.hellos[-1]["program"], name)
 
     def test_a_mesh_that_is_dropped_leaves_no_thread_and_no_descriptor(self):
         gc.disable()

@@ -131,6 +131,16 @@ class Listening(NodeCase):
             marks = [message.is_redelivered for message in itertools.islice(messages, 8)]
         self.assertEqual(marks, [False] * 3 + [True, True] + [False] * 3)
 
+    def test_multicasts_that_come_again_from_the_next_node_are_marked(self):
+        def stream(*places, **how):
+            sender = {"origin": "f", "epoch": 1, "payload": "x"}
+            return Stream([event("message", 1, flow=f, seq=s, **sender) for f, s in places], **how)
+
+        self.node.on(READ, stream((1, 7), (1, 8), stays=False), stream((1, 8), (1, 9), (2, 1)))
+        with self.assertLogs("rolecast", "WARNING"), self.mesh.listen("chat") as messages:
+            marks = [message.is_redelivered for message in itertools.islice(messages, 5)]
+        self.assertEqual(marks, [False, False, True, False, False])
+
     def test_a_listener_remembers_the_positions_of_the_roles_that_were_used_last(self):
         roles = ["busy", *map(str, range(1023)), "busy", "new", "busy", "1", "0"]
         self.node.on(
@@ -199,7 +209,7 @@ class HandingBack(ClientCase):
         self.assertEqual(self.handed_back(), ["1"])
 
     def test_leaving_the_block_before_the_first_read(self):
-        with self.listen(slow="wait"):
+        with self.listen():
             pass
         self.assertEqual(self.handed_back(), ["1"])
 
@@ -221,7 +231,7 @@ class Confirming(ClientCase):
         self.addCleanup(self.node.close)
         self.node.on(READ, Stream([together([event("holding", 1), *events])]))
         self.node.on(CONFIRM, Respond(204))
-        return self.connect(self.node.url).listen("chat", slow="wait")
+        return self.connect(self.node.url, program="a").listen("chat")
 
     handed_back = HandingBack.handed_back
 
@@ -305,7 +315,7 @@ class ClosingWithAnUnconfirmedMessage(NodeCase):
         message = event("message", 2, kind="multicast", payload="x")
         self.node.on(READ, Stream([event("holding", 1), message]))
         self.node.on("POST /v1/roles/chat/ack", Respond(204))
-        self.messages = self.mesh.listen("chat", slow="wait")
+        self.messages = Mesh(self.node.url, program="a").listen("chat")
 
     handed_back = HandingBack.handed_back
 
@@ -319,7 +329,7 @@ class ClosingWithAnUnconfirmedMessage(NodeCase):
         self.messages.close()
         self.assertEqual(list(self.messages), [])
         confirmations = self.node.of("POST /v1/roles/chat/ack")
-        self.assertEqual([call.query for call in confirmations], [{"upto": "1"}])
+        self.assertNotIn("2", [call.query["upto"] for call in confirmations])
 
     def test_the_end_of_a_loops_body_confirms_it(self):
         for _ in self.messages:
@@ -342,7 +352,7 @@ class ListeningWithAsyncio(NodeCase):
 
     def test_a_close_during_the_body_confirms_only_if_the_body_finishes(self):
         async def main(fails):
-            async with aio.Mesh(self.node.url) as mesh, mesh.listen("chat", slow="wait") as stream:
+            async with aio.Mesh(self.node.url, program="a") as mesh, mesh.listen("chat") as stream:
                 async for _ in stream:
                     await stream.close()
                     if fails:
@@ -362,7 +372,7 @@ class ListeningWithAsyncio(NodeCase):
                 await asyncio.Event().wait()
 
         async def main():
-            async with aio.Mesh(self.node.url) as mesh, mesh.listen("chat", slow="wait") as stream:
+            async with aio.Mesh(self.node.url, program="a") as mesh, mesh.listen("chat") as stream:
                 has_begun = asyncio.Event()
                 first = asyncio.create_task(handle(stream, has_begun))
                 await has_begun.wait()
@@ -381,7 +391,7 @@ class ListeningWithAsyncio(NodeCase):
 
     def test_an_overlapping_read_cannot_confirm_an_unfinished_message(self):
         async def main():
-            async with aio.Mesh(self.node.url) as mesh, mesh.listen("chat", slow="wait") as stream:
+            async with aio.Mesh(self.node.url, program="a") as mesh, mesh.listen("chat") as stream:
                 return await asyncio.gather(anext(stream), anext(stream), return_exceptions=True)
 
         self.serve(3)

@@ -79,7 +79,8 @@ class Leases(ClientCase):
         with self.assertRaises(NotSent) as caught:
             self.mesh.own("cron", timeout=LEASE_S)
         self.assertEqual(caught.exception.type, "timeout")
-        self.assertEqual(self.node.of(READ)[0].query, {"unique": "true", "renew": "true"})
+        query = self.node.of(READ)[0].query
+        self.assertEqual(query, {"unique": "true", "renew": "true", "slow": "wait"})
         self.node.wait_for(RELEASE)
 
     def test_a_lease_that_ran_out_is_not_revived(self):
@@ -173,8 +174,8 @@ class Leases(ClientCase):
         with self.mesh.events("cron", unique=True) as events:
             self.assertEqual(next_of(Lost, events).reason, "gone")
 
-    def test_what_an_owner_does_not_read_is_bounded(self):
-        gate = threading.Event()
+    def test_an_owner_confirms_only_what_it_reads(self):
+        gate, confirm = threading.Event(), "POST /v1/roles/cron/ack"
 
         def pieces():
             yield holding()
@@ -186,8 +187,9 @@ class Leases(ClientCase):
         with self.mesh.own("cron") as owner, self.assertLogs("rolecast", "WARNING") as logs:
             gate.set()
             eventually(lambda: any("owner.messages()" in line for line in logs.output))
-            self.assertEqual(in_thread(next, owner.messages())().text, str(3000 - 1024))
-        self.assertIn("skipped", logs.output[-1])
+            self.assertEqual(self.node.of(confirm), [])
+            self.assertEqual(in_thread(next, owner.messages())().text, "0")
+            self.assertEqual(self.node.wait_for(confirm).query, {"upto": "1-1-0"})
 
 
 class AioLeases(Leases):

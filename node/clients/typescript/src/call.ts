@@ -22,6 +22,8 @@ export interface Call {
   method: "GET" | "POST" | "DELETE";
   path: string;
   query?: Query;
+  /** Further parameters, unless the client turns out to be a visitor, which holds nothing. */
+  holderQuery?: Query | undefined;
   /** The parameters, in milliseconds, that count from when the program made its call. */
   limits?: { timeout?: number | undefined; deadline?: number | undefined; wait?: number };
   /** The result of `targetOf` for a call that has not waited, if it is known. */
@@ -115,9 +117,9 @@ export function followsFailover({ via, needsNode }: Call): boolean {
 
 /** Writes a call that the program made `waitedMs` ago. */
 export function requestOf(call: Call, link: Link, waitedMs: number): Request {
-  // A visitor holds nothing, so the node refuses its program's name.
-  if (link.isVisitor && call.query?.program !== undefined) {
-    return requestOf({ ...call, query: { ...call.query, program: undefined } }, link, waitedMs);
+  if (call.holderQuery !== undefined && !link.isVisitor) {
+    const { holderQuery, ...rest } = call;
+    return requestOf({ ...rest, query: { ...call.query, ...holderQuery } }, link, waitedMs);
   }
   const { method, body } = call;
   const isPrompt = waitedMs < (call.timeoutMs ?? 0) * NEGLIGIBLE_WAIT;

@@ -30,8 +30,9 @@ export interface MeshOptions {
   /** The node's token, or a function that gets one. For the default URL, it is `ROLECAST_TOKEN`. */
   token?: Token | undefined;
   /**
-   * The name of this program, which all its processes share. What a listener leaves unread goes
-   * only to a listener with the same name. By default it is `ROLECAST_PROGRAM`, or the script's.
+   * A name that all processes of this program share, with which its listeners hand over. A
+   * listener's role is then held for 30 s after its end, and the next listener with that name gets
+   * the messages that were not handled.
    */
   program?: string | undefined;
   /**
@@ -77,7 +78,7 @@ export class Caller {
   readonly streamPatienceMs: number;
   /** The same for a worker or a ticket. */
   readonly workerPatienceMs: number;
-  /** The name, if the program has chosen it. Only then do senders to one holder await its acks. */
+  /** The name under which its listeners hand over to their successors, if they do. */
   readonly program: string | undefined;
   readonly callsMax: number;
   readonly drainsOnSigterm: boolean;

@@ -33,9 +33,6 @@ export const CLAIM_AGAIN_AFTER_MS = 200;
 const RENEWALS_PER_LEASE = 4;
 const RENEW_EVERY_MS_MIN = 20;
 const RELEASE_WITHIN_MS = 500;
-/** What is kept for an owner that does not read its messages. These are guesses. */
-const UNREAD_EVENTS_MAX = 1024;
-const UNREAD_BYTES_MAX = 16 << 20;
 
 /** A claim, from its request to its release. */
 export class Claim {
@@ -53,8 +50,9 @@ export class Claim {
   failure: { error: unknown } | undefined;
   readonly #caller: Caller;
   readonly #reader: EventReader;
+  /** Without confirmations, a message may still go to the next owner. */
+  readonly #confirms: boolean;
   #queue: Arrival[] = [];
-  #queuedBytes = 0;
   #dropped = 0;
   /** The id of the last message that the program has taken, or else that of the greeting. */
   #begunId = "";
@@ -71,15 +69,17 @@ export class Claim {
   constructor(
     caller: Caller,
     role: string,
-    options: Pick<ListenOptions, "lease" | "where" | "unique">,
+    options: Pick<ListenOptions, "lease" | "where" | "unique" | "slow">,
     patienceMs: number,
   ) {
     const where = conditionsOf(options.where);
     const lease = toSeconds(options.lease);
-    const query = { unique: true, renew: true, lease, where, program: caller.program };
+    const { slow = "wait" } = options;
+    const query = { unique: true, renew: true, lease, where, slow };
     this.role = role;
     this.#caller = caller;
     this.#hasReader = options.unique ?? false;
+    this.#confirms = slow === "wait";
     const path = `${rolePath(caller, role)}/messages`;
     const hooks = {
       onActivating: (greeting: Greeting) => {
@@ -108,7 +108,7 @@ export class Claim {
     return this.#dropped > 0 || (first !== undefined && !isMessage(first));
   }
 
-  /** Records that the program reads the events, so that none is dropped from here on. */
+  /** Records that the program reads the events, and so needs no warning. */
   noteReader(): void {
     this.#hasReader = true;
   }
@@ -121,11 +121,12 @@ export class Claim {
       this.#dropped = 0;
       return { name: "skipped", data, id: "" };
     }
-    const arrival = this.#shift();
+    const arrival = this.#queue.shift();
     if (arrival && isMessage(arrival)) {
       arrival.data.fence = this.grant?.fence;
       // The ids of a claim's events begin with its number at their node.
       if (!this.#formerNumbers.has(Number.parseInt(arrival.id, 10))) this.#begunId = arrival.id;
+      if (this.#confirms) this.#reader.confirm(arrival);
     }
     this.changed.notify();
     return arrival;
@@ -227,27 +228,10 @@ export class Claim {
     if (name === "closed") this.#end("closed");
     if (name === "owner" || this.endReason !== undefined) return;
     this.#queue.push(arrival);
-    this.#queuedBytes += sizeOf(arrival);
-    if (!this.#hasReader) this.#trim(arrival);
-  }
-
-  #trim(newest: Arrival): void {
-    if (this.grant && isMessage(newest) && !this.#hasWarnedOfUnread) {
+    if (!this.#hasReader && this.grant && isMessage(arrival) && !this.#hasWarnedOfUnread) {
       this.#hasWarnedOfUnread = true;
       this.#caller.warn(`role ${this.role}: messages arrive, but nothing reads owner.messages()`);
     }
-    const isFull = () =>
-      this.#queue.length > UNREAD_EVENTS_MAX || this.#queuedBytes > UNREAD_BYTES_MAX;
-    while (this.#queue.length > 1 && isFull()) {
-      this.#shift();
-      this.#dropped++;
-    }
-  }
-
-  #shift(): Arrival | undefined {
-    const arrival = this.#queue.shift();
-    if (arrival) this.#queuedBytes -= sizeOf(arrival);
-    return arrival;
   }
 
   async #keepRenewing(leaseMs: number): Promise<void> {
@@ -314,14 +298,9 @@ export class Claim {
     this.endReason = reason;
     this.#dropped += this.#queue.filter(isMessage).length;
     this.#queue = [];
-    this.#queuedBytes = 0;
     if (reason === "released") this.#reader.stop();
     else this.#reader.disconnect();
     this.grant?.lease.end(reason);
     this.changed.notify();
   }
-}
-
-function sizeOf({ data }: Arrival): number {
-  return (data.payload as Uint8Array | undefined)?.length ?? 0;
 }

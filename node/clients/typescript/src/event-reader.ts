@@ -2,13 +2,15 @@
 
 import type { Batch, Call, Query } from "./call.js";
 import type { Caller } from "./caller.js";
-import { describe, RolecastError } from "./errors.js";
+import { Confirmer } from "./confirmer.js";
+import { describe } from "./errors.js";
 import { Fifo } from "./fifo.js";
 import type { Credit, Item } from "./frames.js";
 import type { Link } from "./link.js";
 import { type MoveHooks, moveWhenLeft, OpenStream } from "./move.js";
+import { Repeats } from "./repeats.js";
 import { Retry } from "./retry.js";
-import { afterIfAlive, Condition } from "./time.js";
+import { Condition } from "./time.js";
 
 /** An event with its parsed data. */
 export interface Arrival {
@@ -40,20 +42,16 @@ export interface Source {
 /** What only some readers need. */
 interface ReaderOptions {
   headers?: Record<string, string>;
+  /** The parameters that a visitor leaves out. */
+  holderQuery?: Query;
   hooks?: MoveHooks;
 }
 
-/**
- * What a reader may have unread. A program may send itself messages that it reads only later, so
- * this is more than the socket buffers of an event stream hold, with a slot for each message.
- */
+/** What a reader may have unread, with a slot for each message. */
 const WINDOW: Credit = { bytes: 8 << 20, slots: 65_536 };
 const GRANT_BYTES_MIN = 128 << 10;
-/** The node should hear within a second what the program has taken, even if the timer is late. */
-const RELEASE_AFTER_MS = 750;
 /** The sender of a streamed payload may pause for 30 s. */
 const PAYLOAD_SILENCE_MS_MAX = 35_000;
-const ORDERED_ROLES_MAX = 1024;
 
 /** The events of one resource. It grants credit only as fast as the program takes them. */
 export class EventReader implements Source {
@@ -63,8 +61,8 @@ export class EventReader implements Source {
   link: Link | undefined;
   /** Whether it has to resume at the same node, which has its lock. */
   needsNode = false;
-  /** The id of the greeting of the node that it has moved to last. */
-  arrivalId: string | undefined;
+  /** The id with which the stream has begun at its present node. */
+  greetingId: string | undefined;
   /** Whether a call is open, so that the node may yet send something. */
   isConnected = false;
   isStopped = false;
@@ -84,13 +82,8 @@ export class EventReader implements Source {
   /** A fetch continues when its reader is cancelled. */
   #isFetching = false;
   #failure: { error: unknown } | undefined;
-  /** Where it confirms events only so that the node can forget them. */
-  #releasePath: string | undefined;
-  /** The last event that the program has taken, until it is confirmed there. */
-  #unreleased: { id: string; link: Link } | undefined;
-  #cancelRelease: (() => void) | undefined;
-  /** The highest position in each role's total order, with the role used last at the end. */
-  #positions: Map<unknown, number> | undefined;
+  readonly #confirmer: Confirmer;
+  readonly #repeats = new Repeats();
 
   constructor(
     caller: Caller,
@@ -101,15 +94,14 @@ export class EventReader implements Source {
   ) {
     this.#hooks = options.hooks;
     this.#caller = caller;
-    // The events that a claim has taken may still go to the next owner.
-    if (path.endsWith("/messages") && query.slow !== "wait" && !query.observe && !query.unique) {
-      this.#releasePath = path.replace(/messages$/, "ack");
-    }
+    const { headers = {}, holderQuery } = options;
+    const isAwaited = (query.slow ?? holderQuery?.slow) === "wait";
+    this.#confirmer = new Confirmer(caller, this, path.replace(/messages$/, "ack"), isAwaited);
     const retry = new Retry(patienceMs, (error) =>
       caller.warnOfOutage(`the stream of ${path} waits for its node: ${error.message}`),
     );
-    this.#follow({ method: "GET", path, query, headers: options.headers ?? {} }, retry).catch(
-      (error) => this.fail(error),
+    this.#follow({ method: "GET", path, query, holderQuery, headers }, retry).catch((error) =>
+      this.fail(error),
     );
   }
 
@@ -127,6 +119,11 @@ export class EventReader implements Source {
     return this.#changed.until(() => this.#isReady(), signal);
   }
 
+  /** Says whether the node that sends the stream now knows this event. */
+  isOfPresentNode(id: string): boolean {
+    return this.greetingId !== undefined && readerOf(id) === readerOf(this.greetingId);
+  }
+
   /** Returns the next event if it is complete, and otherwise begins to fetch its payload. */
   peek(): Arrival | undefined {
     const batch = this.#batches.peek();
@@ -141,13 +138,19 @@ export class EventReader implements Source {
   take(): Arrival | undefined {
     const arrival = this.peek();
     if (arrival === undefined) return undefined;
-    const { kind, position } = arrival.data;
-    if (typeof position === "number") this.#markRepeat(arrival.data, position);
+    const { kind } = arrival.data;
+    this.#repeats.mark(arrival.data);
     if (kind === "request" || kind === "single") this.#owed.slots++;
     const batch = this.#batches.peek() as Batch;
-    if (this.#releasePath !== undefined) this.#releaseSoon(arrival, batch.link);
     if (++this.#taken === batch.items.length) this.#finishBatch();
     return arrival;
+  }
+
+  /** Tells the node that the program has this event and those before it. */
+  confirm({ id, data, link }: Arrival): void {
+    if (!id || link?.isVisitor) return;
+    // The sender of a request waits for the reply instead.
+    this.#confirmer.note(id, this.#batches.length === 0 && data.kind !== "request");
   }
 
   /** Ends the stream with an error, which reads throw after the events that have arrived. */
@@ -161,7 +164,6 @@ export class EventReader implements Source {
   stop(): void {
     this.isStopped = true;
     this.#batches.takeAll();
-    this.#cancelRelease?.();
     this.#changed.notify();
   }
 
@@ -221,7 +223,6 @@ export class EventReader implements Source {
         ? await moveWhenLeft(this.#caller, call, WINDOW, stream, this.#hooks)
         : undefined;
       if (next === undefined) return stream.ended;
-      this.arrivalId = String(next.greeting?.item.id);
       stream = next;
     }
   }
@@ -230,22 +231,13 @@ export class EventReader implements Source {
     const last = batch.items.at(-1);
     if (this.isStopped || last === undefined) return;
     this.link = batch.link;
+    const greeting = batch.items.slice(0, 2).find(({ event }) => event === "holding");
+    if (greeting && !this.isOfPresentNode(idOf(greeting))) this.greetingId = idOf(greeting);
     this.#lastId = idOf(last) || this.#lastId;
     this.#isEndUnread = last.event === "closed";
     this.#unreadBytes += batch.bytes;
     this.#batches.push(batch);
     this.#changed.notify();
-  }
-
-  /** Marks an ordered message that has come before, as when a crashed node was further ahead. */
-  #markRepeat(data: Arrival["data"], position: number): void {
-    this.#positions ??= new Map();
-    const positions = this.#positions;
-    const highest = positions.get(data.role) ?? -1;
-    positions.delete(data.role);
-    positions.set(data.role, Math.max(highest, position));
-    if (position <= highest) data.redelivered = true;
-    if (positions.size > ORDERED_ROLES_MAX) positions.delete(positions.keys().next().value);
   }
 
   #finishBatch(): void {
@@ -261,40 +253,7 @@ export class EventReader implements Source {
     batch.grant(this.#owed);
     this.#owed = { bytes: 0, slots: 0 };
     this.#changed.notify();
-    void this.#release();
-  }
-
-  /** Notes a taken event. Only a message is worth a timer and a call of its own. */
-  #releaseSoon({ id, data }: Arrival, link: Link): void {
-    if (!id || link.isVisitor) return;
-    this.#unreleased = { id, link };
-    if (this.#cancelRelease === undefined && data.payload !== undefined) {
-      this.#cancelRelease = afterIfAlive(RELEASE_AFTER_MS, () => void this.#release());
-    }
-  }
-
-  /** Lets the node forget the taken events, which it retains in case this reader resumes. */
-  async #release(): Promise<void> {
-    const last = this.#unreleased;
-    this.#unreleased = undefined;
-    this.#cancelRelease?.();
-    this.#cancelRelease = undefined;
-    if (this.#releasePath === undefined || last === undefined) return;
-    try {
-      await this.#caller.call({
-        method: "POST",
-        path: this.#releasePath,
-        query: { upto: last.id },
-        patienceMs: 0,
-        kind: "unlimited",
-        via: last.link,
-        isUnhurried: () => true,
-        signal: this.closed,
-      });
-    } catch (error) {
-      // The token may not confirm. After any other error, the next call covers these events.
-      if (error instanceof RolecastError && error.status === 403) this.#releasePath = undefined;
-    }
+    this.#confirmer.flush();
   }
 
   /** Completes an event with its payload, or with the `problem` that kept it from coming. */
@@ -316,6 +275,7 @@ export class EventReader implements Source {
     } catch (error) {
       data.problem = `its payload could not be fetched: ${describe(error)}`;
     }
+    if (data.problem !== undefined) await this.#confirmer.reportUnread(idOf(data));
     delete data.payload_at;
     this.#isFetching = false;
     this.#changed.notify();
@@ -324,4 +284,8 @@ export class EventReader implements Source {
 
 function idOf({ id }: Item): string {
   return typeof id === "string" ? id : "";
+}
+
+function readerOf(id: string): string {
+  return id.slice(0, id.lastIndexOf("-") + 1);
 }

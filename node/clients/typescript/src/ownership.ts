@@ -79,7 +79,7 @@ export class Ownership implements AsyncDisposable {
     return this.lost;
   }
 
-  /** Yields the messages to the role until it is lost. Before the first call, 1,024 are buffered. */
+  /** Yields the messages to the role until it is lost. Until it is called, their senders wait. */
   messages(): AsyncGenerator<Message, void> {
     this.#claim.noteReader();
     return this.#messages();

@@ -3,25 +3,23 @@
 import type { Call } from "./call.js";
 import type { Caller } from "./caller.js";
 import type { Duration } from "./durations.js";
-import { hasType } from "./errors.js";
 import { type Arrival, EventReader, type Source } from "./event-reader.js";
 import { isMessage } from "./events.js";
 import { conditionsOf, type MessageHeaders } from "./headers.js";
 import type { OptionTypes } from "./options.js";
-import { Retry } from "./retry.js";
 import { rolePath } from "./sending.js";
-import { type Abortable, sleep } from "./time.js";
+import type { Abortable } from "./time.js";
 
 /** The options of `listen` and `events`. */
 export interface ListenOptions extends Abortable {
   /** Receives only the multicasts with these headers, but any request. A value may end in `*`. */
   where?: MessageHeaders | undefined;
   /**
-   * What happens when the program is too slow: it misses messages (`skip`, the default), or their
-   * senders wait. With `wait`, a message is acknowledged when the program asks for the next one.
+   * What happens when the program is slow: the senders wait (`wait`, the default), or it misses
+   * messages once it lags by 16 MiB, and acknowledges none (`skip`).
    */
   slow?: "skip" | "wait" | undefined;
-  /** Releases the role as soon as the connection ends, instead of holding it for another 30 s. */
+  /** Releases the role as soon as the connection ends, so it neither resumes nor hands over. */
   release?: boolean | undefined;
   /** Watches the role's multicasts without holding the role, and so gets no requests. */
   observe?: boolean | undefined;
@@ -42,8 +40,8 @@ export const LISTEN_OPTIONS: OptionTypes<ListenOptions> = {
   signal: "other",
 };
 
-/** The key of an option for this package's adapters: a program's name that no other reader has. */
-export const SOLE_PROGRAM = Symbol.for("rolecast.soleProgram");
+/** The key of an option for this package's adapters: the reader does not hand over, even with `program`. */
+export const HAS_NO_SUCCESSOR = Symbol.for("rolecast.hasNoSuccessor");
 
 /** The key of another such option: with `release`, the node waits for 3 s for a cut reader to resume. */
 export const LINGERS = Symbol.for("rolecast.lingers");
@@ -56,26 +54,17 @@ export class RoleReader implements Source {
   readonly #caller: Caller;
   readonly #path: string;
   readonly #reader: EventReader;
-  readonly #handsBack: boolean;
-  readonly #hasNoSuccessor: boolean;
+  readonly #observes: boolean;
   #taken: Arrival | undefined;
   /** The last event after which the program has asked for another. */
   #handledId = "";
-  #confirmedId = "";
-  #isConfirming = false;
 
   constructor(caller: Caller, role: string, options: ListenOptions) {
-    const { slow, release, observe } = options;
+    const { slow, release, observe = false } = options;
     const where = conditionsOf(options.where);
-    const soleProgram: string | undefined = Reflect.get(options, SOLE_PROGRAM);
-    const lingers: boolean = Reflect.get(options, LINGERS) ?? false;
-    const query = {
-      where,
-      slow,
-      release: release || undefined,
-      observe: observe || undefined,
-      program: observe ? undefined : (soleProgram ?? caller.program),
-    };
+    const handsOver = !(release || observe || Reflect.get(options, HAS_NO_SUCCESSOR));
+    const program = handsOver ? caller.program : undefined;
+    const query = { where, slow, release: release || undefined, observe: observe || undefined };
     this.#caller = caller;
     this.#path = rolePath(caller, role);
     this.#reader = new EventReader(
@@ -83,11 +72,13 @@ export class RoleReader implements Source {
       `${this.#path}/messages`,
       query,
       caller.streamPatienceMs,
-      lingers ? { headers: { "rolecast-linger": "true" } } : {},
+      {
+        headers: Reflect.get(options, LINGERS) ? { "rolecast-linger": "true" } : {},
+        holderQuery: observe ? {} : { slow: slow ?? "wait", program },
+      },
     );
-    this.confirms = slow === "wait";
-    this.#handsBack = this.confirms || !release || lingers;
-    this.#hasNoSuccessor = soleProgram !== undefined || lingers;
+    this.confirms = slow !== "skip" && program !== undefined;
+    this.#observes = observe;
   }
 
   get isHeldForEvent(): boolean {
@@ -101,17 +92,16 @@ export class RoleReader implements Source {
     return this.#reader.isStopped;
   }
 
-  async open(signal?: AbortSignal): Promise<void> {
-    await this.#reader.open(signal);
-    const first = this.#reader.peek();
-    // A program that closes without reading hands back everything after the greeting.
-    if (first?.name === "holding") this.#taken = first;
+  open(signal?: AbortSignal): Promise<void> {
+    return this.#reader.open(signal);
   }
 
   take(): Arrival | undefined {
     this.#noteHandled();
     const arrival = this.#reader.take();
-    this.#taken = arrival ?? this.#taken;
+    if (arrival === undefined) return undefined;
+    this.#taken = arrival;
+    if (!this.confirms && !this.#observes && isMessage(arrival)) this.#reader.confirm(arrival);
     return arrival;
   }
 
@@ -127,62 +117,27 @@ export class RoleReader implements Source {
   }
 
   #noteHandled(): void {
-    if (this.#reader.isStopped) return;
-    this.#handledId = this.#taken?.id ?? "";
-    if (this.confirms && !this.#isConfirming) void this.#confirm();
+    if (!this.confirms || this.#reader.isStopped || this.#taken === undefined) return;
+    this.#handledId = this.#taken.id;
+    this.#reader.confirm(this.#taken);
   }
 
   async #handBack(isHandled: boolean): Promise<void> {
-    const comesAgain = !isHandled && this.isHeldForEvent;
-    const { arrivalId, link } = this.#reader;
-    let after = comesAgain ? this.#handledId : this.#taken?.id;
-    // A program that has read nothing at its new node hands back everything after the greeting.
-    if (arrivalId && this.#taken?.link !== link) after = arrivalId;
-    if (!after || !this.#handsBack) return;
+    const reader = this.#reader;
+    const last = !isHandled && this.isHeldForEvent ? this.#handledId : this.#taken?.id;
+    // A program that has read nothing at its present node hands back everything after the greeting.
+    const after = last && reader.isOfPresentNode(last) ? last : reader.greetingId;
+    if (!after) return;
     const call: Call = {
       method: "DELETE",
       path: `${this.#path}/messages`,
-      query: { after, release: this.#hasNoSuccessor || undefined },
+      query: { after, observe: this.#observes || undefined },
       timeoutMs: HAND_BACK_WITHIN_MS,
       patienceMs: 0,
       kind: "unlimited",
-      via: link,
+      via: reader.link,
     };
     // A node that is away has lost the events anyway.
     await this.#caller.call(call).catch(() => {});
-  }
-
-  /** Confirms the handled events. Those that are handled meanwhile share the next call. */
-  async #confirm(): Promise<void> {
-    const signal = this.#reader.closed;
-    const retry = new Retry(Infinity);
-    this.#isConfirming = true;
-    while (this.#confirmedId !== this.#handledId && !signal.aborted) {
-      const upto = this.#handledId;
-      const path = `${this.#path}/ack`;
-      try {
-        await this.#caller.call({
-          method: "POST",
-          path,
-          query: { upto },
-          kind: "unlimited",
-          via: this.#reader.link,
-          signal,
-        });
-        this.#confirmedId = upto;
-      } catch (error) {
-        if (hasType(error, "gone")) this.#confirmedId = upto;
-        else await this.#pauseAfter(error, retry);
-      }
-    }
-    this.#isConfirming = false;
-  }
-
-  async #pauseAfter(error: unknown, retry: Retry): Promise<void> {
-    try {
-      await sleep(retry.pauseAfter(error), this.#reader.closed);
-    } catch (lasting) {
-      this.#reader.fail(lasting);
-    }
   }
 }

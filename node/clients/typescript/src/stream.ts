@@ -71,7 +71,7 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   /**
    * Waits for the next item. Aborting this one read loses nothing, and leaves the stream open.
    *
-   * With `slow: "wait"`, it rejects with a `TypeError` while another read is waiting.
+   * With `program`, it rejects with a `TypeError` while another read is waiting.
    */
   async next({ signal }: Abortable = {}): Promise<IteratorResult<T, undefined>> {
     if (this.#reading && !this.#reading.signal?.aborted) this.#refuseSecondReader();
@@ -104,9 +104,9 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   }
 
   /**
-   * Ends the stream, and leaves its unread messages to the role's next listener.
+   * Ends the stream, and releases its role, or with `program` hands over to the next listener.
    *
-   * With `slow: "wait"`, it acknowledges the last message that the program has taken. If the body
+   * With `program`, it acknowledges the last message that the program has taken. If the body
    * of a `for await` still has that message, this resolves at once, and the stream ends when the
    * body does. A unique role is also kept until then.
    */
@@ -117,7 +117,7 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   }
 
   /**
-   * Closes the stream when a loop is left. The loop may have thrown, so with `slow: "wait"` its
+   * Closes the stream when a loop is left. The loop may have thrown, so with `program` its
    * last message is not acknowledged, and goes to the next listener.
    */
   async return(): Promise<IteratorResult<T, undefined>> {
@@ -127,7 +127,7 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
     return { done: true, value: undefined };
   }
 
-  /** Returns the stream itself, which can be read only once. With `slow: "wait"`, a second loop throws. */
+  /** Returns the stream itself, which can be read only once. With `program`, a second loop throws. */
   [Symbol.asyncIterator](): this {
     if (this.#hasLoop) this.#refuseSecondReader();
     this.#hasLoop = true;
@@ -142,7 +142,7 @@ export class Stream<T> implements AsyncIterableIterator<T>, AsyncDisposable {
   #refuseSecondReader(): void {
     if (!this.#source.confirms || this.#closing !== undefined) return;
     throw new TypeError(
-      'a stream with slow: "wait" allows one loop and one read at a time: a read acknowledges the ' +
+      "a stream of a Mesh with program allows one loop and one read at a time: a read acknowledges the " +
         "previous message, which may be unfinished; to handle several at once, use work with atOnce",
     );
   }

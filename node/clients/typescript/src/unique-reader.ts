@@ -22,9 +22,7 @@ export class UniqueReader implements Source {
   #announced: "nothing" | "owner" | "lost" = "nothing";
 
   constructor(caller: Caller, role: string, options: ListenOptions) {
-    if (options.slow === "wait" || options.observe) {
-      throw new TypeError('unique goes with neither slow: "wait" nor observe');
-    }
+    if (options.observe) throw new TypeError("unique does not go with observe");
     this.#caller = caller;
     this.#options = options;
     this.#claim = new Claim(caller, role, options, caller.streamPatienceMs);

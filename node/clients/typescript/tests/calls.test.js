@@ -63,8 +63,8 @@ test("a file that cannot be read fails its call, and not the process", async (t)
 
 test("a loop that is left does not acknowledge its last message", async (t) => {
   const calls = [];
-  const mesh = new Mesh(await mockNode(t, simpleNode({ calls })));
-  for await (const message of await mesh.listen("chat", { slow: "wait" })) {
+  const mesh = new Mesh({ url: await mockNode(t, simpleNode({ calls })), program: "a" });
+  for await (const message of await mesh.listen("chat")) {
     assert.equal(message.text(), "hello");
     break;
   }
@@ -79,7 +79,7 @@ test("a loop that is left does not acknowledge a large message either", async (t
     sendEvent(response, 1, "holding");
     sendEvent(response, 2, "large", { payload: "long", bytes: 4 });
   });
-  for await (const _ of await new Mesh(url).listen("chat", { slow: "wait" })) break;
+  for await (const _ of await new Mesh({ url, program: "a" }).listen("chat")) break;
   assert.ok(calls.includes("DELETE /v1/roles/chat/messages?after=1"), calls.join("\n"));
 });
 
@@ -87,8 +87,11 @@ const unfinished = { name: "TypeError", message: /unfinished/ };
 
 test("a second loop cannot acknowledge an unfinished message", async (t) => {
   const calls = [];
-  const mesh = new Mesh(await mockNode(t, simpleNode({ calls, messages: 3 })));
-  const stream = await mesh.listen("chat", { slow: "wait" });
+  const mesh = new Mesh({
+    url: await mockNode(t, simpleNode({ calls, messages: 3 })),
+    program: "a",
+  });
+  const stream = await mesh.listen("chat");
   for await (const _ of stream) {
     await assert.rejects(async () => {
       for await (const _ of stream) break;
@@ -99,9 +102,9 @@ test("a second loop cannot acknowledge an unfinished message", async (t) => {
 });
 
 test("an overlapping read cannot acknowledge an unfinished message", async (t) => {
-  const mesh = new Mesh(await mockNode(t, simpleNode({ messages: 3 })));
+  const mesh = new Mesh({ url: await mockNode(t, simpleNode({ messages: 3 })), program: "a" });
   t.after(() => mesh.close());
-  const stream = await mesh.listen("chat", { slow: "wait" });
+  const stream = await mesh.listen("chat");
   const giveUp = new AbortController();
   const aborted = stream.next({ signal: giveUp.signal });
   giveUp.abort();
@@ -343,7 +346,7 @@ test("a loop that is left confirms a request, but not a message to one holder", 
     sendEvent(response, 2, "message", { kind: pathname.split("/")[3], payload: "x" });
   });
   for (const kind of ["single", "request"]) {
-    for await (const _ of await new Mesh({ url }).listen(kind, { slow: "wait" })) break;
+    for await (const _ of await new Mesh({ url, program: "a" }).listen(kind)) break;
   }
   assert.deepEqual(handedBack, ["1", "2"]);
 });

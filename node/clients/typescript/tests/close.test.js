@@ -7,9 +7,10 @@ import { block, mockNode, sendEvent, sendJson, simpleNode } from "./mock-node.js
 /** A test waits for one renewal, and a busy machine must not let the lease run out. */
 const LEASE_MS = 10_000;
 
-async function connect(t, options) {
+async function connect(t, { program, ...options } = {}) {
   const calls = [];
-  const mesh = new Mesh(await mockNode(t, simpleNode({ ...options, calls })));
+  const url = await mockNode(t, simpleNode({ ...options, calls }));
+  const mesh = new Mesh({ url, program });
   const deletes = () => calls.filter((call) => call.startsWith("DELETE"));
   return { mesh, calls, deletes };
 }
@@ -24,8 +25,8 @@ for (const closed of ["mesh", "stream"]) {
   for (const finishes of [true, false]) {
     const outcome = finishes ? "confirms a finished" : "does not confirm an unfinished";
     test(`closing the ${closed} during a loop's body ${outcome} message`, async (t) => {
-      const { mesh, deletes } = await connect(t, { messages: 3 });
-      const stream = await mesh.listen("chat", { slow: "wait" });
+      const { mesh, deletes } = await connect(t, { messages: 3, program: "a" });
+      const stream = await mesh.listen("chat");
       let closing;
       for await (const _ of stream) {
         closing = { mesh, stream }[closed].close();
@@ -38,8 +39,8 @@ for (const closed of ["mesh", "stream"]) {
 }
 
 test("a close between two buffered messages confirms the first", async (t) => {
-  const { mesh, deletes } = await connect(t, { messages: 3 });
-  for await (const _ of await mesh.listen("chat", { slow: "wait" })) {
+  const { mesh, deletes } = await connect(t, { messages: 3, program: "a" });
+  for await (const _ of await mesh.listen("chat")) {
     setImmediate(() => mesh.close());
     block(15);
   }

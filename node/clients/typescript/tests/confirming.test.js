@@ -43,7 +43,7 @@ test("idle listeners have no timers, and those of busy ones let the process end"
   const { mesh } = await listen(t, { messages: 1 });
   const timers = watchTimers(t);
   const running = () => timers.filter((timer) => !timer._destroyed);
-  const open = (_, index) => mesh.listen(`user:${index}`);
+  const open = (_, index) => mesh.listen(`user:${index}`, { slow: "skip" });
   const streams = await Promise.all(Array.from({ length: count }, open));
   // The connection and the scheduler have a few timers for all calls.
   assert.ok(running().length < 10);

@@ -318,7 +318,7 @@ test("a reader resumes while its program is busy with a message", async (t) => {
     sendEvent(response, lastId ? 2 : 1, "message", { payload: "x" });
     if (!lastId) response.send(204);
   });
-  const stream = await new Mesh(url).listen("chat", { slow: "wait" });
+  const stream = await new Mesh(url).listen("chat");
   await stream.next();
   await until(() => log.length > 0);
   log.push("handled");

@@ -29,7 +29,7 @@ W = TypeVar("W", bound=Watched)
 # Those of one turn share a call. This is a guess.
 _TURN_EVERY_S = 0.005
 _ONE_READER = (
-    "only one task at a time may read a stream with slow='wait': a read acknowledges the "
+    "only one task at a time may read a stream of a Mesh with `program`: a read acknowledges the "
     "previous message, which may be unfinished; to handle several at once, use work(at_once=...)"
 )
 
@@ -77,7 +77,7 @@ class EventSource:
 
     def begin_loop(self) -> None:
         """Record that `async for` reads it; raise if that could confirm another task's message."""
-        if self._subscription.confirms:
+        if self._subscription.awaits_handling:
             task = asyncio.current_task()
             other = None if self._looping_task is None else self._looping_task()
             if other is not None and other is not task and not other.done():
@@ -87,12 +87,12 @@ class EventSource:
 
     async def next(self) -> Item | None:
         """Give the next event, or None after `close`. It may be cancelled."""
-        if self._is_reading and self._subscription.confirms:
+        if self._is_reading and self._subscription.awaits_handling:
             raise RuntimeError(_ONE_READER)
         self._is_reading = True
         subscription = self._subscription
         try:
-            if subscription.confirms:
+            if subscription.awaits_handling:
                 subscription.confirm()
             yields = not self.backlog or time.monotonic() >= self._turn_due_at
             if yields and self.backlog:
@@ -109,7 +109,11 @@ class EventSource:
     def poll(self) -> Item | None:
         """Give the next event if that needs no waiting, which saves the cost of a coroutine."""
         subscription = self._subscription
-        if not self.backlog or subscription.confirms or time.monotonic() >= self._turn_due_at:
+        if (
+            not self.backlog
+            or subscription.awaits_handling
+            or time.monotonic() >= self._turn_due_at
+        ):
             return None
         return subscription.poll() or None
 
@@ -213,7 +217,7 @@ class _Stream:
     def close(self) -> Awaitable[None]:
         """Read no more. Await the result to know that the role is free for its next reader.
 
-        With `slow="wait"`, a message that the body of `async for` still has is not acknowledged.
+        With `program`, a message that the body of `async for` still has is not acknowledged.
         The stream then ends when the loop asks for the next one, or with its `async with` block.
         """
         return self._source.close()
@@ -268,7 +272,7 @@ class Ownership(BaseOwnership):
     async def messages(self) -> AsyncIterator[Message]:
         """Give the messages to the role, until it is lost.
 
-        While nothing reads them, the last 1,024 are kept, requests time out, and a warning is logged.
+        While nothing reads them, their senders wait, requests time out, and a warning is logged.
         """
         parse = RoleParser(Message, partial(self._caller.reply, None), self.fence)
         with self._claimant.reading():

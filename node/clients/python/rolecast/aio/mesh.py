@@ -34,7 +34,7 @@ from ..options import check_types
 from ..outbox import buffered
 from ..payload import NO_JSON, Payload, body_of, with_headers
 from ..schedules import ScheduleInfo, list_schedules
-from ..subscription import Slow, Subscription, waits_if
+from ..subscription import Slow, Subscription, check_slow
 from ..times import Seconds, seconds_of
 from .caller import Caller
 from .kept import Kept
@@ -88,7 +88,7 @@ class Mesh(BaseMesh):
         await self.close()
 
     def close(self) -> Awaitable[None]:
-        """Send the replies, `flush`, and close the connection once nothing uses it.
+        """Send the replies, `flush`, close the listeners, and close the connection once it is unused.
 
         The mesh can be used again.
         """
@@ -225,14 +225,14 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
-        slow: Slow = "skip",
+        slow: Slow | None = None,
     ) -> Messages:
         """Give the messages to a role or pattern, for `async for`.
 
         The role is held from the first read on; after `async with` or `await`, it is held already.
         """
         source = self._source(role, unique, seconds_of(lease), conditions_of(where), release, slow)
-        return Messages(self._caller, source, self._parser(source), role)
+        return self._track(Messages(self._caller, source, self._parser(source), role))
 
     def events(
         self,
@@ -242,11 +242,11 @@ class Mesh(BaseMesh):
         *,
         where: Mapping[str, str] | None = None,
         release: bool = False,
-        slow: Slow = "skip",
+        slow: Slow | None = None,
     ) -> Events:
         """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
         source = self._source(role, unique, seconds_of(lease), conditions_of(where), release, slow)
-        return Events(self._caller, source, self._parser(source))
+        return self._track(Events(self._caller, source, self._parser(source)))
 
     def own(
         self, role: str, *, lease: Seconds | None = None, timeout: Seconds | None = None
@@ -258,7 +258,7 @@ class Mesh(BaseMesh):
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
         source = EventSource(self._caller, Subscription.of_mesh(self._blocking))
-        return Events(self._caller, source, mesh_event)
+        return self._track(Events(self._caller, source, mesh_event))
 
     @overload
     async def submit(
@@ -443,6 +443,8 @@ class Mesh(BaseMesh):
         try:
             await self._caller.flush_outbox()
         finally:
+            for closing in [stream.close() for stream in self._open_streams()]:
+                await closing
             self._blocking.driver.close()
 
     def _source(
@@ -452,18 +454,18 @@ class Mesh(BaseMesh):
         lease: float | None,
         where: list[str],
         release: bool,
-        slow: Slow,
+        slow: Slow | None,
     ) -> EventSource | ClaimSource:
         check_types(unique=unique, release=release)
-        confirms = waits_if(slow, unique)
+        check_slow(slow)
         if unique:
             return ClaimSource(
-                self._caller, partial(Claimant, self._blocking, role, lease, where=where)
+                self._caller, partial(Claimant, self._blocking, role, lease, where=where, slow=slow)
             )
         return EventSource(
             self._caller,
             Subscription.of_role(
-                self._blocking, role, lease=lease, where=where, release=release, confirms=confirms
+                self._blocking, role, lease=lease, where=where, release=release, slow=slow
             ),
         )
 

@@ -47,7 +47,7 @@ class Mailbox:
         if role in self._subscriptions:
             return
         caller = mesh._blocking
-        subscription = Subscription.of_role(caller, role, release=True)
+        subscription = Subscription.of_role(caller, role, release=True, slow="skip")
         try:
             subscription.until(subscription.poll_open)
         except BaseException:

@@ -59,7 +59,8 @@ class Subscriptions:
         """Give the messages to a role from now on."""
         self._used.add(role)
         events = self._idle.pop(role, None) if self.has(role) else None
-        return self._lent(role, events or self._mesh.events(role, release=True))
+        # Nothing reads it between two waits, and no worker must wait for that.
+        return self._lent(role, events or self._mesh.events(role, release=True, slow="skip"))
 
     def note(self, event: object) -> None:
         """Remember a published state, if its task is followed."""

@@ -4,8 +4,8 @@
  * Each server holds `NAME:all` for commands and requests, and `NAME:server:ID` for responses.
  * Its node releases the second 3 s after its connection has ended, so the servers need no heartbeats:
  * the result of an empty message to `NAME:server:*`, a *probe*, lists those that are there.
- * The first resumes after a broken connection. Each server is a program of its own for that, or a
- * new one would run the old commands that a crashed one has left.
+ * The first resumes after a broken connection. It hands nothing over, or a new server would
+ * run the old commands that a crashed one has left.
  *
  * A server that closes says goodbye. One that vanishes without that may only be cut off from its
  * node, and still have its clients, so a request that has found it waits until it times out.
@@ -13,7 +13,7 @@
 
 import { MessageType } from "socket.io-adapter";
 import type { Mesh, Message, Sent, Stream } from "../index.js";
-import { LINGERS, type ListenOptions, SOLE_PROGRAM } from "../role-reader.js";
+import { HAS_NO_SUCCESSOR, LINGERS, type ListenOptions } from "../role-reader.js";
 import { decode, encode } from "./encoding.js";
 
 /** A message of `ClusterAdapter`. Its `uid` is the id of the server that has sent it. */
@@ -64,7 +64,7 @@ export class Cluster {
   async join(onPacket: (packet: Packet) => void): Promise<void> {
     try {
       // In this order, a server that a probe finds also gets the request.
-      await this.#listen(this.#all, { [SOLE_PROGRAM]: `socket.io ${this.id}` }, (packet) => {
+      await this.#listen(this.#all, { [HAS_NO_SUCCESSOR]: true }, (packet) => {
         if (packet.nsp !== WHOLE_SERVER) return onPacket(packet);
         for (const listener of this.#onGoodbye) listener(packet.uid);
       });
@@ -184,7 +184,7 @@ export class Cluster {
 
   async #listen(
     role: string,
-    options: ListenOptions & { [SOLE_PROGRAM]?: string; [LINGERS]?: boolean },
+    options: ListenOptions & { [HAS_NO_SUCCESSOR]?: boolean; [LINGERS]?: boolean },
     onPacket: (packet: Packet) => void,
   ): Promise<void> {
     const stream = await this.#mesh.listen(role, options);
