@@ -21,6 +21,7 @@
 //! | `handover.rs` | how a gateway's lock moves to another node |
 //! | `queries.rs` | single queries that bypass that task |
 //! | `orders.rs` | this node's messages that wait for their positions |
+//! | `deferred.rs` | those of them that wait for a slow holder |
 //! | `feeds.rs` | the inboxes that receive ordered messages |
 //! | `seat.rs` | how a node becomes an elector |
 //! | `size.rs` | the number of seats that it asks for |
@@ -31,6 +32,7 @@
 
 mod agent;
 mod claims;
+mod deferred;
 mod feeds;
 pub(crate) mod handover;
 pub(crate) mod info;

@@ -78,6 +78,7 @@ pub(crate) enum AgentCommand {
 enum Requester {
     Claimant(LeaseLength),
     Receiver,
+    Deferred,
 }
 
 /// The result of a query.
@@ -181,6 +182,7 @@ impl Agent {
                 self.claims.poll_timeout(),
                 self.receiver.poll_timeout(),
                 self.orders.poll_timeout(),
+                self.feeds.poll_timeout(),
             ];
             let wake = match wakes.into_iter().flatten().min() {
                 Some(time) => self.core.clock().next_look(time),
@@ -223,6 +225,7 @@ impl Agent {
     fn handle_timeouts(&mut self) -> Time {
         let now = self.core.clock().now_with_sleep();
         self.claims.handle_timeout(now);
+        self.feeds.handle_timeout(now, &mut self.receiver);
         self.receiver.handle_timeout(now);
         now
     }
@@ -244,6 +247,11 @@ impl Agent {
                     .claimant(now, lease)
                     .handle_reply(now, id, reply),
                 Requester::Receiver => self.receiver.handle_reply(now, id, reply),
+                Requester::Deferred => {
+                    for order in self.orders.deferred.on_reply(&self.core, now, reply) {
+                        self.orders.push(now, order);
+                    }
+                }
             }
         }
     }
@@ -300,7 +308,12 @@ impl Agent {
             }
             AgentCommand::Settle(done) => self.settling.push(done),
             AgentCommand::Requeue(lease) => self.claims.requeue(now, &lease),
-            AgentCommand::Order(order) => self.orders.push(now, order),
+            AgentCommand::Order(order) => {
+                let free = self.orders.push(now, order);
+                if free > 0 {
+                    self.core.electors().release_order(free);
+                }
+            }
             AgentCommand::Begin(pending) => self.feeds.begin(now, &mut self.receiver, pending),
             AgentCommand::Attach {
                 role,
@@ -309,9 +322,7 @@ impl Agent {
             } => {
                 // The caller may have gone. This task delivers nothing before the inbox is attached.
                 let _ = attached.send(());
-                self.feeds.attach(role.clone(), feed);
-                self.feeds
-                    .update_backpressure(now, &mut self.receiver, &role);
+                self.feeds.attach(now, &mut self.receiver, &role, feed);
             }
             AgentCommand::End(role) => self.feeds.cancel(&mut self.receiver, &role),
             AgentCommand::Resume(role) => {
@@ -363,6 +374,15 @@ impl Agent {
         }
         while let Some(ask) = self.receiver.poll_query() {
             self.ask(Requester::Receiver, ask);
+        }
+        if let Some(reply) = self.orders.deferred.ask(&self.core) {
+            self.queries.push(async move {
+                Replied {
+                    requester: Requester::Deferred,
+                    id: 0,
+                    reply: reply.await,
+                }
+            });
         }
         if !self.claims.is_registering() {
             for done in self.settling.drain(..) {

@@ -1,4 +1,6 @@
 //! Feeds totally ordered messages into the inboxes of the roles that this node holds.
+//!
+//! The slowest inbox of a role sets the pace, unless it is stuck while another one waits. The electors apply the same rule to whole nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -7,7 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
-use rolecast_quorum::{Delivery, Ordered, Receiver};
+use rolecast_protocol::STUCK_AFTER;
+use rolecast_quorum::{Delivery, Ordered, Reading, Receiver, Stake};
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentCommand;
@@ -21,6 +24,8 @@ use crate::{Filter, Headers, Inbox};
 const WAITING_BYTES_MAX: usize = 4 << 20;
 /// An inbox takes this many bytes of ordered messages, however short of memory the node is.
 const WAITING_BYTES_MIN: usize = 16 << 10;
+/// The time between two looks at whether programs read.
+const REVIEW_EVERY: Duration = Duration::from_millis(500);
 
 /// What happens to a registration when the electors are at their limit of roles.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,6 +84,9 @@ pub(super) async fn register_role(
         sink: OrderedSink::of(&inbox),
         waiting_bytes: WaitingBytes::new(role.clone(), agent.clone(), access, core.memory()),
         buffer_bytes: access.buffer_bytes(),
+        stake: stake_of(access),
+        idle: Duration::ZERO,
+        is_left_behind: false,
         skipped: BTreeMap::new(),
         filter,
     };
@@ -94,6 +102,14 @@ pub(super) async fn register_role(
         let _ = is_attached.await;
     }
     Ok(inbox)
+}
+
+fn stake_of(access: Access) -> Stake {
+    match access {
+        Access::Observing { .. } => Stake::Observes,
+        _ if access.buffer_bytes().is_some() => Stake::Skips,
+        _ => Stake::Holds,
+    }
 }
 
 /// A role that is about to be registered.
@@ -181,6 +197,11 @@ pub(crate) struct Feed {
     waiting_bytes: Arc<WaitingBytes>,
     /// Set if the inbox skips messages instead of holding the others back.
     buffer_bytes: Option<usize>,
+    stake: Stake,
+    /// For how long its program has read nothing, although it could, while an inbox of the role was full.
+    idle: Duration,
+    /// Whether it skips messages because it is stuck, and another inbox waits.
+    is_left_behind: bool,
     /// The positions that the inbox has skipped in each role, until they are reported to the program.
     skipped: BTreeMap<RoleName, Range<u64>>,
     /// A batch in which no message passes this filter is not put into the inbox.
@@ -203,7 +224,8 @@ impl Feed {
 
     fn is_skipping(&self) -> bool {
         let waiting = self.waiting_bytes.charge.bytes();
-        !self.skipped.is_empty() || self.buffer_bytes.is_some_and(|max| waiting >= max.max(1))
+        let is_over_buffer = self.buffer_bytes.is_some_and(|max| waiting >= max.max(1));
+        is_over_buffer || !self.skipped.is_empty() || self.is_left_behind
     }
 
     fn skip(&mut self, role: RoleName, positions: Range<u64>) {
@@ -213,6 +235,7 @@ impl Feed {
 
     fn report_skipped(&mut self) {
         if !self.waiting_bytes.is_full() {
+            self.is_left_behind = false;
             for (role, positions) in std::mem::take(&mut self.skipped) {
                 tracing::warn!(%role, ?positions, "a subscription that was too slow has skipped ordered messages");
                 self.sink.report_missed(role, positions);
@@ -245,12 +268,53 @@ impl HeldRole {
         self.attempts > 0 || self.has_open_inbox()
     }
 
-    /// The slowest inbox that does not skip sets the pace for all.
+    /// The slowest inbox that neither skips nor is left behind sets the pace for all.
     fn is_full(&self) -> bool {
         let mut feeds = self.feeds.iter();
         feeds.any(|feed| {
-            feed.buffer_bytes.is_none() && feed.waiting_bytes.is_full() && feed.is_open()
+            let is_awaited = feed.stake == Stake::Holds && !feed.is_left_behind;
+            is_awaited && feed.waiting_bytes.is_full() && feed.is_open()
         })
+    }
+
+    /// The inboxes that are not observers.
+    fn receivers(&self) -> impl Iterator<Item = &Feed> {
+        let feeds = self.feeds.iter();
+        feeds.filter(|feed| feed.stake != Stake::Observes)
+    }
+
+    fn has_full_receiver(&self) -> bool {
+        self.receivers().any(|feed| feed.waiting_bytes.is_full())
+    }
+
+    /// Looks at what the programs have read in the time that has elapsed, and decides which inboxes are left behind.
+    fn review(&mut self, elapsed: Duration) -> Reading {
+        self.feeds.retain(Feed::is_open);
+        let has_full_receiver = self.has_full_receiver();
+        for feed in &mut self.feeds {
+            let has_unread = feed.waiting_bytes.charge.bytes() > 0;
+            if feed.sink.take_has_read() || !has_unread || !has_full_receiver {
+                feed.idle = Duration::ZERO;
+            } else {
+                feed.idle += elapsed;
+            }
+        }
+        let idle = self.receivers().map(|feed| feed.idle).min();
+        let idle = idle.unwrap_or_default();
+        let is_stuck = idle >= STUCK_AFTER;
+        for feed in &mut self.feeds {
+            let another_waits = idle.is_zero() || feed.is_left_behind && !is_stuck;
+            feed.is_left_behind = feed.stake == Stake::Holds
+                && feed.idle >= STUCK_AFTER
+                && feed.waiting_bytes.is_full()
+                && another_waits;
+        }
+        let stake = self.feeds.iter().map(|feed| feed.stake).max();
+        Reading {
+            stake: stake.unwrap_or_default(),
+            idle_ms: u32::try_from(idle.as_millis()).unwrap_or(u32::MAX),
+            is_stuck,
+        }
     }
 }
 
@@ -262,6 +326,9 @@ pub(super) struct Feeds {
     refusable: BTreeSet<RoleName>,
     /// Above this many roles, those without an inbox are removed.
     prune_above: usize,
+    /// The roles that have had messages lately, or have a full inbox.
+    watched: BTreeSet<RoleName>,
+    reviewed_at: Time,
 }
 
 /// Up to this many roles are never pruned.
@@ -303,7 +370,12 @@ impl Feeds {
         } else {
             self.refusable.remove(&role);
         }
-        receiver.begin(now, role, replay, held_from);
+        receiver.begin(now, role.clone(), replay, held_from);
+        let reading = Reading {
+            stake: stake_of(access),
+            ..Reading::default()
+        };
+        receiver.set_reading(&role, reading);
     }
 
     /// Fails the registrations that wait for their first positions, because the electors are at their limit of roles.
@@ -318,18 +390,72 @@ impl Feeds {
     }
 
     /// Attaches the inbox of a role that was registered.
-    pub(super) fn attach(&mut self, role: RoleName, mut feed: Feed) {
-        self.refusable.remove(&role);
-        let held = self.held.entry(role).or_default();
+    pub(super) fn attach(
+        &mut self,
+        now: Time,
+        receiver: &mut Receiver,
+        role: &RoleName,
+        mut feed: Feed,
+    ) {
+        self.refusable.remove(role);
+        let held = self.held.entry(role.clone()).or_default();
         held.attempts = held.attempts.saturating_sub(1);
         for delivery in std::mem::take(&mut held.early) {
             deliver(&mut feed, delivery);
         }
-        // Closed feeds are removed only before the list would grow, to spare a scan for each one.
-        if held.feeds.len() == held.feeds.capacity() {
-            held.feeds.retain(Feed::is_open);
-        }
         held.feeds.push(feed);
+        if self.review(now, receiver, role, Duration::ZERO) {
+            self.watch(now, role.clone());
+        }
+    }
+
+    /// When [`handle_timeout`](Self::handle_timeout) is due.
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
+        (!self.watched.is_empty()).then(|| self.reviewed_at + REVIEW_EVERY)
+    }
+
+    /// Looks at whether the programs read, if that is due.
+    pub(super) fn handle_timeout(&mut self, now: Time, receiver: &mut Receiver) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        // While this process was paused, its programs could not read either.
+        let elapsed = now.since(self.reviewed_at).min(2 * REVIEW_EVERY);
+        self.reviewed_at = now;
+        let mut watched = std::mem::take(&mut self.watched);
+        watched.retain(|role| self.review(now, receiver, role, elapsed));
+        self.watched = watched;
+    }
+
+    fn watch(&mut self, now: Time, role: RoleName) {
+        if self.watched.is_empty() {
+            self.reviewed_at = now;
+        }
+        self.watched.insert(role);
+    }
+
+    /// Tells the receiver how a role's programs read; returns whether the role has to be watched.
+    fn review(
+        &mut self,
+        now: Time,
+        receiver: &mut Receiver,
+        role: &RoleName,
+        elapsed: Duration,
+    ) -> bool {
+        let Some(held) = self.held.get_mut(role) else {
+            return false;
+        };
+        let reading = held.review(elapsed);
+        if !held.is_needed() {
+            self.end(receiver, role);
+            return false;
+        }
+        let has_full_receiver = held.has_full_receiver();
+        if !held.feeds.is_empty() {
+            receiver.set_reading(role, reading);
+            self.update_backpressure(now, receiver, role);
+        }
+        has_full_receiver || receiver.is_reported(role)
     }
 
     /// Cancels a role whose registration has failed.
@@ -381,6 +507,7 @@ impl Feeds {
             self.end(receiver, &role);
         } else {
             receiver.set_full(now, &role, held.is_full());
+            self.watch(now, role);
         }
     }
 

@@ -12,6 +12,7 @@ use rolecast_membership::{Epoch, RoleName, Time};
 use rolecast_quorum::{AppendOutcome, BatchBuilder, BatchId, Claimant};
 use tokio::sync::oneshot;
 
+use super::deferred::Deferred;
 use crate::Headers;
 use crate::error::{NotSent, SendError, Unknown};
 use crate::runtime::timeout::DEFAULT_TIMEOUT;
@@ -24,13 +25,13 @@ pub(crate) struct Order {
     /// Set if the sender has a timer, and withdraws the message itself.
     pub(crate) stage: Option<Arc<Stage>>,
     pub(crate) done: oneshot::Sender<Result<u64, SendError>>,
-    /// The permits that it holds until it has its position.
+    /// The permits that it holds until it has its position, or is deferred.
     pub(crate) cost: u32,
 }
 
 impl Order {
     /// Tells the sender that the message was not sent, and returns its permits.
-    fn refuse(self, why: NotSent) -> usize {
+    pub(super) fn refuse(self, why: NotSent) -> usize {
         // The caller may have gone.
         let _ = self.done.send(Err(why.into()));
         self.cost as usize
@@ -58,22 +59,19 @@ impl Stage {
             .compare_exchange(WAITING, SENT, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
     }
-}
 
-type Done = oneshot::Sender<Result<u64, SendError>>;
-
-/// A sender that waits for the position of its message.
-struct Waiter {
-    /// `None` once the wait has timed out.
-    done: Option<Done>,
-    /// When the message was queued, if the queue has to end the wait.
-    since: Option<Time>,
+    /// The electors have confirmed that they do not have the message.
+    fn take_back(&self) {
+        self.0.store(WAITING, Ordering::Release);
+    }
 }
 
 /// The messages that are in flight together.
 struct Sent {
     batch_id: BatchId,
-    waiters: Vec<Waiter>,
+    channel: RoleName,
+    /// Each message with the time at which it was queued; `None` once its wait has timed out.
+    orders: Vec<Option<(Time, Order)>>,
     cost: usize,
 }
 
@@ -83,6 +81,7 @@ pub(crate) struct OrderQueue {
     /// Each message with the time at which it was queued.
     waiting: VecDeque<(Time, Order)>,
     sent: Option<Sent>,
+    pub(super) deferred: Deferred,
     /// When the last batch had its outcome.
     advanced_at: Time,
     /// No wait times out before this.
@@ -90,11 +89,16 @@ pub(crate) struct OrderQueue {
 }
 
 impl OrderQueue {
-    pub(super) fn push(&mut self, now: Time, order: Order) {
+    /// Queues a message; returns its permits if it does not need them.
+    pub(super) fn push(&mut self, now: Time, order: Order) -> usize {
+        if self.deferred.has(&order.channel) {
+            return self.deferred.push(now, order);
+        }
         if order.stage.is_none() {
             self.review_at.get_or_insert(now + DEFAULT_TIMEOUT);
         }
         self.waiting.push_back((now, order));
+        0
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Time> {
@@ -113,13 +117,12 @@ impl OrderQueue {
             }
             deadline <= now
         };
-        for waiter in self.sent.iter_mut().flat_map(|sent| &mut sent.waiters) {
-            if let Some(done) = waiter
-                .done
-                .take_if(|_| waiter.since.is_some_and(&mut is_overdue))
-            {
+        for sent in self.sent.iter_mut().flat_map(|sent| &mut sent.orders) {
+            let overdue =
+                sent.take_if(|(since, order)| order.stage.is_none() && is_overdue(*since));
+            if let Some((_, order)) = overdue {
                 // The caller may have gone.
-                let _ = done.send(Err(Unknown::TimedOut.into()));
+                let _ = order.done.send(Err(Unknown::TimedOut.into()));
             }
         }
         let mut free = 0;
@@ -143,7 +146,7 @@ impl OrderQueue {
             return 0;
         }
         let mut batch = BatchBuilder::default();
-        let mut waiters = Vec::new();
+        let mut orders = Vec::new();
         let mut cost = 0;
         let mut withdrawn = 0;
         let mut channel: Option<RoleName> = None;
@@ -154,23 +157,22 @@ impl OrderQueue {
                 .is_none_or(|channel| *channel == next.channel)
             && let Some((since, order)) = self.waiting.pop_front()
         {
-            let since = order.stage.is_none().then_some(since);
-            if order.stage.is_none_or(|stage| stage.send()) {
+            if order.stage.as_ref().is_none_or(|stage| stage.send()) {
                 batch.push(&order.payload);
                 batch.set_headers(order.headers.encoded().as_bytes());
-                let done = Some(order.done);
-                waiters.push(Waiter { done, since });
                 cost += order.cost as usize;
-                channel.get_or_insert(order.channel);
+                channel.get_or_insert_with(|| order.channel.clone());
+                orders.push(Some((since, order)));
             } else {
                 withdrawn += order.cost as usize;
             }
         }
         if let Some(channel) = channel {
-            let batch_id = claimant.append(now, channel, batch.finish(epoch));
+            let batch_id = claimant.append(now, channel.clone(), batch.finish(epoch));
             self.sent = Some(Sent {
                 batch_id,
-                waiters,
+                channel,
+                orders,
                 cost,
             });
         }
@@ -194,17 +196,37 @@ impl OrderQueue {
             return 0;
         };
         self.advanced_at = now;
-        for (offset, waiter) in (0..).zip(sent.waiters) {
-            let Some(done) = waiter.done else { continue };
-            let result = match outcome {
-                AppendOutcome::At(first) => Ok(first.saturating_add(offset)),
-                AppendOutcome::Refused => Err(NotSent::TooManyOrderedRoles.into()),
-                AppendOutcome::Unknown => Err(Unknown::CutOff.into()),
-            };
-            // The caller may have gone.
-            let _ = done.send(result);
+        let first = match outcome {
+            AppendOutcome::At(first) => Ok(first),
+            AppendOutcome::Refused => Err(SendError::from(NotSent::TooManyOrderedRoles)),
+            AppendOutcome::Unknown => Err(Unknown::CutOff.into()),
+            AppendOutcome::Deferred => return self.defer(sent),
+        };
+        for (offset, sent) in (0..).zip(sent.orders) {
+            if let Some((_, order)) = sent {
+                let position = first.clone().map(|first| first.saturating_add(offset));
+                // The caller may have gone.
+                let _ = order.done.send(position);
+            }
         }
         sent.cost
+    }
+
+    /// Sets a batch aside, together with the later messages of its channel. Returns their permits.
+    fn defer(&mut self, sent: Sent) -> usize {
+        for (since, order) in sent.orders.into_iter().flatten() {
+            order.stage.iter().for_each(|stage| stage.take_back());
+            self.deferred.push(since, order);
+        }
+        let mut free = sent.cost;
+        for (since, order) in std::mem::take(&mut self.waiting) {
+            if order.channel == sent.channel {
+                free += self.deferred.push(since, order);
+            } else {
+                self.waiting.push_back((since, order));
+            }
+        }
+        free
     }
 }
 

@@ -26,7 +26,8 @@ impl Channel {
     /// Returns this channel with one order for the messages of all senders.
     ///
     /// Every holder of the role gets the same messages in the same order, and each message has a position ([`Message::position`](crate::Message::position)).
-    /// The electors of the mesh agree on the order, and keep the last 64 MiB for holders that were cut off or are slow.
+    /// The electors of the mesh agree on the order, and keep the last 64 MiB for holders that were cut off.
+    /// Senders wait for a holder that lags far behind, unless it has read nothing for 10 s while another receiver waits.
     /// Messages sent with [`Channel::multicast`] to the same role have no position, and are not ordered relative to these.
     ///
     /// ```
@@ -74,7 +75,7 @@ impl TotalOrder {
     /// The role need not have a holder.
     ///
     /// # Errors
-    /// - [`SendError::NotSent`]: no holder gets it, and trying again is safe. Most often [`NoElectors`](crate::NotSent::NoElectors), or [`TimedOut`](crate::NotSent::TimedOut) if no majority of the electors was reachable.
+    /// - [`SendError::NotSent`]: no holder gets it, and trying again is safe. Most often [`NoElectors`](crate::NotSent::NoElectors), or [`TimedOut`](crate::NotSent::TimedOut) if no majority of the electors was reachable, or the role's holders did not read.
     /// - [`SendError::Unknown`]: the timeout expired, or this node was cut off from the electors, before they confirmed the message: it may or may not have a position.
     pub fn multicast(&self, payload: impl Into<Bytes>) -> OrderedMulticast<'_> {
         OrderedMulticast {
@@ -120,7 +121,7 @@ pub struct OrderedMulticast<'a> {
 impl<'a> OrderedMulticast<'a> {
     header_setters!(headers);
 
-    /// Gives up after this time, instead of after [`DEFAULT_TIMEOUT`] in which no earlier message has got its position.
+    /// Gives up after this time, instead of after [`DEFAULT_TIMEOUT`] in which no earlier message has got its position, and no holder for which it waits has read.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.within(Timeout::Total(timeout))
     }
@@ -327,7 +328,7 @@ impl Future for OrderedMulticasting<'_> {
                 let closed = |_| Err(Unknown::Closed(channel.core.closed_reason()).into());
                 let position = position.unwrap_or_else(closed);
                 if position.is_ok() {
-                    channel.plain.note_ordered();
+                    channel.plain.note_order_advanced(Duration::ZERO);
                 }
                 position.map(|position| OrderedReceipt { position })
             }

@@ -560,20 +560,24 @@ impl Leaving {
 /// The right that a process lacks for this query, and the role.
 fn missing_right<'a>(may: &May, query: &'a Query) -> Option<(Right, &'a str)> {
     let hold = |role: &'a RoleName| (!may.hold(role)).then_some((Right::Hold, role.as_str()));
+    let append = |channel: &'a RoleName| {
+        // Every process may send queries to the electors' internal roles, but that does not allow ordered messages to those roles.
+        let is_internal = channel
+            .as_str()
+            .starts_with(rolecast_membership::INTERNAL_PREFIX);
+        let may_append = may.is_all() || may.send_to(channel) && !is_internal;
+        (!may_append).then_some((Right::Send, channel.as_str()))
+    };
     match query {
         Query::Execute { action, .. } => match action {
             Action::Claim(role) | Action::Release(role) => hold(role),
             Action::Adopt(..) => (!may.is_all()).then_some((Right::Hold, "another node's lock")),
-            Action::Append { channel, .. } => {
-                // Every process may send queries to the electors' internal roles, but that does not allow ordered messages to those roles.
-                let is_internal = channel
-                    .as_str()
-                    .starts_with(rolecast_membership::INTERNAL_PREFIX);
-                let may_append = may.is_all() || may.send_to(channel) && !is_internal;
-                (!may_append).then_some((Right::Send, channel.as_str()))
-            }
+            Action::Append { channel, .. } => append(channel),
+            Action::Withdraw => None,
         },
+        Query::Room(channels) => channels.iter().find_map(append),
         Query::Listen(listen) => listen.names().find_map(hold),
+        Query::Report(report) => report.names().find_map(hold),
         Query::Recover(_) => (!may.is_all()).then_some((Right::Hold, "an elector's seat")),
         Query::Register { .. }
         | Query::Renew(_)
@@ -590,9 +594,13 @@ fn author_of(query: &Query) -> Option<NodeId> {
         Query::Register { node, .. } => Some(*node),
         Query::Renew(client) | Query::Execute { client, .. } => Some(client.node),
         Query::Listen(listen) => Some(listen.listener.node),
-        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) | Query::Clock => {
-            None
-        }
+        Query::Report(report) => Some(report.node),
+        Query::Owner(_)
+        | Query::Owners(_)
+        | Query::Room(_)
+        | Query::Status
+        | Query::Recover(_)
+        | Query::Clock => None,
     }
 }
 
@@ -600,12 +608,16 @@ fn author_of(query: &Query) -> Option<NodeId> {
 fn names_only_sender(from: NodeId, query: &Query) -> bool {
     match query {
         Query::Register { node, .. } => *node == from,
+        Query::Report(report) => report.node == from,
         Query::Renew(client) | Query::Execute { client, .. } => client.node == from,
         Query::Listen(listen) => {
             listen.listener.node == from && listen.client.is_none_or(|client| client.node == from)
         }
-        Query::Owner(_) | Query::Owners(_) | Query::Status | Query::Recover(_) | Query::Clock => {
-            true
-        }
+        Query::Owner(_)
+        | Query::Owners(_)
+        | Query::Room(_)
+        | Query::Status
+        | Query::Recover(_)
+        | Query::Clock => true,
     }
 }

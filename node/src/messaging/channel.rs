@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -92,12 +93,16 @@ impl Channel {
         }
     }
 
-    /// Records that a message in total order has its position, so that the default timeouts of later ones start again.
+    /// Records that a message in total order got its position this long ago, or that the holders for which it waits read. The default timeouts of the others start again then.
     #[inline]
-    pub(crate) fn note_ordered(&self) {
+    pub(crate) fn note_order_advanced(&self, ago: Duration) {
         if let Ok(outbox) = &self.outbox {
             let now_us = self.shared.clock.now().as_micros();
-            outbox.role.ordered_at_us.store(now_us, Ordering::Relaxed);
+            let at_us = now_us.saturating_sub(ago.as_micros() as u64);
+            outbox
+                .role
+                .ordered_at_us
+                .fetch_max(at_us, Ordering::Relaxed);
         }
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct Role {
     pub(crate) is_starting: AtomicBool,
     /// The messages in total order that could not be handed over at once.
     pub(crate) ordered_line: Line,
-    /// When a message in total order without a timeout of its own last got its position.
+    /// When a message in total order last got its position, or the holders for which one waits last read.
     pub(crate) ordered_at_us: AtomicU64,
     list: watch::Sender<Option<HolderList>>,
 }

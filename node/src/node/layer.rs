@@ -34,6 +34,7 @@ use crate::messaging::channel::Channel;
 pub(crate) use crate::messaging::headers::{Draft, header_getter, header_setters};
 use crate::messaging::inbox::Inbox;
 use crate::messaging::inbox::arrival::{Arrival, InboxQueue};
+use crate::messaging::inbox::reader::{Reader, Watcher};
 use crate::messaging::on_demand::{ensure_holder, request_start};
 use crate::runtime::clock::Clock;
 use crate::runtime::line::Line;
@@ -162,6 +163,7 @@ pub(crate) trait OrderedWindow: Send + Sync + RefUnwindSafe {
 /// Puts totally ordered messages into an inbox, as long as that exists.
 pub(crate) struct OrderedSink {
     queue: Weak<InboxQueue>,
+    reader: Arc<Reader>,
     is_pattern: bool,
 }
 
@@ -498,12 +500,18 @@ impl OrderedSink {
     pub(crate) fn of(inbox: &Inbox) -> Self {
         OrderedSink {
             queue: Arc::downgrade(inbox.queue()),
+            reader: Arc::clone(inbox.reader()),
             is_pattern: inbox.role().is_pattern(),
         }
     }
 
     pub(crate) fn is_open(&self) -> bool {
         self.queue.upgrade().is_some_and(|queue| !queue.is_closed())
+    }
+
+    /// Whether the program has read anything since the last call, or is reading a large payload.
+    pub(crate) fn take_has_read(&self) -> bool {
+        self.reader.take_has_read(Watcher::TotalOrder) || self.reader.awaits_payload()
     }
 
     /// Delivers a batch, without its first `known` messages; returns false if the inbox is gone.

@@ -60,6 +60,8 @@ pub enum AppendOutcome {
     At(u64),
     /// There are too many ordered channels.
     Refused,
+    /// The batch is not committed, because a holder lags too far behind. [`Query::Room`] tells when to submit it again.
+    Deferred,
     /// The batch may or may not have been committed: the process was cut off from the electors for too long.
     Unknown,
 }
@@ -471,6 +473,7 @@ impl Claimant {
                     self.note_reply(now);
                     self.on_executed(now, result);
                 }
+                Some(QueryReply::Deferred(_)) => self.on_deferred(now),
                 reply => {
                     if let Some(in_flight) = &mut self.in_flight {
                         in_flight.pending = None;
@@ -572,6 +575,19 @@ impl Claimant {
         }
     }
 
+    /// Gives up the append in flight, so that the other actions need not wait for its holders.
+    fn on_deferred(&mut self, now: Time) {
+        self.note_reply(now);
+        match &mut self.in_flight {
+            // An earlier copy may be in the log, or still on its way.
+            Some(in_flight) if in_flight.attempts > 1 => {
+                in_flight.task.action = Action::Withdraw;
+                in_flight.pending = None;
+            }
+            _ => self.on_executed(now, ActionResult::Released),
+        }
+    }
+
     fn on_executed(&mut self, now: Time, result: ActionResult) {
         let Some(InFlight { task, .. }) = self.in_flight.take() else {
             return;
@@ -589,6 +605,7 @@ impl Claimant {
             (_, Some(batch_id)) => {
                 let outcome = match result {
                     ActionResult::Appended { first } => AppendOutcome::At(first),
+                    ActionResult::Released => AppendOutcome::Deferred,
                     _ => AppendOutcome::Refused,
                 };
                 self.events

@@ -242,7 +242,7 @@ impl Elector {
         self.advance(now);
         let Request { query, forward } = request;
         let refusal = match &query {
-            Query::Status | Query::Recover(_) | Query::Clock => None,
+            Query::Status | Query::Recover(_) | Query::Clock | Query::Report(_) => None,
             Query::Listen(listen) if self.serves_as_follower(listen) => None,
             _ => self.redirect(),
         };
@@ -250,11 +250,12 @@ impl Elector {
             // A client turns to a follower when the leader is silent.
             self.seat.wake();
         }
-        match refusal.or_else(|| self.exceeded_limit(&query).map(QueryReply::Full)) {
+        let refusal = refusal.or_else(|| self.exceeded_limit(&query).map(QueryReply::Full));
+        match refusal.or_else(|| self.deferral(now, &query)) {
             _ if !self.can_accept(&query) => self.reply(id, QueryReply::RetryLater),
             Some(QueryReply::NotLeader { leader }) if forward => self.forward(id, leader, query),
             Some(reply) => self.reply(id, reply),
-            None if self.must_throttle(now, &query) => self.reply(id, QueryReply::RetryLater),
+            None if self.must_throttle(&query) => self.reply(id, QueryReply::RetryLater),
             None if self.use_channel_of(&query) => self.serve(now, id, query),
             None if self.first_appends.len() < FIRST_APPENDS_MAX => {
                 let until = now + self.timing.tick * FIRST_APPEND_TICKS;
@@ -279,7 +280,6 @@ impl Elector {
         match &mut request.query {
             Query::Register { max_fence, .. } => *max_fence = 0,
             Query::Listen(listen) => {
-                listen.is_guest = true;
                 let state = self.seat.replica().map(Replica::state);
                 if state.is_some_and(|state| listen.is_beyond(state, wall_clock_ms)) {
                     // A follower may only be behind, but must not forward the query.
@@ -299,6 +299,15 @@ impl Elector {
                 self.status_queries.push((id, query));
             }
             Query::Clock => self.reply(id, QueryReply::Clock(self.wall_clock_ms(now))),
+            Query::Report(report) => {
+                self.feed.on_report(now, &report);
+                self.reply(id, QueryReply::Noted);
+            }
+            Query::Room(channels) => {
+                let awaited = |channel| self.feed.awaited(now, &channel).map(|ms| (channel, ms));
+                let deferred = channels.into_iter().filter_map(awaited).collect();
+                self.reply(id, QueryReply::Deferred(deferred));
+            }
             Query::Register {
                 node,
                 max_fence,
@@ -318,7 +327,7 @@ impl Elector {
                 self.confirm_leadership(now, id, Query::Listen(listen));
             }
             Query::Listen(listen) => {
-                if let Some(earlier) = self.feed.listeners.push(now, id, listen) {
+                if let Some(earlier) = self.feed.listen(now, id, listen) {
                     self.reply(earlier, QueryReply::RetryLater);
                 }
                 self.notify_listener(now, id, false);
@@ -360,7 +369,8 @@ impl Elector {
         for append in mem::take(&mut self.first_appends) {
             if append.until <= now
                 || self.redirect().is_some()
-                || self.must_throttle(now, &append.query)
+                || self.must_throttle(&append.query)
+                || self.deferral(now, &append.query).is_some()
             {
                 self.reply(append.id, QueryReply::RetryLater);
             } else if self.use_channel_of(&append.query) {
@@ -494,21 +504,21 @@ impl Elector {
         let updates = updates.and_then(|state| self.updates_for(now, state, listen));
         let follower = listen.listener.watched_follower();
         let is_due = is_due || follower.is_some_and(|seat| !self.serving_followers.contains(&seat));
-        let reply = match updates {
-            Some(updates) if updates.is_empty() && !is_due => return,
-            Some(mut updates) => {
-                let listener = listen.listener;
+        if !is_due && updates.as_ref().is_some_and(Updates::is_empty) {
+            return;
+        }
+        let reply = match self.feed.listeners.remove(id).zip(updates) {
+            Some((listen, mut updates)) => {
+                let node = listen.listener.node;
                 let is_claimant = listen.client.is_some();
-                let is_guest = listen.is_guest;
-                let is_caught_up = self.feed.note_sent(now, listener, is_guest, &updates);
+                let is_caught_up = self.feed.note_sent(now, listen, &updates);
                 if is_caught_up && !is_claimant {
-                    updates.sooner = self.faster_follower_for(listener.node);
+                    updates.sooner = self.faster_follower_for(node);
                 }
                 QueryReply::Updates(updates)
             }
             None => self.redirect().unwrap_or(QueryReply::RetryLater),
         };
-        self.feed.listeners.remove(id);
         self.reply(id, reply);
     }
 
@@ -707,13 +717,26 @@ impl Elector {
         is_acceptable && waiting < QUERIES_MAX
     }
 
-    /// Whether an append or a registration has to be retried later: listeners lag too far behind, or the state has no room yet for the channel or the client.
-    fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
+    /// The reply to an append whose channel has a holder that lags too far behind.
+    fn deferral(&self, now: Time, query: &Query) -> Option<QueryReply> {
+        let Query::Execute {
+            action: Action::Append { channel, .. },
+            ..
+        } = query
+        else {
+            return None;
+        };
+        let idle_ms = self.feed.awaited(now, channel)?;
+        Some(QueryReply::Deferred(vec![(channel.clone(), idle_ms)]))
+    }
+
+    /// Whether an append or a registration has to be retried later, because the state has no room yet for the channel or the client.
+    fn must_throttle(&self, query: &Query) -> bool {
         match query {
             Query::Execute {
                 action: Action::Append { channel, .. },
                 ..
-            } => self.feed.is_behind(now, channel) || self.awaits_room_for(channel),
+            } => self.awaits_room_for(channel),
             Query::Register { .. } => self.seat.replica().is_some_and(|replica| {
                 let state = replica.state();
                 state.registered() >= self.seat.reserved().ceiling
@@ -772,6 +795,7 @@ impl Elector {
                 ..
             } => QUERY_BYTES + batch.len_bytes(),
             Query::Listen(listen) => QUERY_BYTES + 64 * listen.names().count(),
+            Query::Room(channels) => QUERY_BYTES + 64 * channels.len(),
             _ => QUERY_BYTES,
         };
         let in_flight: usize = self.forwarded.values().map(|query| query.bytes).sum();

@@ -1,26 +1,26 @@
 //! The ordered messages that an elector serves to listeners.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
 
 use crate::ages::Moment;
 use crate::canary::planted;
 use crate::catch_up::{CatchUpProgress, CatchUpQuery, CatchUpReply};
+use crate::elector::QueryId;
 use crate::history::{self, History};
+use crate::holders::{Holder, Holders, SILENCE_MAX};
 use crate::listeners::{Cursor, Listen, ListenerId, Listeners, Matches, Pattern, Since, Updates};
+use crate::reports::Report;
 use crate::state::{Ordered, State, first_position};
 use crate::voter::Seats;
 
-/// Senders wait while a listener lags by this much, which is well before the history drops what it lacks.
-const BEHIND_BYTES_MAX: usize = 24 << 20;
-/// Senders do not wait for a listener that has been silent for this long.
-const BEHIND_FOR: Duration = Duration::from_millis(500);
-/// A client that lags by this much gets its messages from the leader, which makes senders wait for it.
+/// A client that lags by this much gets its messages from the leader.
 const FOLLOWER_LAG_BYTES_MAX: usize = 8 << 20;
 /// A client that lags by at most this much may ask a follower.
 const NEAR_BYTES_MAX: usize = 1 << 20;
+/// The holders are reviewed after this many bytes of messages.
+const REVIEW_BYTES: usize = 1 << 20;
 /// The most bytes of an entry in [`Matches::begins`], besides its name.
 const BEGIN_BYTES: usize = 12;
 /// An answer of this many bytes takes no further messages.
@@ -40,25 +40,19 @@ pub(crate) struct Feed {
     has_jumped: bool,
     /// Set while this elector lacks messages that others may have.
     catching_up: Option<CatchUpProgress>,
-    /// The listeners that lag far behind.
-    behind: BTreeMap<ListenerId, Lag>,
+    holders: Holders,
+    /// The listeners that have had their reply, and have not asked again yet.
+    answered: BTreeMap<ListenerId, Answered>,
+    unreviewed_bytes: usize,
 }
 
-/// A listener for which senders wait.
+/// A long poll that has had its reply.
 #[derive(Debug)]
-struct Lag {
-    served_at: Time,
-    /// For a guest, the channels and patterns in which it lags. Other listeners delay all channels, because those share the history.
-    only: Option<Vec<RoleName>>,
-}
-
-impl Lag {
-    fn delays(&self, channel: &RoleName) -> bool {
-        let covers = |name: &RoleName| name == channel || name.subscribes_to(channel);
-        self.only
-            .as_ref()
-            .is_none_or(|names| names.iter().any(covers))
-    }
+struct Answered {
+    at: Time,
+    /// The number of the first batch that was committed after the reply.
+    next: u64,
+    listen: Listen,
 }
 
 impl Feed {
@@ -70,7 +64,51 @@ impl Feed {
     /// Adds a committed batch to the history.
     pub(crate) fn push(&mut self, now: Time, ordered: Ordered) {
         self.has_jumped |= ordered.number != self.history.next();
-        self.history.push(Moment::of(now), ordered);
+        self.holders.on_ordered(&ordered);
+        self.unreviewed_bytes += history::bytes(&ordered);
+        let is_needed = |ordered: &Ordered| self.holders.need(ordered);
+        self.history.push(Moment::of(now), ordered, is_needed);
+        if self.unreviewed_bytes >= REVIEW_BYTES {
+            self.unreviewed_bytes = 0;
+            self.note_answered();
+            self.holders.review(now);
+        }
+    }
+
+    /// Adds a waiting client; returns its earlier query, which this one replaces.
+    pub(crate) fn listen(&mut self, now: Time, id: QueryId, listen: Listen) -> Option<QueryId> {
+        self.answered.remove(&listen.listener);
+        self.listeners.push(now, id, listen)
+    }
+
+    /// Records the holders that a burst has caught between two polls, so that it cannot outrun them.
+    fn note_answered(&mut self) {
+        for Answered { at, next, listen } in self.answered.values() {
+            let node = listen.listener.node;
+            for name in listen.names() {
+                let is_quiet = !name.is_pattern() && self.history.last_of(name) < Some(*next);
+                if is_quiet || self.holders.knows(name, node) {
+                    continue;
+                }
+                let (needs_from, lag_bytes) = if name.is_pattern() {
+                    self.lag(self.history.matching(name, *next))
+                } else {
+                    self.lag(
+                        self.history
+                            .since(name, 0)
+                            .filter(|own| own.number >= *next),
+                    )
+                };
+                let holder = Holder {
+                    heard_at: *at,
+                    needs_from,
+                    lag_bytes,
+                    reading: listen.reading(name),
+                    has_reported: false,
+                };
+                self.holders.note(name, node, holder);
+            }
+        }
     }
 
     /// Starts a catch-up from the `others` if the history has a gap, as it has after a snapshot.
@@ -86,6 +124,8 @@ impl Feed {
         let is_outdated = self.history.next() != ordered || self.generation != generation;
         if is_outdated {
             self.generation = generation;
+            self.holders = Holders::default();
+            self.answered.clear();
             self.history.begin(Moment::of(now), ordered);
         }
         if std::mem::take(&mut self.has_jumped) || is_outdated {
@@ -101,7 +141,11 @@ impl Feed {
     }
 
     /// Handles a tick; returns the next catch-up query and its destination, if one is due.
-    pub(crate) fn tick(&mut self, reachable: Seats) -> Option<(u8, CatchUpQuery)> {
+    pub(crate) fn tick(&mut self, now: Time, reachable: Seats) -> Option<(u8, CatchUpQuery)> {
+        self.answered
+            .retain(|_, own| now.since(own.at) < SILENCE_MAX);
+        self.holders.review(now);
+        self.history.release(|ordered| self.holders.need(ordered));
         let catching_up = self.catching_up.as_mut()?;
         let asked = catching_up.tick(self.generation, &self.history, reachable);
         self.catching_up
@@ -133,47 +177,94 @@ impl Feed {
         self.history.last_of(channel)
     }
 
-    /// Whether a listener lags so far behind that the senders to this channel have to wait.
-    pub(crate) fn is_behind(&mut self, now: Time, channel: &RoleName) -> bool {
-        self.behind
-            .retain(|_, lag| now.since(lag.served_at) < BEHIND_FOR);
-        self.behind.values().any(|lag| lag.delays(channel))
+    /// If the senders to a channel have to wait, for how many milliseconds the holders that they wait for have read nothing.
+    pub(crate) fn awaited(&self, now: Time, channel: &RoleName) -> Option<u32> {
+        let has_listener = || self.listeners.want_more_of(channel);
+        self.holders.awaited(now, channel, has_listener)
+    }
+
+    /// Records how far a node has read.
+    pub(crate) fn on_report(&mut self, now: Time, report: &Report) {
+        let holder = |(needs_from, lag_bytes), reading| Holder {
+            heard_at: now,
+            needs_from,
+            lag_bytes,
+            reading,
+            has_reported: true,
+        };
+        for (channel, since, reading) in &report.channels {
+            if let Since::Position {
+                generation,
+                position,
+            } = *since
+                && generation == self.generation
+            {
+                let lag = self.lag(self.history.since(channel, position));
+                self.holders
+                    .note(channel, report.node, holder(lag, *reading));
+            }
+        }
+        for (Pattern(pattern), cursor, reading) in &report.patterns {
+            if let Cursor::At { generation, number } = *cursor
+                && generation == self.generation
+            {
+                let lag = self.lag(self.history.matching(pattern, number));
+                self.holders
+                    .note(pattern, report.node, holder(lag, *reading));
+            }
+        }
     }
 
     /// Records how far a listener lags after these updates; returns whether it has nearly caught up.
-    pub(crate) fn note_sent(
-        &mut self,
-        now: Time,
-        listener: ListenerId,
-        is_guest: bool,
-        updates: &Updates,
-    ) -> bool {
-        let of_channels = updates.messages.iter().map(|ordered| {
-            let left = self.history.bytes_since(&ordered.channel, ordered.next());
-            (&ordered.channel, left)
-        });
-        let of_patterns = updates.matches.iter().map(|matches| {
+    pub(crate) fn note_sent(&mut self, now: Time, listen: Listen, updates: &Updates) -> bool {
+        let mut lags = Vec::new();
+        for batches in updates
+            .messages
+            .chunk_by(|one, next| one.channel == next.channel)
+        {
+            let last = &batches[batches.len() - 1];
+            let left = self.history.since(&last.channel, last.next());
+            lags.push((&last.channel, batches[0].number, self.lag(left).1));
+        }
+        for matches in updates
+            .matches
+            .iter()
+            .filter(|own| !own.messages.is_empty())
+        {
             let left = self.history.matching(&matches.pattern.0, matches.next);
-            (&matches.pattern.0, left.map(history::bytes).sum())
-        });
-        let mut left = 0;
-        let mut lagging = Vec::new();
-        for (name, bytes) in of_channels.chain(of_patterns) {
-            left = left.max(bytes);
-            if bytes > BEHIND_BYTES_MAX && lagging.last() != Some(name) {
-                lagging.push(name.clone());
-            }
+            lags.push((
+                &matches.pattern.0,
+                matches.messages[0].number,
+                self.lag(left).1,
+            ));
         }
-        if lagging.is_empty() {
-            self.behind.remove(&listener);
-        } else {
-            let lag = Lag {
-                served_at: now,
-                only: is_guest.then_some(lagging),
+        let mut is_near = true;
+        // The reply may be lost, so the holder still needs its batches.
+        for (name, needs_from, lag_bytes) in lags {
+            is_near &= lag_bytes <= NEAR_BYTES_MAX;
+            let holder = Holder {
+                heard_at: now,
+                needs_from,
+                lag_bytes,
+                reading: listen.reading(name),
+                has_reported: false,
             };
-            self.behind.insert(listener, lag);
+            self.holders.note(name, listen.listener.node, holder);
         }
-        left <= NEAR_BYTES_MAX
+        let answered = Answered {
+            at: now,
+            next: self.history.next(),
+            listen,
+        };
+        self.answered.insert(answered.listen.listener, answered);
+        is_near
+    }
+
+    /// The number of the first batch that a holder lacks, and the size of all of them.
+    fn lag<'a>(&self, lacked: impl Iterator<Item = &'a Ordered>) -> (u64, usize) {
+        lacked.fold((self.history.next(), 0), |(first, bytes), ordered| {
+            (first.min(ordered.number), bytes + history::bytes(ordered))
+        })
     }
 
     /// Whether a follower has everything that a listener asks for.
@@ -277,7 +368,7 @@ impl Feed {
                 .map(|(name, _)| name.as_str().len() + BEGIN_BYTES)
                 .sum::<usize>();
             let mut left = self.history.matching(&pattern.0, matches.next);
-            while bytes < bytes_max
+            while (bytes < bytes_max || matches.messages.is_empty())
                 && let Some(ordered) = left.next()
             {
                 bytes += history::bytes(ordered);
@@ -316,7 +407,7 @@ impl Feed {
                 });
             }
             _ if self.is_catching_up() => return None,
-            // The cursor is too old, so the subscriber gets the whole history.
+            // The cursor is too old, so the subscriber gets all that is kept after it.
             Cursor::At { .. } => (u64::MAX, None),
             Cursor::Start { back, overdue_ms } => (
                 back.into(),
@@ -340,6 +431,12 @@ impl Feed {
             )
         });
         matches.begins = Some(begins.collect());
+        // The subscriber may have some of the spared batches already.
+        if let Cursor::At { generation, number } = cursor
+            && generation == state.generation()
+        {
+            matches.next = number;
+        }
         matches.lost_from = self.lost_from(state, has_earlier_loss, &pattern.0, held_since);
         Some(matches)
     }

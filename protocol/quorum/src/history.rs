@@ -1,4 +1,6 @@
 //! The last messages of all ordered channels, for receivers that are behind.
+//!
+//! The oldest batch is evicted first, unless a holder still needs it. Such a batch is *spared*, so the traffic of other channels does not displace it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,10 +11,12 @@ use crate::state::Ordered;
 
 /// The memory bound for the messages of all channels.
 const KEPT_BYTES: usize = 64 << 20;
+/// The most of that memory that spared batches take.
+const SPARED_BYTES_MAX: usize = 56 << 20;
 /// The memory overhead of a batch.
 const BATCH_BYTES: usize = 256;
 
-/// The most recent committed batches, without a gap.
+/// The most recent committed batches without a gap, and the spared ones before them. The batches of a channel have no gap either.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// The last batches of the generation, one after the other.
@@ -25,6 +29,9 @@ pub(crate) struct History {
     first: u64,
     /// The numbers of the batches of each channel.
     channels: BTreeMap<RoleName, VecDeque<u64>>,
+    /// The spared batches by number, each with a moment by which it had been ordered.
+    spared: BTreeMap<u64, (Ordered, Moment)>,
+    spared_bytes: usize,
     kept_bytes: usize,
 }
 
@@ -34,7 +41,7 @@ impl History {
         self.kept_bytes
     }
 
-    /// The number of the first batch that is kept.
+    /// The number of the first batch from which on all are kept.
     pub(crate) fn first(&self) -> u64 {
         self.first
     }
@@ -54,7 +61,12 @@ impl History {
     }
 
     /// Appends a committed batch, and evicts the oldest ones beyond the memory bound.
-    pub(crate) fn push(&mut self, now: Moment, ordered: Ordered) {
+    pub(crate) fn push(
+        &mut self,
+        now: Moment,
+        ordered: Ordered,
+        is_needed: impl Fn(&Ordered) -> bool,
+    ) {
         if ordered.number != self.next() {
             self.begin(now, ordered.number);
         }
@@ -64,22 +76,63 @@ impl History {
         numbers.push_back(ordered.number);
         self.batches.push_back(ordered);
         while self.kept_bytes > KEPT_BYTES {
-            self.forget_oldest();
+            if self.spared_bytes > SPARED_BYTES_MAX
+                && let Some((oldest, _)) = self.spared.values().next()
+            {
+                self.forget(&oldest.channel.clone(), oldest.number);
+            } else {
+                self.evict_oldest(&is_needed);
+            }
         }
     }
 
-    fn forget_oldest(&mut self) {
+    /// Forgets the spared batches that are not needed any more.
+    pub(crate) fn release(&mut self, is_needed: impl Fn(&Ordered) -> bool) {
+        if self.spared.is_empty() {
+            return;
+        }
+        let last_unneeded = self.channels.iter().filter_map(|(channel, numbers)| {
+            let spared = numbers.iter().map_while(|number| self.spared.get(number));
+            let (last, _) = spared.take_while(|(own, _)| !is_needed(own)).last()?;
+            Some((channel.clone(), last.number))
+        });
+        for (channel, last) in Vec::from_iter(last_unneeded) {
+            self.forget(&channel, last);
+        }
+    }
+
+    fn evict_oldest(&mut self, is_needed: impl Fn(&Ordered) -> bool) {
         let Some(oldest) = self.batches.pop_front() else {
             return;
         };
         self.forgotten_by = self.moments.pop_front().unwrap_or(self.forgotten_by);
         self.first = self.first.wrapping_add(1);
-        self.kept_bytes -= bytes(&oldest);
-        if let Some(numbers) = self.channels.get_mut(&oldest.channel) {
-            numbers.pop_front();
-            if numbers.is_empty() {
-                self.channels.remove(&oldest.channel);
+        if is_needed(&oldest) {
+            self.spared_bytes += bytes(&oldest);
+            self.spared
+                .insert(oldest.number, (oldest, self.forgotten_by));
+        } else {
+            self.kept_bytes -= bytes(&oldest);
+            self.forget(&oldest.channel, oldest.number);
+        }
+    }
+
+    /// Forgets a channel's batches up to `last`, which is before the first batch.
+    fn forget(&mut self, channel: &RoleName, last: u64) {
+        let Some(numbers) = self.channels.get_mut(channel) else {
+            return;
+        };
+        while let Some(number) = numbers.pop_front() {
+            if let Some((spared, _)) = self.spared.remove(&number) {
+                self.spared_bytes -= bytes(&spared);
+                self.kept_bytes -= bytes(&spared);
             }
+            if number == last {
+                break;
+            }
+        }
+        if numbers.is_empty() {
+            self.channels.remove(channel);
         }
     }
 
@@ -107,7 +160,7 @@ impl History {
     /// Each batch comes with a moment by which it had been ordered.
     pub(crate) fn prepend(&mut self, batches: Vec<(Ordered, Moment)>) -> bool {
         for (ordered, moment) in batches.into_iter().rev() {
-            let fits = ordered.number.wrapping_add(1) == self.first;
+            let fits = ordered.number.wrapping_add(1) == self.first && self.spared.is_empty();
             if !fits || self.kept_bytes + bytes(&ordered) > KEPT_BYTES {
                 return false;
             }
@@ -142,7 +195,8 @@ impl History {
         number: u64,
     ) -> impl Iterator<Item = &Ordered> {
         let first = self.offset(number.max(self.first)).min(self.batches.len());
-        let batches = self.batches.range(first..);
+        let spared = self.spared.range(number..).map(|(_, (ordered, _))| ordered);
+        let batches = spared.chain(self.batches.range(first..));
         batches.filter(|ordered| pattern.subscribes_to(&ordered.channel))
     }
 
@@ -177,7 +231,8 @@ impl History {
 
     /// A moment by which a kept batch had been ordered.
     fn moment_of(&self, number: u64) -> Moment {
-        self.moments[self.offset(number)]
+        let spared = self.spared.get(&number);
+        spared.map_or_else(|| self.moments[self.offset(number)], |(_, moment)| *moment)
     }
 
     /// How much memory the messages of a channel take from a position on.
@@ -186,7 +241,8 @@ impl History {
     }
 
     fn batch(&self, number: u64) -> &Ordered {
-        &self.batches[self.offset(number)]
+        let recent = self.batches.get(self.offset(number));
+        recent.unwrap_or_else(|| &self.spared[&number].0)
     }
 
     /// The offset of a batch in `batches`.
@@ -242,7 +298,9 @@ mod tests {
         let mut history = History::default();
         let two = vec![vec![1], vec![2]];
         for (number, first) in [10, 12, 14].into_iter().enumerate() {
-            history.push(NOW, ordered(number as u64, "ledger", first, &two));
+            history.push(NOW, ordered(number as u64, "ledger", first, &two), |_| {
+                false
+            });
         }
         for (since, expected) in [
             (0, vec![10, 12, 14]),
@@ -254,7 +312,7 @@ mod tests {
         }
         assert!(firsts(&history, "other", 0).is_empty());
         // A gap clears the history.
-        history.push(NOW, ordered(7, "ledger", 20, &two));
+        history.push(NOW, ordered(7, "ledger", 20, &two), |_| false);
         assert_eq!(firsts(&history, "ledger", 0), [20]);
         for (position, has_all) in [(19, false), (20, true), (22, true)] {
             assert_eq!(
@@ -271,10 +329,10 @@ mod tests {
         let large = vec![vec![0; 1 << 20]];
         for number in 0..40 {
             let channel = ["one", "two"][number as usize % 2];
-            old.push(NOW, ordered(number, channel, number, &large));
+            old.push(NOW, ordered(number, channel, number, &large), |_| false);
         }
         new.begin(NOW, 40);
-        new.push(NOW, ordered(40, "one", 40, &large));
+        new.push(NOW, ordered(40, "one", 40, &large), |_| false);
         assert!(new.prepend(old.before(new.first(), 4 << 20)));
         assert_eq!(firsts(&new, "one", 0), [36, 38, 40]);
         assert_eq!(firsts(&new, "two", 0), [37, 39]);
@@ -288,12 +346,46 @@ mod tests {
     }
 
     #[test]
+    fn what_a_holder_needs_is_spared_within_the_bound_until_it_is_released() {
+        let mut history = History::default();
+        let large = vec![vec![0; 1 << 20]];
+        let is_needed = |ordered: &Ordered| ordered.channel == name("slow");
+        for (slow, expected) in [(10, 10), (70, 55), (10, 10)] {
+            let start = history.next();
+            for number in start..start + slow + 64 {
+                let channel = if number < start + slow {
+                    "slow"
+                } else {
+                    "other"
+                };
+                history.push(NOW, ordered(number, channel, number, &large), is_needed);
+                assert!(history.kept_bytes <= KEPT_BYTES);
+            }
+            let end = start + slow;
+            assert_eq!(
+                firsts(&history, "slow", 0),
+                Vec::from_iter(end - expected..end)
+            );
+            history.release(|ordered| ordered.number >= end - 2);
+            assert_eq!(firsts(&history, "slow", 0), [end - 2, end - 1]);
+            history.release(|_| false);
+            assert_eq!(history.spared_bytes, 0);
+        }
+    }
+
+    #[test]
     fn the_oldest_of_all_channels_goes_first() {
         let mut history = History::default();
         let large = vec![vec![0; 1 << 20]];
         for position in 0..40 {
-            history.push(NOW, ordered(2 * position, "one", position, &large));
-            history.push(NOW, ordered(2 * position + 1, "two", position, &large));
+            history.push(NOW, ordered(2 * position, "one", position, &large), |_| {
+                false
+            });
+            history.push(
+                NOW,
+                ordered(2 * position + 1, "two", position, &large),
+                |_| false,
+            );
         }
         assert!(history.kept_bytes <= KEPT_BYTES);
         let one = firsts(&history, "one", 0);

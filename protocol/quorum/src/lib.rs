@@ -20,6 +20,7 @@
 //! | `claimant.rs` | the client that claims roles and submits messages |
 //! | `renewals.rs` | when that client renews its lease |
 //! | `receiver.rs`, `subscriber.rs` | the client that receives ordered messages, of channels and of patterns |
+//! | `reports.rs`, `holders.rs` | how far that client has read, and the senders that wait for it |
 //! | `picker.rs` | which elector a client asks |
 //! | `leases.rs`, `timing.rs` | the expiry of clients, and the timing for near and far electors |
 //! | `state.rs`, `machine.rs` | the replicated state machine, and its trait |
@@ -39,6 +40,7 @@ mod election;
 mod elector;
 mod feed;
 mod history;
+mod holders;
 #[cfg(test)]
 mod interleavings;
 mod leases;
@@ -50,6 +52,7 @@ mod query;
 mod receiver;
 mod renewals;
 mod replica;
+mod reports;
 mod seat;
 mod state;
 mod subscriber;
@@ -75,6 +78,7 @@ pub use polls::ReadId;
 pub use query::{Limit, OwnerEntry, Query, QueryReply, Request, Status};
 pub use receiver::{Delivery, Receiver};
 pub use replica::{LogIndex, LogSuffix, Message, Replica, Terms, VoterLog};
+pub use reports::{Reading, Report, Stake};
 pub use seat::{Directory, Envelope, Precedence, Rival, Seat};
 pub use state::{
     Action, ActionResult, Client, Command, Counts, Effect, FormerOwner, Grant, Ordered, State,

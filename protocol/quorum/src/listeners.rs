@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::elector::QueryId;
 use crate::leases::LeaseLength;
+use crate::reports::Reading;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State, first_position};
 use crate::usage::UsedChannels;
 
@@ -77,9 +78,8 @@ pub struct Listen {
     pub patterns: Vec<(Pattern, Cursor)>,
     /// Whether the leader answers at once, with everything that was committed when the query arrived.
     pub is_read: bool,
-    /// Whether the listener is a guest. Each elector determines that itself.
-    #[serde(skip)]
-    pub(crate) is_guest: bool,
+    /// How the listener's programs read each channel or pattern, unless that is the default.
+    pub readings: BTreeMap<String, Reading>,
 }
 
 /// A pattern of channels, such as `orders:*`.
@@ -150,7 +150,7 @@ impl Listen {
             overdue_ms: BTreeMap::new(),
             patterns: Vec::new(),
             is_read: false,
-            is_guest: false,
+            readings: BTreeMap::new(),
         }
     }
 
@@ -158,6 +158,17 @@ impl Listen {
     pub fn names(&self) -> impl Iterator<Item = &RoleName> {
         let patterns = self.patterns.iter().map(|(pattern, _)| &pattern.0);
         self.channels.iter().map(|(name, _)| name).chain(patterns)
+    }
+
+    pub(crate) fn reading(&self, name: &RoleName) -> Reading {
+        let reading = self.readings.get(name.as_str());
+        reading.copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set_reading(&mut self, name: &RoleName, reading: Reading) {
+        if reading != Reading::default() {
+            self.readings.insert(name.to_string(), reading);
+        }
     }
 
     /// Whether the listener asks where a channel or a pattern begins.
@@ -293,7 +304,9 @@ impl Listeners {
     /// Adds a waiting client; returns its earlier query, which this one replaces.
     pub(crate) fn push(&mut self, now: Time, id: QueryId, listen: Listen) -> Option<QueryId> {
         let earlier = self.by_listener.get(&listen.listener).copied();
-        earlier.into_iter().for_each(|earlier| self.remove(earlier));
+        if let Some(earlier) = earlier {
+            self.remove(earlier);
+        }
         self.by_listener.insert(listen.listener, id);
         for channel in listen.names() {
             let ids = self.by_channel.entry(channel.clone()).or_default();
@@ -309,10 +322,8 @@ impl Listeners {
         self.waiting.get(&id).map(|(_, listen)| listen)
     }
 
-    pub(crate) fn remove(&mut self, id: QueryId) {
-        let Some((_, listen)) = self.waiting.remove(&id) else {
-            return;
-        };
+    pub(crate) fn remove(&mut self, id: QueryId) -> Option<Listen> {
+        let (_, listen) = self.waiting.remove(&id)?;
         self.channels -= listen.names().count();
         self.patterns -= listen.patterns.len();
         self.by_listener.remove(&listen.listener);
@@ -324,6 +335,7 @@ impl Listeners {
                 }
             }
         }
+        Some(listen)
     }
 
     /// The queries that wait for messages of a channel.
@@ -333,6 +345,16 @@ impl Listeners {
         let patterns = patterns.into_iter().flatten().map(|(_, ids)| ids);
         let ids = self.by_channel.get(channel).into_iter().chain(patterns);
         ids.flatten().copied()
+    }
+
+    /// Whether a program that reads waits for the messages of a channel.
+    pub(crate) fn want_more_of(&self, channel: &RoleName) -> bool {
+        let own = self.by_channel.get_key_value(channel).into_iter();
+        own.chain(channel.patterns_in(&self.by_channel))
+            .any(|(name, ids)| {
+                let mut listens = ids.iter().filter_map(|id| self.get(*id));
+                listens.any(|listen| listen.reading(name).wants_more())
+            })
     }
 
     /// The queries that wait for roles of a client.

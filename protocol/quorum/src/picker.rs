@@ -137,6 +137,13 @@ impl ElectorPicker {
         }
     }
 
+    /// Queues a query to every elector.
+    pub(crate) fn queue_query_to_all(&mut self, now: Time, query: &Query, within: Duration) {
+        for seat in self.seats.clone() {
+            self.queue_query_to(seat, now, query.clone(), within);
+        }
+    }
+
     pub(crate) fn poll_query(&mut self) -> Option<OutgoingQuery> {
         self.outgoing.pop_front()
     }

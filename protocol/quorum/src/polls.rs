@@ -186,6 +186,12 @@ impl Polls {
         &self.polls[index].names
     }
 
+    /// Whether an open query was sent at least this long ago.
+    pub(crate) fn have_waited(&self, now: Time, time: Duration) -> bool {
+        let mut pending = self.polls.iter().filter_map(|poll| poll.pending);
+        pending.any(|pending| now.since(pending.sent) >= time)
+    }
+
     pub(crate) fn next_due(&self) -> Option<Time> {
         self.polls.iter().map(LongPoll::due).min()
     }

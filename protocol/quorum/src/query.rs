@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::leases::LeaseLength;
 use crate::listeners::{Listen, Updates};
 use crate::replica::LogIndex;
+use crate::reports::Report;
 use crate::seat::Precedence;
 use crate::state::{Action, ActionResult, Client, Counts, Grant};
 use crate::voter::{Seats, Voter};
@@ -79,6 +80,10 @@ pub enum Query {
     Recover(Seats),
     /// Reads this elector's wall clock.
     Clock,
+    /// Tells this elector how far a node has read.
+    Report(Report),
+    /// Asks in which of these channels an append would be [deferred](QueryReply::Deferred).
+    Room(Vec<RoleName>),
 }
 
 /// An elector's reply to a query.
@@ -125,6 +130,12 @@ pub enum QueryReply {
     Full(Limit),
     /// The elector's wall clock, in milliseconds since 1970.
     Clock(u64),
+    /// The report has arrived.
+    Noted,
+    /// These channels take no append until their holders have read more. Each comes with the milliseconds for which those have read nothing.
+    ///
+    /// An earlier copy of the append may still be committed.
+    Deferred(Vec<(RoleName, u32)>),
 }
 
 /// A table of the electors that is full.

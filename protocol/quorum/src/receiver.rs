@@ -19,6 +19,7 @@ use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Slot, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
 use crate::polls::{Polls, RECENT, ReadId};
 use crate::query::{Query, QueryReply};
+use crate::reports::{REPORT_EVERY, Reading, Report, Reporter};
 use crate::state::{Ordered, first_position};
 use crate::subscriber::Subscriber;
 use crate::timing::Timing;
@@ -26,7 +27,7 @@ use crate::timing::Timing;
 /// How long past its deadline an elector's answer is awaited.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
 /// A channel without a message for this long counts as quiet.
-const QUIET_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const QUIET_AFTER: Duration = Duration::from_secs(10);
 /// The initial estimate of the round trip of a channel's first query.
 pub(crate) const TRANSIT_MIN: Duration = Duration::from_millis(10);
 
@@ -70,6 +71,7 @@ struct Progress {
     last_message_in: Option<u64>,
     /// The process has no room for more.
     is_full: bool,
+    reading: Reading,
 }
 
 /// The ordered channels and patterns of one process.
@@ -86,6 +88,7 @@ pub struct Receiver {
     /// The estimated round trip of a channel's first query.
     transit: Duration,
     subscriber: Subscriber,
+    reporter: Reporter,
     deliveries: VecDeque<Delivery>,
     last_read: u64,
 }
@@ -102,6 +105,7 @@ impl Receiver {
             polls: Polls::new(FIXED_POLLS),
             follower: None,
             subscriber: Subscriber::new(node, bytes_max, timing),
+            reporter: Reporter::default(),
             deliveries: VecDeque::new(),
             last_read: 0,
         }
@@ -130,6 +134,7 @@ impl Receiver {
             last_message_at: None,
             last_message_in: None,
             is_full: false,
+            reading: Reading::default(),
         };
         self.channels.insert(channel.clone(), progress);
         self.polls.place(now, channel, RECENT);
@@ -140,6 +145,7 @@ impl Receiver {
         self.channels.remove(channel);
         self.polls.remove(channel);
         self.subscriber.end(channel);
+        self.reporter.end(channel);
     }
 
     /// Pauses or resumes a channel, for backpressure.
@@ -154,6 +160,19 @@ impl Receiver {
                 self.handle_timeout(now);
             }
         }
+    }
+
+    /// Says how the programs read a channel or a pattern, which decides whether senders wait for them.
+    pub fn set_reading(&mut self, channel: &RoleName, reading: Reading) {
+        self.subscriber.set_reading(channel, reading);
+        if let Some(progress) = self.channels.get_mut(channel) {
+            progress.reading = reading;
+        }
+    }
+
+    /// Whether the electors get reports about a channel or a pattern, for which its [`Reading`] has to be current.
+    pub fn is_reported(&self, channel: &RoleName) -> bool {
+        self.reporter.has(channel)
     }
 
     /// Begins to fetch all messages that a channel or a pattern has so far. Call [`handle_timeout`](Self::handle_timeout) next, and [`end_read`](Self::end_read) in any case.
@@ -197,11 +216,15 @@ impl Receiver {
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Option<Time> {
-        if self.channels.is_empty() || self.picker.electors() == 0 {
-            return self.subscriber.poll_timeout();
+        if self.picker.electors() == 0 {
+            return None;
         }
-        let own = self.polls.next_due().into_iter();
-        own.chain(self.subscriber.poll_timeout()).min()
+        let own = self.polls.next_due().filter(|_| !self.channels.is_empty());
+        Time::first_of([
+            own,
+            self.subscriber.poll_timeout(),
+            self.reporter.poll_timeout(),
+        ])
     }
 
     /// Handles the timers that are due.
@@ -226,6 +249,37 @@ impl Receiver {
         }
         if self.picker.electors() > 0 {
             self.listen(now);
+            if self.reporter.poll_timeout().is_some_and(|due| now >= due) {
+                self.report(now);
+            }
+        }
+    }
+
+    /// Tells every elector how far this process has come.
+    fn report(&mut self, now: Time) {
+        // An elector answers sooner, so such a reply is on its way over a slow link.
+        let late = LISTEN_FOR + GRACE;
+        let is_receiving =
+            self.polls.have_waited(now, late) || self.subscriber.polls.have_waited(now, late);
+        let may_lag = |name: &RoleName| {
+            let is_full = self.channels.get(name).is_some_and(|own| own.is_full);
+            is_receiving || is_full || self.subscriber.is_full(name)
+        };
+        let mut report = Report {
+            node: self.node,
+            channels: Vec::new(),
+            patterns: Vec::new(),
+        };
+        for name in self.reporter.begin_report(now, may_lag) {
+            let progress = self.channels.get(name);
+            let channel = progress.map(|own| (name.clone(), own.since, own.reading));
+            report.channels.extend(channel);
+            report.patterns.extend(self.subscriber.progress(name));
+        }
+        if report.names().next().is_some() {
+            let within = REPORT_EVERY + self.picker.slack();
+            self.picker
+                .queue_query_to_all(now, &Query::Report(report), within);
         }
     }
 
@@ -275,6 +329,7 @@ impl Receiver {
                     listen.overdue_ms.insert(index, overdue_ms);
                 }
                 listen.channels.push((channel.clone(), progress.since));
+                listen.set_reading(channel, progress.reading);
             }
             if listen.channels.is_empty() && watched.is_none() {
                 continue;
@@ -289,12 +344,21 @@ impl Receiver {
 
     /// Handles an elector's answer; `None` if the elector was unreachable.
     pub fn handle_reply(&mut self, now: Time, id: u64, reply: Option<QueryReply>) {
-        if id & SUBSCRIBER != 0 {
+        let earlier = self.deliveries.len();
+        if id & SUBSCRIBER == 0 {
+            self.on_reply(now, id, reply);
+        } else {
             let deliveries = &mut self.deliveries;
             self.subscriber
                 .handle_reply(now, id ^ SUBSCRIBER, reply, deliveries);
-            return self.handle_timeout(now);
         }
+        for delivery in self.deliveries.range(earlier..) {
+            self.reporter.on_delivery(now, delivery);
+        }
+        self.handle_timeout(now);
+    }
+
+    fn on_reply(&mut self, now: Time, id: u64, reply: Option<QueryReply>) {
         if let Some((poll, pending)) = self.polls.take_pending(id) {
             poll.ask_at = now + pause_after(reply.as_ref());
             let index = usize::from(poll.index);
@@ -332,7 +396,6 @@ impl Receiver {
                 }
             }
         }
-        self.handle_timeout(now);
     }
 
     fn on_begins(&mut self, now: Time, sent: Time, covers_until: Time, updates: &Updates) {

@@ -105,6 +105,8 @@ pub enum Action {
     },
     /// Takes a role over from its owner, with its fence. If that ownership has ended, it claims the role.
     Adopt(RoleName, FormerOwner),
+    /// Does nothing. It takes the number of an append, so either the result is that of the append, or the append is never executed.
+    Withdraw,
 }
 
 /// The ownership that a client [adopts](Action::Adopt).
@@ -121,7 +123,7 @@ impl Action {
     pub(crate) fn claimed_role(&self) -> Option<&RoleName> {
         match self {
             Action::Claim(role) | Action::Adopt(role, _) => Some(role),
-            Action::Release(_) | Action::Append { .. } => None,
+            Action::Release(_) | Action::Append { .. } | Action::Withdraw => None,
         }
     }
 }
@@ -131,7 +133,7 @@ impl Action {
 pub enum ActionResult {
     /// The claim waits or has been granted.
     Claimed,
-    /// The client neither owns the role nor waits for it.
+    /// The client neither owns the role nor waits for it, or has withdrawn its append.
     Released,
     /// The messages have their positions.
     Appended {
@@ -518,6 +520,7 @@ impl State {
                 self.owners.release(client, role),
                 None,
             ),
+            Action::Withdraw => (ActionResult::Released, None, None),
             Action::Append { channel, batch } => {
                 let ordered = self.order(client, channel, batch);
                 let first = ordered.as_ref().map(|ordered| ordered.first);

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Slot, Updates};
+use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Slot, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, pause_after};
 use crate::polls::{Polls, RECENT};
 use crate::query::{Query, QueryReply};
 use crate::receiver::{Delivery, GRACE, POSITION_MAX, TRANSIT_MIN};
+use crate::reports::Reading;
 use crate::state::{CHANNELS_MAX, first_position};
 use crate::timing::Timing;
 
@@ -36,6 +37,7 @@ struct Subscription {
     /// From when on the program may have its inbox, whether or not the pattern has begun.
     held_from: Time,
     is_full: bool,
+    reading: Reading,
     /// The matching channels that have had a message most recently.
     positions: BTreeMap<RoleName, Reached>,
 }
@@ -72,6 +74,7 @@ impl Subscriber {
             },
             held_from,
             is_full: false,
+            reading: Reading::default(),
             positions: BTreeMap::new(),
         };
         self.patterns.insert(pattern.clone(), subscription);
@@ -91,6 +94,22 @@ impl Subscriber {
             self.polls.restart(now, pattern);
             self.handle_timeout(now);
         }
+    }
+
+    pub(crate) fn is_full(&self, pattern: &RoleName) -> bool {
+        self.patterns.get(pattern).is_some_and(|own| own.is_full)
+    }
+
+    pub(crate) fn set_reading(&mut self, pattern: &RoleName, reading: Reading) {
+        if let Some(subscription) = self.patterns.get_mut(pattern) {
+            subscription.reading = reading;
+        }
+    }
+
+    /// What a report says of a pattern.
+    pub(crate) fn progress(&self, pattern: &RoleName) -> Option<(Pattern, Cursor, Reading)> {
+        let own = self.patterns.get(pattern)?;
+        Some((pattern.clone().into(), own.cursor, own.reading))
     }
 
     pub(crate) fn poll_query(&mut self) -> Option<OutgoingQuery> {
@@ -133,11 +152,14 @@ impl Subscriber {
                 node: self.node,
                 slot: Slot::Patterns(poll.index),
             };
-            let listen = Listen {
+            let mut listen = Listen {
                 patterns,
                 is_read,
                 ..Listen::new(listener, self.bytes_max)
             };
+            for name in &poll.names {
+                listen.set_reading(name, self.patterns[name].reading);
+            }
             let within = LISTEN_FOR + GRACE + self.picker.slack();
             poll.pending = Some(self.picker.queue_query(now, Query::Listen(listen), within));
         }

@@ -62,7 +62,7 @@ pub enum InboxItem {
     /// With [`LagReason::Evicted`](crate::LagReason::Evicted) the sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)), and the inbox goes on with [`InboxItem::Started`] by itself.
     /// With [`LagReason::Superseded`](crate::LagReason::Superseded) later messages took their place ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), and those come next.
     Lagged(Lagged),
-    /// The messages at these positions of the role's total order ([`Channel::total_order`](crate::Channel::total_order)) will not arrive: this node was cut off or slow for so long that the electors have discarded them.
+    /// The messages at these positions of the role's total order ([`Channel::total_order`](crate::Channel::total_order)) will not arrive: this node was cut off for so long that the electors have discarded them, or the inbox was left behind because it was not read.
     ///
     /// This item also follows a restart of all electors: positions then continue far above the last one, and messages that had reached no holder are lost.
     Missed(Range<u64>),

@@ -2,7 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
@@ -13,8 +13,8 @@ pub(crate) struct Reader {
     task: AtomicU64,
     /// Whether it has taken an item, and has not found the inbox empty since.
     is_busy: AtomicBool,
-    /// Whether it has read anything since the driver last looked.
-    has_read: AtomicBool,
+    /// A bit for each [`Watcher`]: whether it has read anything since that one last looked.
+    has_read: AtomicU8,
     /// Whether it makes a shutdown wait by itself.
     is_exempt: AtomicBool,
     /// How many [`InUse`] there are.
@@ -23,6 +23,13 @@ pub(crate) struct Reader {
     gathers_bytes: AtomicU64,
     /// Whether it is gathering a large payload, for which other messages may be waiting.
     awaits_payload: AtomicBool,
+}
+
+/// A task that looks at whether a program reads.
+#[derive(Clone, Copy)]
+pub(crate) enum Watcher {
+    Driver,
+    TotalOrder,
 }
 
 /// Counts a subscription's messages as work in progress while the program has any of them, in whichever task.
@@ -59,12 +66,13 @@ impl Reader {
 
     #[inline]
     pub(crate) fn on_read(&self) {
-        self.has_read.store(true, Ordering::Relaxed);
+        self.has_read.store(u8::MAX, Ordering::Relaxed);
     }
 
-    /// Whether it has read anything since the last call.
-    pub(crate) fn take_has_read(&self) -> bool {
-        self.has_read.swap(false, Ordering::Relaxed)
+    /// Whether it has read anything since the watcher's last call.
+    pub(crate) fn take_has_read(&self, watcher: Watcher) -> bool {
+        let bit = 1 << watcher as u8;
+        self.has_read.fetch_and(!bit, Ordering::Relaxed) & bit != 0
     }
 
     #[inline]

@@ -9,6 +9,7 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Activity, FlowId};
 
 use super::Driver;
+use crate::messaging::inbox::reader::Watcher;
 
 /// What has been reported of stuck holders.
 #[derive(Default)]
@@ -53,7 +54,7 @@ impl Driver {
         let activity = |inbox| match self.inboxes.reader(inbox) {
             // The library itself reads the inboxes of internal roles.
             None => Activity::Read,
-            Some(reader) if reader.take_has_read() => Activity::Read,
+            Some(reader) if reader.take_has_read(Watcher::Driver) => Activity::Read,
             Some(_) if self.downloads.is_awaited_in(inbox) => Activity::AwaitsPayload,
             Some(_) => Activity::Idle,
         };

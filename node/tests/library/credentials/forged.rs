@@ -2,7 +2,9 @@
 
 use rolecast::{MeshSecret, Node, Ownership};
 use rolecast_queue::{BackOff, DispatchQuery, FailedWorkers, ReportDetails, WorkerReport};
-use rolecast_quorum::{LeaseLength, Listen, ListenerId, Query, QueryReply, Request, Since, Slot};
+use rolecast_quorum::{
+    LeaseLength, Listen, ListenerId, Query, QueryReply, Reading, Report, Request, Since, Slot,
+};
 use rolecast_test_support::within;
 
 use super::{DAY, guest, role, shop};
@@ -98,6 +100,28 @@ async fn a_guest_raises_no_position_beyond_the_clock() {
             position: 2 * first,
         };
         ask_until_served(&guest, &listen(&guest, since)).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_guest_reports_only_its_own_progress_in_roles_that_it_may_hold() {
+    within(async {
+        let (elector, guest) = elector_and_guest().await;
+        for (node, name, is_accepted) in [
+            (&guest, "shop:a", true),
+            (&guest, "ledger", false),
+            (&elector, "shop:a", false),
+        ] {
+            let report = Query::Report(Report {
+                node: node.id(),
+                channels: vec![(role(name), Since::Back(0), Reading::default())],
+                patterns: Vec::new(),
+            });
+            let request = postcard::to_stdvec(&Request::from(report)).unwrap();
+            let reply = guest.channel("rolecast:elector:1").request(request).await;
+            assert_eq!(reply.is_ok(), is_accepted, "{name} of {}", node.id());
+        }
     })
     .await;
 }

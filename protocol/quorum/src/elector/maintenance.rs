@@ -69,7 +69,7 @@ impl Elector {
         self.advance(now);
         if self.group.is_some() {
             let reachable = self.seat.reachable_members().map(|member| member.seat);
-            let query = self.feed.tick(reachable.collect());
+            let query = self.feed.tick(now, reachable.collect());
             self.send_catch_up(query);
         }
     }

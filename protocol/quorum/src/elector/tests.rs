@@ -6,8 +6,12 @@ use rolecast_membership::{Epoch, RoleName};
 
 use super::*;
 use crate::batch::{BatchBuilder, MESSAGE_BYTES_MAX};
+use crate::claimant::{AppendOutcome, Claimant, ClientEvent};
+use crate::holders::SILENCE_MAX;
 use crate::listeners::{Cursor, LISTEN_FOR, ListenerId, Since, Slot};
+use crate::picker::OutgoingQuery;
 use crate::receiver::{Delivery, Receiver};
+use crate::reports::{Reading, Report};
 use crate::state::first_position;
 
 /// Sends a query to the only elector, and returns its reply if there is one.
@@ -55,14 +59,14 @@ fn append_to(channel: &str, client: Client, number: u64) -> Query {
 }
 
 #[test]
-fn a_slow_subscriber_is_told_exactly_what_it_missed_of_each_channel() {
+fn a_subscriber_that_was_cut_off_is_told_exactly_what_it_missed_of_each_channel() {
     let (mut elector, client, now) = lone_elector();
     let mut receiver = Receiver::new(client.node, u32::MAX, Timing::NEAR);
     let pattern = RoleName::address("a*").expect("it is a pattern");
     receiver.begin(now, pattern, 0, now + LISTEN_FOR);
     receiver.set_seats(now, &[1]);
     let mut ids = 1_000..;
-    let mut exchange = |elector: &mut Elector, receiver: &mut Receiver| {
+    let mut exchange = |elector: &mut Elector, receiver: &mut Receiver, now| {
         let query = receiver.poll_query().expect("it always listens");
         let reply = ask(
             elector,
@@ -89,7 +93,8 @@ fn a_slow_subscriber_is_told_exactly_what_it_missed_of_each_channel() {
         Vec::from_iter(shown)
     };
     ask(&mut elector, now, 2, append_to("a1", client, 1));
-    assert_eq!(exchange(&mut elector, &mut receiver), [""; 0]);
+    assert_eq!(exchange(&mut elector, &mut receiver, now), [""; 0]);
+    let now = now + SILENCE_MAX;
     // The history keeps the last 63.
     let channels = ["a1", "a2", "a1", "a1"]
         .into_iter()
@@ -104,7 +109,7 @@ fn a_slow_subscriber_is_told_exactly_what_it_missed_of_each_channel() {
         );
     }
     let expected = ["a1 misses 1..3", "a2 misses 0..1", "a1 3", "a3 0"];
-    assert_eq!(exchange(&mut elector, &mut receiver), expected);
+    assert_eq!(exchange(&mut elector, &mut receiver, now), expected);
 }
 
 #[test]
@@ -164,15 +169,16 @@ fn senders_wait_for_a_listener_that_is_far_behind() {
             panic!("there are messages left");
         };
         position = updates.messages.last().map_or(position, Ordered::next);
-        waits.push(elector.must_throttle(now, &append(41)));
+        waits.push(elector.deferral(now, &append(41)).is_some());
     }
     // Four messages at a time: no more than 24 MiB are left after the fifth answer.
     let first = waits.iter().position(|waits| !waits);
     assert_eq!(first, Some(4), "{waits:?}");
-    // Senders do not wait for a listener that stops asking.
+    // Senders do not wait for a listener that falls silent.
     ask(&mut elector, now, 300, listen(0));
-    assert!(elector.must_throttle(now, &append(41)));
-    assert!(!elector.must_throttle(now + Duration::from_millis(500), &append(41)));
+    let waits = [2_499, 2_500].map(|ms| now + Duration::from_millis(ms));
+    let waits = waits.map(|at| elector.deferral(at, &append(41)).is_some());
+    assert_eq!(waits, [true, false]);
 }
 
 #[test]
@@ -229,7 +235,7 @@ fn the_positions_of_many_channels_are_raised_in_several_commands() {
 }
 
 #[test]
-fn a_guest_that_is_far_behind_delays_only_its_own_channels() {
+fn a_listener_that_is_far_behind_delays_only_its_own_channels() {
     let (mut elector, client, now) = lone_elector();
     for number in 1..=32 {
         ask(
@@ -257,7 +263,7 @@ fn a_guest_that_is_far_behind_delays_only_its_own_channels() {
         ..Listen::new(listener, 1)
     };
     let cases = [
-        (&to_channel, false, [true, true, true]),
+        (&to_channel, false, [true, false, false]),
         (&to_channel, true, [true, false, false]),
         (&to_pattern, true, [true, true, false]),
     ];
@@ -268,9 +274,102 @@ fn a_guest_that_is_far_behind_delays_only_its_own_channels() {
         } else {
             elector.handle_query(now, QueryId(id), request);
         }
-        let waits = ["shop:a", "shop:b", "ledger"]
-            .map(|channel| elector.must_throttle(now, &append_to(channel, client, 33)));
+        let waits = ["shop:a", "shop:b", "ledger"].map(|channel| {
+            elector
+                .deferral(now, &append_to(channel, client, 33))
+                .is_some()
+        });
         assert_eq!(waits, expected, "{listen:?}, of a guest: {is_guest}");
+    }
+}
+
+#[test]
+fn the_history_has_room_for_several_holders_that_do_not_read() {
+    let (mut elector, client, now) = lone_elector();
+    let channels = ["a", "b", "c", "d", "e", "f"];
+    let start = Since::Position {
+        generation: 1,
+        position: first_position(1),
+    };
+    let name = |channel| RoleName::new(channel).expect("it is a name");
+    let report = Report {
+        node: client.node,
+        channels: channels
+            .map(|own| (name(own), start, Reading::default()))
+            .into(),
+        patterns: Vec::new(),
+    };
+    ask(&mut elector, now, 2, Query::Report(report));
+    let mut numbers = 1..;
+    let accepted = channels.map(|channel| {
+        let mut append = |number| {
+            ask(
+                &mut elector,
+                now,
+                2 + number,
+                append_to(channel, client, number),
+            )
+        };
+        let replies = numbers.by_ref().take(64).map(&mut append);
+        replies
+            .take_while(|reply| matches!(reply, Some(QueryReply::Executed(_))))
+            .count()
+    });
+    assert_eq!(accepted, [24, 8, 4, 4, 4, 4]);
+}
+
+#[test]
+fn an_append_that_was_sent_twice_is_deferred_only_if_no_copy_is_executed() {
+    for is_first_copy_late in [false, true] {
+        let (mut elector, other, now) = lone_elector();
+        let mut claimant = Claimant::new(other.node, LeaseLength::DEFAULT, Timing::NEAR);
+        claimant.set_seats(now, &[1]);
+        let mut batch = BatchBuilder::default();
+        batch.push(b"once");
+        let channel = RoleName::new("ledger").expect("it is a name");
+        let batch_id = claimant.append(now, channel.clone(), batch.finish(Epoch(1)));
+        let mut copies = Vec::new();
+        let mut ids = 2..;
+        let mut exchange = |query| {
+            ask(
+                &mut elector,
+                now,
+                ids.next().expect("they do not end"),
+                query,
+            )
+        };
+        let mut clock = now;
+        while let Some(OutgoingQuery { id, request, .. }) = claimant.poll_query() {
+            let reply = match &request.query {
+                Query::Execute {
+                    action: Action::Append { .. },
+                    ..
+                } => {
+                    copies.push(request.query.clone());
+                    if copies.len() == 1 && !is_first_copy_late {
+                        exchange(request.query);
+                    }
+                    (copies.len() > 1).then(|| QueryReply::Deferred(Vec::new()))
+                }
+                _ => exchange(request.query),
+            };
+            claimant.handle_reply(clock, id, reply);
+            clock = clock + Duration::from_millis(50);
+            claimant.handle_timeout(clock);
+        }
+        exchange(copies.remove(0));
+        let first = first_position(1);
+        let (outcome, next) = if is_first_copy_late {
+            (AppendOutcome::Deferred, first)
+        } else {
+            (AppendOutcome::At(first), first + 1)
+        };
+        assert_eq!(
+            claimant.poll_event(),
+            Some(ClientEvent::Appended(batch_id, outcome))
+        );
+        let state = elector.seat.replica().expect("it leads").state();
+        assert_eq!(state.next_position(&channel), next);
     }
 }
 
@@ -327,7 +426,7 @@ fn the_polls_of_one_node_do_not_replace_each_other() {
     let mut queries = Vec::from_iter(std::iter::from_fn(|| receiver.poll_query()));
     let leases = (4..=240).map(LeaseLength::from);
     for lease in leases.clone() {
-        let mut claimant = crate::Claimant::new(node, lease, Timing::NEAR);
+        let mut claimant = Claimant::new(node, lease, Timing::NEAR);
         claimant.set_seats(now, &[1]);
         claimant.claim(now, "db".parse().expect("it is a name"));
         let register = claimant.poll_query().expect("it registers first");

@@ -23,6 +23,7 @@ mod seeds;
 mod silence;
 mod stop;
 mod stuck;
+mod stuck_in_order;
 mod tasks;
 mod transfers;
 mod usage;

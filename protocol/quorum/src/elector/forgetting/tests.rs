@@ -1,4 +1,4 @@
-//! Electors that order messages in more channels than they can remember.
+//! Three electors that order more channels than they can remember, or more messages than a holder reads.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -257,4 +257,31 @@ fn a_holder_that_was_away_is_told_of_the_lost_messages_of_a_forgotten_channel() 
         mesh.receiver.set_full(mesh.now, &name(role), false);
         assert_eq!(mesh.take_delivered(), [format!("missed {role}")]);
     }
+}
+
+#[test]
+fn the_next_leader_waits_for_a_slow_holder_too() {
+    let mut mesh = Mesh::new();
+    mesh.hold("ledger");
+    mesh.append("ledger", 1);
+    assert_eq!(mesh.take_delivered(), ["ledger"]);
+    mesh.receiver.set_full(mesh.now, &name("ledger"), true);
+    mesh.tick(400);
+    for _ in 0..24 {
+        mesh.append("ledger", 1 << 20);
+    }
+    let former = mesh.leader();
+    mesh.electors[former] = with_empty_directory(mesh.now, former as u8 + 1, 1_000_000, 7);
+    while mesh.electors.iter().all(|own| own.redirect().is_some()) {
+        mesh.tick(1);
+    }
+    assert_ne!(mesh.leader(), former);
+    let room = Query::Room(vec![name("ledger"), name("other")]);
+    assert_eq!(
+        mesh.ask(&room),
+        QueryReply::Deferred(vec![(name("ledger"), 0)])
+    );
+    mesh.receiver.set_full(mesh.now, &name("ledger"), false);
+    assert_eq!(mesh.take_delivered(), ["ledger"; 24]);
+    assert_eq!(mesh.ask(&room), QueryReply::Deferred(Vec::new()));
 }

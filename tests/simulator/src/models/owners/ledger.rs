@@ -73,6 +73,7 @@ impl Ledger {
                 self.place(position, text)
             }
             AppendOutcome::Refused => Err("there is no room for a channel".to_owned()),
+            AppendOutcome::Deferred => Err("a sender waits for a few small messages".to_owned()),
             AppendOutcome::Unknown => Ok(()),
         }
     }
