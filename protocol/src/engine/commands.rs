@@ -87,9 +87,10 @@ impl Engine {
         self.sender.slowest_member(&self.cx, flow)
     }
 
-    /// The progress of a flow, unless the flow has ended.
+    /// The progress of a flow, unless the flow has ended. Its members are asked whether their programs read, which a later call shows.
     #[must_use]
-    pub fn flow_progress(&self, flow: FlowId) -> Option<FlowProgress> {
+    pub fn flow_progress(&mut self, flow: FlowId) -> Option<FlowProgress> {
+        self.sender.watch(flow);
         self.sender.flow_progress(&self.cx, flow)
     }
 

@@ -13,7 +13,7 @@ use crate::api::{Event, InboxId};
 use crate::context::TICK;
 use crate::engine::Engine;
 use crate::group::InboxKind;
-use crate::wire::readers::{Readers, Reading, Waiting};
+use crate::wire::readers::{Delay, Readers, Reading, Waiting};
 use crate::wire::{Control, FlowKey};
 
 /// The questions that wait for the driver, and what is known of the inboxes that earlier ones were about.
@@ -133,14 +133,16 @@ impl Engine {
             advances |= watch.idle < LATELY && !watch.awaits_payload;
         }
         let has_read_all = |inbox| !unread.contains(&inbox) && self.cx.buffers.is_empty(inbox);
-        let neighbour_waits = awaits_payload || self.cx.receivers_of(&role).any(has_read_all);
+        let neighbour_waits = question.delay != Delay::Receipt
+            && (awaits_payload || self.cx.receivers_of(&role).any(has_read_all));
+        let others_wait = question.delay == Delay::OtherMember;
         let are_all_stuck = stuck.len() == unread.len();
         if unread.is_empty() {
             None
-        } else if !stuck.is_empty() && (neighbour_waits || question.others_wait && !are_all_stuck) {
+        } else if !stuck.is_empty() && (neighbour_waits || others_wait && !are_all_stuck) {
             self.leave_inboxes_behind(now, &stuck);
             Some(Readers::Advance)
-        } else if are_all_stuck && question.others_wait {
+        } else if are_all_stuck && others_wait {
             Some(Readers::Stuck)
         } else if advances {
             Some(Readers::Advance)

@@ -5,7 +5,7 @@
 //! So a flow that stands still sends a [`Waiting`] at every tick, and only a member that answers [`Readers::Stuck`] is evicted.
 //! A member behind a slow or broken link never says that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast_membership::{NodeId, Time};
 
@@ -13,11 +13,15 @@ use crate::api::FlowId;
 use crate::api::mode::SlowMembers;
 use crate::context::{Context, TICK};
 use crate::sender::{FlowOut, Sender};
-use crate::wire::readers::{Readers, Reading, Waiting};
+use crate::wire::readers::{Delay, Readers, Reading, Waiting};
 
-/// The flows that waited at the last tick, each with a number that changes when the flow or one of its large payloads advances.
 #[derive(Debug, Default)]
-pub(crate) struct Awaited(BTreeMap<FlowId, u64>);
+pub(crate) struct Awaited {
+    /// The flows that had no room at the last tick, each with a number that changes when the flow or one of its large payloads advances.
+    positions: BTreeMap<FlowId, u64>,
+    /// The flows and large payloads whose progress the program has watched since the last tick.
+    watched: BTreeSet<FlowId>,
+}
 
 /// What the members of a flow have answered.
 #[derive(Debug, Default)]
@@ -45,22 +49,36 @@ impl FlowOut {
 impl Sender {
     /// Returns the questions that are due, each with its member; call it at every tick.
     pub(crate) fn ask_readers(&mut self, cx: &Context, now: Time) -> Vec<(NodeId, Waiting)> {
-        let earlier = std::mem::take(&mut self.awaited.0);
-        let mut questions = Vec::new();
-        let mut ask = |node, flow: &FlowOut, unread, others_wait| {
+        let earlier = std::mem::take(&mut self.awaited.positions);
+        // A later question about a flow says more, and replaces an earlier one.
+        let mut questions = BTreeMap::new();
+        let mut ask = |node, flow: &FlowOut, unread, delay| {
             let question = Waiting {
                 from: cx.me.epoch,
                 flow: flow.id,
                 unread,
                 last: flow.next - 1,
-                others_wait,
+                delay,
             };
-            questions.push((node, question));
+            questions.insert((node, flow.id), question);
         };
+        for id in std::mem::take(&mut self.awaited.watched) {
+            let Some(unread) = self.flows.get(&id) else {
+                continue;
+            };
+            let parent = unread.large.as_ref().map_or(id, |large| large.parent);
+            let flow = self.flows.get(&parent);
+            if let Some(flow) = flow.filter(|flow| flow.slow() == SlowMembers::WaitUnlessStuck) {
+                unread
+                    .behind()
+                    .for_each(|(node, ..)| ask(node, flow, id, Delay::Receipt));
+            }
+        }
         // One inbox of a node that was left behind may read again, and must not go on missing messages because of another.
         for (id, flow) in self.flows.ordinary() {
             if flow.slow() == SlowMembers::WaitUnlessStuck {
-                flow.evicted().for_each(|node| ask(node, flow, id, false));
+                flow.evicted()
+                    .for_each(|node| ask(node, flow, id, Delay::Messages));
             }
         }
         for (id, larges) in self.flows_that_may_wait() {
@@ -71,19 +89,27 @@ impl Sender {
             let settled: u64 = larges.iter().map(|large| self.flows[large].settled).sum();
             let position = flow.settled + oldest + settled;
             if earlier.get(&id) == Some(&position) {
-                let others_wait = self.has_waiting_member(now, flow, &larges);
+                let delay = Delay::of_messages(self.has_waiting_member(now, flow, &larges));
                 for (node, _) in flow.members() {
                     if let Some(unread) = self.first_unread(node, id, &larges) {
-                        ask(node, flow, unread, others_wait);
+                        ask(node, flow, unread, delay);
                     }
                 }
             }
-            self.awaited.0.insert(id, position);
+            self.awaited.positions.insert(id, position);
         }
         for (node, id, others_wait) in self.flows_that_fill_shares() {
-            ask(node, &self.flows[&id], id, others_wait);
+            ask(node, &self.flows[&id], id, Delay::of_messages(others_wait));
         }
         questions
+            .into_iter()
+            .map(|((node, _), question)| (node, question))
+            .collect()
+    }
+
+    /// Asks the members that are behind in a flow at the next tick, even if the flow has room.
+    pub(crate) fn watch(&mut self, id: FlowId) {
+        self.awaited.watched.insert(id);
     }
 
     /// Handles a member's answer.
@@ -95,8 +121,10 @@ impl Sender {
         let Some((&holder, _)) = flow.members.of(node) else {
             return;
         };
-        let is_stuck = answer.readers == Readers::Stuck;
-        self.closing.shares.on_reading(&holder, is_stuck);
+        if answer.readers != Readers::Idle {
+            let is_stuck = answer.readers == Readers::Stuck;
+            self.closing.shares.on_reading(&holder, is_stuck);
+        }
         match answer.readers {
             Readers::Advance => flow.answers.reads += 1,
             Readers::AwaitPayload => flow.answers.awaits_payload_until = now + 4 * TICK,

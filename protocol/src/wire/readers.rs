@@ -15,8 +15,28 @@ pub(crate) struct Waiting {
     pub(crate) unread: FlowId,
     /// The last message of the flow.
     pub(crate) last: u64,
-    /// Whether another member waits because of the receiver.
-    pub(crate) others_wait: bool,
+    pub(crate) delay: Delay,
+}
+
+/// What the receiver delays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Delay {
+    /// Only a receipt: the flow has room, so no receiver misses anything because of this one.
+    Receipt,
+    /// Further messages, for which no other member waits.
+    Messages,
+    /// Further messages, and with them another member.
+    OtherMember,
+}
+
+impl Delay {
+    pub(crate) fn of_messages(others_wait: bool) -> Self {
+        if others_wait {
+            Delay::OtherMember
+        } else {
+            Delay::Messages
+        }
+    }
 }
 
 /// The answer to a [`Waiting`].

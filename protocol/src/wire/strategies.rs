@@ -14,7 +14,7 @@ use crate::wire::closed::ClosedFlows;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::packed::{PackedContent, PackedHead, PackedRoute, RouteName};
-use crate::wire::readers::{Readers, Reading, Waiting};
+use crate::wire::readers::{Delay, Readers, Reading, Waiting};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame};
 use crate::wire::terms::{BatchTerms, CallTerms, Policy, TimeLeft};
 use crate::wire::{
@@ -389,8 +389,9 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
             let spans = vec![Span { first, last }];
             Control::Skips(Skips { to, flow: FlowId(flow), spans })
         }),
-        1 => (epoch(), 0..4_u32, 0..4_u32, number(), any::<bool>()).prop_map(|(from, flow, unread, last, others_wait)| {
-            Control::Waiting(Waiting { from, flow: FlowId(flow), unread: FlowId(unread), last, others_wait })
+        1 => (epoch(), 0..4_u32, 0..4_u32, number(), 0..3_usize).prop_map(|(from, flow, unread, last, index)| {
+            let delay = [Delay::Receipt, Delay::Messages, Delay::OtherMember][index];
+            Control::Waiting(Waiting { from, flow: FlowId(flow), unread: FlowId(unread), last, delay })
         }),
         1 => (epoch(), 0..4_u32, 0..8_u64, 0..4_usize).prop_map(|(to, flow, last, index)| {
             let readers = [Readers::Advance, Readers::AwaitPayload, Readers::Idle, Readers::Stuck][index];

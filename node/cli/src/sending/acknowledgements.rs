@@ -39,7 +39,15 @@ impl Acknowledgements {
         let (oldest, awaited) = watch::channel(None);
         let task = tokio::spawn(async move {
             while let Some(receipt) = receive.recv().await {
-                let mut acked = pin!(receipt.acked());
+                // The command has timeouts of its own.
+                let mut acked = pin!(async {
+                    loop {
+                        match receipt.acked().await {
+                            Err(Unknown::TimedOut) => {}
+                            result => return result,
+                        }
+                    }
+                });
                 let acked = match acked.as_mut().now_or_never() {
                     Some(acked) => acked,
                     None => {

@@ -364,7 +364,12 @@ impl Outbox {
     fn sequence_of(&self, buffered: &mut Buffered) -> Arc<Sequence> {
         let begin = || {
             let role = Arc::clone(&self.role);
-            Arc::new(Sequence::new(role, self.mode.k_safe, self.node.clone()))
+            Arc::new(Sequence::new(
+                role,
+                self.mode.k_safe,
+                self.policy,
+                self.node.clone(),
+            ))
         };
         Arc::clone(buffered.sequence.get_or_insert_with(begin))
     }

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_protocol::{FlowId, Seq};
+use rolecast_protocol::{FlowId, Seq, SlowMembers};
 
 use super::sequence::Sequence;
 use super::settlement::{KnownOutcomes, WaitOutcome};
@@ -18,6 +18,7 @@ use crate::error::{NotStable, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::inbox::message::MessageId;
 use crate::messaging::large::upload::Upload;
+use crate::messaging::multicast::slow::stall_timeout;
 use crate::messaging::stall::{Transfer, unless_stalled};
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
@@ -140,12 +141,22 @@ impl Receipt {
     /// Waits until every holder has taken the message, was lost, was evicted or got a later message instead, and reports which.
     ///
     /// A holder has taken a message when its program has got it from its inbox, and a large one when its program has read all of it, or dropped it.
-    /// If this node holds the role too, read its inbox in another task, or this waits for ever.
+    /// If this node holds the role too, read its inbox in another task.
     /// Cancel safe: it only waits.
     ///
     /// # Errors
-    /// [`Unknown::Closed`] if this node is closed before that is known; [`Unknown::Forgotten`] if too much has changed since the message was sent.
+    /// - [`Unknown::TimedOut`] under the default [`SlowReceivers`](crate::SlowReceivers), if the missing holders have read nothing for 30 s. Call it again to wait longer.
+    /// - [`Unknown::Closed`] if this node is closed before the outcome is known.
+    /// - [`Unknown::Forgotten`] if too much has changed since the message was sent.
     pub async fn acked(&self) -> Result<Outcome, Unknown> {
+        let is_default = self.sequence.policy == SlowMembers::WaitUnlessStuck;
+        match stall_timeout(&self.sequence.role.name).filter(|_| is_default) {
+            Some(timeout) => self.acked_within(timeout).await,
+            None => self.acked_without_limit().await,
+        }
+    }
+
+    async fn acked_without_limit(&self) -> Result<Outcome, Unknown> {
         let mut outcome = self.acked_in_role().await?;
         for other in self.others.iter().flat_map(|others| others.iter()) {
             outcome.add(other.acked_in_role().await?);
@@ -156,10 +167,12 @@ impl Receipt {
     /// As [`Receipt::acked`], but fails with [`Unknown::TimedOut`] after a timeout of either kind.
     pub(crate) async fn acked_within(&self, timeout: Timeout) -> Result<Outcome, Unknown> {
         let Some(shared) = self.sequence.node.upgrade() else {
-            return self.acked().await;
+            return self.acked_without_limit().await;
         };
         if let Timeout::Total(duration) = timeout {
-            let acked = shared.timeout_at(deadline_in(duration), self.acked()).await;
+            let acked = shared
+                .timeout_at(deadline_in(duration), self.acked_without_limit())
+                .await;
             return acked.unwrap_or(Err(Unknown::TimedOut));
         }
         let mut outcome = Outcome::default();

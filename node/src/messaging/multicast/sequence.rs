@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use rolecast_protocol::FlowId;
+use rolecast_protocol::{FlowId, SlowMembers};
 
 use super::settlement::Settlement;
 use crate::error::ClosedReason;
@@ -14,6 +14,7 @@ use crate::node::shared::Shared;
 pub(crate) struct Sequence {
     pub(crate) role: Arc<Role>,
     pub(crate) k_safe: u8,
+    pub(crate) policy: SlowMembers,
     pub(crate) settlement: Settlement,
     /// Set when the driver opens the flow.
     pub(crate) flow: OnceLock<FlowId>,
@@ -22,10 +23,16 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    pub(crate) fn new(role: Arc<Role>, k_safe: u8, node: Weak<Shared>) -> Self {
+    pub(crate) fn new(
+        role: Arc<Role>,
+        k_safe: u8,
+        policy: SlowMembers,
+        node: Weak<Shared>,
+    ) -> Self {
         Sequence {
             role,
             k_safe,
+            policy,
             settlement: Settlement::default(),
             flow: OnceLock::new(),
             closed: OnceLock::new(),

@@ -116,14 +116,16 @@ impl SlowReceivers {
     }
 }
 
+/// For how long nothing may be read under the default policy. The payloads of an internal role may wait by design.
+pub(crate) fn stall_timeout(role: &RoleName) -> Option<Timeout> {
+    (!role.as_str().starts_with(INTERNAL_PREFIX)).then_some(Timeout::Stall(DEFAULT_TIMEOUT))
+}
+
 impl Channel {
     /// How long a multicast without a timeout of its own waits for room; `None` for no limit.
     pub(crate) fn default_timeout(&self) -> Option<Timeout> {
-        // The payloads of an internal role may wait by design.
-        let is_internal = |role: &RoleName| role.as_str().starts_with(INTERNAL_PREFIX);
         match self.slow {
-            SlowReceivers::WaitUnlessStuck if self.role().is_some_and(is_internal) => None,
-            SlowReceivers::WaitUnlessStuck => Some(Timeout::Stall(DEFAULT_TIMEOUT)),
+            SlowReceivers::WaitUnlessStuck => stall_timeout(self.role()?),
             SlowReceivers::Wait { deadline } => deadline.map(Timeout::Total),
             SlowReceivers::Evict { .. } | SlowReceivers::KeepLast => None,
         }

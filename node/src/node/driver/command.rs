@@ -355,7 +355,7 @@ impl Driver {
         }
     }
 
-    fn sample(&self, transfer: Transfer) -> Sample {
+    fn sample(&mut self, transfer: Transfer) -> Sample {
         let flows = match transfer {
             Transfer::Flow(flow) => vec![flow],
             Transfer::WithLarges(flow) => self.engine.larges_of(flow).chain([flow]).collect(),

@@ -302,8 +302,9 @@ impl Driver {
         {
             return None;
         }
+        let ids = Vec::from_iter(self.engine.unacknowledged_flows());
         let progress = |id| Some((id, self.engine.flow_progress(id)?));
-        let flows = Sample::from_iter(self.engine.unacknowledged_flows().filter_map(progress));
+        let flows = Sample::from_iter(ids.into_iter().filter_map(progress));
         let is_unchanged = |earlier: &Unsent| {
             earlier.flows == flows && !flows.values().any(|flow| flow.is_in_transit)
         };

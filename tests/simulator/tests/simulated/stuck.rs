@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rolecast::{
     Limits, Loss, NoAnswer, Node, NotSent, Outcome, Receipt, Refusal, SendError, Subscription,
+    Unknown,
 };
 use rolecast_sim::{Check, Sim, millis, secs};
 use rolecast_test_support::effort;
@@ -374,6 +375,30 @@ fn a_receiver_that_was_left_behind_is_awaited_again_when_it_is_alone() {
             );
         });
     }
+}
+
+#[test]
+fn a_receipt_waits_for_a_slow_receiver_but_not_for_a_stuck_one() {
+    crate::check(|sim| async move {
+        let mesh = start(&sim, 2).await;
+        let slow = subscribe(&mesh[1], ROLE).await;
+        let quick = subscribe(&mesh[1], ROLE).await;
+        sim.spawn(1, read(sim.clone(), quick, Pace::Quick, Log::default()));
+        let mut receipts = Vec::new();
+        for number in 0..20 {
+            receipts.push(send(&sim, &mesh[0], number, 8).await.result.unwrap());
+        }
+        let last = receipts.pop().unwrap();
+        let began = sim.now();
+        assert_eq!(last.acked().await, Err(Unknown::TimedOut));
+        assert!((secs(30)..secs(36)).contains(&(sim.now() - began)));
+        // The window has room, so the quick receiver has not waited, and nothing is skipped.
+        sim.spawn(
+            1,
+            read(sim.clone(), slow, Pace::Slow(secs(7)), Log::default()),
+        );
+        assert!(last.acked().await.unwrap().is_complete());
+    });
 }
 
 #[test]
