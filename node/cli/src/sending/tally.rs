@@ -109,7 +109,8 @@ impl Tally {
 
     /// Adds a message that ended so.
     pub(crate) fn add(&mut self, outcome: &Outcome) {
-        let skipped = outcome.skipped.iter().copied();
+        let skipped = BTreeSet::from_iter(outcome.skipped.iter().chain(&outcome.evicted));
+        let skipped = skipped.into_iter().copied();
         let skipped = Vec::from_iter(skipped.filter(|node| !outcome.lost.contains(node)));
         let missing = outcome.lost.len() + outcome.too_large.len() + skipped.len();
         let reached = outcome.acknowledged + missing + outcome.superseded.len();
@@ -304,7 +305,8 @@ impl Tally {
                 by_name(&self.too_large)
             ));
         }
-        if !self.skipped.is_empty() {
+        // A broadcast goes to every node, and most programs do not read broadcasts.
+        if !self.skipped.is_empty() && self.itself.is_none() {
             problems.push(format!(
                 "receivers of {role} have missed messages, or are event streams that confirm nothing: {}",
                 by_name(&self.skipped)
@@ -377,6 +379,17 @@ mod tests {
         let verdict = tally.verdict(Duration::from_secs(1)).unwrap_err();
         let verdict = verdict.to_string();
         assert!(verdict.starts_with("1 message not sent"), "{verdict}");
+    }
+
+    #[test]
+    fn a_holder_that_was_left_behind_fails_the_send() {
+        let mut tally = Tally::of(node(1), &RoleName::new("orders").unwrap());
+        tally.sent = 1;
+        let mut left_behind = outcome(1, &[]);
+        left_behind.evicted = vec![node(2)];
+        tally.add(&left_behind);
+        let verdict = tally.verdict(Duration::from_secs(1)).unwrap_err();
+        assert!(verdict.to_string().contains(&node(2).to_string()));
     }
 
     #[test]

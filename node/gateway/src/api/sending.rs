@@ -324,11 +324,7 @@ impl Multicasting {
         if self.wants_ack {
             let left = deadlines.for_acks.after(deadlines.sent_at.elapsed());
             let outcome = Box::pin(receipt.acked_within(left)).await?;
-            acks = Some(Acks {
-                acknowledged: outcome.acknowledged,
-                lost: Hex::all(&outcome.lost),
-                skipped: Hex::all(&outcome.skipped),
-            });
+            acks = Some(Acks::from(&outcome));
         }
         Ok(SentToAll {
             id: id.map(|id| id.to_string()),

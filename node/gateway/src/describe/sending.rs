@@ -1,6 +1,6 @@
 //! What became of messages and requests.
 
-use rolecast::{NoAnswer, Refusal};
+use rolecast::{NoAnswer, Outcome, Refusal};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -27,8 +27,21 @@ pub(crate) struct Acks {
     pub(crate) acknowledged: usize,
     /// With `ack`: the holders that may not have received the message.
     pub(crate) lost: Vec<Hex>,
-    /// With `ack`: the holders at which a reader over HTTP has missed it.
+    /// With `ack`: the holders at which a receiver has missed it, or only event streams that confirm nothing have got it.
     pub(crate) skipped: Vec<Hex>,
+}
+
+impl From<&Outcome> for Acks {
+    fn from(outcome: &Outcome) -> Self {
+        let mut skipped = [&outcome.skipped[..], &outcome.evicted, &outcome.too_large].concat();
+        skipped.sort_unstable();
+        skipped.dedup();
+        Acks {
+            acknowledged: outcome.acknowledged,
+            lost: Hex::all(&outcome.lost),
+            skipped: Hex::all(&skipped),
+        }
+    }
 }
 
 /// One of the roles that a pattern has matched.
@@ -130,5 +143,23 @@ impl From<&rolecast::Answer> for Answer {
             problem: problem.map(ToString::to_string),
             may_have_arrived: problem.map(may_have_arrived),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rolecast::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_receipt_names_every_holder_that_has_not_got_the_message() {
+        let node = |byte| NodeId::from_bytes([byte; 32]);
+        let mut outcome = Outcome::default();
+        outcome.skipped = vec![node(1)];
+        outcome.evicted = vec![node(1), node(2)];
+        outcome.too_large = vec![node(3)];
+        let skipped = Acks::from(&outcome).skipped.into_iter().map(|hex| hex.0);
+        assert_eq!(Vec::from_iter(skipped), [node(1), node(2), node(3)]);
     }
 }
