@@ -414,7 +414,8 @@ async fn a_node_that_drops_its_broadcast_inbox_holds_up_no_large_broadcast() {
         });
         assert_eq!(read.expect("it is complete").len(), 4 << 20);
         let outcome = sent.expect("it is sent").acked().await;
-        assert!(outcome.expect("the node is not closed").is_complete());
+        let outcome = outcome.expect("the node is not closed");
+        assert_eq!(outcome.acknowledged_by, [mesh[1].id()]);
 
         let mut inbox = mesh[1].broadcasts().await.expect("it was given up");
         let (sent, ()) = tokio::join!(mesh[0].broadcast(vec![7; 4 << 20]), async {
@@ -422,10 +423,7 @@ async fn a_node_that_drops_its_broadcast_inbox_holds_up_no_large_broadcast() {
             drop(inbox);
         });
         let outcome = sent.expect("it is sent").acked().await;
-        assert_eq!(
-            outcome.expect("the node is not closed").skipped,
-            [mesh[1].id()]
-        );
+        assert_eq!(outcome.expect("the node is not closed").skipped.len(), 2);
     })
     .await;
 }

@@ -117,20 +117,21 @@ async fn without_a_holder_nothing_is_sent() {
 }
 
 #[tokio::test]
-async fn broadcasts_reach_every_node_that_takes_them_and_are_acknowledged_by_the_others() {
+async fn broadcasts_reach_every_node_that_takes_them_and_are_skipped_by_the_others() {
     within(async {
         let mesh = mesh(3).await;
         let mut taken = mesh[2].broadcasts().await.expect("the inbox is free");
         assert!(mesh[2].broadcasts().await.is_none());
         let receipt = mesh[0].broadcast("all").await.expect("there are nodes");
         assert_eq!(message(&mut taken).await.payload(), "all");
-        assert_eq!(receipt.acked().await.expect("not closed").acknowledged, 3);
+        let outcome = receipt.acked().await.expect("not closed");
+        assert_eq!((outcome.acknowledged, outcome.skipped.len()), (1, 2));
         drop(taken);
         let receipt = mesh[0]
             .broadcast("discarded")
             .await
             .expect("there are nodes");
-        assert_eq!(receipt.acked().await.expect("not closed").acknowledged, 3);
+        assert_eq!(receipt.acked().await.expect("not closed").skipped.len(), 3);
         let mut taken = mesh[2].broadcasts().await.expect("it was given back");
         mesh[1].broadcast("again").await.expect("there are nodes");
         assert_eq!(message(&mut taken).await.payload(), "again");

@@ -111,7 +111,7 @@ pub(crate) type InboxQueue = Queue<Arrival>;
 /// Refuses an arrival that the program will never read, and notifies its callers.
 ///
 /// If the role was given up, the arrival does not count as taken.
-/// If the role `is_kept`, as the broadcast role is, the arrival counts as taken, or the senders would be held back for ever.
+/// If the role `is_kept`, as the broadcast role is, the arrival is acknowledged as skipped, or the senders would be held back for ever.
 pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
     let refusal = if is_kept {
         Refusal::Dropped
@@ -140,10 +140,16 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
         }
         Arrival::Delivery(Delivery::Messages {
             origin,
+            flow,
+            first,
             batch,
             ticket,
             ..
         }) => {
+            if is_kept {
+                let numbers = first.0..first.0 + u64::from(batch.count());
+                numbers.for_each(|seq| shared.skip(origin, flow, Seq(seq)));
+            }
             for call in batch.into_messages().filter_map(|message| message.call) {
                 answer(ReplyTo { origin, call });
             }
@@ -151,6 +157,7 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
         }
         Arrival::Large(announced) => {
             if is_kept {
+                shared.skip(announced.origin, announced.large, Seq(1));
                 announced.download.abandon(shared);
             }
             announced.ticket

@@ -272,6 +272,10 @@ impl Inbox {
     pub(super) fn refuse_rest(&mut self) {
         let is_kept = self.role == RoleName::everyone();
         if let Some(current) = self.current.take() {
+            if let Some(flow) = current.source.flow().filter(|_| is_kept) {
+                let numbers = current.next.0..current.next.0 + current.messages.len() as u64;
+                numbers.for_each(|seq| self.shared.skip(current.source.origin(), flow, Seq(seq)));
+            }
             for call in current.messages.filter_map(|message| message.call) {
                 drop(Responder::new(Arc::clone(&current.source), call));
             }
