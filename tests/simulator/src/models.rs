@@ -40,6 +40,8 @@ mod programs;
 #[cfg(feature = "models")]
 mod pure;
 #[cfg(feature = "models")]
+mod receipts;
+#[cfg(feature = "models")]
 mod runner;
 #[cfg(feature = "models")]
 #[doc(hidden)]

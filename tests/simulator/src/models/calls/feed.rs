@@ -46,7 +46,7 @@ async fn send(world: Arc<World>) {
     for index in (0..80).take_while(|_| lan.is_busy()) {
         let name = lan.sim.choose(&NAMES);
         let tag = lan.sim.below(TAGS.len());
-        let channel = lan.nodes[VICTIM].channel(name);
+        let channel = lan.nodes[VICTIM].channel(name).pattern();
         if let Err(error) = channel
             .multicast(format!("{index:600}"))
             .header("tag", TAGS[tag])

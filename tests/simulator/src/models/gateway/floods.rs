@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::World;
 use super::client::{Client, Events};
+use crate::models::receipts::outcome_of;
 
 const ROLE: &str = "flood";
 
@@ -83,7 +84,7 @@ pub(super) async fn flood(world: &World, client: Client, node: &Node) {
         "of {count} messages, {reader:?} accounts for {seen:?}"
     );
     for (index, receipt) in receipts.into_iter().enumerate() {
-        let outcome = receipt.acked().await.unwrap();
+        let outcome = outcome_of(&receipt).await.unwrap();
         assert_eq!(
             outcome.acknowledged > 0,
             reader == Reader::Confirming,

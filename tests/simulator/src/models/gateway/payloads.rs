@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::World;
 use super::client::{Client, Events};
+use crate::models::receipts::outcome_of;
 
 const ROLE: &str = "films";
 
@@ -47,7 +48,7 @@ pub(super) async fn stream_to_readers(world: &World, client: &Client, sender: &N
         });
     let sending = timeout(secs(25), async {
         let receipt = channel.multicast_stream(source).await.ok()?;
-        Some(receipt.acked().await.unwrap().acknowledged)
+        Some(outcome_of(&receipt).await.unwrap().acknowledged)
     });
     let expected = is_whole.then_some(text.as_str());
     let fetches = readers

@@ -11,6 +11,7 @@ use rolecast_sim::{millis, secs};
 use super::history::{Call, CallKind, Job, Multicast, append};
 use super::readers::{LEDGER, MAIL, NEWS, PRICES};
 use super::{WHOLE_BYTES_MAX, World, workers};
+use crate::models::receipts::outcome_of;
 
 /// Longer than a node waits for a reader that has gone.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
@@ -106,7 +107,7 @@ impl<'a> Sender<'a> {
             return;
         };
         history.lock().multicasts[index].is_sent = true;
-        let outcome = receipt.acked().await.unwrap();
+        let outcome = outcome_of(&receipt).await.unwrap();
         history.lock().multicasts[index].outcome = Some((outcome, sim.now()));
     }
 

@@ -18,6 +18,7 @@ use super::history::{
 };
 use super::{ELECTOR, OBSERVER, WHOLE_BYTES_MAX, WINDOW_BYTES};
 use crate::models::aim::{Aim, Moment};
+use crate::models::receipts::outcome_of;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -313,7 +314,7 @@ impl Program {
             let sent = join_all((0..count).map(|_| self.multicast(&channel, room))).await;
             self.spawn(|program| async move {
                 for (index, receipt) in sent.into_iter().flatten() {
-                    let outcome = receipt.acked().await.ok()?;
+                    let outcome = outcome_of(&receipt).await.ok()?;
                     let mut log = program.history.lock();
                     log.multicasts[index].outcome = Some((outcome, receipt.holders(), log.step()));
                 }
