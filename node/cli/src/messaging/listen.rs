@@ -294,7 +294,8 @@ pub(crate) async fn take_up(
     } else {
         node.register(role.as_str())
     };
-    let register = if takes_requests {
+    // A daemon's program is the holder that senders wait for when it starts on demand, and a mere watcher is not.
+    let register = if takes_requests || std::env::var_os("ROLECAST_PROGRAM").is_some() {
         register
     } else {
         register.watching()

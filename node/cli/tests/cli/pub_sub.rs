@@ -382,7 +382,7 @@ fn a_sender_names_the_receiver_that_holds_it_up() {
     };
     let lines = format!("{}\n", "x".repeat(1_000)).repeat(80);
     for role in ["a:b", "a:*"] {
-        let args = ["send", role, "--json", "--timeout", "500ms"];
+        let args = ["send", role, "--pattern", "--json", "--timeout", "500ms"];
         // The first lines only fill the pipe. On a slow machine, the other receiver may be late too.
         eventually("the name of the blocked one alone", || {
             let ended = place.visit_with_input(&mesh.1, &args, &lines);
