@@ -79,6 +79,10 @@ impl Backlog {
         self.stalls.since.remove(&reader);
         self.stalls.stuck.remove(&reader);
         if self.stalls.left_behind.remove(&reader) {
+            // Its stream reports what it has missed, even if no further event comes.
+            if let Some(log) = self.logs.get_mut(&reader) {
+                log.wake_readers();
+            }
             self.review(reader);
         }
     }

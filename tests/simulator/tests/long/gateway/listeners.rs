@@ -125,6 +125,34 @@ fn a_stuck_reader_is_left_behind_by_a_sibling_is_told_so_and_continues() {
 }
 
 #[test]
+fn a_reader_that_has_buffered_its_events_is_told_what_it_missed_without_a_further_message() {
+    check(async |sim, node, client| {
+        let (mut stuck, mut last) = listen(client, "slow=wait").await;
+        let (mut healthy, _) = listen(client, "slow=wait").await;
+        let buffering = async {
+            while let Some((id, _)) = stuck.next().await {
+                last = id;
+            }
+        };
+        let reading = read(sim, client, &mut healthy, millis(1));
+        let sending = async {
+            let receipts = publish(node, BURST).await;
+            receipts[BURST - 1].acked().await.unwrap();
+        };
+        // This ends before the stream's next keep-alive, which would report the loss too.
+        tokio::select! {
+            biased;
+            () = sending => {}
+            _ = reading => unreachable!("the sender ends first"),
+            () = buffering => unreachable!("the stream goes on"),
+        }
+        confirm(client, &format!("upto={last}")).await;
+        let told = timeout(secs(1), read_until(&mut stuck, "skipped")).await;
+        assert!(told.is_ok(), "the loss was not reported");
+    });
+}
+
+#[test]
 fn nothing_is_skipped_for_a_stuck_reader_while_only_an_observer_is_beside_it() {
     check(async |sim, node, client| {
         let (mut stuck, _) = listen(client, "slow=wait").await;
