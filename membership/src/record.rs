@@ -568,7 +568,7 @@ mod tests {
             }
         }
         assert_eq!(
-            hash, 7_796_747_152_372_298_039,
+            hash, 3_993_849_771_937_561_467,
             "records are written in another way, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
     }

@@ -570,7 +570,7 @@ mod tests {
             }
         }
         assert_eq!(
-            hash, 9_246_301_177_764_873_415,
+            hash, 11_364_940_709_644_032_291,
             "frames are encoded differently, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
     }
