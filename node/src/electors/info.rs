@@ -155,8 +155,7 @@ impl Node {
         let core = self.core();
         let is_only_elector = core.electors().watch_own_seat().borrow().seats == 1;
         let is_refused = self.why_alone().is_some_and(|why| why.lasts());
-        let is_outside = self.shared().join_state.is_outside();
-        core.has_other_seeds() && (!is_only_elector || is_refused || is_outside)
+        core.has_other_seeds() && (!is_only_elector || is_refused || core.is_outside())
     }
 
     /// The elector on this node; `None` if the node is not an elector.

@@ -294,6 +294,11 @@ impl Core {
         self.0.join_state.has_other_seeds()
     }
 
+    /// Whether this node has never reached its seeds.
+    pub(crate) fn is_outside(&self) -> bool {
+        self.0.join_state.is_outside()
+    }
+
     pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
         self.0.join_state.watch_has_peers()
     }

@@ -147,7 +147,9 @@ async fn start_receivers(sim: &Sim, mesh: &[Node], plan: &Plan) -> Vec<Log> {
     let receivers = plan.receivers.iter().zip(subscriptions);
     let logs = receivers.map(|(&Receiver { place, name, pace }, subscription)| {
         let log = Log::default();
-        let (own, clock, node) = (Arc::clone(&log), sim.clone(), mesh[place].clone());
+        let own = Arc::clone(&log);
+        let clock = sim.clone();
+        let node = mesh[place].clone();
         sim.spawn(place, async move {
             let subscription = if let Some(subscription) = subscription {
                 subscription
