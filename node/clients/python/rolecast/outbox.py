@@ -82,6 +82,8 @@ class _Failed(NamedTuple):
 
     total: int
     """How many messages had failed in all, with these."""
+    number: int
+    """The number of their call."""
     error: RolecastError
     messages: list[Buffered]
     size: int
@@ -160,13 +162,14 @@ class Outbox:
 
     def _take_outcomes(self, total: int) -> list[Sent | RolecastError]:
         """Give an error for each message among the first `total` failed ones that is still kept."""
-        outcomes: list[Sent | RolecastError] = []
+        failed: list[_Failed] = []
         with self._reporting:
             while self._failed and self._failed[0].total <= total:
-                _, error, messages, size = self._failed.popleft()
-                self._reported_bytes += size
-                outcomes += (_outcome_of(error, message) for message in messages)
-        return outcomes
+                failed.append(self._failed.popleft())
+                self._reported_bytes += failed[-1].size
+        # Calls can fail in any order, and a program that sends the messages again needs theirs.
+        failed.sort(key=lambda own: own.number)
+        return [_outcome_of(own.error, message) for own in failed for message in own.messages]
 
     def send_taken(self, collects: bool) -> None:
         """Start the calls for `taken`. If it `collects`, the thread takes a turn soon afterwards."""
@@ -180,7 +183,7 @@ class Outbox:
         except BaseException as error:
             # A signal handler has raised in the turn of an event loop.
             self._ended_bytes += size
-            self._count_failure(count, error, [])
+            self._count_failure(self._last_number, count, error, [])
             self._notify()
             raise
         if collects and not self.is_collecting:
@@ -234,14 +237,16 @@ class Outbox:
         if not isinstance(outcome, Answer):
             role = _role_of(part.call)
             logger.warning("publishing %s to %r failed: %s", _messages(part.count), role, outcome)
-            self._count_failure(part.count, outcome, part.messages[-part.count :])
+            self._count_failure(number, part.count, outcome, part.messages[-part.count :])
         self._ended_bytes += part.size
         self._open.discard(number)
         while self._oldest_open <= self._last_number and self._oldest_open not in self._open:
             self._oldest_open += 1
         self._notify()
 
-    def _count_failure(self, count: int, error: BaseException, messages: list[Buffered]) -> None:
+    def _count_failure(
+        self, number: int, count: int, error: BaseException, messages: list[Buffered]
+    ) -> None:
         if not isinstance(error, RolecastError):
             error = MayHaveArrived(reason_of(error), type="cut-off")
         total, _, unknown_total, latest_unknown = self._failures
@@ -251,7 +256,7 @@ class Outbox:
         if self._failed_bytes - self._reported_bytes <= _BYTES_MAX and messages:
             size = _size_of(list(map(_payload_of, messages)))
             self._failed_bytes += size
-            self._failed.append(_Failed(total + count, error, messages, size))
+            self._failed.append(_Failed(total + count, number, error, messages, size))
         self._failures = Failures(total + count, error, unknown_total, latest_unknown)
 
     def _on_flush(self, flush: Flush) -> None:
