@@ -14,7 +14,7 @@ use crate::state::Ordered;
 
 /// Senders wait while a holder lags by more than this.
 const LAG_BYTES_MAX: usize = 24 << 20;
-/// The same while the lags in all channels together exceed [`CROWDED_BYTES`], so that the history has room for many slow holders.
+/// Replaces [`LAG_BYTES_MAX`] while the lags in all channels together exceed [`CROWDED_BYTES`], so that the history has room for many slow holders.
 const CROWDED_LAG_BYTES_MAX: usize = 4 << 20;
 /// A stuck holder that lags by more than this has been left behind, since senders would have stopped earlier.
 const CROWDED_BYTES: usize = 32 << 20;
