@@ -228,9 +228,15 @@ test("a worker leaves a stopping node, and ends its job there", async (t) => {
   const onHandedOver = (response) => {
     feed = response;
   };
+  const serve = simpleNode({ calls: calls.old, onHandedOver });
+  // The worker asks this node again if the next one is slow to connect.
+  const stopping = (request, response) =>
+    feed && request.url.includes("/work?")
+      ? sendProblem(response, 503, "closed")
+      : serve(request, response);
   const url = [
     await mockNode(t, assert.fail, { hello: { stopping: true } }),
-    await mockNode(t, simpleNode({ calls: calls.old, onHandedOver })),
+    await mockNode(t, stopping),
     await mockNode(t, simpleNode({ calls: calls.next, jobs: 0 })),
   ];
   const mesh = new Mesh(url);
