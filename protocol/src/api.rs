@@ -594,6 +594,13 @@ pub enum Event {
         /// The last message.
         upto: Seq,
     },
+    /// Every member has taken all messages up to `upto`, except for stuck ones, which were named in [`Event::Skipped`] and still get them.
+    Overtaken {
+        /// The flow.
+        flow: FlowId,
+        /// The last message. In a large payload, that is its end.
+        upto: Seq,
+    },
     /// All messages up to `upto`, except those given up, are held by as many members as the flow's mode requires.
     /// The members do not depend on this node to learn that.
     /// With a `k_safe` of one, any member other than the sender suffices.
@@ -659,7 +666,7 @@ pub enum Event {
         /// The last message.
         last: Seq,
     },
-    /// A member is about to acknowledge these messages, although one of the programs behind it has not got them.
+    /// One of the programs behind a member has not got these messages, and their receipts do not wait for it.
     Skipped {
         /// The flow.
         flow: FlowId,

@@ -570,7 +570,7 @@ mod tests {
             }
         }
         assert_eq!(
-            hash, 11_364_940_709_644_032_291,
+            hash, 12_595_124_921_812_315_090,
             "frames are encoded differently, or others are drawn here: in the first case, raise the number in `PROTOCOL` (transport/src/version.rs), unless no release has it yet"
         );
     }

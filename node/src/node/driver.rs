@@ -525,6 +525,8 @@ impl Driver {
             Event::Skipped { flow, node, .. } if flow.is_large() => {
                 self.uploads.skipped(flow, node);
             }
+            Event::Overtaken { flow, .. } if flow.is_large() => self.uploads.overtaken(flow),
+            Event::Overtaken { flow, upto } => self.flows.overtaken(flow, upto),
             Event::Settled { flow, upto } => self.flows.settled(flow, upto),
             Event::Lost {
                 flow,

@@ -36,6 +36,8 @@ struct Buffer {
     /// The one large payload that may exceed `bytes_max`, because the buffer had room when it came.
     admitted: Option<FlowKey>,
     is_left_behind: bool,
+    /// Whether the inbox had a full window when it was left behind, so that it has no room for more.
+    has_full_window: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,12 +71,13 @@ impl Buffer {
             cut: BTreeSet::new(),
             admitted: None,
             is_left_behind: false,
+            has_full_window: false,
         }
     }
 
     /// An empty buffer takes a delivery of any size.
     fn has_room(&self, bytes: usize) -> bool {
-        if self.is_left_behind {
+        if self.is_left_behind && self.has_full_window {
             // If it has no ticket that would tell when it has caught up, one delivery serves as that.
             return self.has_read_all();
         }
@@ -136,8 +139,10 @@ impl Buffers {
     }
 
     /// Lets the flows that wait for slow members go on without a stuck inbox.
-    pub(crate) fn leave_behind(&mut self, inbox: InboxId, bytes_max: usize) {
-        self.stalled(inbox, bytes_max).is_left_behind = true;
+    pub(crate) fn leave_behind(&mut self, inbox: InboxId, bytes_max: usize, has_full_window: bool) {
+        let buffer = self.stalled(inbox, bytes_max);
+        buffer.is_left_behind = true;
+        buffer.has_full_window = has_full_window;
     }
 
     fn stalled(&mut self, inbox: InboxId, bytes_max: usize) -> &mut Buffer {

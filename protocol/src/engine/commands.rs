@@ -90,7 +90,7 @@ impl Engine {
     /// The progress of a flow, unless the flow has ended. Its members are asked whether their programs read, which a later call shows.
     #[must_use]
     pub fn flow_progress(&mut self, flow: FlowId) -> Option<FlowProgress> {
-        self.sender.watch(flow);
+        self.sender.watch(self.cx.links.now, flow);
         self.sender.flow_progress(&self.cx, flow)
     }
 

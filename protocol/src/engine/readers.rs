@@ -133,17 +133,18 @@ impl Engine {
             advances |= watch.idle < LATELY && !watch.awaits_payload;
         }
         let has_read_all = |inbox| !unread.contains(&inbox) && self.cx.buffers.is_empty(inbox);
-        let neighbour_waits = question.delay != Delay::Receipt
-            && (awaits_payload || self.cx.receivers_of(&role).any(has_read_all));
+        let neighbour_waits = awaits_payload || self.cx.receivers_of(&role).any(has_read_all);
         let others_wait = question.delay == Delay::OtherMember;
         let are_all_stuck = stuck.len() == unread.len();
         if unread.is_empty() {
             None
         } else if !stuck.is_empty() && (neighbour_waits || others_wait && !are_all_stuck) {
-            self.leave_inboxes_behind(now, &stuck);
+            self.leave_inboxes_behind(now, &stuck, question.delay);
             Some(Readers::Advance)
         } else if are_all_stuck && others_wait {
             Some(Readers::Stuck)
+        } else if are_all_stuck && question.delay == Delay::Receipt {
+            Some(Readers::StuckWithRoom)
         } else if advances {
             Some(Readers::Advance)
         } else if awaits_payload {
@@ -180,11 +181,13 @@ impl Engine {
     }
 
     /// Stops waiting for inboxes, in the flows that another inbox of this node receives too.
-    fn leave_inboxes_behind(&mut self, now: Time, inboxes: &[InboxId]) {
+    fn leave_inboxes_behind(&mut self, now: Time, inboxes: &[InboxId], delay: Delay) {
         for &inbox in inboxes {
-            self.cx
-                .buffers
-                .leave_behind(inbox, self.cx.limits.flow_window_bytes);
+            self.cx.buffers.leave_behind(
+                inbox,
+                self.cx.limits.flow_window_bytes,
+                delay != Delay::Receipt,
+            );
             self.cx.event(Event::Stalled(inbox));
         }
         for &inbox in inboxes {

@@ -4,13 +4,17 @@
 //! Acknowledgements cannot tell a slow program from a stuck one: a batch may take minutes to read, and an inbox also reads other flows.
 //! So a flow that stands still sends a [`Waiting`] at every tick, and only a member that answers [`Readers::Stuck`] is evicted.
 //! A member behind a slow or broken link never says that.
+//!
+//! A program that awaits each receipt never fills the window, and would still make the other members wait.
+//! So receipts *overtake* a stuck member, and name it. That member goes on getting messages until the window is full.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 
-use crate::api::FlowId;
 use crate::api::mode::SlowMembers;
+use crate::api::{Event, FlowId, Seq};
 use crate::context::{Context, TICK};
 use crate::sender::{FlowOut, Sender};
 use crate::wire::readers::{Delay, Readers, Reading, Waiting};
@@ -19,8 +23,8 @@ use crate::wire::readers::{Delay, Readers, Reading, Waiting};
 pub(crate) struct Awaited {
     /// The flows that had no room at the last tick, each with a number that changes when the flow or one of its large payloads advances.
     positions: BTreeMap<FlowId, u64>,
-    /// The flows and large payloads whose progress the program has watched since the last tick.
-    watched: BTreeSet<FlowId>,
+    /// The flows and large payloads whose progress the program watches, each with the time at which that ends.
+    watched: BTreeMap<FlowId, Time>,
 }
 
 /// What the members of a flow have answered.
@@ -30,6 +34,16 @@ pub(super) struct Answers {
     pub(super) reads: u64,
     /// Until when a member counts as waiting for the rest of a large payload.
     awaits_payload_until: Time,
+    /// The members that receipts overtake, until they acknowledge more.
+    stuck: BTreeMap<NodeId, StuckAt>,
+}
+
+/// Where a member has stopped reading.
+#[derive(Clone, Copy, Debug)]
+struct StuckAt {
+    /// The flow, or one of its large payloads.
+    flow: FlowId,
+    acked: u64,
 }
 
 impl FlowOut {
@@ -62,7 +76,8 @@ impl Sender {
             };
             questions.insert((node, flow.id), question);
         };
-        for id in std::mem::take(&mut self.awaited.watched) {
+        self.awaited.watched.retain(|_, until| now < *until);
+        for &id in self.awaited.watched.keys() {
             let Some(unread) = self.flows.get(&id) else {
                 continue;
             };
@@ -107,9 +122,78 @@ impl Sender {
             .collect()
     }
 
-    /// Asks the members that are behind in a flow at the next tick, even if the flow has room.
-    pub(crate) fn watch(&mut self, id: FlowId) {
-        self.awaited.watched.insert(id);
+    /// Asks the members that are behind in a flow at the next ticks, even if the flow has room.
+    pub(crate) fn watch(&mut self, now: Time, id: FlowId) {
+        self.awaited.watched.insert(id, now + WATCHED_FOR);
+    }
+
+    /// Reports how far all members but the stuck ones have taken a flow or a large payload.
+    #[inline]
+    pub(super) fn overtake_stuck(&mut self, cx: &mut Context, id: FlowId, parent: FlowId) {
+        let flow = self.flows.get(&parent);
+        if flow.is_some_and(|flow| !flow.answers.stuck.is_empty()) {
+            self.report_overtaken(cx, id, parent);
+        }
+    }
+
+    #[cold]
+    fn report_overtaken(&mut self, cx: &mut Context, id: FlowId, parent: FlowId) {
+        let mut stuck = self.flows[&parent].answers.stuck.clone();
+        stuck.retain(|node, at| self.acked_by(*node, at.flow) == Some(at.acked));
+        let flow = &self.flows[&id];
+        let (behind, others): (Vec<_>, Vec<_>) = (flow.members.iter())
+            .filter(|(_, member)| member.holds_window())
+            .map(|(holder, member)| (holder.node, member.acked))
+            .partition(|(node, _)| stuck.contains_key(node));
+        let is_whole = |upto: &u64| {
+            (flow.large.as_ref()).is_none_or(|large| large.ended && *upto == flow.next - 1)
+        };
+        if let Some(upto) = others
+            .iter()
+            .map(|(_, acked)| *acked)
+            .min()
+            .filter(is_whole)
+        {
+            for (node, acked) in behind.into_iter().filter(|(_, acked)| *acked < upto) {
+                cx.event(Event::Skipped {
+                    flow: id,
+                    node,
+                    first: Seq(acked + 1),
+                    last: Seq(upto),
+                });
+            }
+            let upto = Seq(upto);
+            cx.event(Event::Overtaken { flow: id, upto });
+        }
+        let flow = self.flows.get_mut(&parent).expect("it was found above");
+        flow.answers.stuck = stuck;
+    }
+
+    fn acked_by(&self, node: NodeId, id: FlowId) -> Option<u64> {
+        let (_, member) = self.flows.get(&id)?.members.active_of(node)?;
+        Some(member.acked)
+    }
+
+    /// Lets the receipts of a flow and its large payloads overtake a member.
+    fn stop_awaiting(&mut self, cx: &mut Context, id: FlowId, node: NodeId) {
+        let larges = Vec::from_iter(self.larges_of(id));
+        let Some(unread) = self.first_unread(node, id, &larges) else {
+            return;
+        };
+        let at = StuckAt {
+            flow: unread,
+            acked: self
+                .acked_by(node, unread)
+                .expect("only a member has unread messages"),
+        };
+        let flow = self
+            .flows
+            .get_mut(&id)
+            .expect("the caller has found the flow");
+        flow.answers.stuck.insert(node, at);
+        for each in larges.into_iter().chain([id]) {
+            self.overtake_stuck(cx, each, id);
+        }
     }
 
     /// Handles a member's answer.
@@ -121,12 +205,16 @@ impl Sender {
         let Some((&holder, _)) = flow.members.of(node) else {
             return;
         };
-        if answer.readers != Readers::Idle {
+        if !matches!(answer.readers, Readers::Idle | Readers::StuckWithRoom) {
             let is_stuck = answer.readers == Readers::Stuck;
             self.closing.shares.on_reading(&holder, is_stuck);
         }
         match answer.readers {
-            Readers::Advance => flow.answers.reads += 1,
+            Readers::Advance => {
+                flow.answers.reads += 1;
+                flow.answers.stuck.remove(&node);
+            }
+            Readers::StuckWithRoom => self.stop_awaiting(cx, answer.flow, node),
             Readers::AwaitPayload => flow.answers.awaits_payload_until = now + 4 * TICK,
             // The member has agreed to miss what follows `last`, and would not notice the loss of anything later.
             Readers::Stuck if answer.last == flow.next - 1 => {
@@ -179,3 +267,6 @@ impl Sender {
         all.find(|id| self.flows[id].is_unread_by(node))
     }
 }
+
+/// Longer than the interval at which a task that awaits a receipt looks at its flow.
+const WATCHED_FOR: Duration = Duration::from_secs(2);

@@ -355,6 +355,7 @@ impl Sender {
         if over {
             self.end_large_flow(cx, id);
         } else {
+            self.overtake_stuck(cx, id, parent.unwrap_or(id));
             self.wake_refused_flow(cx, id);
         }
         if let Some(parent) = parent {

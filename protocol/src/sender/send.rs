@@ -558,6 +558,7 @@ impl Sender {
                 upto: Seq(upto),
             });
         }
+        self.overtake_stuck(cx, id, id);
         self.report_stable(cx, id);
         self.wake_refused_flow(cx, id);
     }

@@ -122,6 +122,7 @@ impl Net {
                 )
             }
             Event::Settled { .. }
+            | Event::Overtaken { .. }
             | Event::Stable { .. }
             | Event::Unstable { .. }
             | Event::Lost { .. }
@@ -397,6 +398,7 @@ fn notice_text(node: u8, delivery: Delivery) -> String {
 /// The line for an event about the progress of a flow or of its members.
 fn progress_text(node: u8, event: &Event) -> String {
     match event {
+        Event::Overtaken { upto, .. } => format!("{node} overtakes up to #{}", upto.0),
         Event::Settled { upto, .. } => format!("{node} is settled up to #{}", upto.0),
         Event::Stable { upto, .. } => format!("{node} has stable up to #{}", upto.0),
         Event::Unstable { first, upto, .. } => {

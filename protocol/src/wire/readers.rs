@@ -21,7 +21,7 @@ pub(crate) struct Waiting {
 /// What the receiver delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Delay {
-    /// Only a receipt: the flow has room, so no receiver misses anything because of this one.
+    /// Only a receipt, because the flow has room.
     Receipt,
     /// Further messages, for which no other member waits.
     Messages,
@@ -61,4 +61,6 @@ pub(crate) enum Readers {
     Idle,
     /// All of them are stuck while another member waits, so the origin may go on without this node.
     Stuck,
+    /// All of them are stuck, and delay only receipts. The origin goes on sending to this node, but its receipts need not wait.
+    StuckWithRoom,
 }

@@ -393,8 +393,8 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
             let delay = [Delay::Receipt, Delay::Messages, Delay::OtherMember][index];
             Control::Waiting(Waiting { from, flow: FlowId(flow), unread: FlowId(unread), last, delay })
         }),
-        1 => (epoch(), 0..4_u32, 0..8_u64, 0..4_usize).prop_map(|(to, flow, last, index)| {
-            let readers = [Readers::Advance, Readers::AwaitPayload, Readers::Idle, Readers::Stuck][index];
+        1 => (epoch(), 0..4_u32, 0..8_u64, 0..5_usize).prop_map(|(to, flow, last, index)| {
+            let readers = [Readers::Advance, Readers::AwaitPayload, Readers::Idle, Readers::Stuck, Readers::StuckWithRoom][index];
             Control::Reading(Reading { to, flow: FlowId(flow), last, readers })
         }),
     ]

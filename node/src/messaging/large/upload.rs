@@ -289,6 +289,16 @@ impl Upload {
         self.state.lock()._permit = None;
     }
 
+    /// Only stuck holders lack the payload. It stays in flight, and counts against its channel's limit.
+    pub(crate) fn overtake(&self) {
+        let mut state = self.state.lock();
+        if state.status == UploadStatus::InProgress {
+            state.status = UploadStatus::Over;
+        }
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
     /// Every holder has the whole payload, or has another known outcome.
     pub(crate) fn over(&self) {
         self.settle(UploadStatus::Over);

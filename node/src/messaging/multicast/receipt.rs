@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, RoleName};
@@ -22,7 +23,7 @@ use crate::messaging::multicast::slow::stall_timeout;
 use crate::messaging::stall::{Transfer, unless_stalled};
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::timeout::Timeout;
+use crate::runtime::timeout::{DEFAULT_TIMEOUT, Timeout};
 
 /// Confirms that a multicast is in flight to every holder.
 ///
@@ -141,11 +142,12 @@ impl Receipt {
     /// Waits until every holder has taken the message, was lost, was evicted or got a later message instead, and reports which.
     ///
     /// A holder has taken a message when its program has got it from its inbox, and a large one when its program has read all of it, or dropped it.
+    /// Under the default [`SlowReceivers`](crate::SlowReceivers), a receiver that has read nothing for 10 s counts as skipped once the others have the message.
     /// If this node holds the role too, read its inbox in another task.
     /// Cancel safe: it only waits.
     ///
     /// # Errors
-    /// - [`Unknown::TimedOut`] under the default [`SlowReceivers`](crate::SlowReceivers), if the missing holders have read nothing for 30 s. Call it again to wait longer.
+    /// - [`Unknown::TimedOut`] under the default [`SlowReceivers`](crate::SlowReceivers), if no holder has read anything for 30 s. Call it again to wait longer.
     /// - [`Unknown::Closed`] if this node is closed before the outcome is known.
     /// - [`Unknown::Forgotten`] if too much has changed since the message was sent.
     pub async fn acked(&self) -> Result<Outcome, Unknown> {
@@ -169,17 +171,33 @@ impl Receipt {
         let Some(shared) = self.sequence.node.upgrade() else {
             return self.acked_without_limit().await;
         };
-        if let Timeout::Total(duration) = timeout {
-            let acked = shared
-                .timeout_at(deadline_in(duration), self.acked_without_limit())
-                .await;
-            return acked.unwrap_or(Err(Unknown::TimedOut));
-        }
+        let Timeout::Total(duration) = timeout else {
+            return self.acked_unless_stalled(&shared, timeout.duration()).await;
+        };
+        // Looking for a stall is what finds a stuck holder.
+        let watched = async {
+            loop {
+                let stall = duration.clamp(Duration::from_secs(10), DEFAULT_TIMEOUT);
+                match self.acked_unless_stalled(&shared, stall).await {
+                    Err(Unknown::TimedOut) => {}
+                    outcome => break outcome,
+                }
+            }
+        };
+        let acked = shared.timeout_at(deadline_in(duration), watched).await;
+        acked.unwrap_or(Err(Unknown::TimedOut))
+    }
+
+    async fn acked_unless_stalled(
+        &self,
+        shared: &Shared,
+        stall: Duration,
+    ) -> Result<Outcome, Unknown> {
         let mut outcome = Outcome::default();
         for receipt in self.each() {
             let transfer = || receipt.flow().map(Transfer::Flow);
             let acked = receipt.acked_in_role();
-            let acked = unless_stalled(&shared, Some(timeout.duration()), transfer, acked).await;
+            let acked = unless_stalled(shared, Some(stall), transfer, acked).await;
             outcome.add(acked.ok_or(Unknown::TimedOut)??);
         }
         Ok(outcome)

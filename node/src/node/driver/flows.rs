@@ -85,6 +85,13 @@ impl Flows {
         }
     }
 
+    pub(super) fn overtaken(&self, flow: FlowId, upto: Seq) {
+        if let Some(flow) = self.flows.get(&flow) {
+            let upto = flow.skipped.to_outbox_seq(upto);
+            flow.sequence.settlement.settle(upto);
+        }
+    }
+
     pub(super) fn lost(&self, id: FlowId, node: NodeId, why: HolderOutcome, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
             let after = flow.skipped.to_outbox_seq(after);

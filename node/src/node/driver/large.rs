@@ -51,6 +51,12 @@ impl Uploads {
         }
     }
 
+    pub(super) fn overtaken(&self, flow: FlowId) {
+        if let Some(upload) = self.0.get(&flow) {
+            upload.overtake();
+        }
+    }
+
     pub(super) fn set_aside(&self, flow: FlowId) {
         if let Some(upload) = self.0.get(&flow) {
             upload.set_aside();

@@ -384,8 +384,6 @@ fn a_receipt_waits_for_a_slow_receiver_but_not_for_a_stuck_one() {
     crate::check(|sim| async move {
         let mesh = start(&sim, 2).await;
         let slow = subscribe(&mesh[1], ROLE).await;
-        let quick = subscribe(&mesh[1], ROLE).await;
-        sim.spawn(1, read(sim.clone(), quick, Pace::Quick, Log::default()));
         let mut receipts = Vec::new();
         for number in 0..20 {
             receipts.push(send(&sim, &mesh[0], number, 8).await.result.unwrap());
@@ -394,13 +392,44 @@ fn a_receipt_waits_for_a_slow_receiver_but_not_for_a_stuck_one() {
         let began = sim.now();
         assert_eq!(last.acked().await, Err(Unknown::TimedOut));
         assert!((secs(30)..secs(36)).contains(&(sim.now() - began)));
-        // The window has room, so the quick receiver has not waited, and nothing is skipped.
         sim.spawn(
             1,
             read(sim.clone(), slow, Pace::Slow(secs(7)), Log::default()),
         );
         assert!(last.acked().await.unwrap().is_complete());
     });
+}
+
+#[test]
+fn receipts_overtake_a_stuck_receiver_which_misses_nothing_that_fits() {
+    for (stuck_at, quick_at) in [(1, 1), (1, 2), (1, 0), (0, 1)] {
+        for bytes in [8, 9_000] {
+            crate::check(|sim| async move {
+                let mesh = start(&sim, 3).await;
+                let stuck = subscribe(&mesh[stuck_at], ROLE).await;
+                let quick = subscribe(&mesh[quick_at], ROLE).await;
+                let reading = read(sim.clone(), quick, Pace::Quick, Log::default());
+                sim.spawn(quick_at, reading);
+                let acked = async |number| {
+                    let receipt = send(&sim, &mesh[0], number, bytes).await.result.unwrap();
+                    receipt.acked().await.unwrap()
+                };
+                let began = sim.now();
+                for number in 0..10 {
+                    assert_eq!(acked(number).await.skipped, [mesh[stuck_at].id()]);
+                }
+                let waited = sim.now() - began;
+                assert!((secs(10)..secs(20)).contains(&waited), "{waited:?}");
+
+                let log = Log::default();
+                let reading = read(sim.clone(), stuck, Pace::Quick, Arc::clone(&log));
+                sim.spawn(stuck_at, reading);
+                sim.sleep(secs(3)).await;
+                assert!(acked(10).await.is_complete());
+                assert_eq!(*log.lock().unwrap(), Vec::from_iter((0..=10).map(Ok)));
+            });
+        }
+    }
 }
 
 #[test]
