@@ -466,6 +466,7 @@ impl Backlog {
     fn append(&mut self, key: u64, entry: Entry) {
         self.note_skips(key, self.last_serial - 1);
         self.log_mut(key).push(entry);
+        self.note_busy(key);
     }
 
     /// Tells the readers of a log how many events it has left out since its last entry, if any.
@@ -474,6 +475,7 @@ impl Backlog {
         if let skipped @ 1.. = std::mem::take(&mut log.skipped) {
             let notice = Event::notice(Serialized::skipped(Some(skipped)));
             log.push(Entry::new(notice, serial, &self.memory));
+            self.note_busy(key);
         }
     }
 

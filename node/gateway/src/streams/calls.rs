@@ -106,6 +106,11 @@ impl ReaderCalls {
         self.availability == Availability::Unready
     }
 
+    /// Whether it has stopped reading, with a call in its log.
+    pub(super) fn is_unread(&self, backlog: &Backlog) -> bool {
+        self.handled < self.taken.len() && backlog.has_stopped_reading(self.reader)
+    }
+
     /// Whether it has calls that would go to another reader if it said that it has not begun them.
     pub(super) fn may_hand_back(&self) -> bool {
         let is_message = |taken: &Taken| matches!(taken.call, TakenCall::Message(_));
@@ -163,6 +168,7 @@ impl ReaderCalls {
             requests,
             pace,
         } = self.load.get(hub, !self.has_slot(hub));
+        let hangs = hangs || self.is_unread(backlog);
         self.set_availability(if hangs {
             Availability::Unready
         } else {

@@ -41,7 +41,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// The same for a reader that lingers. A proxy restarts within this time.
 const LINGER: Duration = Duration::from_secs(3);
 /// How long a disconnected reader keeps the calls that it has got. A client that stops may close its connection before it says so.
-const CALLS_GRACE: Duration = Duration::from_secs(5);
+pub(super) const CALLS_GRACE: Duration = Duration::from_secs(5);
 /// How many logs without a connected reader a role keeps when a further one begins. Each costs time for every message.
 const UNREAD_LOGS_MAX: usize = 256;
 /// An estimate of the memory of a reader, with its subscriptions and without its events.

@@ -25,9 +25,9 @@ const UNCONFIRMED_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Receipts {
     /// The readers that hold up acknowledgements.
     pub(super) awaited: BTreeSet<u64>,
+    /// Those of them that may have unhandled events, so that an event costs nothing for the others.
+    pub(super) busy: BTreeSet<u64>,
     acks: VecDeque<HeldAck>,
-    /// How much of their senders' windows all multicasts so far have used.
-    window_bytes: usize,
     /// How many large payloads are on their way into an event.
     loading: usize,
     /// The serial of the last event whose payload readers have to fetch.
@@ -39,8 +39,6 @@ pub(super) struct Receipts {
 struct HeldAck {
     /// The serial of the last event that it covers.
     serial: u64,
-    /// [`Receipts::window_bytes`] at that event.
-    window_bytes: usize,
     ack: DeferredAck,
 }
 
@@ -54,22 +52,9 @@ impl Receipts {
     fn forget_acks(&mut self) {
         self.acks.drain(..).for_each(|held| held.ack.forget());
     }
-
-    /// About how much of their senders' windows the unacknowledged multicasts use.
-    pub(super) fn held_bytes(&self) -> usize {
-        let first = self.acks.front();
-        first.map_or(0, |first| {
-            self.window_bytes.wrapping_sub(first.window_bytes)
-        })
-    }
 }
 
 impl Backlog {
-    /// Counts an item of the subscription, whether or not a reader wants it.
-    pub(crate) fn count_taken(&mut self, window_bytes: usize) {
-        self.receipts.window_bytes = self.receipts.window_bytes.wrapping_add(window_bytes);
-    }
-
     /// Sends an acknowledgement as soon as the program has all events so far.
     pub(crate) fn acknowledge(&mut self, mut ack: DeferredAck) {
         // If no reader is awaited, the ack is dropped here, which sends it.
@@ -77,7 +62,6 @@ impl Backlog {
             ack.delay_shutdown();
             self.receipts.acks.push_back(HeldAck {
                 serial: self.last_serial,
-                window_bytes: self.receipts.window_bytes,
                 ack,
             });
         }
@@ -153,12 +137,13 @@ impl Backlog {
 
     /// Whether a reader has to confirm events before further ones are added.
     pub(crate) fn is_behind(&self) -> bool {
-        let mut awaited = self.receipts.awaited.iter();
-        awaited.any(|reader| self.is_loading() || self.holds_up_events(*reader))
+        let mut busy = self.receipts.busy.iter();
+        self.is_loading() && !self.receipts.awaited.is_empty()
+            || busy.any(|reader| self.holds_up_events(*reader))
     }
 
     /// Whether an awaited reader is the cause of that.
-    pub(super) fn holds_up_events(&self, reader: u64) -> bool {
+    fn holds_up_events(&self, reader: u64) -> bool {
         self.has_backlog(reader) || self.first_serial(reader) <= self.receipts.fetched_serial
     }
 
@@ -189,10 +174,16 @@ impl Backlog {
 
     /// Sends the acknowledgements that no reader holds up any more.
     pub(crate) fn settle(&mut self) {
-        let awaited = self.receipts.awaited.iter();
-        let first = awaited.map(|reader| self.first_serial(*reader)).min();
+        let mut busy = std::mem::take(&mut self.receipts.busy);
+        let mut first = u64::MAX;
+        busy.retain(|reader| {
+            let serial = self.first_serial(*reader);
+            first = first.min(serial);
+            serial < u64::MAX
+        });
+        self.receipts.busy = busy;
         let acks = &mut self.receipts.acks;
-        let settled = acks.partition_point(|held| held.serial < first.unwrap_or(u64::MAX));
+        let settled = acks.partition_point(|held| held.serial < first);
         // Dropping an ack sends it.
         acks.drain(..settled);
         if !self.receipts.fetches.is_empty() && !self.is_behind() {
@@ -208,8 +199,17 @@ impl Backlog {
             && !self.is_left_behind(number);
         if is_awaited {
             self.receipts.awaited.insert(number);
+            self.receipts.busy.insert(number);
         } else {
             self.receipts.awaited.remove(&number);
+            self.receipts.busy.remove(&number);
+        }
+    }
+
+    /// Records that a log has got an event. The log of an awaited reader has that reader's number.
+    pub(super) fn note_busy(&mut self, key: u64) {
+        if self.receipts.awaited.contains(&key) {
+            self.receipts.busy.insert(key);
         }
     }
 

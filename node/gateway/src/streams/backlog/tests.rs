@@ -404,11 +404,9 @@ fn a_stuck_reader_is_left_behind_only_beside_one_that_waits_and_continues_when_i
     let after = |seconds| began + Duration::from_secs(seconds);
     for seconds in [0, 20] {
         assert_eq!(backlog.review_stalls(after(seconds)), Stall::None);
-        assert!(!backlog.may_leave_behind());
     }
     backlog.confirm(id(other, 1));
-    assert!(backlog.may_leave_behind());
-    backlog.leave_stuck_behind();
+    assert_eq!(backlog.review_stalls(after(20)), Stall::Overdue);
     backlog.send(2..5);
     assert!(!backlog.is_behind());
     assert_eq!([stuck, other].map(|own| backlog.got(own)), ["-3", "2 3 4"]);
@@ -419,8 +417,32 @@ fn a_stuck_reader_is_left_behind_only_beside_one_that_waits_and_continues_when_i
     backlog.confirm(id(other, 5));
     for seconds in [21, 30] {
         assert_eq!(backlog.review_stalls(after(seconds)), Stall::Recent);
-        assert!(backlog.is_behind() && !backlog.may_leave_behind());
+        assert!(backlog.is_behind());
     }
+    assert_eq!(backlog.review_stalls(after(31)), Stall::Overdue);
+    assert!(!backlog.is_behind());
+
+    backlog.leave(after(32), other.reader);
+    backlog.remove(other.reader, false);
+    backlog.review_stalls(after(32));
+    assert!(backlog.is_behind(), "nothing is skipped for nobody's sake");
+}
+
+#[test]
+fn a_disconnected_reader_holds_up_another_only_for_a_few_seconds() {
+    let mut backlog = confirming();
+    backlog.readership.is_named = false;
+    let [killed, other] = [1, 2].map(|number| backlog.add(number));
+    let began = Instant::now();
+    backlog.leave(began, killed.reader);
+    backlog.send_large(1..2);
+    assert_eq!(backlog.got(other), "1");
+    backlog.confirm(id(other, 1));
+    for (seconds, stall) in [(4, Stall::Recent), (5, Stall::Overdue)] {
+        let now = began + Duration::from_secs(seconds);
+        assert_eq!(backlog.review_stalls(now), stall);
+    }
+    assert!(!backlog.is_behind());
 }
 
 #[test]

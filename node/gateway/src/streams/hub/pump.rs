@@ -26,10 +26,6 @@ const ITEMS_PER_PASS: usize = 128;
 const PASSES_BEHIND_MAX: u32 = 512;
 /// How long a large payload that is still arriving holds up the later messages. Its sender may be slow, or wait for another holder.
 const OVERTAKEN_AFTER: Duration = Duration::from_secs(2);
-/// What a multicast uses of its sender's window besides its payload, if it travels alone.
-const MESSAGE_WINDOW_BYTES: usize = 192;
-/// A large payload counts as a sixteenth of the default window, because that many hold a sender back.
-const LARGE_WINDOW_BYTES: usize = 256 << 10;
 
 /// One program during a pass.
 struct Pump<'a> {
@@ -219,8 +215,7 @@ impl Pump<'_> {
             }
             program.has_waiting = true;
             let is_behind = program.backlog.is_behind() && program.catching_up == 0;
-            let is_held_up =
-                program.obstacles > 0 || (is_behind && !program.backlog.may_leave_behind());
+            let is_held_up = program.obstacles > 0 || is_behind;
             let Some(inbox) = program.multicasts.as_mut().filter(|_| !is_held_up) else {
                 return false;
             };
@@ -228,11 +223,6 @@ impl Pump<'_> {
                 program.has_waiting = false;
                 return false;
             };
-            // Only this item shows that a stuck reader has made the others wait.
-            if is_behind {
-                program.backlog.leave_stuck_behind();
-            }
-            program.backlog.count_taken(window_bytes(&item));
             // The ack covers all events so far, so it is queued only after this item's event.
             let ack = inbox.take_ack();
             self.on_item(item);
@@ -350,14 +340,5 @@ impl Pump<'_> {
             }
             drop(permit);
         });
-    }
-}
-
-/// About how much of its sender's window an item uses until it is acknowledged.
-fn window_bytes(item: &InboxItem) -> usize {
-    match item {
-        InboxItem::Message(message) => message.payload().len() + MESSAGE_WINDOW_BYTES,
-        InboxItem::Large(_) => LARGE_WINDOW_BYTES,
-        _ => 0,
     }
 }

@@ -40,7 +40,8 @@ impl Hub {
             }
             is_pump_due |= program.review_stalls(now);
             // A reader ceases to count as hanging after a while.
-            is_pump_due |= program.calls.values().any(|calls| calls.hangs());
+            let mut calls = program.calls.values();
+            is_pump_due |= calls.any(|own| own.hangs() || own.is_unread(&program.backlog));
             is_at_rest &= program.backlog.rest();
         }
         state.is_at_rest = is_at_rest;
