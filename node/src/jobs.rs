@@ -21,7 +21,6 @@
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | jobs whose clients do not wait, and whose workers hold their lifecycle |
 //! | `leases.rs` | a node's kept attempts, and their outcomes until those are stored |
-//! | `fencing.rs` | refusing kept attempts that are cancelled, or come from a deposed leader |
 //! | `announcing.rs` | showing a backlog while the queue has no dispatcher |
 //! | `keyed.rs`, `keyed/` | jobs to which many clients send parts |
 //! | `packet.rs` | the messages between client and worker |
@@ -36,7 +35,6 @@ mod capacity;
 mod crew;
 mod detached;
 mod dispatching;
-mod fencing;
 mod info;
 mod job;
 mod keyed;
@@ -54,21 +52,20 @@ use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PRE
 use crate::Channel;
 use crate::node::layer::Core;
 
-pub(crate) use attempt::{Attempt, Holder, KeptWorker};
-pub(crate) use backlog::{Backlog, BacklogKey, Backlogs, GrantedSlot, Slot};
+pub(crate) use backlog::Backlogs;
+pub(crate) use crew::{cancel_attempt, invite_workers};
 pub(crate) use info::jobs_in_memory;
 pub use info::{KeptQueueInfo, QueueInfo, WorkerInfo};
 pub use job::Job;
 pub(crate) use job::failure_text;
 pub use keyed::{KeyedJob, Part, Parts};
 pub(crate) use leases::{INTERRUPTED, Lease};
-pub(crate) use packet::KeptAttempt;
 pub use packet::KeptJob;
 pub use result::{JobError, JobResult};
 pub use submit::{Queue, Submit};
 pub use ticket::{Ticket, TicketState};
 pub use timing::label_jobs_by_queue;
-pub(crate) use worker::Gate;
+pub(crate) use worker::{Gate, Invitation, KeptAttempt, PullContext, Puller};
 pub use worker::{StartWorker, Worker};
 
 impl Core {

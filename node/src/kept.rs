@@ -1,7 +1,7 @@
 //! Kept messages: on disk until a consumer has dealt with them.
 //!
 //! An elector with a store is also a keeper ([`rolecast_kept`]), and holds the role `rolecast:keeper:any`, under which its node is addressed.
-//! A keeper receives queries as requests, and the messages of other keepers as messages. The leader hands messages out as a client of [queues](crate::Queue).
+//! A keeper receives queries as requests, and the messages of other keepers as messages. The workers of [queues](crate::Queue) pull their messages from the leader.
 //! This layer sends and receives with the public API, and takes everything else from [`Core`].
 //!
 //! | file | contents |
@@ -12,7 +12,8 @@
 //! | `ticket.rs` | the API that waits for what becomes of them |
 //! | `consumer.rs` | the API of consumers and their workers |
 //! | `admission.rs` | a worker's check-ins with the leader |
-//! | `reporting.rs` | the task that renews this node's attempts, and hands in their outcomes |
+//! | `pulling.rs` | the task that pulls a worker's jobs, and hands in their outcomes |
+//! | `reporting.rs` | the task that claims and renews this node's attempts |
 //! | `handle.rs` | the API that reads, purges, revives and limits a role's messages |
 //! | `schedules.rs`, `schedule_info.rs` | the API of schedules, and what it tells of one |
 //! | `info.rs`, `keeper_info.rs` | the state of roles and consumers, and of the keepers |
@@ -29,14 +30,13 @@
 //! | `pulse.rs` | whether that thread has stalled |
 //! | `meter.rs` | how long it waits for its disk |
 //! | `directory.rs` | its files |
-//! | `delivering.rs` | the leader's task for one consumer |
+//! | `serving.rs` | how the leader finds a consumer's workers, and invites them |
 
 mod admission;
 mod backup;
 mod batching;
 mod client;
 mod consumer;
-mod delivering;
 mod directory;
 mod error;
 mod finding;
@@ -47,6 +47,7 @@ mod keeping;
 mod meter;
 mod notices;
 mod options;
+mod pulling;
 mod pulse;
 mod queues;
 mod read_ahead;
@@ -56,6 +57,7 @@ mod resize;
 mod schedule_info;
 mod schedules;
 mod sending;
+mod serving;
 mod thread;
 mod ticket;
 
@@ -99,6 +101,15 @@ pub(crate) struct Keepers {
     /// The state of this node's keeper, if it is one.
     own: Mutex<Option<KeeperStatus>>,
     pulse: Mutex<pulse::Pulse>,
+}
+
+impl Keepers {
+    /// The leader of a store, which need not be the one that this node sends to.
+    fn leader_of(&self, store: u64) -> Arc<finding::KnownLeader> {
+        let mut known = self.leaders_by_store.lock();
+        let create = || Arc::new(finding::KnownLeader::of_store(store));
+        Arc::clone(known.entry(store).or_insert_with(create))
+    }
 }
 
 impl Core {

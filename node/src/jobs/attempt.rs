@@ -1,6 +1,6 @@
 //! One attempt at one worker: the request that carries it, and the [`Outcome`] that its reply stands for.
 //!
-//! Plain, detached and kept jobs all travel this way.
+//! Plain and detached jobs travel this way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,17 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Refusal;
-use rolecast_queue::{AttemptId, Fence, Outcome, Restriction};
-use tokio::time::{Instant, sleep};
+use rolecast_queue::{Outcome, Restriction};
+use tokio::time::Instant;
 
 use super::backlog::{Backlog, Slot};
 use super::capacity::PacketPermit;
-use super::packet::{Address, JobHeader, KeptAttempt, Retries, WorkerRequest, outcome_in, pack};
+use super::packet::{Address, JobHeader, Retries, WorkerRequest, outcome_in, pack};
 use super::timing::Wait;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::encode;
 use crate::{Channel, Headers, HolderChange};
 
 /// A granted worker that does not appear in this node's view within this time has gone.
@@ -27,58 +26,44 @@ const SEEN_WITHIN: Duration = Duration::from_millis(500);
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 /// The copy of a longer payload counts against the node's memory while its attempt runs.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
-/// The timeout of a leader's short requests to a worker.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
-/// The pause before a leader announces itself again to a worker that has not answered.
-const ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(200);
 /// The failure reason of a job that the program dropped.
 pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
 
 /// One attempt of a job, with the slot that it has.
-pub(crate) struct Attempt<'a> {
-    pub(crate) core: &'a Core,
-    pub(crate) backlog: &'a Arc<Backlog>,
-    pub(crate) slot: Slot,
+pub(super) struct Attempt<'a> {
+    pub(super) core: &'a Core,
+    pub(super) backlog: &'a Arc<Backlog>,
+    pub(super) slot: Slot,
     /// Its number, from 1.
-    pub(crate) number: u32,
-    pub(crate) priority: u8,
-    pub(crate) restriction: &'a Restriction,
-    pub(crate) holder: Holder,
-    pub(crate) payload: &'a [u8],
+    pub(super) number: u32,
+    pub(super) priority: u8,
+    pub(super) restriction: &'a Restriction,
+    pub(super) holder: Holder,
+    pub(super) payload: &'a [u8],
     /// The program's headers, which travel as those of the request.
-    pub(crate) headers: &'a Headers,
+    pub(super) headers: &'a Headers,
     /// When a worker that has not begun it gives it back.
-    pub(crate) begin_by: Option<Instant>,
+    pub(super) begin_by: Option<Instant>,
     /// When it is cancelled, and counts as interrupted.
-    pub(crate) end_by: Option<Instant>,
+    pub(super) end_by: Option<Instant>,
     /// How long the job has been due, if this is its first attempt.
-    pub(crate) waited: Option<Duration>,
+    pub(super) waited: Option<Duration>,
 }
 
 /// Who holds a job's lifecycle while the attempt runs.
-pub(crate) enum Holder {
+pub(super) enum Holder {
     /// This client, which waits for the result.
     Client,
     /// None: the attempt counts as done when the worker has taken it, and is the last one.
     Nobody,
     /// As `Nobody`, and the worker is responsible for further attempts.
     Worker(Box<Retries>),
-    /// The keepers, whose leader is this node.
-    Keepers {
-        attempt: Box<KeptAttempt>,
-        /// Whether the slot may go to the next message without a grant.
-        may_reuse_slot: bool,
-    },
 }
 
 impl Attempt<'_> {
     /// Sends the job to the worker, and waits for the outcome. Dropped before it resolved, the request is cancelled.
-    pub(crate) async fn run(&self) -> Outcome {
-        let may_reuse_slot = match self.holder {
-            Holder::Client => true,
-            Holder::Keepers { may_reuse_slot, .. } => may_reuse_slot,
-            Holder::Nobody | Holder::Worker(_) => false,
-        };
+    pub(super) async fn run(&self) -> Outcome {
+        let is_awaited = matches!(self.holder, Holder::Client);
         let _packet = if self.payload.len() > UNCOUNTED_BYTES_MAX {
             Some(Box::pin(self.reserve_packet()).await)
         } else {
@@ -93,17 +78,16 @@ impl Attempt<'_> {
             },
             attempt: self.number,
             priority: self.priority,
-            is_awaited: matches!(self.holder, Holder::Client | Holder::Keepers { .. }),
+            is_awaited,
             is_granted: self.slot.is_granted,
-            reserves_slot: may_reuse_slot
-                && (!self.slot.is_granted || self.slot.may_be_used_again()),
+            reserves_slot: is_awaited && (!self.slot.is_granted || self.slot.may_be_used_again()),
         };
         let mut wait = Wait {
             timing: &self.backlog.waits,
-            is_kept: matches!(self.holder, Holder::Keepers { .. }),
             time: self.waited,
         };
-        let outcome = self.conclude(self.request(&self.pack(header)).await);
+        let reply = self.request(&self.pack(header)).await;
+        let outcome = reply.map_or_else(|error| outcome_of(&error), outcome_in);
         wait.time.take_if(|_| matches!(outcome, Outcome::Returned));
         match outcome {
             Outcome::Done(_) if header.reserves_slot => self.backlog.reuse(self.slot),
@@ -115,14 +99,13 @@ impl Attempt<'_> {
         outcome
     }
 
-    /// Waits for the memory for a copy of the payload, but not beyond the job's deadline. A keeper's windows bound its attempts already.
+    /// Waits for the memory for a copy of the payload, but not beyond the job's deadline.
     async fn reserve_packet(&self) -> PacketPermit<'_> {
         let capacity = &self.backlog.capacity;
         let room = capacity.room_to_send(self.payload.len());
-        match (&self.holder, self.begin_by.or(self.end_by)) {
-            (Holder::Keepers { .. }, _) => {}
-            (_, Some(deadline)) => drop(self.core.timeout_at(deadline, room).await),
-            (_, None) => room.await,
+        match self.begin_by.or(self.end_by) {
+            Some(deadline) => drop(self.core.timeout_at(deadline, room).await),
+            None => room.await,
         }
         capacity.count_packet(self.payload.len())
     }
@@ -132,22 +115,10 @@ impl Attempt<'_> {
         left.as_millis().try_into().ok()
     }
 
-    fn conclude(&self, reply: Result<Bytes, SendError>) -> Outcome {
-        let is_kept = matches!(self.holder, Holder::Keepers { .. });
-        match reply {
-            Ok(reply) => outcome_in(reply),
-            // A worker drops the request of a kept attempt only if it reports the attempt by
-            // itself, or is closing. Neither means that the job has failed.
-            Err(error) if is_kept && (is_dropped(&error) || error.is_timeout()) => Outcome::Lost,
-            Err(error) => outcome_of(&error),
-        }
-    }
-
     fn pack(&self, header: JobHeader) -> Bytes {
         let request = match &self.holder {
             Holder::Client | Holder::Nobody => WorkerRequest::Job(header),
             Holder::Worker(retries) => WorkerRequest::Detached(header, retries.clone()),
-            Holder::Keepers { attempt, .. } => WorkerRequest::Kept(header, attempt.clone()),
         };
         pack(&request, self.payload)
     }
@@ -166,39 +137,6 @@ impl Attempt<'_> {
             }
             Box::pin(wait_for_worker(workers, node)).await;
         }
-    }
-}
-
-/// A worker's node, to which the keepers' leader sends the requests that carry no job.
-#[derive(Clone)]
-pub(crate) struct KeptWorker {
-    pub(crate) workers: Channel,
-    pub(crate) node: NodeId,
-    pub(crate) fence: Fence,
-}
-
-impl KeptWorker {
-    /// Gives the worker this leader's fence, and repeats that until the worker has it.
-    pub(crate) async fn announce_leader(self) {
-        let request = WorkerRequest::Leader(self.fence);
-        // A worker that knows a later leader drops the request.
-        while self
-            .ask(&request)
-            .await
-            .is_err_and(|error| !is_dropped(&error))
-        {
-            sleep(ANNOUNCEMENT_PAUSE).await;
-        }
-    }
-
-    /// Tells the worker to stop an attempt. A worker that cannot be reached learns that from its next renewal.
-    pub(crate) async fn cancel(&self, attempt: AttemptId) {
-        drop(self.ask(&WorkerRequest::Cancel(self.fence, attempt)).await);
-    }
-
-    async fn ask(&self, request: &WorkerRequest) -> Result<Bytes, SendError> {
-        let request = self.workers.request(encode(request)).to(self.node);
-        Ok(request.timeout(ANSWERED_WITHIN).await?.payload)
     }
 }
 

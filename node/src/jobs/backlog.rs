@@ -18,7 +18,7 @@ use rolecast_queue::{
     Decision, Demand, FailedWorkers, Grants, HEADS_MAX, JobInfo, JobKey, LISTED_ERROR_BYTES_MAX,
     LISTED_RETRIES_MAX, Lifecycle, Outcome, QueueHead, Restriction, WorkerId, truncate,
 };
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
@@ -47,7 +47,7 @@ const RENEWED_AHEAD: Duration = Duration::from_millis(8);
 pub(crate) struct BacklogKey {
     priority: Reverse<u8>,
     submitted: Instant,
-    /// Orders the jobs of one age: kept jobs by their positions, and a plain job that has come back before new ones.
+    /// Orders the jobs of one age: one that has come back goes before new ones.
     rank: u64,
     /// Tells the remaining ties apart. It may wrap around, and is short because a million keys may wait.
     number: u32,
@@ -159,40 +159,8 @@ pub(crate) struct Backlog {
 /// A job in the backlog.
 #[derive(Debug)]
 struct Waiter {
-    slot_sender: SlotSender,
+    slot_sender: oneshot::Sender<Box<Slot>>,
     enqueued: Instant,
-}
-
-/// Where the slot of a waiting job goes.
-#[derive(Debug)]
-enum SlotSender {
-    Job(oneshot::Sender<Box<Slot>>),
-    /// To the task of a consumer, for its message at this position.
-    Kept(mpsc::UnboundedSender<GrantedSlot>, u64),
-}
-
-/// The slot for a kept message that has left the backlog.
-pub(crate) struct GrantedSlot {
-    pub(crate) position: u64,
-    pub(crate) key: BacklogKey,
-    pub(crate) slot: Slot,
-}
-
-impl SlotSender {
-    /// Returns false if the job has stopped waiting.
-    fn send(self, key: BacklogKey, slot: Slot) -> bool {
-        match self {
-            SlotSender::Job(sender) => sender.send(Box::new(slot)).is_ok(),
-            SlotSender::Kept(sender, position) => {
-                let granted = GrantedSlot {
-                    position,
-                    key,
-                    slot,
-                };
-                sender.send(granted).is_ok()
-            }
-        }
-    }
 }
 
 /// A job at the front of its subqueue.
@@ -250,29 +218,10 @@ impl Backlog {
         let (slot_sender, slot_receiver) = oneshot::channel();
         QueuedJob {
             backlog: Arc::clone(self),
-            key: self.insert(
-                priority,
-                (submitted, rank),
-                restriction,
-                SlotSender::Job(slot_sender),
-            ),
+            key: self.insert(priority, (submitted, rank), restriction, slot_sender),
             restriction: restriction.cloned().map(Box::new),
             slot_receiver,
         }
-    }
-
-    /// Queues a kept message, until its slot goes to `slots` or it is [removed](Self::remove).
-    pub(crate) fn enqueue_kept(
-        self: &Arc<Self>,
-        position: u64,
-        priority: u8,
-        submitted: Instant,
-        restriction: &Restriction,
-        slots: &mpsc::UnboundedSender<GrantedSlot>,
-    ) -> BacklogKey {
-        let restriction = Some(restriction).filter(|own| **own != Restriction::default());
-        let slot_sender = SlotSender::Kept(slots.clone(), position);
-        self.insert(priority, (submitted, position), restriction, slot_sender)
     }
 
     /// Takes a job out, unless it has got a slot.
@@ -293,7 +242,7 @@ impl Backlog {
         priority: u8,
         (submitted, rank): (Instant, u64),
         restriction: Option<&Restriction>,
-        slot_sender: SlotSender,
+        slot_sender: oneshot::Sender<Box<Slot>>,
     ) -> BacklogKey {
         let mut state = self.state.lock();
         state.jobs += 1;
@@ -309,7 +258,7 @@ impl Backlog {
         {
             drop(state);
             // The caller has the receiver, so this cannot fail.
-            slot_sender.send(key, slot);
+            let _ = slot_sender.send(Box::new(slot));
             return key;
         }
         let waiter = Waiter {
@@ -516,11 +465,11 @@ impl Backlog {
     fn grant(&self, slot: Slot) -> bool {
         loop {
             let next = self.state.lock().take_next(slot);
-            let Some((key, waiter)) = next else {
+            let Some((_, waiter)) = next else {
                 return false;
             };
             // If that job has stopped waiting, the next one gets the slot.
-            if waiter.slot_sender.send(key, slot) {
+            if waiter.slot_sender.send(Box::new(slot)).is_ok() {
                 return true;
             }
         }

@@ -1,6 +1,6 @@
 //! The workers of one queue in one node.
 //!
-//! They share the queue's role, the campaign for its dispatcher, the table of keyed jobs, and the fence of the keepers' leader.
+//! They share the queue's role, the campaign for its dispatcher, the table of keyed jobs, and the invitation of the keepers' leader.
 //! One task reads the role's inbox, and hands each job to the worker for which it was granted.
 
 use std::collections::BTreeMap;
@@ -9,22 +9,23 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, Right, RoleName};
 use rolecast_protocol::InboxId;
-use rolecast_queue::{ConsumerId, JobInfo, WorkerId};
+use rolecast_queue::{AttemptId, ConsumerId, JobInfo, WorkerId};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::dispatching::dispatch;
-use super::fencing::Fencing;
 use super::job::Content;
 use super::keyed::KeyedJobs;
-use super::packet::{JobReply, KeptAttempt, WorkerRequest, send_reply, unpack};
-use super::worker::{Client, ReadyJob, WorkerState};
+use super::packet::{JobReply, WorkerRequest, send_reply, unpack};
+use super::worker::{Client, Invitation, ReadyJob, WorkerState};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::encode;
 use crate::runtime::mutex::Mutex;
-use crate::{Inbox, InboxItem, Message, Responder};
+use crate::{Channel, Inbox, InboxItem, Message, Responder};
 
+/// The timeout of a leader's requests to a node's workers.
+const TOLD_WITHIN: Duration = Duration::from_secs(3);
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 64;
 /// The most running jobs that a node lists.
@@ -38,7 +39,7 @@ pub(super) struct Crew {
     core: Core,
     queue: RoleName,
     pub(super) keyed: KeyedJobs,
-    fencing: Fencing,
+    pub(super) invitation: Mutex<Option<Invitation>>,
     workers: Mutex<BTreeMap<u16, Arc<WorkerState>>>,
     /// The first worker to get its turn here registers the role.
     starting: Semaphore,
@@ -62,7 +63,7 @@ impl Crews {
                 core: core.clone(),
                 queue: queue.clone(),
                 keyed: KeyedJobs::new(core.limits()),
-                fencing: Fencing::default(),
+                invitation: Mutex::default(),
                 workers: Mutex::default(),
                 starting: Semaphore::new(1),
                 inbox: OnceLock::new(),
@@ -176,10 +177,10 @@ impl Crew {
 
     /// `None` if a node may not make a request. A guest speaks in no other node's name.
     fn authorize(&self, from: NodeId, request: &mut WorkerRequest) -> Option<()> {
-        use WorkerRequest::{Adopt, Cancel, Detached, Kept, Leader};
+        use WorkerRequest::{Adopt, Cancel, Detached, Invite};
         let is_guest = || self.core.rights_of(from).is_guest();
         match request {
-            Kept(..) | Leader(_) | Cancel(..) if is_guest() => return None,
+            Invite { .. } | Cancel(_) if is_guest() => return None,
             Adopt { .. } if !self.may_hand_off(from) => {
                 self.core
                     .log_refusal(from, Right::Hold, self.queue.as_str());
@@ -229,69 +230,57 @@ impl Crew {
     }
 }
 
-impl WorkerState {
-    /// Takes a kept attempt of so many bytes; returns the responder if it must not begin.
-    fn begin_kept(
-        self: &Arc<Self>,
-        attempt: &KeptAttempt,
-        bytes: usize,
-        responder: Responder,
-    ) -> Result<Client, Responder> {
-        let fencing = &self.crew.fencing;
-        if !fencing.accept_leader(attempt.fence) || fencing.is_cancelled(attempt.terms.attempt) {
-            return Err(responder);
-        }
-        let consumer = ConsumerId {
-            role: attempt.job.role.clone(),
-            name: attempt.consumer.clone(),
-        };
-        let leases = self.core.leases();
-        let lease = leases.begin(self, consumer, attempt.terms, bytes, responder)?;
-        Ok(Client::Leased(lease))
-    }
+/// Tells the workers at a node to pull from this node's keeper.
+pub(crate) async fn invite_workers(
+    workers: Channel,
+    node: NodeId,
+    store: u64,
+    consumer: ConsumerId,
+) {
+    tell(&workers, node, &WorkerRequest::Invite { store, consumer }).await;
+}
 
+/// Tells the workers at a node to stop a kept attempt.
+pub(crate) async fn cancel_attempt(workers: Channel, node: NodeId, attempt: AttemptId) {
+    tell(&workers, node, &WorkerRequest::Cancel(attempt)).await;
+}
+
+async fn tell(workers: &Channel, node: NodeId, request: &WorkerRequest) {
+    let request = workers.request(encode(request)).to(node);
+    drop(request.timeout(TOLD_WITHIN).await);
+}
+
+impl WorkerState {
     fn handle(
         self: &Arc<Self>,
         from: NodeId,
         request: WorkerRequest,
-        mut content: Content,
+        content: Content,
         responder: Responder,
         now: Instant,
     ) {
-        let admit = |header, content, from, client| {
-            let job = ReadyJob {
-                header,
-                content,
-                from,
-                client,
-            };
-            self.admit(job, now);
-        };
         match request {
             WorkerRequest::Job(header) => {
-                admit(header, content, from, Client::Single(responder, None));
+                let job = ReadyJob {
+                    header,
+                    content,
+                    from,
+                    client: Client::Single(responder, None),
+                };
+                self.admit(job, now);
             }
-            WorkerRequest::Kept(header, attempt) => {
-                let client = self.begin_kept(&attempt, content.payload.len(), responder);
-                content.kept = Some(Box::new(attempt.job));
-                match client {
-                    Ok(client) => admit(header, content, attempt.origin, client),
-                    Err(responder) => {
-                        // The dispatcher counts a grant as in flight
-                        // until its job arrives, even if refused.
-                        self.inner.lock().on_arrived(header, &content);
-                        self.changed.notify_one();
-                        send_reply(responder, &JobReply::Busy);
-                    }
-                }
-            }
-            WorkerRequest::Leader(fence) if self.crew.fencing.accept_leader(fence) => {
+            WorkerRequest::Invite { store, consumer } => {
+                *self.crew.invitation.lock() = Some(Invitation {
+                    serial: self.core.unique_number().saturating_add(1),
+                    leader: from,
+                    store,
+                    consumer: Arc::new(consumer),
+                });
+                self.crew.all().iter().for_each(WorkerState::on_invited);
                 send_reply(responder, &JobReply::Done);
             }
-            WorkerRequest::Cancel(fence, id) if self.crew.fencing.accept_leader(fence) => {
-                if !self.core.leases().cancel(&self.queue, id) {
-                    self.crew.fencing.cancel_early(id);
-                }
+            WorkerRequest::Cancel(id) => {
+                self.core.leases().cancel(&self.queue, id);
                 send_reply(responder, &JobReply::Done);
             }
             WorkerRequest::Detached(header, retries) => {
@@ -316,8 +305,6 @@ impl WorkerState {
             }
             WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
             WorkerRequest::List => drop(responder.send_reply(encode(&self.crew.running_jobs()))),
-            // These come from a former leader.
-            WorkerRequest::Leader(_) | WorkerRequest::Cancel(..) => {}
         }
     }
 }

@@ -62,8 +62,6 @@ pub struct QueueInfo {
 pub struct KeptQueueInfo {
     /// How many jobs wait for a worker, or for an earlier job of their group.
     pub waiting: u64,
-    /// How many of those the leader has fetched ahead. [`QueueInfo::waiting`] counts them too.
-    pub offered: u64,
     /// How many jobs have a delay that is not over.
     pub scheduled: u64,
     /// How many jobs have failed, and pause before their next attempt.
@@ -85,9 +83,7 @@ impl QueueInfo {
     #[must_use]
     pub fn all_waiting(&self) -> u64 {
         let kept = self.kept.unwrap_or_default();
-        self.waiting
-            .saturating_sub(kept.offered)
-            .saturating_add(kept.waiting)
+        self.waiting.saturating_add(kept.waiting)
     }
 
     /// How many jobs pause before their next attempt, in memory and on disk together.

@@ -174,7 +174,8 @@ impl Job {
     }
 
     /// Ends the job with a result; resolves when that is in flight.
-    /// While the keepers are away, the result of a kept job waits until they have stored it; at a worker that has stopped, for ten seconds ([`ReplyError::NotStored`]).
+    /// For a kept job it resolves when the keepers have stored the result, unless the worker holds further jobs to go on with.
+    /// At a worker that has stopped, it waits for the keepers for ten seconds ([`ReplyError::NotStored`]).
     /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// # Errors
@@ -338,7 +339,11 @@ impl Job {
     /// A job that is given back has not run, and is not recorded.
     fn record_run(&self) {
         let is_kept = self.content.kept.is_some();
-        self.worker.runs.record(is_kept, self.taken_at.elapsed());
+        let now = Instant::now();
+        self.worker.runs.record(is_kept, now - self.taken_at);
+        if is_kept {
+            self.worker.on_kept_run(self.taken_at, now);
+        }
     }
 
     /// The outcome of the job if its time limit has passed.
@@ -566,7 +571,7 @@ impl WorkerState {
         match reply_to {
             // Its client may have gone.
             ReplyTo::Client(responder) => drop(responder.send_reply(reply_of(&outcome))),
-            ReplyTo::Leased(lease) => lease.deliver_now(outcome),
+            ReplyTo::Leased(lease) => lease.end(outcome),
             ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
             ReplyTo::Detached(job) => job.end_attempt(self, outcome),
             ReplyTo::Untracked => {}

@@ -1,9 +1,9 @@
 //! The kept attempts that this node's workers hold by a lease, and their outcomes until those are stored.
 //!
-//! An outcome first goes out as the reply to its job, which frees the slot at once. The node then asks whichever keeper leads whether it is stored, and hands it in again if not.
+//! An outcome frees its slot at once, and is reported to whichever keeper leads until it is stored.
 //! This file decides what is reported and what a verdict means; the layer above talks to the keepers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_queue::{
-    AttemptId, ConsumerId, DEFAULT_CONSUMER, HELD_BYTES_MAX, KEPT_BYTES_MAX, LeaseTerms, News,
+    AttemptId, ConsumerId, DEFAULT_CONSUMER, GRACE_PERIOD, KEPT_BYTES_MAX, LeaseTerms, News,
     Outcome, Verdict,
 };
 use tokio::sync::Notify;
 
-use super::packet::reply_of;
-use super::worker::WorkerState;
-use crate::Responder;
+use super::worker::{KeptAttempt, Puller, WorkerState};
 use crate::error::ReplyError;
 use crate::node::layer::ShutdownGuard;
 use crate::runtime::clock::deadline_in;
@@ -30,6 +28,8 @@ const DRAINS_WITHIN: Duration = Duration::from_secs(10);
 const OCCUPIES_AFTER: Duration = Duration::from_secs(1);
 /// How long a node that stops waits for the leader to learn that a program outlives it.
 const DETACHES_WITHIN: Duration = Duration::from_secs(1);
+/// How many cancellations are remembered for attempts that have not arrived.
+const EARLY_CANCELS_MAX: usize = 1_024;
 const UNKNOWN: &str = "its worker has lost the lease, so its outcome is unknown";
 pub(crate) const INTERRUPTED: &str = "it was interrupted, so its outcome is unknown";
 
@@ -41,38 +41,37 @@ pub(crate) struct Leases {
     table: Mutex<Table>,
     /// Signalled for a claim, and for the first lease of an idle node.
     pub(crate) claimed: Notify,
-    /// Signalled for the first outcome that waits.
-    pub(crate) ended: Notify,
-    /// Signalled for an outcome that should be reported at once.
-    pub(crate) awaited: Notify,
+    /// Signalled for a worker that needs a task.
+    pub(crate) invited: Notify,
 }
 
 #[derive(Default)]
 struct Table {
     running: BTreeMap<Key, Arc<Lease>>,
     ended: BTreeMap<Key, Arc<Lease>>,
+    early_cancels: VecDeque<(RoleName, AttemptId)>,
+    pullers: Vec<Puller>,
     /// Set while there is any lease.
     guard: Option<ShutdownGuard>,
     is_closed: bool,
 }
 
 pub(crate) struct Lease {
-    pub(crate) consumer: ConsumerId,
+    pub(crate) consumer: Arc<ConsumerId>,
     pub(crate) terms: LeaseTerms,
     worker: Arc<WorkerState>,
     /// See [`Worker::set_margin`](super::Worker::set_margin).
     margin: Option<Duration>,
+    is_ahead: bool,
+    /// How long the job had been due when it was handed out, if this is its first attempt.
+    waited: Option<Duration>,
     /// No other lock is taken while this one is held.
     state: Mutex<State>,
     changed: Notify,
 }
 
 struct State {
-    /// The request that has brought the job, until it is answered.
-    responder: Option<Responder>,
     is_claiming: bool,
-    /// Whether the keepers or a program may know that this node has it, so that no other worker may get the same attempt.
-    is_known: bool,
     /// Whether the leader has said that the attempt is not this node's any more.
     is_disowned: bool,
     /// Whether the leader has confirmed that the program outlives this node.
@@ -89,48 +88,39 @@ struct State {
 struct Ending {
     outcome: Outcome,
     at: Time,
-    /// Whether the leader is likely to have it.
-    is_replied: bool,
     occupies_slot: bool,
     answer: Option<Result<(), ReplyError>>,
 }
 
 impl Leases {
-    /// Takes an attempt of so many bytes; returns the responder if it must not begin.
+    /// Takes an attempt, whose lease counts from `granted_at`. One that must not begin is stopped from the start.
     pub(super) fn begin(
         &self,
         worker: &Arc<WorkerState>,
-        consumer: ConsumerId,
-        terms: LeaseTerms,
-        bytes: usize,
-        responder: Responder,
-    ) -> Result<Arc<Lease>, Responder> {
-        let key = (terms.attempt, terms.secret);
+        consumer: Arc<ConsumerId>,
+        attempt: &KeptAttempt,
+        granted_at: Time,
+    ) -> Arc<Lease> {
+        let terms = attempt.terms;
         let margin = worker.inner.lock().margin;
         let mut table = self.table.lock();
         // This node may be about to hand in the result of an earlier attempt.
         let is_done = terms.attempt.number > 1
             && at_position(&table.ended, terms.attempt.position)
                 .any(|own| own.consumer == consumer && own.state.lock().has_result());
-        if is_done || table.is_closed || table.running.contains_key(&key) {
-            return Err(responder);
-        }
-        let now = worker.core.clock().now_with_sleep();
+        let is_cancelled = (table.early_cancels.iter())
+            .position(|(queue, id)| *id == terms.attempt && *queue == worker.queue)
+            .and_then(|index| table.early_cancels.remove(index))
+            .is_some();
         let state = State {
-            responder: Some(responder),
             is_claiming: terms.needs_claim(),
-            is_known: false,
             is_disowned: false,
             outlives_node: false,
             time_limit: None,
-            // The first renewal lets the leader drop its copy of a large message.
-            renew_at: if bytes > HELD_BYTES_MAX {
-                now
-            } else {
-                now + terms.renewed_every()
-            },
-            valid_until: now + terms.valid_for(),
-            ends_at: None,
+            renew_at: granted_at + terms.renewed_every(),
+            // A new leader waits only for its grace period to hear of an attempt without a holder.
+            valid_until: granted_at + terms.valid_for().min(GRACE_PERIOD * 4 / 5),
+            ends_at: (is_done || is_cancelled || table.is_closed).then_some(granted_at),
             ending: None,
         };
         let lease = Arc::new(Lease {
@@ -138,27 +128,48 @@ impl Leases {
             terms,
             worker: Arc::clone(worker),
             margin,
+            is_ahead: attempt.is_ahead,
+            waited: attempt.waited,
             state: Mutex::new(state),
             changed: Notify::new(),
         });
-        table.running.insert(key, Arc::clone(&lease));
-        self.mark_busy(&mut table, worker);
+        if !table.is_closed {
+            (table.running).insert((terms.attempt, terms.secret), Arc::clone(&lease));
+            self.mark_busy(&mut table, worker);
+        }
         if terms.needs_claim() {
             self.claimed.notify_one();
         }
-        Ok(lease)
+        lease
     }
 
-    /// Tells the program of an attempt to stop. Returns false if no such attempt is running.
-    pub(super) fn cancel(&self, queue: &RoleName, attempt: AttemptId) -> bool {
+    /// Tells the program of an attempt to stop, or remembers a cancellation that has overtaken its attempt.
+    pub(super) fn cancel(&self, queue: &RoleName, attempt: AttemptId) {
         let is_meant =
             |own: &&Arc<Lease>| own.terms.attempt == attempt && own.worker.queue == *queue;
-        let lease = at_position(&self.table.lock().running, attempt.position)
+        let mut table = self.table.lock();
+        let lease = at_position(&table.running, attempt.position)
             .find(is_meant)
             .cloned();
-        lease
-            .inspect(|own| own.stop(own.terms.last_lease()))
-            .is_some()
+        let Some(lease) = lease else {
+            table.early_cancels.push_front((queue.clone(), attempt));
+            return table.early_cancels.truncate(EARLY_CANCELS_MAX);
+        };
+        drop(table);
+        lease.stop(lease.terms.last_lease());
+    }
+
+    pub(super) fn add_puller(&self, puller: Puller) {
+        let mut table = self.table.lock();
+        if !table.is_closed {
+            table.pullers.push(puller);
+            self.invited.notify_one();
+        }
+    }
+
+    /// The workers that need a task.
+    pub(crate) fn take_pullers(&self) -> Vec<Puller> {
+        std::mem::take(&mut self.table.lock().pullers)
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -180,11 +191,6 @@ impl Leases {
         let all = table.running.values();
         all.filter_map(|own| own.renewal(now).map(|news| (Arc::clone(own), news)))
             .collect()
-    }
-
-    /// The outcomes that are not known to be stored.
-    pub(crate) fn outcomes(&self) -> Vec<Arc<Lease>> {
-        self.table.lock().ended.values().cloned().collect()
     }
 
     /// The node has closed.
@@ -226,11 +232,10 @@ impl Leases {
             drop(table);
             lease.give_up("this node has closed");
         } else if is_waiting {
-            if table.ended.is_empty() {
-                self.ended.notify_one();
-            }
             table.ended.insert(key, Arc::clone(lease));
             self.mark_busy(&mut table, &lease.worker);
+            drop(table);
+            (lease.worker).on_kept_ended(Arc::clone(lease), lease.is_return());
         } else {
             table.ended.remove(&key);
             if table.running.is_empty() && table.ended.is_empty() {
@@ -244,9 +249,27 @@ impl Leases {
 impl Lease {
     pub(super) fn may_begin(&self) -> bool {
         let state = self.state.lock();
-        !state.is_claiming
-            && state.ends_at.is_none()
-            && (!self.terms.needs_claim() || self.now() < state.valid_until)
+        !state.is_claiming && state.ends_at.is_none() && self.now() < state.valid_until
+    }
+
+    /// The program has taken the job. The leader hears of one that it has handed out ahead, unless that ends very soon.
+    pub(super) fn on_taken(&self) {
+        if self.is_ahead {
+            self.state.lock().renew_at = Time::ZERO;
+        }
+        if let Some(waited) = self.waited {
+            self.worker.waits.record(true, waited);
+        }
+    }
+
+    /// Whether the attempt has ended in a way that lets its job wait in its former place.
+    pub(super) fn is_return(&self) -> bool {
+        let state = self.state.lock();
+        let outcome = state.ending.as_ref().map(|ending| &ending.outcome);
+        matches!(
+            outcome,
+            Some(Outcome::Returned | Outcome::Interrupted { .. })
+        )
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -261,7 +284,6 @@ impl Lease {
     pub(super) fn share(&self, time_limit: Option<Duration>) -> u64 {
         let now = self.now();
         let mut state = self.state.lock();
-        state.is_known = true;
         state.renew_at = now;
         state.time_limit = time_limit.map(|limit| (now, limit));
         self.terms.secret
@@ -275,20 +297,12 @@ impl Lease {
         });
         let deadline = deadline_in(DETACHES_WITHIN);
         self.worker.core.timeout_at(deadline, is_known).await;
-        let mut state = self.state.lock();
-        state.ending.get_or_insert(Ending {
+        self.state.lock().ending.get_or_insert(Ending {
             outcome: Outcome::Lost,
             at: self.now(),
-            is_replied: true,
             occupies_slot: false,
             answer: Some(Ok(())),
         });
-        let responder = state.responder.take();
-        drop(state);
-        if let Some(responder) = responder {
-            // The leader stops following the attempt, and lets its lease decide. A later leader does that anyway.
-            let _ = responder.send_reply(reply_of(&Outcome::Lost));
-        }
         self.leases().file(self);
     }
 
@@ -302,38 +316,25 @@ impl Lease {
         .await;
     }
 
-    /// Ends the attempt, and resolves when the leader that has sent it is likely to have the outcome.
+    /// Ends the attempt, and resolves when the outcome is stored, or at once if the program has further jobs to go on with.
     ///
-    /// If that leader has gone, or the worker drains, it resolves when the outcome is stored.
-    /// So it does for a program that outlives this node, because only that program could report the outcome again after a crash.
+    /// A program that outlives this node always waits, because only that program could report the outcome again after a crash.
     pub(super) async fn deliver(self: &Arc<Self>, outcome: Outcome) -> Result<(), ReplyError> {
         let is_stopped = self.is_stopped();
         // After the program was told to stop, only a result is worth waiting for.
         if is_stopped && !matches!(outcome, Outcome::Done(_)) {
-            self.deliver_now(outcome);
+            self.end(outcome);
             return Err(ReplyError::Gone);
         }
-        if let Some((responder, reply)) = self.end(outcome) {
-            if responder.reply(reply).await.is_err() {
-                self.note_unreplied();
-            } else if !is_stopped && self.margin.is_none() && !*self.worker.is_stopped.borrow() {
-                return Ok(());
-            }
+        self.end(outcome);
+        if !is_stopped && self.margin.is_none() && self.worker.holds_kept_jobs() {
+            return Ok(());
         }
         // The future of every job's end would otherwise have room for this wait.
         Box::pin(self.stored()).await
     }
 
-    /// Ends the attempt without waiting.
-    pub(super) fn deliver_now(self: &Arc<Self>, outcome: Outcome) {
-        if let Some((responder, reply)) = self.end(outcome) {
-            // If the leader has gone, the next one finds it missing.
-            let _ = responder.send_reply(reply);
-        }
-    }
-
     async fn stored(&self) -> Result<(), ReplyError> {
-        self.leases().awaited.notify_one();
         let drained = async {
             self.worker.stopped().await;
             self.worker.core.pause(DRAINS_WITHIN).await;
@@ -345,8 +346,8 @@ impl Lease {
         }
     }
 
-    /// Records the outcome, and returns the reply to send. Only a result replaces an end without the program.
-    fn end(self: &Arc<Self>, outcome: Outcome) -> Option<(Responder, Bytes)> {
+    /// Ends the attempt without waiting. Only a result replaces an end without the program.
+    pub(super) fn end(self: &Arc<Self>, outcome: Outcome) {
         let mut state = self.state.lock();
         let outcome = match outcome {
             // The keepers would drop the rest.
@@ -359,7 +360,7 @@ impl Lease {
                 result.truncate(KEPT_BYTES_MAX + 1);
                 Outcome::Done(result)
             }
-            _ if state.ending.is_some() => return None,
+            _ if state.ending.is_some() => return,
             // No program gets the job before its claim is granted.
             _ if state.is_claiming => Outcome::Returned,
             outcome if outcome == Outcome::Returned || state.ends_at.is_none() => outcome,
@@ -367,27 +368,15 @@ impl Lease {
             // A program that was told to stop has not failed.
             _ => Outcome::Interrupted { is_counted: false },
         };
-        // A reply of `Returned` lets the leader offer the same attempt to another worker.
-        // So an attempt that is known to be this node's ends with a report instead.
-        let is_returned = outcome == Outcome::Returned;
-        let is_known = state.is_known;
-        let needs_no_report =
-            is_returned && !is_known || state.is_disowned && !matches!(outcome, Outcome::Done(_));
-        let responder = state.responder.take_if(|_| !(is_returned && is_known));
-        let reply = responder.map(|responder| (responder, reply_of(&outcome)));
+        let needs_no_report = state.is_disowned && !matches!(outcome, Outcome::Done(_));
         state.ending = Some(Ending {
             outcome,
             at: self.now(),
-            is_replied: reply.is_some(),
             occupies_slot: state.ending.as_ref().is_some_and(|own| own.occupies_slot),
             answer: needs_no_report.then_some(Ok(())),
         });
         drop(state);
         self.leases().file(self);
-        if reply.is_none() {
-            self.leases().awaited.notify_one();
-        }
-        reply
     }
 
     async fn wait_for<T>(&self, value: impl Fn() -> Option<T>) -> T {
@@ -405,12 +394,10 @@ impl Lease {
 /// The keepers' side.
 impl Lease {
     fn renewal(&self, now: Time) -> Option<News> {
-        let mut state = self.state.lock();
+        let state = self.state.lock();
         if state.ending.is_some() || !state.is_claiming && now < state.renew_at {
             return None;
         }
-        // The report may arrive even if its answer does not.
-        state.is_known = true;
         let is_guarded = self.terms.is_ordered || self.terms.runs_once;
         let margin = self.margin.filter(|_| is_guarded).unwrap_or_default();
         Some(if state.is_claiming {
@@ -432,29 +419,20 @@ impl Lease {
         })
     }
 
-    /// The report of an attempt that has ended.
-    pub(crate) fn outcome(&self) -> Option<News> {
+    /// The outcome, until the keepers have answered.
+    pub(crate) fn outcome(&self) -> Option<Outcome> {
         let state = self.state.lock();
         let ending = state.ending.as_ref().filter(|own| own.answer.is_none())?;
-        Some(if ending.is_replied {
-            News::Replied {
-                is_done: state.has_result(),
-            }
-        } else {
-            News::End(ending.outcome.clone())
-        })
+        Some(ending.outcome.clone())
     }
 
     /// The leader has answered a report that was sent at this time, or later.
     pub(crate) fn on_verdict(self: &Arc<Self>, news: &News, sent_at: Time, verdict: Verdict) {
         let is_renewal = matches!(news, News::Claim { .. } | News::Renew { .. });
-        let is_result = matches!(
-            news,
-            News::Replied { is_done: true } | News::End(Outcome::Done(_))
-        );
+        let is_result = matches!(news, News::End(Outcome::Done(_)));
         match verdict {
-            // Nothing is granted, so the report stays due and is sent again.
-            Verdict::Missing if is_renewal => {}
+            // The report stays due, and is sent again.
+            Verdict::Missing => {}
             Verdict::Over if is_renewal => {
                 self.state.lock().is_disowned = true;
                 self.stop(Duration::ZERO);
@@ -469,7 +447,6 @@ impl Lease {
                     self.changed.notify_waiters();
                 }
             }
-            Verdict::Missing => self.note_unreplied(),
             Verdict::Accepted => self.answer(is_result, Ok(())),
             Verdict::Over | Verdict::Cancelled => self.answer(is_result, Err(ReplyError::Gone)),
         }
@@ -506,18 +483,6 @@ impl Lease {
         }
     }
 
-    fn note_unreplied(&self) {
-        if self
-            .state
-            .lock()
-            .ending
-            .as_mut()
-            .is_some_and(|own| std::mem::take(&mut own.is_replied))
-        {
-            self.leases().awaited.notify_one();
-        }
-    }
-
     /// Ends the wait of an outcome, unless a result has replaced that since it was reported.
     fn answer(self: &Arc<Self>, is_result: bool, answer: Result<(), ReplyError>) {
         let mut state = self.state.lock();
@@ -527,7 +492,6 @@ impl Lease {
         };
         ending.answer = Some(answer);
         let has_slot = std::mem::take(&mut ending.occupies_slot);
-        state.responder = None;
         drop(state);
         if has_slot {
             self.worker.count_unstored(-1);
@@ -551,7 +515,7 @@ impl Lease {
         let ends_at = state.ends_at;
         drop(state);
         match ends_at {
-            Some(at) if now >= at => self.deliver_now(Outcome::Interrupted { is_counted: false }),
+            Some(at) if now >= at => self.end(Outcome::Interrupted { is_counted: false }),
             None if has_lapsed => self.stop(self.terms.last_lease()),
             _ => {}
         }

@@ -3,7 +3,7 @@
 use bytes::{Buf as _, Bytes};
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::{
-    AttemptId, BackOff, FailedWorkers, Fence, JobKey, LeaseTerms, Outcome, RunId, truncate,
+    AttemptId, BackOff, ConsumerId, FailedWorkers, JobKey, Outcome, RunId, truncate,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -39,12 +39,10 @@ pub(super) enum WorkerRequest {
     },
     /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
-    /// As `Job`, for an attempt of a kept message.
-    Kept(JobHeader, Box<KeptAttempt>),
-    /// A keeper has become the leader, so the attempts of former leaders are refused from here on. The answer is empty.
-    Leader(Fence),
+    /// The leader of a store invites the workers to pull a consumer's messages. The answer is empty.
+    Invite { store: u64, consumer: ConsumerId },
     /// A leader cancels a kept attempt. The answer is empty.
-    Cancel(Fence, AttemptId),
+    Cancel(AttemptId),
     /// Asks for the running jobs that are not kept. The answer is a list of [`JobInfo`](rolecast_queue::JobInfo)s.
     List,
 }
@@ -53,9 +51,7 @@ impl WorkerRequest {
     /// The worker that a request is for. Any worker of the node takes one that names none.
     pub(super) fn address(&self) -> Address {
         match self {
-            WorkerRequest::Job(header)
-            | WorkerRequest::Detached(header, _)
-            | WorkerRequest::Kept(header, _) => header.address,
+            WorkerRequest::Job(header) | WorkerRequest::Detached(header, _) => header.address,
             WorkerRequest::Join(join) => join.address,
             _ => Address::default(),
         }
@@ -89,19 +85,6 @@ pub struct KeptJob {
     pub key: Option<String>,
     /// Its [group](crate::KeptMulticast::group), if it has one.
     pub group: Option<String>,
-}
-
-/// What a worker has to know about an attempt of a kept message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptAttempt {
-    /// The node that has sent the message.
-    pub(crate) origin: NodeId,
-    pub(crate) job: KeptJob,
-    /// The name of the consumer.
-    pub(crate) consumer: String,
-    pub(crate) terms: LeaseTerms,
-    /// The fence of the leading keeper.
-    pub(crate) fence: Fence,
 }
 
 /// The retry policy and state of a detached job.

@@ -55,7 +55,8 @@ pub(super) async fn run(member: Member) {
     let mut in_flight = FutureSet::new();
     let mut reporter = Reporter::new();
     loop {
-        if has_said_farewell && !reporter.is_in_flight {
+        // The leader takes the end of the role for the end of the leases.
+        if has_said_farewell && !reporter.is_in_flight && !worker.is_pulling() {
             return;
         }
         let now = Instant::now();
@@ -65,7 +66,7 @@ pub(super) async fn run(member: Member) {
             reporter.last_sent = None;
         }
         let report_at = reporter.due_at(worker, &report, now);
-        if !reporter.is_in_flight && report_at.is_some_and(|at| at <= now) {
+        if !has_said_farewell && !reporter.is_in_flight && report_at.is_some_and(|at| at <= now) {
             let full = reporter.begin(worker, report, now);
             in_flight.push(send_report(worker.dispatcher.clone(), full, details));
             has_said_farewell = details.has_left;
@@ -96,7 +97,7 @@ pub(super) async fn run(member: Member) {
                 Some(_) => reporter.last_sent = None,
                 None => return,
             },
-            () = worker.changed.notified() => {}
+            () = worker.changed.for_reporter.notified() => {}
             () = &mut timer => reporter.refresh_if_due(Instant::now()),
         }
     }
@@ -152,6 +153,7 @@ impl Reporter {
             Some(DispatchReply::ReportAck { lost, has_demand }) => {
                 worker.lose(&lost);
                 self.has_demand = has_demand;
+                worker.set_memory_waits(has_demand);
             }
             _ => self.last_sent = None,
         }

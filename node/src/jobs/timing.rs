@@ -1,6 +1,6 @@
 //! The histograms of how long jobs wait and run.
 //!
-//! A wait is measured at the node that holds the waiting job, and a run at the worker, so neither depends on two clocks.
+//! The wait of a job in memory is recorded at its submitter, and that of a kept job at its worker, from the leader's count. So none depends on two clocks.
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::OnceLock;
@@ -37,7 +37,6 @@ impl RefUnwindSafe for Timing {}
 /// The wait of a job that is being sent to a worker. It is recorded when this is dropped, unless the worker has returned the job.
 pub(super) struct Wait<'a> {
     pub(super) timing: &'a Timing,
-    pub(super) is_kept: bool,
     pub(super) time: Option<Duration>,
 }
 
@@ -82,7 +81,7 @@ impl Timing {
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
         if let Some(time) = self.time {
-            self.timing.record(self.is_kept, time);
+            self.timing.record(false, time);
         }
     }
 }

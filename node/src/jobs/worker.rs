@@ -5,6 +5,8 @@
 //! It gets one job at a time, if no other worker is free, and that waits for its next turn.
 
 mod handle;
+mod kept;
+mod turns;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
@@ -20,6 +22,9 @@ use tokio::time::Instant;
 
 pub(crate) use self::handle::Gate;
 pub use self::handle::{StartWorker, Worker};
+use self::kept::KeptJobs;
+pub(crate) use self::kept::{Invitation, KeptAttempt, PullContext, Puller};
+use self::turns::{Kind, Turns};
 use super::crew::Crew;
 use super::detached::Detached;
 use super::dispatching::dispatcher_channel;
@@ -71,18 +76,35 @@ pub(super) struct WorkerState {
     pub(super) dispatcher: Channel,
     pub(super) time_limit: Option<Duration>,
     pub(super) runs: Timing,
+    /// The waits of kept jobs.
+    pub(super) waits: Timing,
     /// Whether the worker has stopped.
     pub(super) is_stopped: watch::Sender<bool>,
     pub(super) inner: Mutex<Inner>,
-    /// Signalled when the next report may have changed.
-    pub(super) changed: Notify,
+    pub(super) changed: Changed,
+}
+
+/// Signalled when the next report or the next pull may have changed.
+#[derive(Default)]
+pub(super) struct Changed {
+    pub(super) for_reporter: Notify,
+    for_puller: Notify,
+}
+
+impl Changed {
+    pub(super) fn notify_one(&self) {
+        self.for_reporter.notify_one();
+        self.for_puller.notify_one();
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Inner {
     /// The maximum number of concurrent jobs.
     at_once: u32,
-    /// Jobs that the program has not taken yet.
+    kept: KeptJobs,
+    turns: Turns,
+    /// The jobs in memory that the program has not taken yet. Each has a slot.
     waiting: VecDeque<ReadyJob>,
     /// Until when the first of them waits for a program that is away.
     held_until: Option<Instant>,
@@ -178,6 +200,7 @@ impl WorkerState {
             queue: queue.clone(),
             time_limit: config.time_limit,
             runs: Timing::of_runs(core.id(), &queue),
+            waits: Timing::of_waits(core.id(), &queue),
             is_stopped: watch::Sender::new(false),
             inner: Mutex::new(Inner {
                 is_gated: config.is_gated,
@@ -189,7 +212,7 @@ impl WorkerState {
                 },
                 ..Inner::default()
             }),
-            changed: Notify::new(),
+            changed: Changed::default(),
         };
         let member = core.backlogs().crews.join(core, &queue, create)?;
         let worker = Arc::clone(&member.0);
@@ -200,6 +223,9 @@ impl WorkerState {
         // A worker starts on the assumption that the program wants jobs.
         inner.polling = Polling::Stopped(Instant::now());
         drop(inner);
+        if worker.crew.invitation.lock().is_some() {
+            worker.on_invited();
+        }
         core.spawn(reporting::run(member));
         Ok(worker)
     }
@@ -215,9 +241,7 @@ impl WorkerState {
             self.refuse(job);
             return self.changed.notify_one();
         }
-        if let Polling::Asked { away_at } = &mut inner.polling {
-            away_at.get_or_insert(now + POLL_GRACE);
-        }
+        inner.expect_poll(now);
         // The job is held only if the dispatcher knew that the program is away.
         // Otherwise another worker may be free for it.
         if inner.details.is_away && inner.attention(now) == Attention::Away {
@@ -229,14 +253,12 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
-    /// A job that has waited for its lease is ready.
-    pub(super) fn on_claimed(&self) {
-        let mut inner = self.inner.lock();
-        if let Polling::Asked { away_at } = &mut inner.polling {
-            away_at.get_or_insert(Instant::now() + POLL_GRACE);
+    /// Records whether the dispatcher has jobs that wait for a worker.
+    pub(super) fn set_memory_waits(&self, memory_waits: bool) {
+        let before = std::mem::replace(&mut self.inner.lock().turns.memory_waits, memory_waits);
+        if before != memory_waits {
+            self.changed.for_puller.notify_one();
         }
-        wake(inner);
-        self.changed.notify_one();
     }
 
     pub(super) fn count_unstored(&self, change: i32) {
@@ -254,12 +276,7 @@ impl WorkerState {
         if inner.attention(now) != Attention::Waiting {
             self.changed.notify_one();
         }
-        // A kept job that waits for its claim holds up no job behind it.
-        let next = inner
-            .waiting
-            .iter()
-            .position(|job| job.lease().is_none_or(Lease::may_begin));
-        if let Some(job) = next.and_then(|index| inner.waiting.remove(index)) {
+        if let Some(job) = inner.waiting.pop_front().or_else(|| inner.take_kept(now)) {
             inner.held_until = None;
             inner.polling = Polling::Stopped(now);
             let number = inner.begin_running(&job);
@@ -281,6 +298,10 @@ impl WorkerState {
                 // The job runs even if its client has gone.
                 send_reply(responder, &JobReply::Done);
                 detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
+            }
+            Client::Leased(lease) => {
+                lease.on_taken();
+                ReplyTo::Leased(lease)
             }
             client => client.into(),
         };
@@ -342,13 +363,6 @@ impl WorkerState {
             let waiting = std::mem::take(&mut inner.waiting);
             drop(inner);
             waiting.into_iter().for_each(|job| self.refuse(job));
-        } else if inner.waiting.iter().any(ReadyJob::is_stopped) {
-            let (stopped, rest) = std::mem::take(&mut inner.waiting)
-                .into_iter()
-                .partition(ReadyJob::is_stopped);
-            inner.waiting = rest;
-            drop(inner);
-            stopped.into_iter().for_each(|job| self.refuse(job));
         }
     }
 
@@ -487,6 +501,11 @@ impl Inner {
             is_suspect: job.content.is_suspect,
             is_isolated: job.content.is_isolated,
         };
+        self.count_begun(if taken.is_kept {
+            Kind::Kept
+        } else {
+            Kind::InMemory
+        });
         self.report.running += 1;
         self.suspects.running += u32::from(taken.is_suspect);
         self.isolated += u32::from(taken.is_isolated);
@@ -516,12 +535,28 @@ impl Inner {
         }
     }
 
-    /// The number of free slots.
+    /// A program that has asked in vain has a job to take, and is away unless it does so soon.
+    fn expect_poll(&mut self, now: Instant) {
+        if let Polling::Asked { away_at } = &mut self.polling {
+            away_at.get_or_insert(now + POLL_GRACE);
+        }
+    }
+
+    /// The number of free slots for jobs in memory.
     fn free(&self, now: Instant) -> u32 {
-        let free = self
-            .at_once
+        let allowance = self.turns.allowance(Kind::InMemory, self.at_once);
+        (self.slots(now)).min(allowance.saturating_sub(self.waiting.len() as u32))
+    }
+
+    fn unused_slots(&self) -> u32 {
+        self.at_once
             .saturating_sub(self.report.running + self.waiting.len() as u32)
-            .saturating_sub(self.unstored);
+            .saturating_sub(self.unstored)
+    }
+
+    /// The number of free slots, for as long as the program asks for jobs.
+    fn slots(&self, now: Instant) -> u32 {
+        let free = self.unused_slots();
         match self.attention(now) {
             _ if self.is_stopped || self.is_gated => 0,
             Attention::Waiting => free,

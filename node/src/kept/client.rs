@@ -24,7 +24,7 @@ pub(super) const PAUSE: Duration = Duration::from_millis(50);
 
 /// The options of one query, and what its earlier tries have shown.
 pub(super) struct Attempts {
-    unanswered: u32,
+    pub(super) unanswered: u32,
     /// Whether an earlier try may have taken effect.
     pub(super) is_unknown: bool,
     /// How long a keeper may delay its reply, as in a long poll.

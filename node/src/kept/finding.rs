@@ -110,6 +110,11 @@ impl KnownLeader {
         self.known.lock().delay /= 2;
     }
 
+    /// A keeper has said that it leads, so the next query searches again if another one is known.
+    pub(super) fn expect(&self, node: NodeId) {
+        self.known.lock().node.take_if(|known| *known != node);
+    }
+
     /// Stops using a keeper, unless another query has found the next leader already.
     pub(super) fn forget(&self, node: NodeId) {
         self.known.lock().node.take_if(|known| *known == node);

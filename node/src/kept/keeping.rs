@@ -1,4 +1,4 @@
-//! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and starts a task for each consumer.
+//! A keeper's task: it carries messages and queries between the mesh and the keeper's thread, and follows the workers of each consumer.
 //!
 //! A leader's entries travel as a request, and the follower's next packet as the reply. As two unicasts, each would cost a further datagram for its confirmation.
 //! The reply is empty if another such request comes first. All other packets are unicasts.
@@ -10,10 +10,10 @@ use bytes::Bytes;
 use rolecast_kept::{ConsumerId, KeeperStatus, Order, Query, Reply, Trouble};
 use rolecast_membership::NodeId;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::delivering;
+use super::serving;
 use super::thread::{self, Event, Input, Inputs, OpenStore, Packet, send_reply};
 use super::{keeper_channel, keeper_role};
 use crate::node::layer::{Core, ShutdownGuard};
@@ -61,8 +61,8 @@ pub(crate) fn serve(core: Core, store: OpenStore) -> impl Future<Output = ()> {
             events,
             in_flight: FutureSet::new(),
             in_flight_bytes: BTreeMap::new(),
-            orders: BTreeMap::new(),
-            delivery_tasks: JoinSet::new(),
+            served: BTreeMap::new(),
+            watches: JoinSet::new(),
             status_query: encode(&Query::Status),
             is_hang_logged: false,
         };
@@ -82,9 +82,9 @@ struct KeeperTask {
     peers: BTreeMap<NodeId, Peer>,
     in_flight: FutureSet<SentPacket>,
     in_flight_bytes: BTreeMap<NodeId, usize>,
-    /// The channel to each consumer's task.
-    orders: BTreeMap<ConsumerId, mpsc::UnboundedSender<Order>>,
-    delivery_tasks: JoinSet<()>,
+    /// The task that follows each consumer's workers.
+    served: BTreeMap<ConsumerId, AbortHandle>,
+    watches: JoinSet<Option<()>>,
     status_query: Bytes,
     is_hang_logged: bool,
 }
@@ -132,7 +132,7 @@ impl KeeperTask {
                     self.log_hang();
                     items.drain(..).for_each(|item| self.on_item(item));
                 }
-                Some(_) = self.delivery_tasks.join_next() => {}
+                Some(_) = self.watches.join_next() => {}
             }
         }
     }
@@ -219,23 +219,15 @@ impl KeeperTask {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Packet(node, packet) => self.send(node, packet),
-            Event::Consumer(id, Order::Serve(fence)) => {
-                let (sender, orders) = mpsc::unbounded_channel();
-                let inputs = self.inputs.clone();
-                let task = delivering::run(self.core.clone(), id.clone(), fence, inputs, orders);
-                self.delivery_tasks.spawn(task);
-                self.orders.insert(id, sender);
+            Event::Consumer(id, Order::Serve) => {
+                let watch =
+                    serving::watch_workers(self.core.clone(), id.clone(), self.inputs.clone());
+                self.served.insert(id, self.watches.spawn(watch));
             }
-            Event::Consumer(id, order) => {
-                let is_last = matches!(order, Order::Retire);
-                if let Some(sender) = self.orders.get(&id) {
-                    // A task ends early only with its node.
-                    let _ = sender.send(order);
-                }
-                if is_last {
-                    self.orders.remove(&id);
-                }
+            Event::Consumer(id, Order::Retire) => {
+                self.served.remove(&id).iter().for_each(AbortHandle::abort);
             }
+            Event::Consumer(id, order) => serving::carry_out(&self.core, id, &order),
             Event::Unclaimed(role) => {
                 let core = self.core.clone();
                 let deadline = deadline_in(PACKET_WITHIN);
@@ -243,8 +235,8 @@ impl KeeperTask {
                     .spawn(async move { core.request_start(&role, deadline).await });
             }
             Event::Failed => {
-                self.delivery_tasks.abort_all();
-                self.orders.clear();
+                self.watches.abort_all();
+                self.served.clear();
             }
         }
     }
@@ -283,16 +275,13 @@ impl KeeperTask {
         });
     }
 
-    /// Lets the consumers' tasks report, so that the keeper can hand its leadership over, and closes the store.
+    /// Lets the keeper hand its leadership over, and closes the store.
     async fn stop(mut self) {
         // The node waits for its open requests, and a disk that hangs would never answer these.
         for peer in self.peers.values_mut() {
             peer.responder = None;
         }
-        // Closing its channel makes each delivery task return its unstarted messages.
-        // The keeper must hear that before `Stop`.
-        self.orders.clear();
-        while self.delivery_tasks.join_next().await.is_some() {}
+        self.watches.abort_all();
         self.inputs.send(Input::Stop);
         let closed = async {
             while let Some(event) = self.events.recv().await {

@@ -1,7 +1,5 @@
 //! Whether a keeper's thread has stalled, because of its disk or with its whole process.
 //!
-//! A leader that has stalled may have been replaced, and its successor may have finished the messages that it holds.
-//! So it retracts the messages that it has not sent yet, and delivers them only after another commit has proved that it still leads.
 //! The thresholds grow with the length of recent turns, so a disk that is merely slow does not count as a stall.
 
 use std::sync::Arc;
@@ -16,8 +14,6 @@ use super::meter::Meter;
 const STALL: Duration = Duration::from_secs(1);
 /// After a stall of this length, the keeper is not ready, and the log says so.
 const HANG: Duration = Duration::from_secs(3);
-/// How long after a stall the thread may still be reading stale inputs.
-const BACKLOG: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct Pulse {
@@ -25,23 +21,12 @@ pub(super) struct Pulse {
     turned_at: Option<Instant>,
     /// By how much the longest recent turn has exceeded a tick.
     slack: Duration,
-    /// The end of the last stall, plus [`BACKLOG`].
-    steady_from: Option<Instant>,
 }
 
 impl Pulse {
     pub(super) fn on_turn(&mut self, longest_turn: Duration) {
-        let now = Instant::now();
-        if self.is_stalled() {
-            self.steady_from = Some(now + BACKLOG);
-        }
-        self.turned_at = Some(now);
+        self.turned_at = Some(Instant::now());
         self.slack = longest_turn.saturating_sub(TICK);
-    }
-
-    /// Whether the thread has not stalled since this time.
-    pub(super) fn has_run_since(&self, at: Instant) -> bool {
-        !self.is_stalled() && self.steady_from <= Some(at)
     }
 
     /// Whether the disk is slow or blocked, so that the thread would answer a query late.
@@ -76,27 +61,5 @@ impl Pulse {
     /// The time since the last turn.
     fn since_last_turn(&self) -> Duration {
         self.turned_at.map_or(Duration::ZERO, |at| at.elapsed())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn what_was_held_during_a_stall_or_just_after_it_is_stale() {
-        let mut pulse = Pulse::default();
-        let before = Instant::now();
-        pulse.on_turn(Duration::ZERO);
-        assert!(pulse.has_run_since(before));
-        tokio::time::advance(2 * STALL).await;
-        assert!(!pulse.has_run_since(before), "the thread has not noticed");
-        pulse.on_turn(2 * STALL);
-        assert!(!pulse.has_run_since(before) && !pulse.has_run_since(Instant::now()));
-        tokio::time::advance(BACKLOG).await;
-        let after = Instant::now();
-        assert!(pulse.has_run_since(after) && !pulse.has_run_since(before));
-        tokio::time::advance(2 * STALL).await;
-        assert!(pulse.has_run_since(after), "its disk is known to be slow");
     }
 }

@@ -177,7 +177,6 @@ fn info_of(consumer: &ConsumerStatus) -> KeptQueueInfo {
         waiting: elsewhere
             .into_iter()
             .fold(consumer.waiting, u64::saturating_sub),
-        offered: jobs.offered,
         scheduled: jobs.scheduled,
         retrying: jobs.retrying,
         running: jobs.running,

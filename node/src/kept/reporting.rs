@@ -1,21 +1,22 @@
-//! The task that claims and renews this node's attempts, and hands in their outcomes.
+//! The task that claims and renews this node's attempts, and starts the workers' tasks.
 //!
-//! Renewals and outcomes travel separately, so that a large result delays no lease.
+//! Renewals travel apart from outcomes, so that a large result delays no lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_kept::{
-    ConsumerId, LeaseTerms, News, Query, REPORTS_MAX, Reply, Report, Reports, SECRET_MARK, Verdict,
+    ConsumerId, LeaseTerms, News, Query, Reply, Report, Reports, SECRET_MARK, Verdict,
 };
 use rolecast_membership::RoleName;
 use rolecast_queue::Outcome;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::KeptError;
-use super::client::{self, Attempts, is_transient};
-use super::finding::KnownLeader;
+use super::client::{self, Attempts};
+use super::pulling;
 use crate::Node;
 use crate::jobs::{INTERRUPTED, Lease, failure_text};
 use crate::node::layer::Core;
@@ -24,16 +25,10 @@ use crate::runtime::future_set::FutureSet;
 
 /// How often leases are looked at while there are any.
 const TICK: Duration = Duration::from_millis(100);
-/// How long the node gives the leader to commit an outcome before asking about it.
-const STORED_WITHIN: Duration = Duration::from_millis(20);
 /// How long one query is repeated. A grant counts from its first attempt.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
-/// How long a query with outcomes is repeated. A large result needs time on a slow link.
-const OUTCOMES_ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 /// The most renewals in one query, which keeps it short enough to overtake queued data.
 const RENEWALS_MAX: usize = 100;
-/// Once a query has this size, no further outcome is added.
-const OUTCOME_BYTES: usize = 256 << 10;
 
 type Batch = Vec<(Arc<Lease>, News)>;
 
@@ -55,7 +50,7 @@ pub(crate) async fn report_attempts(core: Core) {
         biased;
         _ = closed.wait_for(|closed| *closed) => {}
         () = reporter.renew() => {}
-        () = reporter.report_outcomes() => {}
+        () = reporter.run_pullers() => {}
     }
 }
 
@@ -71,7 +66,7 @@ impl Reporter {
             }
         };
         let renew = async || loop {
-            self.report(leases.renewals(now()), true).await;
+            self.report(leases.renewals(now())).await;
             drop(timeout(TICK, leases.claimed.notified()).await);
         };
         loop {
@@ -86,53 +81,35 @@ impl Reporter {
         }
     }
 
-    async fn report_outcomes(&self) {
-        let leases = self.0.leases();
+    async fn run_pullers(&self) {
+        let Reporter(core) = self;
+        let mut tasks = JoinSet::new();
         loop {
-            let mut ended = leases.outcomes();
-            if ended.is_empty() {
-                leases.ended.notified().await;
-                continue;
+            for puller in core.leases().take_pullers() {
+                tasks.spawn(pulling::run(core.clone(), puller));
             }
-            // Outcomes that come during the pause are left to the next round, so that they too have
-            // time to be committed, unless one is awaited.
-            if timeout(STORED_WITHIN, leases.awaited.notified())
-                .await
-                .is_ok()
-            {
-                ended = leases.outcomes();
+            tokio::select! {
+                biased;
+                Some(_) = tasks.join_next() => {}
+                () = core.leases().invited.notified() => {}
             }
-            let all = ended
-                .into_iter()
-                .filter_map(|lease| lease.outcome().map(|news| (lease, news)));
-            self.report(all.collect(), false).await;
         }
     }
 
-    /// Sends all renewals at once, or the first outcomes of each consumer.
-    async fn report(&self, all: Batch, are_renewals: bool) {
-        let mut by_consumer: BTreeMap<(u64, &ConsumerId), (usize, Batch)> = BTreeMap::new();
+    /// Sends all renewals at once.
+    async fn report(&self, all: Batch) {
+        let mut by_consumer: BTreeMap<(u64, &ConsumerId), Batch> = BTreeMap::new();
         for (lease, news) in &all {
-            let (bytes, batch) = by_consumer
-                .entry((lease.terms.store, &lease.consumer))
-                .or_default();
-            if *bytes < OUTCOME_BYTES {
-                *bytes += length_of(news);
-                batch.push((Arc::clone(lease), news.clone()));
-            }
+            let batch = by_consumer.entry((lease.terms.store, &lease.consumer));
+            batch.or_default().push((Arc::clone(lease), news.clone()));
         }
-        let count_max = if are_renewals {
-            RENEWALS_MAX
-        } else {
-            REPORTS_MAX
-        };
         let mut in_flight = FutureSet::new();
         let mut count = 0;
         for batch in by_consumer
             .values()
-            .flat_map(|(_, batch)| batch.chunks(count_max))
+            .flat_map(|batch| batch.chunks(RENEWALS_MAX))
         {
-            in_flight.push(send(self.0.clone(), batch.to_vec(), are_renewals));
+            in_flight.push(send(self.0.clone(), batch.to_vec()));
             count += 1;
         }
         while count > 0 {
@@ -148,63 +125,39 @@ impl Drop for Reporter {
 }
 
 /// Reports attempts of one consumer, and gives them their verdicts.
-async fn send(core: Core, batch: Batch, are_renewals: bool) {
+async fn send(core: Core, batch: Batch) {
     let first = &batch[0].0;
     let reports = batch
         .iter()
         .map(|(lease, news)| report_of(&lease.terms, news.clone()));
     let reports = Reports {
         store: first.terms.store,
-        consumer: first.consumer.clone(),
+        consumer: (*first.consumer).clone(),
         takes_over: false,
         reports: reports.collect(),
+        pull: None,
     };
     // A grant counts from before the query, so that the worker gives up before the leader does.
     let sent_at = core.clock().now_with_sleep();
-    match ask(&core, reports, are_renewals).await {
-        Ok(verdicts) => {
-            for ((lease, news), verdict) in batch.iter().zip(verdicts) {
-                lease.on_verdict(news, sent_at, verdict);
-            }
-        }
-        // The next round sends them again, and a lease that is not renewed runs out by itself.
-        Err(error) if are_renewals || is_transient(&error) => {}
-        Err(error) => batch
-            .iter()
-            .for_each(|(lease, _)| lease.give_up(&error.to_string())),
+    // After a failure, the next round sends them again, and a lease that is not renewed runs out by itself.
+    for ((lease, news), verdict) in batch
+        .iter()
+        .zip(ask(&core, reports).await.unwrap_or_default())
+    {
+        lease.on_verdict(news, sent_at, verdict);
     }
 }
 
-/// Asks the leader of a store, which need not be the one that this node sends to.
-async fn ask(core: &Core, reports: Reports, is_urgent: bool) -> Result<Vec<Verdict>, KeptError> {
-    let store = reports.store;
+async fn ask(core: &Core, reports: Reports) -> Result<Vec<Verdict>, KeptError> {
+    let leader = core.keepers().leader_of(reports.store);
+    let deadline = deadline_in(ANSWERED_WITHIN + leader.delay());
     let mut attempts = Attempts::new();
-    attempts.is_urgent = is_urgent;
-    attempts.leader = Some({
-        let mut known = core.keepers().leaders_by_store.lock();
-        Arc::clone(
-            known
-                .entry(store)
-                .or_insert_with(|| Arc::new(KnownLeader::of_store(store))),
-        )
-    });
-    let within = if is_urgent {
-        ANSWERED_WITHIN
-    } else {
-        OUTCOMES_ANSWERED_WITHIN
-    };
-    let delay = attempts.leader.as_ref().map(|leader| leader.delay());
-    let within = within + delay.unwrap_or_default();
-    match attempts
-        .until(core, &Query::Report(reports), deadline_in(within))
-        .await?
-    {
-        Reply::Verdicts(verdicts) => Ok(verdicts),
-        Reply::NoConsumer => Err(KeptError::invalid(
-            "another store has replaced that of the job",
-        )),
-        _ => Err(KeptError::unexpected()),
-    }
+    attempts.is_urgent = true;
+    attempts.leader = Some(leader);
+    let reply = attempts
+        .until(core, &Query::Report(reports), deadline)
+        .await?;
+    Ok(pulling::verdicts_in(reply)?.0)
 }
 
 fn report_of(terms: &LeaseTerms, news: News) -> Report {
@@ -212,16 +165,6 @@ fn report_of(terms: &LeaseTerms, news: News) -> Report {
         attempt: terms.attempt,
         secret: terms.secret,
         news,
-    }
-}
-
-fn length_of(news: &News) -> usize {
-    match news {
-        News::End(Outcome::Done(result)) => result.len(),
-        News::End(
-            Outcome::Failed(reason) | Outcome::Rejected(reason) | Outcome::Crashed(reason),
-        ) => reason.len(),
-        _ => 0,
     }
 }
 
@@ -311,8 +254,9 @@ impl ForeignAttempt {
             consumer: self.consumer.clone(),
             takes_over: true,
             reports: vec![report_of(&self.terms, news)],
+            pull: None,
         };
-        match ask(&self.core, reports, true).await?[..] {
+        match ask(&self.core, reports).await?[..] {
             [Verdict::Missing] => Err(KeptError::unavailable(rolecast_kept::Trouble::Busy)),
             [verdict] => Ok(verdict == Verdict::Accepted),
             _ => Err(KeptError::unexpected()),

@@ -14,13 +14,12 @@ use bytes::Bytes;
 #[cfg(feature = "simulation")]
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{
-    ANCHOR_FILE, AttemptEvent, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Health, Keeper,
-    KeeperStatus, Losses, Now, OpenError, Order, Output, Participation, Query, QueryId, Reply,
-    TICK, Trouble, is_scarcity,
+    ANCHOR_FILE, BYTES_MIN, Config, ConsumerId, Disk, Envelope, Health, Keeper, KeeperStatus,
+    Losses, Now, OpenError, Order, Output, Participation, Query, QueryId, Reply, TICK, Trouble,
+    is_scarcity,
 };
 use rolecast_membership::{May, Right, RoleName};
 use rolecast_membership::{NodeId, Time};
-use rolecast_queue::AttemptId;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::directory::{Directory, Lock};
@@ -31,7 +30,6 @@ use crate::electors::{KeeperNeeds, OwnSeat, Seating};
 use crate::error::StartError;
 use crate::node::layer::{Core, check_directory};
 use crate::runtime::memory::{Charge, Share};
-use crate::runtime::mutex::Mutex;
 use crate::runtime::{decode, encode};
 
 /// The bytes of messages and queries that may wait for the thread, and the overhead of each.
@@ -75,8 +73,6 @@ pub(super) enum Input {
     Packet(NodeId, Bytes),
     Query(NodeId, Bytes, Responder),
     Workers(ConsumerId, BTreeSet<NodeId>),
-    Window(ConsumerId, usize),
-    Attempts(ConsumerId, Vec<(AttemptId, AttemptEvent)>),
     Seat(OwnSeat),
     /// The other nodes that have a keeper.
     Nodes(BTreeSet<NodeId>),
@@ -87,9 +83,9 @@ pub(super) enum Input {
 pub(super) enum Event {
     Packet(NodeId, Packet),
     Consumer(ConsumerId, Order),
-    /// A role has messages and no consumer, and a daemon starts its program on demand.
+    /// A role has messages and no consumer or worker, and a daemon starts its program on demand.
     Unclaimed(RoleName),
-    /// The keeper has failed, so all deliveries end.
+    /// The keeper has failed, so it serves no consumer.
     Failed,
 }
 
@@ -100,8 +96,6 @@ pub(super) struct Packet {
     pub(super) has_append: bool,
 }
 
-type DeferredEvents = BTreeMap<ConsumerId, Vec<(AttemptId, AttemptEvent)>>;
-
 /// A handle for sending inputs to the thread.
 #[derive(Clone)]
 pub(super) struct Inputs {
@@ -110,7 +104,6 @@ pub(super) struct Inputs {
     #[cfg(feature = "simulation")]
     arrived: Arc<tokio::sync::Notify>,
     waiting_bytes: Arc<AtomicUsize>,
-    deferred: Arc<Mutex<DeferredEvents>>,
 }
 
 impl OpenStore {
@@ -237,38 +230,7 @@ impl Inputs {
         None
     }
 
-    /// Sends an input. Except for a peer's packet, the deferred events go first, so that a query sees their effect.
     pub(super) fn send(&self, input: Input) {
-        // If a follower's acknowledgement flushed the deferred events, each commit would start the next one.
-        if !matches!(input, Input::Packet(..)) {
-            self.send_deferred();
-        }
-        self.push(input);
-    }
-
-    /// Holds events back, so that they share a commit with later ones. The caller has to [send them](Self::send_deferred) in time.
-    ///
-    /// Returns how many events of this consumer are held.
-    pub(super) fn defer(
-        &self,
-        id: &ConsumerId,
-        events: &mut Vec<(AttemptId, AttemptEvent)>,
-    ) -> usize {
-        let mut deferred = self.deferred.lock();
-        let held = deferred.entry(id.clone()).or_default();
-        held.append(events);
-        held.len()
-    }
-
-    pub(super) fn send_deferred(&self) {
-        // The lock is held until all are sent, so that no other task's input overtakes them.
-        let mut deferred = self.deferred.lock();
-        while let Some((id, events)) = deferred.pop_first() {
-            self.push(Input::Attempts(id, events));
-        }
-    }
-
-    fn push(&self, input: Input) {
         self.waiting_bytes
             .fetch_add(input.bytes(), Ordering::Relaxed);
         // The thread ends only with its node.
@@ -323,7 +285,6 @@ pub(super) fn spawn(
         #[cfg(feature = "simulation")]
         arrived: Arc::default(),
         waiting_bytes,
-        deferred: Arc::default(),
     };
     #[cfg(feature = "simulation")]
     if let Medium::Simulated(disk) = &thread.store.medium {
@@ -559,8 +520,6 @@ impl KeeperThread {
                 None => send_reply(responder, &Reply::Refused),
             },
             Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
-            Input::Window(consumer, count) => keeper.set_window(&consumer, count),
-            Input::Attempts(consumer, events) => keeper.handle_attempt_events(&consumer, events),
             Input::Seat(_) | Input::Nodes(_) => self.describe_mesh(),
             Input::Stop => keeper.hand_over()?,
         }

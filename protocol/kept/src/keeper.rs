@@ -11,7 +11,7 @@
 //! After any error the keeper has to be dropped: what its disk holds is unknown.
 
 mod admission;
-pub(crate) mod attempts;
+mod attempts;
 mod bootstrap;
 mod clock;
 mod contact;
@@ -24,6 +24,7 @@ mod leases;
 mod memory;
 pub(crate) mod pace;
 mod peers;
+mod pulls;
 mod purging;
 mod reading;
 mod reconfiguring;
@@ -36,6 +37,7 @@ mod space;
 mod stores;
 mod tickets;
 pub(crate) mod transfer;
+mod workers;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher as _;
@@ -46,11 +48,10 @@ use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{May, NodeId, RoleName, Time};
-use rolecast_queue::{AttemptId, Fence};
+use rolecast_queue::AttemptId;
 use rolecast_quorum::{Entry, LogIndex, Message, Replica, Term};
 use siphasher::sip::SipHasher13;
 
-use self::attempts::{AttemptEvent, Delivery};
 use self::joining::{Comparing, LatestConfiguration};
 use self::leading::{Leader, LeaderState};
 use self::pace::Pace;
@@ -123,24 +124,25 @@ pub enum Output {
     Expired(Expiry),
     /// Tell the operator that the schedule with this name has skipped runs. The counts cover only the newly skipped runs.
     Skipped(String, ScheduleSkips),
-    /// Start the program of a role that has messages and no consumer, if a daemon starts it on demand.
+    /// Start the program of a role that has messages and no consumer, or of a queue that has no worker, if a daemon starts it on demand.
     Unclaimed(RoleName),
 }
 
-/// What the driver has to do for one consumer. The driver reports the results with [`Keeper::handle_attempt_events`].
+/// What the driver has to do for one consumer.
 #[derive(Debug)]
 pub enum Order {
-    /// Watch for the consumer's workers, give each one this fence, and call [`Keeper::set_workers`] and [`Keeper::set_window`].
-    Serve(Fence),
-    /// Offer these messages to the consumer's workers.
-    Deliver(Vec<Delivery>),
-    /// Return the message at this position, unless a worker has it.
-    Retract(u64),
-    /// Drop the message at this position, and stop waiting for its worker's reply. The worker reports the outcome to the leader itself.
-    Detach(u64),
+    /// Watch for the consumer's workers, and call [`Keeper::set_workers`].
+    Serve,
+    /// Tell the workers at a node to pull.
+    Invite {
+        /// The node.
+        node: NodeId,
+        /// The id of this store.
+        store: u64,
+    },
     /// Tell this worker to stop an attempt.
     Cancel(AttemptId, NodeId),
-    /// Drop the consumer's attempts, and stop watching its workers: the consumer was removed, or this keeper has stopped leading.
+    /// Stop watching the consumer's workers: it has nothing to do, or this keeper has stopped leading.
     Retire,
 }
 
@@ -371,15 +373,6 @@ impl Keeper {
         Ok(())
     }
 
-    /// Sets how many attempts of a consumer may be in flight; 0 while the consumer has no worker.
-    ///
-    /// The limit applies separately to each set of messages that have the same priority and that the same workers may take.
-    pub fn set_window(&mut self, consumer: &ConsumerId, count: usize) {
-        if let Some(mut leader) = self.leader() {
-            leader.set_window(consumer, count);
-        }
-    }
-
     /// Reports the nodes that have a worker for a consumer.
     pub fn set_workers(&mut self, consumer: &ConsumerId, nodes: BTreeSet<NodeId>) {
         if let Some(mut leader) = self.leader() {
@@ -387,20 +380,8 @@ impl Keeper {
         }
     }
 
-    /// Reports what has become of a consumer's attempts, in order.
-    pub fn handle_attempt_events(
-        &mut self,
-        consumer: &ConsumerId,
-        events: Vec<(AttemptId, AttemptEvent)>,
-    ) {
-        if let Some(mut leader) = self.leader() {
-            leader.on_attempt_events(consumer, events);
-        }
-    }
-
     /// Prepares to stop. A leader takes back the attempts that no worker has, and asks a follower to take over.
     ///
-    /// The driver must have reported every attempt that it has assigned to a worker, and must assign no more.
     /// After this call, the driver advances and flushes the keeper once more, and then [closes](Self::close) it.
     pub fn hand_over(&mut self) -> io::Result<()> {
         let Some(mut leader) = self.leader() else {

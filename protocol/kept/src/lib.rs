@@ -74,11 +74,10 @@ pub use budget::TURN_WORK;
 pub use command::{ConsumerId, ConsumerSettings, DEFAULT_CONSUMER, Tuning};
 pub use disk::{Disk, SetAside, is_scarcity, lacks_descriptors};
 pub use format::Format;
-pub use keeper::attempts::{AttemptEvent, Delivery};
 pub use keeper::pace::Syncs;
 pub use keeper::{Config, Keeper, Now, Order, Output, QueryId, TICK};
 pub use lease::{
-    DEFAULT_LEASE, HELD_BYTES_MAX, LEASES, LeaseTerms, News, REPORTS_MAX, Report, Reports,
+    DEFAULT_LEASE, Delivery, Handout, LEASES, LeaseTerms, News, Pull, REPORTS_MAX, Report, Reports,
     SECRET_MARK, Verdict,
 };
 pub use message::{

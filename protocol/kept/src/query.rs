@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{ConsumerId, ConsumerSettings, Tuning};
 use crate::format::Format;
-use crate::lease::{LeaseTerms, Reports, Verdict};
+use crate::lease::{Handout, LeaseTerms, Reports, Verdict};
 use crate::message::Message;
 use crate::schedule::{ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleStatus};
 
@@ -93,7 +93,7 @@ pub enum Query {
     Jobs(ConsumerId),
     /// Makes the keeper that is asked start over as a newcomer, if it is retired; [`Reply::Count`] is 1 if it was.
     Readmit,
-    /// Claims, renews and ends attempts; the reply is [`Reply::Verdicts`], or [`Reply::NoConsumer`] from another store.
+    /// Claims, renews, ends and pulls attempts; the reply is [`Reply::Verdicts`], or [`Reply::NoConsumer`] from another store.
     Report(Reports),
     /// Finds an open attempt; the reply is [`Reply::Attempt`].
     Attempt {
@@ -253,8 +253,8 @@ pub enum Reply {
     Job(JobStatus),
     /// The first of the jobs that were asked for.
     Jobs(Vec<JobInfo>),
-    /// One verdict for each report.
-    Verdicts(Vec<Verdict>),
+    /// One verdict for each report, and the answer to the pull.
+    Verdicts(Vec<Verdict>, Handout),
     /// `None` if no such attempt is open.
     Attempt(Option<(ConsumerId, LeaseTerms)>),
     /// What has become of a change of a schedule.
@@ -434,8 +434,6 @@ pub struct JobCounts {
     pub retrying: u64,
     /// The messages that workers are processing.
     pub running: u64,
-    /// The waiting messages for which the leader is asking the queue's dispatcher for a worker.
-    pub offered: u64,
 }
 
 /// Messages that have expired before they were processed.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, Time};
 
 use self::worker::{GRANT_TIMEOUT, WorkerEntry, WorkerRank};
+use crate::activity::Activity;
 use crate::keys::KeyTable;
 use crate::lifecycle::truncate;
 use crate::messages::{
@@ -17,7 +18,7 @@ use crate::messages::{
     ReportDetails, WorkerCounts, WorkerReport, WorkerStatus,
 };
 use crate::rate::{RateLimiter, Throughput};
-use crate::retry::{ALTERNATIVES_MAX, Restriction};
+use crate::retry::Restriction;
 use crate::worker_id::WorkerId;
 
 /// The longest failure reason that is kept, because every status answer includes it.
@@ -429,8 +430,15 @@ impl Dispatcher {
             self.remove_worker(id);
         }
         let is_first = !self.workers.contains_key(&id);
-        let interval = self.workers.entry(id).or_default().details.interval;
-        self.rate_limiter.replace(interval, details.interval);
+        let known = self.workers.entry(id).or_default();
+        self.rate_limiter
+            .replace(known.details.interval, details.interval);
+        if !is_first {
+            let started = report
+                .started_kept
+                .saturating_sub(known.report.started_kept);
+            self.rate_limiter.take_many(now, started);
+        }
         let mut ended = 0;
         self.update_worker(id, |worker| {
             ended = worker.on_report(now, is_first, report, details);
@@ -484,12 +492,9 @@ impl Dispatcher {
 
     /// Some of the workers that take jobs, free or not.
     fn alternatives(&self, now: Time) -> Vec<WorkerId> {
-        let successes = self.workers.values().filter_map(|own| own.succeeded_at);
-        let succeeded_at = successes.max();
-        let workers = self.workers.iter().filter(|(id, worker)| {
-            worker.is_alternative(now, succeeded_at) && !self.silent.contains(&id.node)
-        });
-        workers.map(|(id, _)| *id).take(ALTERNATIVES_MAX).collect()
+        let workers = (self.workers.iter())
+            .filter(|(id, worker)| !worker.details.is_draining && !self.silent.contains(&id.node));
+        Activity::alternatives(now, workers.map(|(id, worker)| (*id, worker.activity)))
     }
 
     /// A suspect may kill its whole process, so the suspects of all workers of a node count.

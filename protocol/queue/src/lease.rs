@@ -1,6 +1,6 @@
 //! The lease under which a worker runs an attempt of a kept job.
 //!
-//! The keepers' leader sends the [`LeaseTerms`] with the job. The worker then claims the attempt, renews the lease and reports the outcome, each with [`News`].
+//! The keepers' leader answers a worker's [`Pull`] with jobs and their [`LeaseTerms`]. The worker then claims the attempt, renews the lease and reports the outcome, each with [`News`].
 //! Whichever keeper leads at that time answers with a [`Verdict`].
 
 use std::ops::RangeInclusive;
@@ -20,8 +20,8 @@ pub const LEASES: RangeInclusive<Duration> =
     Duration::from_secs(2)..=Duration::from_secs(24 * 60 * 60);
 /// The longest payload or result of a kept job.
 pub const KEPT_BYTES_MAX: usize = 1 << 20;
-/// The leader holds a larger message in memory only until the first renewal, so the worker renews early.
-pub const HELD_BYTES_MAX: usize = 4 << 10;
+/// How long the leader holds a [`Pull`] for which it has no job. A worker pulls about that often, even if it wants nothing.
+pub const PULL_HELD_FOR: Duration = Duration::from_secs(5);
 const LAST_LEASE_MIN: Duration = Duration::from_secs(10);
 
 /// Names a durable subscription to a role.
@@ -56,6 +56,38 @@ impl ConsumerId {
             "the names are too long: a role with kept messages has at most 108 bytes, or 93 together with the name of a consumer".to_owned()
         })
     }
+}
+
+/// A worker's request for jobs, which replaces its earlier one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub struct Pull {
+    /// The worker's [number](crate::WorkerId::number).
+    pub worker: u16,
+    /// Distinguishes this worker from all others that its node has had.
+    pub incarnation: u64,
+    /// It rises with each of the worker's pulls.
+    pub number: u64,
+    /// The previous pull, if the worker still awaits its answer.
+    pub follows: Option<u64>,
+    /// The pulls whose answers the worker will never see.
+    pub lost: Vec<u64>,
+    /// How many jobs it can begin at once.
+    pub free: u32,
+    /// How many more it would hold until it has slots for them.
+    pub ahead: u32,
+    /// The minimum time between the starts of two jobs of the queue, if this worker limits the rate.
+    pub interval: Option<Duration>,
+    /// How many jobs it has begun that are not kept. They count towards the rate too.
+    pub started_in_memory: u64,
+    /// Whether it runs a job.
+    pub is_running: bool,
+    /// Whether its program has turned to something else, so that it gets a job only if no other worker is free.
+    pub is_away: bool,
+    /// Whether it takes no jobs for now.
+    pub is_gated: bool,
+    /// Whether it takes no jobs any more.
+    pub is_leaving: bool,
 }
 
 /// What a worker has to know about its attempt.
@@ -93,11 +125,6 @@ pub enum News {
         outlives_node: bool,
         /// What is left of such a program's time limit.
         time_left_ms: Option<u64>,
-    },
-    /// The attempt has ended, and its outcome was sent as the reply to the job's request.
-    Replied {
-        /// Whether the outcome was a result.
-        is_done: bool,
     },
     /// The attempt has ended with this outcome.
     End(Outcome),

@@ -12,6 +12,7 @@
 //!
 //! A **keyed job** is one to which many clients send parts; `keys.rs` says how they all find the same worker.
 
+mod activity;
 pub mod canary;
 mod dispatcher;
 mod keys;
@@ -24,21 +25,23 @@ mod totals;
 mod traceback;
 mod worker_id;
 
+pub use activity::Activity;
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
 pub use lease::{
-    ConsumerId, DEFAULT_CONSUMER, DEFAULT_LEASE, HELD_BYTES_MAX, KEPT_BYTES_MAX, LEASES,
-    LeaseTerms, News, Verdict, last_lease,
+    ConsumerId, DEFAULT_CONSUMER, DEFAULT_LEASE, KEPT_BYTES_MAX, LEASES, LeaseTerms, News,
+    PULL_HELD_FOR, Pull, Verdict, last_lease,
 };
 pub use lifecycle::{
     DEFAULT_ATTEMPTS, Decision, Failure, GRACE_PERIOD, JobPhase, JobStatus, Lifecycle, Outcome,
     RetryPolicy, truncate,
 };
 pub use messages::{
-    AttemptId, Demand, DispatchQuery, DispatchReply, Fence, Grants, HEADS_MAX, JobInfo, JobKey,
+    AttemptId, Demand, DispatchQuery, DispatchReply, Grants, HEADS_MAX, JobInfo, JobKey,
     KEY_BYTES_MAX, KeyTooLong, LISTED_ERROR_BYTES_MAX, LISTED_RETRIES_MAX, LONG_POLL_TIMEOUT,
     Locate, Location, QueueHead, QueueStatus, Released, ReportDetails, RunId, Suspects,
     WorkerCounts, WorkerReport, WorkerStatus,
 };
+pub use rate::RateLimiter;
 pub use retry::{BackOff, FailedWorkers, Restriction};
 pub use totals::Totals;
 pub use traceback::{append_traceback, split_traceback, with_traceback};

@@ -56,15 +56,6 @@ impl TryFrom<String> for JobKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
-/// Identifies a leader of the keepers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
-    /// A number for the store's era.
-    pub era: u64,
-    /// A number that is larger for each later leader in that era.
-    pub leader: u64,
-}
-
 /// Identifies one attempt of a kept message at one consumer, within an era.
 // The fields are a format on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -199,6 +190,8 @@ pub struct WorkerReport {
     pub running: u32,
     /// How many jobs, granted by any dispatcher, have arrived since the worker started, including those that it refused.
     pub arrived: u64,
+    /// How many kept jobs the worker has begun. They count towards the queue's rate too.
+    pub started_kept: u64,
     /// How many jobs the worker has completed.
     pub done: u64,
     /// How many attempts have failed.

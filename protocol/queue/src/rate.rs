@@ -15,7 +15,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 ///
 /// Each job moves the time of the next one on by the interval: the generic cell rate algorithm (ITU-T I.371).
 #[derive(Debug, Default)]
-pub(crate) struct RateLimiter {
+pub struct RateLimiter {
     /// How many workers ask for each interval. The longest one applies.
     intervals: BTreeMap<Duration, usize>,
     /// When the last job was due.
@@ -24,7 +24,7 @@ pub(crate) struct RateLimiter {
 
 impl RateLimiter {
     /// Replaces the interval that one worker asks for.
-    pub(crate) fn replace(&mut self, before: Option<Duration>, after: Option<Duration>) {
+    pub fn replace(&mut self, before: Option<Duration>, after: Option<Duration>) {
         if let Some(after) = after {
             *self.intervals.entry(after).or_default() += 1;
         }
@@ -36,7 +36,9 @@ impl RateLimiter {
         }
     }
 
-    pub(crate) fn is_limited(&self) -> bool {
+    /// Whether any worker limits the rate.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
         !self.intervals.is_empty()
     }
 
@@ -46,20 +48,31 @@ impl RateLimiter {
     }
 
     /// When the next job may begin.
-    pub(crate) fn next(&self) -> Time {
+    #[must_use]
+    pub fn next(&self) -> Time {
         let last = self.last.filter(|_| self.is_limited());
         let due = last.map_or(Time::ZERO, |last| last + self.interval());
         Time::ZERO + due.since(Time::ZERO).saturating_sub(BURST_TOLERANCE)
     }
 
     /// Counts a job that starts.
-    pub(crate) fn take(&mut self, now: Time) {
+    pub fn take(&mut self, now: Time) {
         let due = self.last.map_or(now, |last| last + self.interval());
         self.last = Some(due.max(now));
     }
 
+    /// Counts jobs that have started under another limiter of the same queue.
+    pub fn take_many(&mut self, now: Time, count: u64) {
+        if let Some(further) = count.checked_sub(1) {
+            self.take(now);
+            let further = u32::try_from(further).unwrap_or(u32::MAX);
+            let debt = self.interval().saturating_mul(further).min(INTERVAL_MAX);
+            self.last = self.last.map(|last| last + debt);
+        }
+    }
+
     /// Refunds a job that was counted but did not start.
-    pub(crate) fn refund(&mut self) {
+    pub fn refund(&mut self) {
         let since_start = |last: Time| last.since(Time::ZERO).checked_sub(self.interval());
         self.last = self.last.and_then(since_start).map(|at| Time::ZERO + at);
     }

@@ -23,7 +23,8 @@ impl WorkerId {
     }
 
     /// The ids that a node's workers can have.
-    pub(crate) fn all_of(node: NodeId) -> std::ops::RangeInclusive<WorkerId> {
+    #[must_use]
+    pub fn all_of(node: NodeId) -> std::ops::RangeInclusive<WorkerId> {
         let number = u16::MAX;
         WorkerId::from(node)..=WorkerId { node, number }
     }

@@ -225,7 +225,7 @@ impl Drop for PollGuard<'_> {
             let away_at = Some(Instant::now() + POLL_GRACE);
             let mut inner = worker.inner.lock();
             inner.polling = Polling::Asked { away_at };
-            if !inner.waiting.is_empty() {
+            if !inner.waiting.is_empty() || inner.has_kept_jobs() {
                 worker.changed.notify_one();
             }
         }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use rolecast_membership::NodeId;
-use rolecast_queue::WorkerId;
 use rolecast_quorum::LogIndex;
 
 use super::QueryId;
@@ -100,17 +99,10 @@ impl Roster {
 
 impl LeaderState {
     /// The nodes that have a worker for a consumer.
-    pub(super) fn workers_of(&self, consumer: &ConsumerId) -> Vec<WorkerId> {
-        let nodes = self
-            .rosters
-            .get(consumer)
-            .and_then(|roster| roster.nodes.as_ref());
-        nodes
-            .into_iter()
-            .flatten()
-            .copied()
-            .map(WorkerId::from)
-            .collect()
+    pub(super) fn nodes_with_workers(&self, consumer: &ConsumerId) -> impl Iterator<Item = NodeId> {
+        let roster = self.rosters.get(consumer);
+        let nodes = roster.and_then(|roster| roster.nodes.as_ref());
+        nodes.into_iter().flatten().copied()
     }
 }
 
@@ -121,9 +113,14 @@ impl Leader<'_> {
         group ^ self.store.state.era.nonce
     }
 
-    pub(super) fn set_workers(&mut self, consumer: &ConsumerId, nodes: BTreeSet<NodeId>) {
+    /// Records the nodes that have a worker for a consumer, and returns the former ones.
+    pub(super) fn replace_roster(
+        &mut self,
+        consumer: &ConsumerId,
+        nodes: BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
         let roster = self.state.rosters.entry(consumer.clone()).or_default();
-        roster.nodes = Some(nodes);
+        roster.nodes.replace(nodes).unwrap_or_default()
     }
 
     pub(super) fn forget_old_check_ins(&mut self) {
@@ -159,7 +156,6 @@ impl Leader<'_> {
         tuning: Tuning,
     ) -> io::Result<Option<Reply>> {
         let command = Command::Tune(consumer.clone(), tuning);
-        // What was offered under the former settings is retracted.
         self.change(
             &command,
             Proposal::Configure {

@@ -1,76 +1,35 @@
 //! The leader's part in the attempts of kept messages.
 //!
 //! The leader commits that an attempt begins before a worker sees the message, so the numbers of attempts rise across any crash.
-//! The driver finds a worker, as a client of the consumer's queue, and reports the outcome. What follows is in `ending.rs`.
+//! Workers pull their messages (`pulls.rs`), and report the outcomes (`leases.rs`). What follows is in `ending.rs`.
 //!
 //! A message may crash a process that is both its worker and the leader, and then no outcome is reported.
 //! So after an attempt without an outcome, the worker of each later attempt is committed before it begins, and the next leader counts the loss of that worker as a failure.
 //! The worker of a job that has only one attempt is always committed first.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 
 use rand::RngExt as _;
 use rolecast_membership::RoleName;
-use rolecast_queue::{AttemptId, Fence, Outcome, Restriction, WorkerId};
-use rolecast_quorum::SEATS_MAX;
+use rolecast_queue::Outcome;
 
 use super::admission::Roster;
-use super::ending::policy_of;
 use super::leading::{Leader, Proposal};
-use super::leases::Lease;
-use super::scheduler::{Fetched, Scheduler, Stage, Turn};
+use super::scheduler::{Fetched, Scheduler, Selected, Stage, Turn};
 use super::{Order, Output};
 use crate::budget::Allowance;
 use crate::command::{Command, ConsumerId};
-use crate::lease::LeaseTerms;
-use crate::message::Message;
+use crate::lease::Handout;
+use crate::query::Reply;
+use crate::state::attempts::Key;
 use crate::state::role::Removed;
 use crate::state::{Hold, State};
 
 /// How long the scheduler of a queue outlasts its last job and its last worker.
 const UNUSED_MS: u64 = 5_000;
 
-/// A message to be offered to a consumer's workers.
-#[derive(Clone, Debug)]
-pub struct Delivery {
-    /// The message's attempt.
-    pub attempt: AttemptId,
-    /// Whether a failure makes the message a dead letter.
-    pub is_last: bool,
-    /// The attempt's lease.
-    pub terms: LeaseTerms,
-    /// The workers that may take the message.
-    pub restriction: Restriction,
-    /// How long the message has left to live.
-    pub left_ms: u64,
-    /// How long ago the message was first due.
-    pub overdue_ms: u64,
-    /// The message.
-    pub message: Message,
-    /// The fencing token of the leader.
-    pub fence: Fence,
-}
-
-/// What the driver reports about an attempt.
-#[derive(Clone, Debug)]
-pub enum AttemptEvent {
-    /// The attempt is being sent to this worker.
-    Assigned(WorkerId),
-    /// The assigned worker has not begun the attempt, and the driver looks for another worker.
-    Unassigned,
-    /// The attempt is over.
-    Ended(Outcome),
-}
-
 impl Leader<'_> {
-    pub(super) fn set_window(&mut self, consumer: &ConsumerId, count: usize) {
-        if let Some(scheduler) = self.state.schedulers.get_mut(consumer) {
-            scheduler.window = count;
-            self.state.changed.insert(consumer.role.clone());
-        }
-    }
-
     /// Brings a role's schedulers up to date, and queues them for [`run_selections`](Self::run_selections).
     pub(super) fn schedule(&mut self, name: &RoleName) -> io::Result<()> {
         let Some(role) = self.store.state.roles.get_mut(name) else {
@@ -144,93 +103,6 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Hands the driver the messages whose attempts are committed.
-    pub(super) fn on_begun(&mut self, id: &ConsumerId, all: Vec<Fetched>) {
-        self.with_scheduler(id, |leader, turn, scheduler| {
-            let deliveries = all
-                .into_iter()
-                .filter_map(|fetched| leader.offer(turn, scheduler, fetched));
-            let deliveries = Vec::from_iter(deliveries);
-            let positions = deliveries.iter().map(|one| one.attempt.position);
-            // A message may have been withheld while its attempt waited for the commit.
-            let withheld = Vec::from_iter(positions.filter(|at| scheduler.is_withheld(turn, *at)));
-            leader.order(id, Order::Deliver(deliveries));
-            for position in withheld {
-                leader.order(id, Order::Retract(position));
-            }
-        });
-    }
-
-    /// Prepares the delivery of a message whose attempt is committed; `None` if it is not to be delivered after all.
-    fn offer(
-        &mut self,
-        turn: Turn<'_>,
-        scheduler: &mut Scheduler,
-        Fetched { position, message }: Fetched,
-    ) -> Option<Delivery> {
-        let state = &self.store.state;
-        let (role, consumer) = state
-            .consumer(turn.id)
-            .expect("a consumer exists throughout its turn");
-        // The stage differs if a stopping leader has taken the attempt back.
-        let selected = scheduler
-            .get_mut(position)
-            .filter(|own| own.stage == Stage::Beginning)?;
-        let open = consumer.attempts.open.get(&position);
-        // The message may have gone, or the consumer been paused, since the attempt was proposed.
-        let terms = open.and_then(|open| self.terms_of(consumer, open.id));
-        let Some(((terms, progress), slot)) = terms
-            .zip(consumer.progress.get(&position))
-            .zip(role.messages.get(position))
-            .filter(|_| !consumer.is_paused())
-        else {
-            match open {
-                // Only another entry can close an attempt that the log has opened.
-                Some(open) => {
-                    selected.stage = Stage::Offered(open.id);
-                    self.end_attempt(turn, scheduler, position, Outcome::Returned);
-                }
-                None => scheduler.release(turn, state, position),
-            }
-            self.state.changed.insert(turn.id.role.clone());
-            return None;
-        };
-        let attempt = terms.attempt;
-        let policy = policy_of(consumer, selected.kind);
-        selected.stage = Stage::Offered(attempt);
-        // If an earlier attempt has had no outcome, the message may have killed a leader.
-        let is_suspect = progress.attempts > progress.failures.saturating_add(1);
-        let terms = LeaseTerms {
-            runs_once: policy.attempts == 1,
-            is_recorded: policy.attempts == 1 || is_suspect,
-            ..terms
-        };
-        selected.needs_claim = terms.needs_claim();
-        Some(Delivery {
-            attempt,
-            terms,
-            is_last: progress.failures.saturating_add(1) >= policy.attempts,
-            restriction: selected.subqueue.clone().unwrap_or_default().restriction,
-            left_ms: slot.expires_ms.saturating_sub(turn.now_ms),
-            overdue_ms: turn.now_ms.saturating_sub(slot.due_ms),
-            message,
-            fence: self.fence(),
-        })
-    }
-
-    pub(super) fn on_attempt_events(
-        &mut self,
-        id: &ConsumerId,
-        events: Vec<(AttemptId, AttemptEvent)>,
-    ) {
-        self.with_scheduler(id, |leader, turn, scheduler| {
-            for (attempt, event) in events {
-                leader.on_attempt_event(turn, scheduler, attempt, event);
-            }
-        });
-        self.state.changed.insert(id.role.clone());
-    }
-
     /// Requeues or forgets messages, once the outcomes of their attempts are committed.
     pub(super) fn on_settled(&mut self, id: &ConsumerId, positions: &[u64]) {
         self.with_scheduler(id, |leader, turn, scheduler| {
@@ -252,55 +124,14 @@ impl Leader<'_> {
         self.state.changed.insert(role.clone());
     }
 
-    /// Retracts the attempts that no worker has begun. They were selected under the consumer's former settings, or before earlier messages were requeued.
-    pub(super) fn retract_all(&mut self, id: &ConsumerId) {
-        self.with_scheduler(id, |leader, _, scheduler| {
-            for position in scheduler.positions_where(Stage::may_be_retracted) {
-                leader.order(id, Order::Retract(position));
-            }
-        });
-    }
-
-    /// Retracts the attempts that no worker has begun, and that have to run after a requeued dead letter of their group.
-    pub(super) fn retract_behind_revived(&mut self, id: &ConsumerId) {
-        self.with_scheduler(id, |leader, _, scheduler| {
-            let state = &leader.store.state;
-            let (role, consumer) = state
-                .consumer(id)
-                .expect("a consumer exists throughout its turn");
-            // To an in-order consumer, all messages are of one group.
-            let is_in_order = consumer.settings.is_in_order == Some(true);
-            let group_of = |at| {
-                if is_in_order {
-                    Some(0)
-                } else {
-                    role.tags(at).group
-                }
-            };
-            let revived = consumer.progress.keys().copied();
-            let revived = revived.filter(|at| consumer.is_revived(*at));
-            let revived = BTreeSet::from_iter(revived.filter_map(|at| Some((group_of(at)?, at))));
-            let is_behind = |group, at| revived.range((group, 0)..(group, at)).next().is_some();
-            let mut offered = scheduler.positions_where(Stage::may_be_retracted);
-            offered.retain(|at| group_of(*at).is_some_and(|group| is_behind(group, *at)));
-            for position in offered {
-                leader.order(id, Order::Retract(position));
-            }
-        });
-    }
-
-    /// Blocks attempts of a message briefly, and retracts an attempt that no worker has. Returns false while it is unknown whether a worker has the message.
+    /// Blocks attempts of a message briefly. Returns false while it is unknown whether a worker has begun the message.
     pub(super) fn withhold(&mut self, id: &ConsumerId, position: u64) -> bool {
         let stage = self.with_scheduler(id, |_, turn, scheduler| {
             scheduler.withhold(turn, position);
             scheduler.stage_of(position)
         });
-        let stage = stage.flatten();
-        if matches!(stage, Some(Stage::Offered(_))) {
-            self.order(id, Order::Retract(position));
-        }
         !matches!(
-            stage,
+            stage.flatten(),
             Some(Stage::Beginning | Stage::Offered(_) | Stage::InDoubt(_))
         )
     }
@@ -313,10 +144,12 @@ impl Leader<'_> {
         if scheduler.is_queued {
             self.state.selecting.retain(|queued| queued != id);
         }
-        for position in scheduler.positions_where(Stage::is_running) {
-            if let Some(Stage::Running(attempt, worker)) = scheduler.stage_of(position) {
-                self.order(id, Order::Cancel(attempt, worker.node));
-            }
+        for (attempt, node) in scheduler.selected.values().filter_map(Selected::holder) {
+            self.order(id, Order::Cancel(attempt, node));
+        }
+        for query in scheduler.long_polls() {
+            let reply = Reply::Verdicts(Vec::new(), Handout::default());
+            self.outputs.push_back(Output::Reply(query, reply));
         }
         self.order(id, Order::Retire);
     }
@@ -326,7 +159,7 @@ impl Leader<'_> {
         let now_ms = self.now_ms();
         let mut unused = Vec::new();
         for (id, scheduler) in &mut self.state.schedulers {
-            let is_used = scheduler.window > 0
+            let is_used = scheduler.workers.len() > 0
                 || !scheduler.is_idle()
                 || needs_scheduler(&self.store.state, &self.state.rosters, id);
             let since_ms = scheduler.unused_since_ms.unwrap_or(now_ms);
@@ -345,8 +178,8 @@ impl Leader<'_> {
     pub(super) fn return_unassigned(&mut self) -> io::Result<()> {
         for id in Vec::from_iter(self.state.schedulers.keys().cloned()) {
             self.with_scheduler(&id, |leader, turn, scheduler| {
-                scheduler.window = 0;
-                let mut positions = scheduler.positions_where(is_unassigned);
+                scheduler.workers.close_all();
+                let mut positions = scheduler.positions_where(|stage| stage == Stage::Beginning);
                 positions.extend(scheduler.unclaimed());
                 for position in positions {
                     leader.end_attempt(turn, scheduler, position, Outcome::Returned);
@@ -358,16 +191,12 @@ impl Leader<'_> {
         Ok(())
     }
 
-    /// Retracts every attempt that no worker has. Returns whether none is left, and all ends are proposed.
-    pub(super) fn retract_unassigned(&mut self) -> bool {
-        let mut is_done = true;
-        for id in Vec::from_iter(self.state.schedulers.keys().cloned()) {
-            self.retract_all(&id);
-            let scheduler = &self.state.schedulers[&id];
-            is_done &=
-                scheduler.ends.is_empty() && scheduler.positions_where(is_unassigned).is_empty();
-        }
-        is_done
+    /// Whether every attempt has reached its worker, and all ends are proposed.
+    pub(super) fn has_handed_out_all(&self) -> bool {
+        self.state.schedulers.values().all(|scheduler| {
+            let mut selected = scheduler.selected.values();
+            scheduler.ends.is_empty() && selected.all(|own| own.stage != Stage::Beginning)
+        })
     }
 
     /// Calls `act` if the consumer exists and has a scheduler.
@@ -393,17 +222,7 @@ impl Leader<'_> {
             let turn = Turn { id, now_ms };
             let scheduler = Scheduler::new(turn, &self.store.state, self.replica.last_index());
             self.state.schedulers.insert(id.clone(), scheduler);
-            self.order(id, Order::Serve(self.fence()));
-        }
-    }
-
-    fn fence(&self) -> Fence {
-        // The current term changes with each configuration, and a leader's fence must not.
-        let term = self.state.elected_in;
-        let first_of_term = term.number.saturating_mul(SEATS_MAX.into());
-        Fence {
-            era: self.era(),
-            leader: first_of_term.saturating_add(term.voter as u64),
+            self.order(id, Order::Serve);
         }
     }
 
@@ -431,23 +250,42 @@ impl Leader<'_> {
         let may_begin =
             !self.state.is_removed && !self.has_pending_admission(id) && !consumer.is_paused();
         let selection = scheduler.select(turn, self.store, may_begin, allowance);
-        let due = [self.state.due_ms, scheduler.due_ms()];
+        let due = [self.state.due_ms, scheduler.due_ms(turn.now_ms)];
         self.state.due_ms = due.into_iter().flatten().min();
-        let positions: Vec<u64> = selection.fetched.iter().map(|one| one.position).collect();
-        let key = key.unwrap_or_else(|| self.rng.random());
-        let command = Command::Open(id.clone(), key, positions.clone());
-        let proposal = Proposal::Begin(id.clone(), selection.fetched);
-        if !positions.is_empty() && !self.propose(&command, &[], proposal)? {
-            // The next tick tries again.
-            for position in positions {
-                scheduler.release(turn, &self.store.state, position);
-            }
-            return Ok(false);
+        if selection.fetched.is_empty() {
+            return Ok(selection.is_unfinished);
         }
-        Ok(selection.is_unfinished)
+        let key = key.unwrap_or_else(|| self.rng.random());
+        // If this fails, the next pull tries again.
+        Ok(self.propose_begin(turn, scheduler, key, selection.fetched)? && selection.is_unfinished)
     }
 
-    /// Retracts the attempt of a message that was removed. A running attempt continues, unless the message was cancelled.
+    /// Proposes the attempts of selected messages. Returns false if the log takes no entry, so that the messages wait again.
+    pub(super) fn propose_begin(
+        &mut self,
+        turn: Turn<'_>,
+        scheduler: &mut Scheduler,
+        key: Key,
+        fetched: Vec<Fetched>,
+    ) -> io::Result<bool> {
+        scheduler.close_pulls(&fetched, turn.now_ms);
+        let positions = Vec::from_iter(fetched.iter().map(|one| one.position));
+        let queries = Vec::from_iter(fetched.iter().map(|one| one.query));
+        let command = Command::Open(turn.id.clone(), key, positions.clone());
+        let is_taken = self.propose(&command, &[], Proposal::Begin(turn.id.clone(), fetched))?;
+        if !is_taken {
+            for (position, query) in positions.into_iter().zip(queries) {
+                scheduler.workers.refund();
+                scheduler.release(turn, &self.store.state, position);
+                if let Some(pull) = scheduler.pulls.get_mut(&query) {
+                    pull.on_refused();
+                }
+            }
+        }
+        Ok(is_taken)
+    }
+
+    /// Tells the worker of a message that was cancelled to stop. After any other removal, the attempt continues.
     fn withdraw(&mut self, turn: Turn<'_>, scheduler: &mut Scheduler, position: u64) {
         let id = turn.id;
         let selected = scheduler
@@ -456,63 +294,15 @@ impl Leader<'_> {
         if let Some(lease) = selected.lease.as_mut().filter(|_| selected.is_cancelled) {
             lease.grant_last(turn.now_ms);
         }
-        if selected.stage.may_be_retracted() {
-            self.order(id, Order::Retract(position));
-        }
-        if let Stage::Running(attempt, worker) = selected.stage
-            && selected.is_cancelled
-        {
-            self.order(id, Order::Cancel(attempt, worker.node));
-        }
-    }
-
-    fn on_attempt_event(
-        &mut self,
-        turn: Turn<'_>,
-        scheduler: &mut Scheduler,
-        attempt: AttemptId,
-        event: AttemptEvent,
-    ) {
-        let position = attempt.position;
-        // Once the driver has stopped following a lease, only the worker's reports count.
-        let selected = scheduler.get_mut(position).filter(|own| {
-            own.stage.attempt() == Some(attempt) && own.lease.is_none_or(|lease| lease.is_followed)
-        });
-        match (event, selected) {
-            (_, None) => {}
-            // The program may outlive the request, so the lease decides when the attempt ends.
-            (AttemptEvent::Ended(Outcome::Lost), Some(selected)) if selected.lease.is_some() => {
-                self.on_unfollowed(turn, scheduler, position);
-            }
-            (AttemptEvent::Ended(outcome), _) => {
-                self.end_attempt(turn, scheduler, position, outcome);
-            }
-            // The worker's own report has overtaken the event.
-            (_, Some(selected)) if selected.lease.is_some_and(|lease| lease.holder.is_some()) => {}
-            (AttemptEvent::Unassigned, Some(selected)) => {
-                selected.stage = Stage::Offered(attempt);
-                selected.lease = None;
-            }
-            (AttemptEvent::Assigned(worker), Some(selected)) => {
-                selected.stage = Stage::Running(attempt, worker);
-                if selected.is_cancelled {
-                    self.order(turn.id, Order::Cancel(attempt, worker.node));
-                }
-                selected.lease = Some(Lease::followed(turn.now_ms));
-            }
+        if let Some((attempt, node)) = selected.holder().filter(|_| selected.is_cancelled) {
+            self.order(id, Order::Cancel(attempt, node));
         }
     }
 }
 
-fn is_unassigned(stage: Stage) -> bool {
-    matches!(stage, Stage::Beginning | Stage::Offered(_))
-}
-
-/// Whether a consumer needs a scheduler. A consumer that only jobs have created needs none while it has no jobs and no workers.
+/// Whether a consumer needs a scheduler. It needs none while it has no messages, and no worker checks in.
 fn needs_scheduler(state: &State, rosters: &BTreeMap<ConsumerId, Roster>, id: &ConsumerId) -> bool {
     state.consumer(id).is_some_and(|(_, consumer)| {
-        consumer.has_work()
-            || !consumer.is_implicit(&id.name)
-            || rosters.get(id).is_some_and(Roster::has_check_ins)
+        consumer.has_work() || rosters.get(id).is_some_and(Roster::has_check_ins)
     })
 }

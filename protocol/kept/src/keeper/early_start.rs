@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use super::leading::{Leader, Proposal};
 use super::scheduler::Fetched;
-use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER};
+use super::workers::Grant;
+use crate::command::{ConsumerId, DEFAULT_CONSUMER};
 use crate::message::{self, Message};
 use crate::state::Hold;
 use crate::state::attempts::Key;
@@ -18,6 +19,7 @@ use crate::state::attempts::Key;
 pub(super) struct ReadyJob {
     consumer: ConsumerId,
     key: Key,
+    grant: Grant,
     fetched: Fetched,
 }
 
@@ -48,14 +50,19 @@ impl Leader<'_> {
             && !consumer.is_paused()
             && !self.state.is_removed
             && !self.state.changed.contains(&id.role)
-            && scheduler.awaits_job(position, self.now_ms(), self.store.memory_room)
             && self.state.proposals.values().all(is_about_attempts);
         let key = consumer.attempts.numbering.key.filter(|_| is_ready)?;
+        let grant = scheduler.grant_for_new_job(position, self.now_ms(), self.store.memory_room)?;
         let message = Message::try_from(batch.slice_ref(item.bytes)).ok()?;
         Some(ReadyJob {
             consumer: id,
             key,
-            fetched: Fetched { position, message },
+            grant,
+            fetched: Fetched {
+                position,
+                message,
+                query: grant.query,
+            },
         })
     }
 
@@ -64,21 +71,14 @@ impl Leader<'_> {
         let ReadyJob {
             consumer,
             key,
+            grant,
             fetched,
         } = job;
-        let position = fetched.position;
         self.with_scheduler(&consumer, |leader, turn, scheduler| {
-            scheduler.admit(turn, &leader.store.state, &fetched);
-            let command = Command::Open(consumer.clone(), key, vec![position]);
-            if !leader.propose(
-                &command,
-                &[],
-                Proposal::Begin(consumer.clone(), vec![fetched]),
-            )? {
-                scheduler.release(turn, &leader.store.state, position);
-            }
-            Ok(())
+            scheduler.admit(turn, &leader.store.state, &fetched, grant);
+            leader.propose_begin(turn, scheduler, key, vec![fetched])
         })
-        .unwrap_or(Ok(()))
+        .transpose()?;
+        Ok(())
     }
 }

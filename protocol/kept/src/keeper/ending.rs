@@ -9,7 +9,6 @@ use rolecast_queue::{
     truncate, with_traceback,
 };
 
-use super::Order;
 use super::leading::{Leader, Proposal, message_id};
 use super::scheduler::{End, Scheduler, Stage, Turn};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
@@ -62,6 +61,10 @@ impl Leader<'_> {
         if attempt.is_none() && !is_returned {
             return scheduler.release(turn, state, position);
         }
+        if is_returned {
+            scheduler.workers.refund();
+        }
+        scheduler.unload(position);
         let (next, result) = self.decide(turn, scheduler, position, outcome);
         let selected = scheduler
             .get_mut(position)
@@ -116,7 +119,12 @@ impl Leader<'_> {
         } else {
             ""
         };
-        let workers = self.state.workers_of(turn.id);
+        let is_failure = matches!(
+            outcome,
+            Outcome::Failed(_) | Outcome::Crashed(_) | Outcome::Lost
+        );
+        let workers = is_failure.then(|| scheduler.workers.alternatives(turn.now_ms));
+        let workers = workers.unwrap_or_default();
         let decision = lifecycle.on_outcome(outcome, &workers, self.rng.random());
         let reason = |suffix, bytes_max| match lifecycle.last_failure() {
             Some(failure) if room > REASON_BYTES_MAX => {
@@ -201,8 +209,6 @@ impl Leader<'_> {
             attempt: Some(attempt),
             is_late: true,
         });
-        // The next attempt may be waiting for a worker already.
-        self.order(turn.id, Order::Retract(position));
     }
 
     /// The space that is left for a result or a failure's reason. In a full store, an outcome must not need more space than its message frees.

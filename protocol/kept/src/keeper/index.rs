@@ -184,9 +184,18 @@ impl Index {
         self.groups.len()
     }
 
-    /// The subqueues that have messages. Of those with one restriction, the most urgent one comes first.
-    pub(super) fn subqueues(&self) -> Vec<Subqueue> {
-        self.ready.keys().cloned().collect()
+    /// The subqueues that have messages.
+    pub(super) fn subqueues(&self) -> impl Iterator<Item = &Subqueue> {
+        self.ready.keys()
+    }
+
+    /// The oldest message of a subqueue.
+    pub(super) fn first_in(&self, subqueue: &Subqueue) -> Option<u64> {
+        self.ready.get(subqueue)?.first_from(0)
+    }
+
+    pub(super) fn is_ready(&self, position: u64) -> bool {
+        self.ready.values().any(|ready| ready.contains(position))
     }
 
     /// Takes the oldest message of a subqueue, if that is below `end`. The message keeps blocking its group until it is removed or put back.

@@ -36,8 +36,6 @@ use crate::store::{INDEX_BYTES, Store};
 /// The state that only a leader has.
 pub(super) struct LeaderState {
     pub(super) term: Term,
-    /// The term in which the leader was elected, which may belong to an earlier configuration.
-    pub(super) elected_in: Term,
     /// A random id of this leadership, which the stamp of each entry carries.
     pub(super) id: u32,
     /// The last index of the log when this leader was elected.
@@ -82,9 +80,9 @@ pub(super) enum Proposal {
         /// The batch, if its reply needs the times for tickets.
         jobs: Option<Bytes>,
     },
-    /// Messages were requeued, and come before the messages that are already offered to workers.
+    /// Messages were requeued.
     Revive(QueryId, RoleName),
-    /// A consumer's messages from a position on are pending again, and come before those that are already offered.
+    /// A consumer's messages from a position on are pending again.
     Rewind(QueryId, ConsumerId),
     Purge {
         id: QueryId,
@@ -138,7 +136,6 @@ impl LeaderState {
     pub(super) fn new(term: Term, id: u32, last_index: LogIndex) -> Self {
         LeaderState {
             term,
-            elected_in: term,
             id,
             ready_at: last_index,
             clock: None,
@@ -212,6 +209,7 @@ impl LeaderState {
                 .into_ids()
                 .chain(self.reporters.into_ids())
                 .chain(self.recurring.into_ids())
+                .chain(self.schedulers.values().flat_map(Scheduler::long_polls))
                 .map(unavailable),
         );
         let retire = |id| Output::Consumer(id, Order::Retire);
@@ -532,6 +530,7 @@ impl Leader<'_> {
         }
         self.note_busy_roles();
         self.review_leases();
+        self.review_pulls();
         self.retire_unused();
         if cfg!(any(debug_assertions, feature = "canaries")) {
             self.state
@@ -622,7 +621,7 @@ impl Leader<'_> {
         let now_ms = self.now_ms();
         if self.state.due_ms.take_if(|due| *due <= now_ms).is_some() {
             let schedulers = self.state.schedulers.iter();
-            let waiting = schedulers.filter(|(_, scheduler)| scheduler.due_ms().is_some());
+            let waiting = schedulers.filter(|(_, scheduler)| scheduler.waits_for_time());
             let roles = waiting.map(|(id, _)| id.role.clone());
             self.state.changed.extend(roles);
         }
@@ -661,15 +660,10 @@ impl Leader<'_> {
             }
             (Proposal::Reply(id, reply), _) => (id, reply),
             (Proposal::Revive(id, role), effect) => {
-                let consumers = self.state.schedulers.keys().filter(|id| id.role == role);
-                for consumer in Vec::from_iter(consumers.cloned()) {
-                    self.retract_behind_revived(&consumer);
-                }
                 self.rebuild_index(&role);
                 (id, reply_to(effect))
             }
             (Proposal::Rewind(id, consumer), effect) => {
-                self.retract_all(&consumer);
                 self.rebuild_index(&consumer.role);
                 (id, reply_to(effect))
             }
@@ -690,7 +684,6 @@ impl Leader<'_> {
                 _,
             ) => {
                 if is_changed {
-                    self.retract_all(&consumer);
                     self.rebuild_index(&consumer.role);
                 }
                 self.state.changed.insert(consumer.role);
@@ -707,9 +700,7 @@ impl Leader<'_> {
                 (id, Reply::Recovery(recovery))
             }
             (Proposal::Renew(id, recovery), _) => {
-                // Workers may refuse deliveries that carry the previous era's fence.
                 for consumer in Vec::from_iter(self.state.schedulers.keys().cloned()) {
-                    self.retract_all(&consumer);
                     self.rebuild_index(&consumer.role);
                 }
                 (id, Reply::Recovery(recovery))

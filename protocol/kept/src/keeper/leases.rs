@@ -2,23 +2,23 @@
 //!
 //! An attempt ends when its worker says so, or when its lease runs out. The leader counts from the arrival of a renewal, and the worker from its sending.
 //! A grant waits until a majority has confirmed the leader, and a new leader begins with full leases, so only the holder of a lease is in the log.
-//!
-//! While the driver waits for the reply to a job, it *follows* the attempt: the worker's node is alive, and ends the attempt itself.
+//! A lease ends early when its node has no worker any more, unless its program outlives that node.
 
 use std::io;
 
+use bytes::Bytes;
 use rolecast_membership::{May, NodeId};
 use rolecast_queue::{AttemptId, Outcome};
 use rolecast_quorum::LogIndex;
 
 use super::ending::policy_of;
 use super::leading::{Leader, Proposal, message_id};
+use super::pulls::OpenPull;
 use super::scheduler::{Scheduler, Stage, Turn};
-use super::{Order, Output, QueryId};
+use super::{Output, QueryId};
 use crate::command::{Command, ConsumerId, DEFAULT_CONSUMER};
 use crate::lease::{
-    DEFAULT_LEASE, HELD_BYTES_MAX, LEASES, LeaseTerms, News, REPORTS_MAX, Report, Reports, Verdict,
-    last_lease,
+    Handout, LEASES, LeaseTerms, News, REPORTS_MAX, Report, Reports, Verdict, last_lease,
 };
 use crate::query::{self, Reply, Trouble};
 use crate::state::attempts::{AttemptState, Holder};
@@ -36,7 +36,6 @@ pub(super) struct Lease {
     length_ms: u64,
     /// `None` until a worker has reported the attempt.
     pub(super) holder: Option<Holder>,
-    pub(super) is_followed: bool,
     /// Whether the lease ends early, because its worker has died with its node.
     is_forfeit: bool,
     is_last: bool,
@@ -57,8 +56,11 @@ struct Reporter {
     from: NodeId,
     /// The reports, with their outcomes removed to save memory.
     query: Reports,
-    /// The round that confirms the leader, and the entry that has to be committed; `None` until they are proposed.
-    awaits: Option<(u64, LogIndex)>,
+    has_pull: bool,
+    /// The entry that has to be committed; `None` until the turn's entries are proposed.
+    index: Option<LogIndex>,
+    /// The round that confirms the leader, once the verdicts are known to need one.
+    round: Option<u64>,
 }
 
 impl Lease {
@@ -67,16 +69,8 @@ impl Lease {
             renewed_ms: now_ms,
             length_ms,
             holder,
-            is_followed: false,
             is_forfeit: false,
             is_last: false,
-        }
-    }
-
-    pub(super) fn followed(now_ms: u64) -> Self {
-        Lease {
-            is_followed: true,
-            ..Lease::new(now_ms, DEFAULT_LEASE.as_millis() as u64, None)
         }
     }
 
@@ -100,7 +94,7 @@ impl Lease {
         };
         // To a leader that has just stalled, all nodes may seem to be gone.
         let is_forfeit = self.is_forfeit && resumed_ms.is_none_or(has_passed);
-        !self.is_followed && (is_forfeit || has_passed(self.renewed_ms))
+        is_forfeit || has_passed(self.renewed_ms)
     }
 }
 
@@ -129,33 +123,41 @@ impl Leader<'_> {
             return Some(Reply::Unavailable(Trouble::Busy));
         }
         self.ensure_scheduler(&query.consumer);
-        // `Replied` only asks for a verdict: its outcome reaches the leader through the driver.
-        self.with_scheduler(&query.consumer, |leader, turn, scheduler| {
-            for report in query
-                .reports
-                .iter()
-                .filter(|own| !matches!(own.news, News::Replied { .. }))
-            {
+        let pull = query.pull.take();
+        let has_pull = pull.is_some();
+        let waits = self.with_scheduler(&query.consumer, |leader, turn, scheduler| {
+            for report in &query.reports {
                 leader.on_report(turn, scheduler, from, query.takes_over, report);
             }
+            pull.is_some_and(|pull| {
+                leader.on_pull(turn, scheduler, (id, from), pull, &query.reports)
+            })
         });
-        // The query waits for its verdicts without the outcomes, whose results may be large.
+        self.state.changed.insert(query.consumer.role.clone());
+        if query.reports.is_empty() {
+            let handout = Handout {
+                is_served: waits.is_some(),
+                ..Handout::default()
+            };
+            return (waits != Some(true)).then(|| Reply::Verdicts(Vec::new(), handout));
+        }
+        // The query waits for its verdicts without the results and reasons, which may be large.
         for report in &mut query.reports {
-            if let News::End(outcome) = &report.news {
-                report.news = News::Replied {
-                    is_done: matches!(outcome, Outcome::Done(_)),
-                };
+            match &mut report.news {
+                News::End(Outcome::Done(result)) => *result = Bytes::new(),
+                News::End(outcome) => *outcome = Outcome::Lost,
+                News::Claim { .. } | News::Renew { .. } => {}
             }
         }
-        self.state.changed.insert(query.consumer.role.clone());
         let reporters = &mut self.state.reporters;
-        // The query itself counts as one, so that empty ones cannot pile up.
-        reporters.report_count += query.reports.len() + 1;
+        reporters.report_count += query.reports.len();
         reporters.waiting.push(Reporter {
             id,
             from,
             query,
-            awaits: None,
+            has_pull,
+            index: None,
+            round: None,
         });
         None
     }
@@ -193,7 +195,9 @@ impl Leader<'_> {
         else {
             return;
         };
-        let lease = selected.lease.get_or_insert(Lease::followed(turn.now_ms));
+        let lease = selected
+            .lease
+            .get_or_insert(Lease::new(turn.now_ms, open.lease_ms, None));
         let has_moved = lease.holder.is_some_and(|holder| holder.node != from);
         // A late report from the node that the worker has left must not move the lease back.
         // A result counts wherever it comes from.
@@ -202,13 +206,10 @@ impl Leader<'_> {
         }
         // A report names only a node, so it must not overwrite the number of a worker there.
         if !matches!(selected.stage, Stage::Running(_, worker) if worker.node == from) {
-            selected.stage = Stage::Running(attempt, from.into());
+            let granted = selected.grant.map(|grant| grant.worker);
+            let worker = granted.filter(|worker| worker.node == from);
+            selected.stage = Stage::Running(attempt, worker.unwrap_or(from.into()));
         }
-        // The driver need not hold a large payload for as long as its job runs.
-        let is_large = selected.bytes > HELD_BYTES_MAX && matches!(report.news, News::Renew { .. });
-        let detaches =
-            lease.is_followed && (takes_over || is_large || matches!(report.news, News::End(_)));
-        lease.is_followed &= !detaches;
         let (margin_ms, is_recorded) = match report.news {
             News::Claim {
                 margin_ms,
@@ -218,7 +219,7 @@ impl Leader<'_> {
                 is_recorded,
             ),
             News::Renew { outlives_node, .. } => (outlives_node.then_some(0), true),
-            News::Replied { .. } | News::End(_) => (None, false),
+            News::End(_) => (None, false),
         };
         let deadline_ms = match report.news {
             News::Renew { time_left_ms, .. } => {
@@ -246,37 +247,33 @@ impl Leader<'_> {
         if is_recorded && open.holder != Some(holder) {
             scheduler.holders.insert(attempt, holder);
         }
-        if detaches {
-            scheduler.leave_window(position);
-            self.order(turn.id, Order::Detach(position));
-        }
         if let News::End(outcome) = &report.news {
             self.end_attempt(turn, scheduler, position, outcome.clone());
         }
     }
 
-    /// Handles a delivery whose request has ended without an outcome. From here on, the lease decides when the attempt ends.
-    pub(super) fn on_unfollowed(
+    /// Ends the leases of a node that has no worker any more.
+    pub(super) fn forfeit_leases(
         &mut self,
         turn: Turn<'_>,
         scheduler: &mut Scheduler,
-        position: u64,
+        node: NodeId,
     ) {
-        let selected = scheduler
-            .get_mut(position)
-            .expect("a message stays selected until its attempt has ended");
-        let lease = selected
-            .lease
-            .as_mut()
-            .expect("only an attempt with a lease is unfollowed");
-        // The program begins only after its claim is granted, and no claim has arrived.
-        if selected.needs_claim && lease.holder.is_none() {
-            return self.end_attempt(turn, scheduler, position, Outcome::Returned);
+        let mut unclaimed = Vec::new();
+        for (&position, selected) in &mut scheduler.selected {
+            if selected.node() != Some(node) {
+                continue;
+            }
+            if selected.is_unclaimed() {
+                unclaimed.push(position);
+            } else if let Some(lease) = &mut selected.lease {
+                // Only a program with a margin is waited for after its node has gone.
+                lease.is_forfeit = lease.margin_ms().is_none();
+            }
         }
-        lease.is_followed = false;
-        // Only a program with a margin is waited for after its node has gone.
-        lease.is_forfeit = lease.margin_ms().is_none();
-        scheduler.leave_window(position);
+        for position in unclaimed {
+            self.end_attempt(turn, scheduler, position, Outcome::Returned);
+        }
     }
 
     pub(super) fn propose_holders(
@@ -345,6 +342,14 @@ impl Leader<'_> {
             .expect("a message stays selected until its attempt has ended");
         let outcome = if selected.stage.is_running() {
             Outcome::Lost
+        } else if selected.is_unclaimed() {
+            // The program begins only after its claim is granted.
+            if let Some((grant, lease)) = selected.grant.zip(selected.lease) {
+                scheduler
+                    .workers
+                    .on_late_claim(grant.worker, lease.length_ms);
+            }
+            Outcome::Returned
         } else {
             Outcome::Interrupted { is_counted: false }
         };
@@ -355,43 +360,58 @@ impl Leader<'_> {
     pub(super) fn answer_reports(&mut self) {
         let mut round = None;
         for mut reporter in std::mem::take(&mut self.state.reporters.waiting) {
-            if reporter.awaits.is_none() {
-                // An end that is committed stays so, even if this keeper has been replaced.
-                let reports = &reporter.query.reports;
-                let verdicts = self.verdicts(&reporter);
-                let mut pairs = reports.iter().zip(&verdicts);
-                let is_final = pairs.all(|(own, verdict)| {
-                    matches!(own.news, News::Replied { .. }) && *verdict == Verdict::Accepted
-                });
-                // What is missing may be in an entry that is proposed and not committed yet.
-                let index = if verdicts.contains(&Verdict::Missing) {
-                    self.replica.last_index()
-                } else {
-                    0
-                };
-                if is_final {
-                    self.answer_reporter(&reporter, verdicts);
-                    continue;
-                }
-                // One round confirms the leader for all reports of this turn.
-                round = round.or_else(|| self.replica.confirm());
-                reporter.awaits = round.map(|round| (round, index));
-            }
-            let is_due = reporter.awaits.is_some_and(|(round, index)| {
-                round <= self.replica.confirmed() && index <= self.store.marks().commit_index
-            });
-            if is_due {
-                self.answer_reporter(&reporter, self.verdicts(&reporter));
-            } else {
-                self.state.reporters.waiting.push(reporter);
+            match self.final_verdicts(&mut reporter, &mut round) {
+                Some(verdicts) => self.answer_reporter(&reporter, verdicts),
+                None => self.state.reporters.waiting.push(reporter),
             }
         }
     }
 
+    /// The verdicts of a query, unless they have to wait. One `round` confirms the leader for all queries of this turn.
+    fn final_verdicts(
+        &mut self,
+        reporter: &mut Reporter,
+        round: &mut Option<u64>,
+    ) -> Option<Vec<Verdict>> {
+        let mut news = reporter.query.reports.iter().map(|report| &report.news);
+        let has_only_ends = news.all(|news| matches!(news, News::End(_)));
+        if reporter.index.is_none() {
+            // What is missing may be in an entry that is proposed and not committed yet.
+            let is_missing = has_only_ends || self.verdicts(reporter).contains(&Verdict::Missing);
+            reporter.index = Some(if is_missing {
+                self.replica.last_index()
+            } else {
+                0
+            });
+        }
+        let scheduler = self.state.schedulers.get(&reporter.query.consumer);
+        let pull = scheduler.and_then(|own| own.pulls.get(&reporter.id));
+        let is_committed = reporter.index <= Some(self.store.marks().commit_index)
+            && !pull.is_some_and(OpenPull::is_beginning);
+        if reporter.round.is_none() {
+            if has_only_ends {
+                // An end that is committed stays so, even if this keeper has been replaced.
+                let verdicts = is_committed.then(|| self.verdicts(reporter))?;
+                if verdicts.iter().all(|verdict| *verdict == Verdict::Accepted) {
+                    return Some(verdicts);
+                }
+            }
+            *round = round.or_else(|| self.replica.confirm());
+            reporter.round = *round;
+        }
+        let is_confirmed = reporter.round? <= self.replica.confirmed();
+        (is_committed && is_confirmed).then(|| self.verdicts(reporter))
+    }
+
     fn answer_reporter(&mut self, reporter: &Reporter, verdicts: Vec<Verdict>) {
-        self.state.reporters.report_count -= reporter.query.reports.len() + 1;
-        self.outputs
-            .push_back(Output::Reply(reporter.id, Reply::Verdicts(verdicts)));
+        self.state.reporters.report_count -= reporter.query.reports.len();
+        let handout = reporter.has_pull.then(|| {
+            self.with_scheduler(&reporter.query.consumer, |leader, turn, scheduler| {
+                leader.hand_out(turn, scheduler, reporter.id)
+            })
+        });
+        let reply = Reply::Verdicts(verdicts, handout.flatten().unwrap_or_default());
+        self.outputs.push_back(Output::Reply(reporter.id, reply));
     }
 
     /// The verdict on each report, from the committed state.
@@ -402,7 +422,7 @@ impl Leader<'_> {
         let scheduler = self.state.schedulers.get(&query.consumer);
         let judge = |report: &Report| {
             let position = report.attempt.position;
-            let is_done = report.news == News::Replied { is_done: true };
+            let is_done = matches!(report.news, News::End(Outcome::Done(_)));
             // An attempt that a restored store has never had is over,
             // but its result may still finish the job.
             if consumer.attempts.secret_of(report.attempt) != Some(report.secret)
@@ -424,7 +444,7 @@ impl Leader<'_> {
                     {
                         Verdict::Over
                     }
-                    News::Replied { .. } => Verdict::Accepted,
+                    News::End(_) => Verdict::Accepted,
                     _ => Verdict::Over,
                 };
             };
@@ -432,7 +452,7 @@ impl Leader<'_> {
             let holder = lease.and_then(|lease| lease.holder);
             match report.news {
                 _ if !is_done && holder.is_some_and(|holder| holder.node != *from) => Verdict::Over,
-                News::Replied { .. } | News::End(_) => Verdict::Missing,
+                News::End(_) => Verdict::Missing,
                 _ if holder.is_none() => Verdict::Over,
                 _ if open.state == AttemptState::Cancelled => Verdict::Cancelled,
                 _ if query.takes_over

@@ -21,7 +21,7 @@ impl Keeper {
         let schedulers = || (self.leading.iter()).flat_map(|own| own.schedulers.values());
         let paused: u64 = schedulers().map(Scheduler::paused_count).sum();
         let grouped: u64 = schedulers().map(Scheduler::grouped_count).sum();
-        let windows: u64 = schedulers().map(Scheduler::window_bytes).sum();
+        let windows: u64 = schedulers().map(Scheduler::memory_bytes).sum();
         let used = size.memory_bytes + ENTRY_BYTES * (paused + grouped) + windows;
         self.store.memory_room = allowance.saturating_sub(used);
         // A follower counts what it would need as the leader. The last eighth is left to the windows, and to the sends that are on their way.

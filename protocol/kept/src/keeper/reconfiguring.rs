@@ -92,7 +92,7 @@ impl Leader<'_> {
         self.state.is_removed = directories.len() < usize::from(self.config.seat);
         // A leader that removes its own seat first takes back the attempts that no worker has.
         // The next leader would have to wait until their leases run out.
-        if self.state.is_removed && !self.retract_unassigned() {
+        if self.state.is_removed && !self.has_handed_out_all() {
             return Ok(());
         }
         let members = Members::after(self.store.state.members, &directories);

@@ -31,6 +31,7 @@ pub(super) fn is_allowed(query: &Query, from: NodeId, may: &May) -> bool {
             may_hold(&own.consumer.role)
                 && own.consumer.queue().is_ok()
                 && own.reports.len() <= REPORTS_MAX
+                && (own.pull.as_ref()).is_none_or(|pull| pull.lost.len() <= REPORTS_MAX)
         }
         Query::Tune(id, tuning) => {
             may_hold(&id.role)

@@ -1,14 +1,13 @@
 //! The leader's state for one consumer: which messages get an attempt next, and what becomes of those attempts.
 //!
-//! The scheduler selects from the messages that could start (`index.rs`), as many as its window takes.
-//! Each subqueue has a window of its own, which also counts the more urgent subqueues with the same restriction.
-//! So a message that waits for a particular worker blocks no other message, and an urgent message always finds room.
+//! The scheduler selects from the messages that could start (`index.rs`), as many as the workers have asked for (`workers.rs`).
+//! The most urgent message goes first, but one that waits for a particular worker blocks no other.
 //!
 //! For a new leader, every attempt that the log has begun and not ended is **in doubt**, since a worker may be running it.
 //! The leader adopts the attempts that workers report, and retries the others when their leases have run out (`leases.rs`).
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
@@ -16,9 +15,13 @@ use rolecast_queue::{
     AttemptId, GRACE_PERIOD, JobPhase, JobStatus, Restriction, WorkerId, split_traceback,
 };
 
+use super::QueryId;
+use super::ending::policy_of;
 use super::index::{ConsumerView, Index, Pause, Subqueue};
 use super::leading::message_id;
 use super::leases::Lease;
+use super::pulls::OpenPull;
+use super::workers::{Grant, Workers};
 use crate::budget::Allowance;
 use crate::canary::planted;
 use crate::command::{Conditions, ConsumerId, DEFAULT_CONSUMER, Next, Settled};
@@ -29,17 +32,17 @@ use crate::state::role::Removed;
 use crate::state::{GROUPED_MIN, State};
 use crate::store::Store;
 
-/// The size at which a window takes no more messages.
-const WINDOW_BYTES: usize = 32 << 20;
-/// While memory is scarce, a window shrinks to no less than this.
-const WINDOW_BYTES_MIN: usize = 256 << 10;
-/// What the leader and its driver need for a message in a window, besides its bytes.
-const SELECTED_BYTES: u64 = 1 << 10;
-/// The size limit for all windows of a consumer together. The last `WINDOW_BYTES` are reserved for messages that any worker may take.
-const ALL_WINDOWS_BYTES: usize = 4 * WINDOW_BYTES;
+/// The most bytes of messages that wait for the commit of their attempts.
+const LOADED_BYTES: usize = 32 << 20;
+/// While memory is scarce, that limit shrinks to no less than this.
+const LOADED_BYTES_MIN: usize = 256 << 10;
+/// What the leader needs for a selected message besides its bytes, for a worker with its pull, and for a scheduler with its driver's task.
+const SELECTED_BYTES: u64 = 512;
+const WORKER_BYTES: u64 = 2 << 10;
+const SCHEDULER_BYTES: u64 = 6 << 10;
 /// How many messages an in-order consumer skips before it waits for the commit of their ends.
 const SKIPPED_MAX: usize = 4_096;
-/// How many steps the index takes between two looks at the windows.
+/// How many steps the index takes between two selections.
 const INDEX_STEPS: usize = 64;
 /// The pause before an unreadable or withheld message is read again.
 const READ_PAUSE_MS: u64 = 500;
@@ -58,12 +61,11 @@ const RESTORED: &str = "its outcome is unknown: it has only one attempt, which m
 pub(super) struct Scheduler {
     /// The last index of the log when the scheduler was created. Earlier entries are those of a forgotten consumer with the same name.
     pub(super) created_at: u64,
-    /// How many messages a window takes; 0 while there is no worker.
-    pub(super) window: usize,
+    pub(super) workers: Workers,
+    pub(super) pulls: BTreeMap<QueryId, OpenPull>,
     index: Index,
     pub(super) selected: BTreeMap<u64, Selected>,
-    loads: BTreeMap<Subqueue, Load>,
-    /// The size of the messages in all windows.
+    /// The size of the messages that were read, and are not handed out yet.
     bytes: usize,
     restrictions: BTreeMap<u64, Restriction>,
     /// The messages that get no attempt until a time.
@@ -87,9 +89,11 @@ pub(super) struct Scheduler {
 /// A message between its selection and the commit of its end.
 pub(super) struct Selected {
     pub(super) stage: Stage,
-    /// The subqueue in whose window the message counts, if it does.
-    pub(super) subqueue: Option<Subqueue>,
+    /// The pull that has got the message; `None` if a former leader has begun the attempt.
+    pub(super) grant: Option<Grant>,
     pub(super) bytes: usize,
+    /// Whether the leader holds the message in memory.
+    is_loaded: bool,
     /// The kind of the message; `None` until the message has been read.
     pub(super) kind: Option<Kind>,
     /// The attempt's lease; `None` until a worker may have the attempt.
@@ -110,7 +114,7 @@ pub(super) enum Stage {
     Skipped,
     /// The beginning of the message's attempt waits for the commit.
     Beginning,
-    /// The driver looks for a worker.
+    /// A worker has the message ahead of a slot, or has yet to claim it.
     Offered(AttemptId),
     Running(AttemptId, WorkerId),
     /// The end of the message's attempt waits for the commit.
@@ -133,6 +137,8 @@ pub(super) struct End {
 pub(super) struct Fetched {
     pub(super) position: u64,
     pub(super) message: Message,
+    /// The pull that gets it.
+    pub(super) query: QueryId,
 }
 
 /// What one turn has selected.
@@ -140,13 +146,6 @@ pub(super) struct Selection {
     pub(super) fetched: Vec<Fetched>,
     /// Whether another turn may select more at once.
     pub(super) is_unfinished: bool,
-}
-
-/// What one subqueue has in its window.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Load {
-    count: usize,
-    bytes: usize,
 }
 
 /// The consumer that is being scheduled, which is known to exist, and the store's time.
@@ -239,12 +238,34 @@ impl Scheduler {
         self.selected.is_empty() && self.ends.is_empty()
     }
 
-    /// Whether the window has room for the job that will get a position, and no earlier one has to go first.
-    pub(super) fn awaits_job(&self, position: u64, now_ms: u64, memory_room: u64) -> bool {
-        !self.is_queued
+    /// The free slot for the job that will get a position, unless an earlier job has to go first.
+    pub(super) fn grant_for_new_job(
+        &self,
+        position: u64,
+        now_ms: u64,
+        memory_room: u64,
+    ) -> Option<Grant> {
+        let is_next = !self.is_queued
             && !self.selected.contains_key(&position)
-            && self.due_ms().is_none_or(|due_ms| due_ms > now_ms)
-            && self.has_room_in(&Subqueue::default(), memory_room)
+            && !self.has_ready()
+            && self.index.due_ms().is_none_or(|due_ms| due_ms > now_ms)
+            && self.may_load(now_ms, memory_room);
+        let grant = is_next.then(|| self.workers.choose(|_| true))??;
+        (!grant.is_ahead).then_some(grant)
+    }
+
+    /// Whether a message waits only for a worker.
+    pub(super) fn has_ready(&self) -> bool {
+        self.index.subqueues().next().is_some()
+    }
+
+    /// The grant of a message that still waits to be handed to the pull for which it was read.
+    pub(super) fn grant_of_beginning(&self, fetched: &Fetched) -> Option<Grant> {
+        let selected = self.selected.get(&fetched.position)?;
+        let grant = selected
+            .grant
+            .filter(|_| selected.stage == Stage::Beginning);
+        grant.filter(|grant| grant.query == fetched.query)
     }
 
     /// Reads the messages that get an attempt next, and indexes further ones, within an allowance. Those that the filter leaves out are ended at once.
@@ -257,7 +278,7 @@ impl Scheduler {
     ) -> Selection {
         self.follow_reserve(turn, &store.state);
         self.withheld.retain(|_, until_ms| *until_ms > turn.now_ms);
-        let may_begin = may_begin && self.window > 0;
+        let may_begin = may_begin && self.workers.has_demand();
         let is_in_order = turn.view(&store.state, &self.restrictions).is_in_order();
         let grouped_max = if store.is_memory_short {
             GROUPED_MIN
@@ -281,9 +302,8 @@ impl Scheduler {
             if has_taken {
                 continue;
             }
-            let needs_more = may_begin
-                && (frontier.is_none()
-                    || self.has_room_in(&Subqueue::default(), store.memory_room));
+            let needs_more =
+                may_begin && (frontier.is_none() || self.may_load(turn.now_ms, store.memory_room));
             let grouped_max = if needs_more { grouped_max } else { look_ahead };
             let steps_max = INDEX_STEPS.min(store.budget.left_of(allowance));
             let view = turn.view(&store.state, &self.restrictions);
@@ -301,7 +321,7 @@ impl Scheduler {
         }
     }
 
-    /// Fills the windows with the indexed messages below a position. Returns whether it has taken any.
+    /// Gives the pulls the indexed messages below a position. Returns whether it has taken any.
     fn select_below(
         &mut self,
         end: u64,
@@ -310,17 +330,69 @@ impl Scheduler {
         allowance: Allowance,
         fetched: &mut Vec<Fetched>,
     ) -> bool {
+        let head_of = |index: &Index, subqueue: Subqueue| {
+            let position = index.first_in(&subqueue).filter(|first| *first < end)?;
+            Some(Reverse((subqueue.priority, position, subqueue)))
+        };
+        let subqueues = self.index.subqueues().cloned();
+        let mut heads =
+            BinaryHeap::from_iter(subqueues.filter_map(|own| head_of(&self.index, own)));
         let mut has_taken = false;
-        for subqueue in self.index.subqueues() {
-            while !store.budget.has_spent(allowance)
-                && self.has_room_in(&subqueue, store.memory_room)
-                && let Some(position) = self.index.take_from(&subqueue, end)
-            {
-                self.fetch(turn, store, position, fetched);
+        while !store.budget.has_spent(allowance)
+            && self.may_load(turn.now_ms, store.memory_room)
+            && let Some(Reverse((_, position, subqueue))) = heads.pop()
+        {
+            if let Some(grant) = self.find_worker(turn, &store.state, position) {
+                self.index.take_from(&subqueue, end);
+                self.fetch(turn, store, position, grant, fetched);
                 has_taken = true;
+                heads.extend(head_of(&self.index, subqueue));
             }
         }
         has_taken
+    }
+
+    /// The pull that gets a message, as far as that can be told without reading the message.
+    fn find_worker(&mut self, turn: Turn<'_>, state: &State, position: u64) -> Option<Grant> {
+        let view = turn.view(state, &self.restrictions);
+        let restriction = view.subqueue(position).restriction;
+        let progress = view.consumer.progress.get(&position);
+        let waited_ms = progress.map_or(0, |own| turn.now_ms.saturating_sub(own.due_ms));
+        let avoided = restriction.avoided_after(Duration::from_millis(waited_ms));
+        let alternatives = avoided.map(|_| self.workers.alternatives(turn.now_ms));
+        let crowded = self.nodes_with_rival_suspects(view, &restriction);
+        let grant = self.workers.choose(|worker| {
+            let mut avoided = avoided.iter().zip(&alternatives);
+            !crowded.contains(&worker.node)
+                && !avoided.any(|(failed, alternatives)| failed.avoids(worker, alternatives))
+        })?;
+        let may_wait = self.workers.allows_prefetch(&restriction)
+            && !view.is_in_order()
+            && view.group(position).is_none()
+            && progress.is_none_or(|own| own.attempts <= own.failures);
+        if grant.is_ahead && !may_wait {
+            self.workers.stop_prefetching();
+            return None;
+        }
+        Some(grant)
+    }
+
+    /// The nodes at which a suspect must not run. It may kill its whole process, so the suspects of all workers of a node count.
+    fn nodes_with_rival_suspects(
+        &self,
+        view: ConsumerView<'_>,
+        restriction: &Restriction,
+    ) -> BTreeSet<NodeId> {
+        if !restriction.is_suspect {
+            return BTreeSet::new();
+        }
+        let rivals = self.selected.iter().filter(|(position, own)| {
+            let other = view.subqueue(**position).restriction;
+            !matches!(own.stage, Stage::Ending { .. })
+                && other.is_suspect
+                && (other.is_isolated || restriction.is_isolated)
+        });
+        rivals.filter_map(|(_, own)| own.node()).collect()
     }
 
     pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut Selected> {
@@ -351,26 +423,20 @@ impl Scheduler {
 
     /// The attempts that were sent to workers, and still need this leader's permission to begin.
     pub(super) fn unclaimed(&self) -> impl Iterator<Item = u64> {
-        let selected = self.selected.iter().filter(|(_, own)| {
-            matches!(own.stage, Stage::Running(..))
-                && own.needs_claim
-                && own.lease.is_some_and(|lease| lease.holder.is_none())
-        });
+        let selected = self.selected.iter().filter(|(_, own)| own.is_unclaimed());
         selected.map(|(position, _)| *position)
     }
 
-    /// Takes a message into its subqueue's window.
-    pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched) {
+    /// Selects a message that was read for a pull.
+    pub(super) fn admit(&mut self, turn: Turn<'_>, state: &State, fetched: &Fetched, grant: Grant) {
         let view = turn.view(state, &self.restrictions);
-        let subqueue = view.subqueue(fetched.position);
         let bytes = fetched.message.as_bytes().len();
-        let load = self.loads.entry(subqueue.clone()).or_default();
-        load.count += 1;
-        load.bytes += bytes;
         self.bytes += bytes;
+        self.workers.on_granted(grant, bytes, turn.now_ms);
         let selected = Selected {
-            subqueue: Some(subqueue),
+            grant: Some(grant),
             bytes,
+            is_loaded: true,
             kind: Some(fetched.message.properties().kind),
             group: view.role.tags(fetched.position).group,
             ..Selected::new(Stage::Beginning)
@@ -381,7 +447,7 @@ impl Scheduler {
 
     /// Ends the selection of a message, which waits again if it is still pending.
     pub(super) fn release(&mut self, turn: Turn<'_>, state: &State, position: u64) {
-        self.leave_window(position);
+        self.unload(position);
         if self.selected.remove(&position).is_none() {
             return;
         }
@@ -392,21 +458,12 @@ impl Scheduler {
             .put_back(turn.view(state, &self.restrictions), position);
     }
 
-    /// Makes room for another message, because the driver does not hold this one any more.
-    pub(super) fn leave_window(&mut self, position: u64) {
+    /// Records that the leader does not hold a message any more.
+    pub(super) fn unload(&mut self, position: u64) {
         if let Some(selected) = self.selected.get_mut(&position)
-            && let Some(subqueue) = selected.subqueue.take()
+            && std::mem::take(&mut selected.is_loaded)
         {
-            let load = self
-                .loads
-                .get_mut(&subqueue)
-                .expect("a subqueue has a load while a message is in its window");
-            load.count -= 1;
-            load.bytes -= selected.bytes;
             self.bytes -= selected.bytes;
-            if load.count == 0 {
-                self.loads.remove(&subqueue);
-            }
         }
     }
 
@@ -480,8 +537,16 @@ impl Scheduler {
     }
 
     /// When another turn may select more, without any other event.
-    pub(super) fn due_ms(&self) -> Option<u64> {
-        self.index.due_ms().filter(|_| self.window > 0)
+    pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
+        let start_ms = Some(self.workers.next_start_ms());
+        let start_ms = start_ms.filter(|start_ms| *start_ms > now_ms && self.has_ready());
+        let times = start_ms.into_iter().chain(self.index.due_ms());
+        times.min().filter(|_| self.workers.has_demand())
+    }
+
+    /// Whether it may have named a time in [`due_ms`](Self::due_ms).
+    pub(super) fn waits_for_time(&self) -> bool {
+        self.workers.has_demand() && (self.has_ready() || self.index.due_ms().is_some())
     }
 
     /// The status of a message that is pending, or [at work](Self::is_being_processed).
@@ -538,29 +603,17 @@ impl Scheduler {
             scheduled: self.index.count_paused(JobPhase::Scheduled),
             retrying: self.index.count_paused(JobPhase::Retrying),
             running: count(Stage::is_running),
-            offered: count(|stage| matches!(stage, Stage::Offered(_))),
         }
     }
 
-    /// Panics if the windows do not count exactly what is selected.
+    /// Panics if the tables disagree.
     pub(super) fn assert_invariants(&self) {
-        let mut loads: BTreeMap<Subqueue, Load> = BTreeMap::new();
+        let mut bytes = 0;
         for selected in self.selected.values() {
-            let is_held = matches!(selected.stage, Stage::Beginning | Stage::Offered(_));
-            let is_outside = matches!(selected.stage, Stage::InDoubt(_) | Stage::Skipped);
-            assert!(if selected.subqueue.is_some() {
-                !is_outside
-            } else {
-                !is_held
-            });
-            if let Some(subqueue) = &selected.subqueue {
-                let load = loads.entry(subqueue.clone()).or_default();
-                load.count += 1;
-                load.bytes += selected.bytes;
-            }
+            assert_eq!(selected.is_loaded, selected.stage == Stage::Beginning);
+            bytes += usize::from(selected.is_loaded) * selected.bytes;
         }
-        assert_eq!(loads, self.loads);
-        assert_eq!(self.bytes, loads.values().map(|load| load.bytes).sum());
+        assert_eq!(self.bytes, bytes);
         self.index.assert_invariants();
     }
 
@@ -577,9 +630,12 @@ impl Scheduler {
         }
     }
 
-    /// The memory of its windows.
-    pub(super) fn window_bytes(&self) -> u64 {
-        self.bytes as u64 + SELECTED_BYTES * self.selected.len() as u64
+    /// Its memory, without that of its index.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        SCHEDULER_BYTES
+            + self.bytes as u64
+            + SELECTED_BYTES * self.selected.len() as u64
+            + WORKER_BYTES * self.workers.len() as u64
     }
 
     /// How many of its messages are not due.
@@ -592,23 +648,12 @@ impl Scheduler {
         self.index.grouped_count() as u64
     }
 
-    fn has_room_in(&self, subqueue: &Subqueue, memory_room: u64) -> bool {
-        // Less urgent subqueues do not count, so they cannot keep this one out.
-        let most_urgent = Subqueue {
-            priority: Reverse(u8::MAX),
-            ..subqueue.clone()
-        };
-        let mut count = 0;
-        let mut bytes = 0;
-        for (_, load) in self.loads.range(&most_urgent..=subqueue) {
-            count += load.count;
-            bytes += load.bytes;
-        }
-        let is_restricted = subqueue.restriction != Restriction::default();
-        let bytes_max = ALL_WINDOWS_BYTES - usize::from(is_restricted) * WINDOW_BYTES;
+    /// Whether a pull wants another message, and the rate and the memory allow one.
+    fn may_load(&self, now_ms: u64, memory_room: u64) -> bool {
         let affordable = usize::try_from(memory_room / 4).unwrap_or(usize::MAX);
-        let window_bytes = affordable.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES);
-        count < self.window && bytes < window_bytes && self.bytes < bytes_max
+        self.workers.has_demand()
+            && self.workers.next_start_ms() <= now_ms
+            && self.bytes < affordable.clamp(LOADED_BYTES_MIN, LOADED_BYTES)
     }
 
     /// Selects the oldest message, if no other one has an attempt. Returns whether it has selected or skipped any.
@@ -627,6 +672,7 @@ impl Scheduler {
         // The end of a skipped message may take long to commit, and all later ones would be read meanwhile.
         while !store.budget.has_spent(allowance)
             && fetched.is_empty()
+            && self.may_load(turn.now_ms, store.memory_room)
             && self.selected.len() < SKIPPED_MAX
         {
             let view = turn.view(&store.state, &self.restrictions);
@@ -638,10 +684,13 @@ impl Scheduler {
                 continue;
             }
             // A message that has expired is removed with the next tick.
-            if !view.is_open(position)
-                || !self.index.take(position)
-                || !self.fetch(turn, store, position, fetched)
-            {
+            let is_ready = view.is_open(position) && self.index.is_ready(position);
+            let grant = is_ready.then(|| self.find_worker(turn, &store.state, position));
+            let Some(grant) = grant.flatten() else {
+                break;
+            };
+            self.index.take(position);
+            if !self.fetch(turn, store, position, grant, fetched) {
                 break;
             }
         }
@@ -654,6 +703,7 @@ impl Scheduler {
         turn: Turn<'_>,
         store: &mut Store,
         position: u64,
+        grant: Grant,
         all: &mut Vec<Fetched>,
     ) -> bool {
         store.budget.spend(1);
@@ -676,18 +726,25 @@ impl Scheduler {
         let view = turn.view(&store.state, &self.restrictions);
         let consumer = view.consumer;
         let next = if consumer.filter.is_empty() || consumer.filter.accepts(&message.headers()) {
-            let attempts = || {
-                message
-                    .job_options()
-                    .and_then(|job| job.attempts)
-                    .or(consumer.settings.attempts)
-            };
+            let attempts = policy_of(consumer, Some(message.properties().kind)).attempts;
+            let failures = consumer
+                .progress
+                .get(&position)
+                .map_or(0, |own| own.failures);
+            // A crash would not count as the failure of a message that a worker has ahead.
+            if grant.is_ahead && failures.saturating_add(1) >= attempts {
+                self.index.put_back(view, position);
+                self.workers.stop_prefetching();
+                return false;
+            }
             // A message with one attempt must not begin if it may have run before a restore.
-            if !consumer.attempts.restored.contains(position)
-                || attempts().is_none_or(|count| count > 1)
-            {
-                let fetched = Fetched { position, message };
-                self.admit(turn, &store.state, &fetched);
+            if !consumer.attempts.restored.contains(position) || attempts > 1 {
+                let fetched = Fetched {
+                    position,
+                    message,
+                    query: grant.query,
+                };
+                self.admit(turn, &store.state, &fetched, grant);
                 all.push(fetched);
                 return true;
             }
@@ -737,14 +794,33 @@ impl Selected {
     pub(super) fn new(stage: Stage) -> Self {
         Selected {
             stage,
-            subqueue: None,
+            grant: None,
             bytes: 0,
+            is_loaded: false,
             kind: None,
             lease: None,
             needs_claim: false,
             is_cancelled: false,
             group: None,
         }
+    }
+
+    /// The node that has the message, or is about to get it.
+    pub(super) fn node(&self) -> Option<NodeId> {
+        match self.stage {
+            Stage::Running(_, worker) => Some(worker.node),
+            _ => self.grant.map(|grant| grant.worker.node),
+        }
+    }
+
+    /// The attempt and its node, if a worker has it.
+    pub(super) fn holder(&self) -> Option<(AttemptId, NodeId)> {
+        self.stage.attempt().zip(self.node())
+    }
+
+    /// Whether a worker has the message, and still needs this leader's permission to begin.
+    pub(super) fn is_unclaimed(&self) -> bool {
+        self.needs_claim && matches!(self.stage, Stage::Offered(_))
     }
 }
 
@@ -757,11 +833,6 @@ impl Stage {
             }
             Stage::Skipped | Stage::Beginning | Stage::Ending { .. } => None,
         }
-    }
-
-    /// Whether the driver has the message. A worker that it is assigned to may still return it.
-    pub(super) fn may_be_retracted(self) -> bool {
-        matches!(self, Stage::Offered(_) | Stage::Running(..))
     }
 
     /// Whether a worker has the message, as far as the log will show.

@@ -2,17 +2,18 @@
 //!
 //! It checks what holds whatever the clients do: equal states at equal indexes, one reply to each query, turns within their budget, and the limit for the files.
 
+mod workers;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Due, May, NodeId, RoleName, Schedule, Time};
-use rolecast_queue::AttemptId;
 
 use crate::simulated::SimDisk;
 use crate::{
-    AttemptEvent, Config, ConsumerId, Envelope, Expiry, Format, Keeper, KeeperStatus, Kind, Now,
+    Config, ConsumerId, Delivery, Envelope, Expiry, Format, Keeper, KeeperStatus, Kind, Now,
     OpenError, Order, Output, Participation, Properties, Query, QueryId, Reply, TURN_WORK, Trouble,
     ids_max, tally,
 };
@@ -51,6 +52,7 @@ pub struct Cluster {
     /// What is under way to each node, and when its driver takes its next turn.
     schedule: Schedule<(usize, Input)>,
     queries: u64,
+    workers: workers::Workers,
 }
 
 /// One half of a driver's loop: either the keeper handles its inputs, or it syncs.
@@ -109,12 +111,12 @@ pub enum Input {
     Seat,
     /// Its node is about to stop.
     Leaving,
-    /// Its driver stops, and assigns no further attempt.
+    /// Its driver stops.
     HandOver,
     Query(QueryId, NodeId, Query),
     Workers(ConsumerId, BTreeSet<NodeId>),
-    Window(ConsumerId, usize),
-    Attempt(ConsumerId, AttemptId, AttemptEvent),
+    /// The timer of a worker's incarnation.
+    Wake(ConsumerId, u64),
 }
 
 /// What clients and workers see.
@@ -123,6 +125,8 @@ pub enum Event {
     /// `None` if the keeper has stopped, or was not running.
     Reply(QueryId, Option<Reply>),
     Order(usize, ConsumerId, Order),
+    /// The worker beside this keeper has got these messages.
+    Handed(usize, ConsumerId, Vec<Delivery>),
     Expired(Expiry),
     Stopped(usize),
 }
@@ -148,6 +152,7 @@ impl Cluster {
             last_turn: None,
             schedule: Schedule::default(),
             queries: 0,
+            workers: workers::Workers::default(),
         };
         cluster.resize(seats);
         cluster
@@ -273,7 +278,10 @@ impl Cluster {
             _ => None,
         });
         let ids = queued.chain(std::mem::take(&mut own.unanswered));
-        self.events.extend(ids.map(|id| Event::Reply(id, None)));
+        for id in Vec::from_iter(ids) {
+            self.on_reply(node, id, None);
+        }
+        self.end_workers(node, None);
         self.events.push_back(Event::Stopped(node));
     }
 
@@ -328,9 +336,12 @@ impl Cluster {
 
     /// Hands something to a keeper's driver.
     pub fn give(&mut self, node: usize, input: Input) {
+        if let Input::Wake(id, incarnation) = &input {
+            return self.wake_worker(node, id, *incarnation);
+        }
         match (self.nodes.get_mut(node), input) {
             (Some(own), input) if own.keeper.is_some() => own.inbox.push_back(input),
-            (_, Input::Query(id, ..)) => self.events.push_back(Event::Reply(id, None)),
+            (_, Input::Query(id, ..)) => self.on_reply(node, id, None),
             _ => {}
         }
     }
@@ -391,10 +402,7 @@ impl Cluster {
                     keeper.handle_query(now, id, from, &self.may, query)?;
                 }
                 Input::Workers(consumer, nodes) => keeper.set_workers(&consumer, nodes),
-                Input::Window(consumer, count) => keeper.set_window(&consumer, count),
-                Input::Attempt(consumer, attempt, event) => {
-                    keeper.handle_attempt_events(&consumer, vec![(attempt, event)]);
-                }
+                Input::Wake(..) => unreachable!("`give` handles it"),
             }
         }
         own.flush_ms = Some(self.now_ms + self.rng.random_range(1..4));
@@ -431,9 +439,15 @@ impl Cluster {
                         self.ticket_times =
                             annotations.drain(..).map(|one| one.stored_ms).collect();
                     }
-                    Event::Reply(id, Some(reply))
+                    self.on_reply(node, id, Some(reply));
+                    continue;
                 }
-                Output::Consumer(consumer, order) => Event::Order(node, consumer, order),
+                Output::Consumer(consumer, order) => {
+                    if matches!(order, Order::Retire) {
+                        self.end_workers(node, Some(&consumer));
+                    }
+                    Event::Order(node, consumer, order)
+                }
                 Output::Expired(expiry) => Event::Expired(expiry),
                 Output::Unclaimed(_) | Output::Skipped(..) => continue,
             };

@@ -82,6 +82,8 @@ pub struct WorkView {
     pub open: Option<AttemptId>,
     /// Whether the open attempt was cancelled.
     pub is_cancelled: bool,
+    /// Whether the worker of its last failed attempt has died.
+    pub is_suspect: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,6 +251,8 @@ impl ConsumerView {
             let own = work.entry(position).or_default();
             own.failures = progress.failures;
             own.due_ms = progress.due_ms;
+            let last_failure = consumer.last_failures.get(&position);
+            own.is_suspect = last_failure.is_some_and(|failure| failure.is_suspect);
         }
         for (&position, open) in &consumer.attempts.open {
             let own = work.entry(position).or_default();

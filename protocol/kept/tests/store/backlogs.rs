@@ -3,7 +3,7 @@
 use rolecast_kept::simulated::SimDisk;
 use rolecast_kept::{Backup, Message, Properties, Reply};
 
-use crate::cluster::{Cluster, Input};
+use crate::cluster::Cluster;
 use crate::script::{PLAIN, consumer};
 
 const TURN_WORK: usize = 200;
@@ -35,7 +35,7 @@ fn looks_after_a_restart(messages: usize, consumers: usize, seed: u64) -> usize 
     });
     let leader = cluster.await_leader();
     for id in &all {
-        cluster.give(leader, Input::Window(id.clone(), 8));
+        cluster.set_window(leader, id, 8);
     }
     let mut backups = Vec::from_iter((1..=3).map(|id| Backup::new(Box::new(SimDisk::new(id)), id)));
     for _ in 0..1_000 {

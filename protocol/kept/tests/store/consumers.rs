@@ -201,7 +201,7 @@ fn a_worker_with_another_filter_waits_and_loses_nothing() {
         assert_eq!(cluster.payloads("a"), ["eu"]);
 
         let leader = cluster.leader().unwrap();
-        cluster.give(leader, Input::Window(billing(), 1));
+        cluster.set_window(leader, &billing(), 1);
         cluster.run_for(302_000);
         assert!(cluster.payloads("a").is_empty());
     }
@@ -243,7 +243,7 @@ fn a_requeued_dead_letter_and_a_job_that_the_filter_leaves_out_are_not_dropped()
     let kind = Kind::Job(JobOptions::default());
     cluster.store_all("jobs", &[Message::new(&Properties { kind, ..PLAIN }, b"")]);
     for id in [billing(), jobs] {
-        cluster.give(0, Input::Window(id.clone(), 1));
+        cluster.set_window(0, &id, 1);
         cluster.run_for(1_000);
         let Reply::Dead(page) = cluster.ask(Query::Dead(id.role, 0)) else {
             panic!("the leader runs");
@@ -260,9 +260,9 @@ fn a_mistaken_filter_does_not_discard_the_backlog_of_a_stopped_worker() {
     cluster.show_workers(&[]);
     cluster.run_for(20_000);
     assert!(Worker::new(2, Some("EU")).check_in(&mut cluster));
-    cluster.give(0, Input::Window(billing(), 1));
+    cluster.set_window(0, &billing(), 1);
     cluster.run_for(2_000);
-    cluster.give(0, Input::Window(billing(), 0));
+    cluster.set_window(0, &billing(), 0);
     assert!(Worker::new(3, Some("eu")).check_in(&mut cluster));
     assert_eq!(cluster.finished_positions(&billing(), 1), [1]);
 }
@@ -317,13 +317,13 @@ fn a_running_worker_brings_its_consumer_back_after_a_restore_only() {
     worker.query.start = Start::New;
     assert!(worker.check_in(&mut cluster));
     let lost = cluster.store("a", b"after the copy");
-    let former_era = cluster.finish(&other, 1)[0].fence.era;
+    cluster.finish(&other, 1);
 
     cluster.replace_disk(0, copy);
     cluster.ask(Query::Recover { is_dry_run: false });
     let position = cluster.store("a", b"after the restore");
     assert!(position > lost);
-    assert_ne!(cluster.finish(&other, 1)[0].fence.era, former_era);
+    assert_eq!(cluster.finish(&other, 1)[0].attempt.position, position);
     cluster.restart_all();
     assert!(worker.check_in(&mut cluster));
     assert_eq!(cluster.finished_positions(&billing(), 1), [position]);

@@ -10,12 +10,11 @@ use rand::RngExt as _;
 use rolecast_kept::simulated::Image;
 use rolecast_kept::simulated::cluster::Tapped;
 use rolecast_kept::{
-    AttemptEvent, Envelope, Keeper, Limit, Message, OpenError, Outcome, Properties, Query, Reply,
-    Stored,
+    Envelope, Keeper, Limit, Message, OpenError, Outcome, Properties, Query, Reply, Stored,
 };
 use rolecast_protocol::Headers;
 
-use crate::cluster::{CLIENT, Cluster, Input};
+use crate::cluster::{Cluster, Input};
 use crate::script::{
     PLAIN, consumer, freeing_query, replace_query, role, store_query, stored_reply,
 };
@@ -208,7 +207,6 @@ fn a_store_of_release_0_1_3_opens_whole() {
         cluster.replace_disk(0, stored("2-of-0.1.3"));
         let queue = format!("{name}-jobs");
         let jobs = consumer(&queue, "default");
-        let leader = cluster.await_leader();
 
         // The jobs that were running come again, each before the next one of its group.
         for expected in [[(1, 2), (2, 2)], [(3, 1), (4, 1)]] {
@@ -216,12 +214,7 @@ fn a_store_of_release_0_1_3_opens_whole() {
             let attempts = Vec::from_iter(taken.iter().map(|delivery| delivery.attempt));
             let numbers = attempts.iter().map(|own| (own.position, own.number));
             assert_eq!(Vec::from_iter(numbers), expected);
-            for attempt in attempts {
-                let done = AttemptEvent::Ended(rolecast_queue::Outcome::Done("".into()));
-                for event in [AttemptEvent::Assigned(CLIENT.into()), done] {
-                    cluster.give(leader, Input::Attempt(jobs.clone(), attempt, event));
-                }
-            }
+            cluster.end_all(&jobs, &taken, &rolecast_queue::Outcome::Done("".into()));
         }
 
         assert_eq!(cluster.payloads(name), ["new"]);

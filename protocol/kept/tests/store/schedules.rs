@@ -6,14 +6,14 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rolecast_kept::simulated::{Image, SimDisk};
 use rolecast_kept::{
-    AttemptEvent, JobOptions, JobTicket, Message, News, Query, Reply, Report, Reports,
-    SCHEDULED_FOR_HEADER, ScheduleChange, ScheduleReply, ScheduleRequest, ScheduleSelection,
-    ScheduleSpec, ScheduleStatus, ScheduleTrouble, Timing, parse_time,
+    JobOptions, JobTicket, Message, News, Query, Reply, Report, Reports, SCHEDULED_FOR_HEADER,
+    ScheduleChange, ScheduleReply, ScheduleRequest, ScheduleSelection, ScheduleSpec,
+    ScheduleStatus, ScheduleTrouble, Timing, parse_time,
 };
 use rolecast_membership::May;
 use rolecast_queue::Outcome;
 
-use crate::cluster::{CLIENT, Cluster, EPOCH_MS, Input};
+use crate::cluster::{Cluster, EPOCH_MS, Input};
 use crate::script::{PLAIN, consumer, purge_query, role};
 use crate::sweep;
 
@@ -232,11 +232,6 @@ fn a_requeued_job_does_not_run_beside_the_next_one() {
     cluster.work(&jobs, 1, &Outcome::Rejected("no".into()));
     cluster.change(ScheduleChange::RunNow(2));
     let running = cluster.take(&jobs, 1);
-    let assigned = AttemptEvent::Assigned(CLIENT.into());
-    cluster.give(
-        0,
-        Input::Attempt(jobs.clone(), running[0].attempt, assigned),
-    );
     let revived = cluster.ask(Query::Revive {
         role: role("jobs"),
         consumer: None,
@@ -377,6 +372,7 @@ fn a_job_that_has_ended_during_an_outage_costs_no_time() {
             store: terms.store,
             consumer: jobs.clone(),
             takes_over: false,
+            pull: None,
             reports: vec![Report {
                 attempt: taken.attempt,
                 secret: terms.secret,

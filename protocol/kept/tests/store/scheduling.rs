@@ -2,8 +2,8 @@
 
 use rand::RngExt as _;
 use rolecast_kept::{
-    AttemptEvent, ConsumerId, Delivery, JobOptions, Kind, Message, News, Order, Properties, Query,
-    Reply, Report, Reports, Start, StoreOptions, Stored, Trouble, Verdict,
+    ConsumerId, Delivery, JobOptions, Kind, Message, News, Order, Properties, Pull, Query, Reply,
+    Report, Reports, Start, StoreOptions, Stored, Trouble, Verdict,
 };
 use rolecast_queue::{GRACE_PERIOD, JobPhase, Outcome};
 
@@ -70,18 +70,38 @@ impl Cluster {
     /// What the leader delivers within this time, with a window of 100.
     pub(crate) fn delivered_within(&mut self, ms: u64) -> Vec<Delivery> {
         let leader = self.await_leader();
-        self.give(leader, Input::Window(jobs(), 100));
+        self.set_window(leader, &jobs(), 100);
         self.run_for(ms);
         let deliveries = self.events.drain(..).filter_map(|event| match event {
-            Event::Order(_, _, Order::Deliver(all)) => Some(all),
+            Event::Handed(_, _, all) => Some(all),
             _ => None,
         });
         deliveries.flatten().collect()
     }
 
-    fn report(&mut self, delivery: &Delivery, event: AttemptEvent) {
+    /// The answer to the pull of a worker that then stays silent.
+    fn pulled(&mut self, number: u64, free: u32, ahead: u32) -> Vec<Delivery> {
+        self.pulled_by(Pull {
+            number,
+            free,
+            ahead,
+            ..Pull::default()
+        })
+    }
+
+    fn pulled_by(&mut self, pull: Pull) -> Vec<Delivery> {
         let leader = self.await_leader();
-        self.give(leader, Input::Attempt(jobs(), delivery.attempt, event));
+        let store = self.status(leader).and_then(|own| own.affiliation?.store);
+        match self.ask(Query::Report(Reports {
+            store: store.unwrap(),
+            consumer: jobs(),
+            takes_over: false,
+            reports: Vec::new(),
+            pull: Some(Pull { worker: 2, ..pull }),
+        })) {
+            Reply::Verdicts(_, handout) => handout.deliveries,
+            other => panic!("no handout: {other:?}"),
+        }
     }
 
     /// The verdict on what a worker's node reports about an attempt.
@@ -96,16 +116,17 @@ impl Cluster {
             consumer: jobs(),
             takes_over: false,
             reports: vec![report],
+            pull: None,
         }));
         match reply {
-            Reply::Verdicts(verdicts) => verdicts[0],
+            Reply::Verdicts(verdicts, _) => verdicts[0],
             other => panic!("no verdicts: {other:?}"),
         }
     }
 
     fn end(&mut self, delivery: &Delivery, outcome: Outcome) {
-        self.report(delivery, AttemptEvent::Assigned(CLIENT.into()));
-        self.report(delivery, AttemptEvent::Ended(outcome));
+        let leader = self.await_leader();
+        self.end_attempt(leader, &jobs(), delivery.terms, outcome);
     }
 }
 
@@ -221,33 +242,12 @@ pub(crate) fn adoption(seed: u64) {
 fn a_leader_that_stops_takes_back_an_attempt_that_is_sent_and_not_claimed() {
     let mut cluster = Cluster::founded(3, BYTES_MAX, 1);
     cluster.store_all("jobs", &[job(0, Some("a"))]);
-    let sent = cluster.delivered_within(1_000);
-    cluster.report(&sent[0], AttemptEvent::Assigned(CLIENT.into()));
-    cluster.run_for(10);
+    assert_eq!(positions(&cluster.pulled(1, 1, 0)), [1]);
     let former = cluster.await_leader();
     cluster.give(former, Input::HandOver);
     cluster.run_for(7);
     cluster.stop(former);
     assert_eq!(positions(&cluster.delivered_within(1_000)), [1]);
-}
-
-#[test]
-fn a_dead_letter_that_comes_back_retracts_the_message_that_was_offered_ahead() {
-    let revive = Query::Revive {
-        role: role("jobs"),
-        consumer: None,
-        positions: 1..2,
-    };
-    for query in [Query::Rewind(jobs(), Start::Position(1)), revive] {
-        let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
-        cluster.store_all("jobs", &[job(0, Some("a")), job(0, Some("a"))]);
-        let first = cluster.delivered_within(1_000);
-        cluster.end(&first[0], Outcome::Rejected("no".to_owned()));
-        assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
-        cluster.ask(query);
-        let is_retract = |event: &Event| matches!(event, Event::Order(_, _, Order::Retract(2)));
-        assert!(cluster.events.iter().any(is_retract));
-    }
 }
 
 #[test]
@@ -263,11 +263,10 @@ fn a_message_that_runs_during_a_rewind_runs_again_in_its_turn() {
     let mut order = Vec::new();
     while let Some(delivery) = cluster.delivered_within(1_000).pop() {
         order.push(delivery.attempt.position);
-        cluster.report(&delivery, AttemptEvent::Assigned(CLIENT.into()));
         if order.len() == 2 {
             cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
         }
-        cluster.report(&delivery, AttemptEvent::Ended(Outcome::Done("".into())));
+        cluster.end(&delivery, Outcome::Done("".into()));
     }
     assert_eq!(order, [1, 2, 1, 2, 3]);
 }
@@ -278,7 +277,6 @@ fn a_message_that_runs_during_a_rewind_runs_again_under_the_next_leader() {
     cluster.run_for(1_000);
     cluster.store_all("jobs", &[job(0, None)]);
     let running = cluster.delivered_within(1_000).remove(0);
-    cluster.report(&running, AttemptEvent::Assigned(CLIENT.into()));
     cluster.ask(Query::Rewind(jobs(), Start::Position(1)));
     let leader = cluster.await_leader();
     cluster.kill(leader);
@@ -298,11 +296,10 @@ fn a_running_message_holds_up_its_group_after_it_has_expired() {
     };
     cluster.store_all("jobs", &[Message::new(&brief, b""), next.clone()]);
     let running = cluster.delivered_within(1_000).remove(0);
-    cluster.report(&running, AttemptEvent::Assigned(CLIENT.into()));
     cluster.run_for(3_000);
     cluster.ask(Query::Rewind(jobs(), Start::Position(2)));
     assert!(cluster.delivered_within(1_000).is_empty());
-    cluster.report(&running, AttemptEvent::Ended(Outcome::Done("".into())));
+    cluster.end(&running, Outcome::Done("".into()));
     assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
 }
 
@@ -312,7 +309,7 @@ fn a_job_for_a_waiting_worker_begins_with_the_commit_that_stores_it() {
     cluster.store_all("jobs", &[Message::new(&reminder(), b"first")]);
     cluster.finish(&jobs(), 1);
     assert!(cluster.delivered_within(500).is_empty());
-    let is_delivery = |event: &Event| matches!(event, Event::Order(_, _, Order::Deliver(_)));
+    let is_delivery = |event: &Event| matches!(event, Event::Handed(..));
 
     // A duplicate is not stored, so the predicted position goes to the next job.
     let repeated = cluster.try_store("jobs", &[Message::new(&reminder(), b"again")]);
@@ -360,8 +357,7 @@ fn a_cancelled_job_can_be_rescheduled_while_its_worker_is_stopping() {
     let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
     let reminder = [Message::new(&reminder(), b"job")];
     cluster.store_all("jobs", &reminder);
-    let running = cluster.delivered_within(1_000).remove(0);
-    cluster.report(&running, AttemptEvent::Assigned(CLIENT.into()));
+    assert_eq!(positions(&cluster.delivered_within(1_000)), [1]);
     cluster.ask(purge_all());
     cluster.ask(reschedule(&reminder));
     assert_eq!(positions(&cluster.delivered_within(1_000)), [2]);
@@ -430,4 +426,81 @@ fn the_id_of_a_delayed_message_is_remembered_until_a_day_after_it_is_due() {
         assert!(store(&mut cluster, "now", 0));
         assert_eq!(store(&mut cluster, "later", 0), is_later_new);
     }
+}
+
+#[test]
+fn a_worker_holds_no_job_ahead_that_is_ordered_or_on_its_last_attempt() {
+    let once = Properties {
+        kind: Kind::Job(JobOptions {
+            attempts: Some(1),
+            ..JobOptions::default()
+        }),
+        ..PLAIN
+    };
+    for needs_slot in [job(0, Some("a")), Message::new(&once, b"")] {
+        let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+        cluster.store_all(
+            "jobs",
+            &[job(0, None), job(0, None), needs_slot, job(0, None)],
+        );
+        assert_eq!(positions(&cluster.pulled(1, 1, 10)), [1, 2]);
+        assert_eq!(positions(&cluster.pulled(2, 1, 10)), [3, 4]);
+    }
+}
+
+#[test]
+fn a_rate_limit_allows_no_job_ahead_and_counts_the_jobs_in_memory() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("jobs", &vec![job(0, None); 5]);
+    let began_ms = cluster.now_ms;
+    for (number, started_in_memory, after_ms) in [(1, 0, 0), (2, 0, 1_000), (3, 2, 4_000)] {
+        let taken = cluster.pulled_by(Pull {
+            number,
+            free: 1,
+            ahead: 10,
+            interval: Some(std::time::Duration::from_secs(1)),
+            started_in_memory,
+            ..Pull::default()
+        });
+        assert_eq!(positions(&taken), [number]);
+        assert!((cluster.now_ms - began_ms).abs_diff(after_ms) < 100);
+    }
+}
+
+#[test]
+fn the_crash_of_a_node_fails_only_the_jobs_for_which_it_had_slots() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("jobs", &vec![job(0, None); 2]);
+    cluster.give(0, Input::Workers(jobs(), [CLIENT].into()));
+    assert_eq!(positions(&cluster.pulled(1, 1, 1)), [1, 2]);
+    cluster.give(0, Input::Workers(jobs(), [].into()));
+    cluster.run_for(500);
+    let has_failed = [1, 2].map(|at| match cluster.ask(Query::Job(role("jobs"), at, None)) {
+        Reply::Job(status) => status.last_error.is_some(),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(has_failed, [true, false]);
+    assert_eq!(cluster.delivered_within(500).len(), 2);
+}
+
+#[test]
+fn the_jobs_of_a_lost_answer_come_again_with_the_same_attempt_number() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("jobs", &[job(0, None)]);
+    assert_eq!(positions(&cluster.pulled(1, 1, 0)), [1]);
+    let again = cluster.pulled_by(Pull {
+        number: 2,
+        free: 1,
+        lost: vec![1],
+        ..Pull::default()
+    });
+    assert_eq!((positions(&again), again[0].attempt.number), (vec![1], 1));
+}
+
+#[test]
+fn a_group_whose_job_went_to_a_dead_worker_goes_on_within_two_seconds() {
+    let mut cluster = Cluster::founded(1, BYTES_MAX, 1);
+    cluster.store_all("jobs", &[job(0, Some("a"))]);
+    assert_eq!(positions(&cluster.pulled(1, 1, 0)), [1]);
+    assert_eq!(positions(&cluster.delivered_within(2_000)), [1]);
 }

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use rolecast_kept::simulated::Image;
 pub(crate) use rolecast_kept::simulated::cluster::{PLAIN, consumer, role};
 use rolecast_kept::{
-    AttemptEvent, BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found,
-    JobOptions, Kind, Message, Order, Properties, PurgeScope, PurgeSelection, Query, Reply,
-    RoleStatus, Start, StoreOptions, Stored, Trouble,
+    BatchBuilder, ConsumerId, ConsumerSettings, ConsumerStatus, Delivery, Found, JobOptions, Kind,
+    Message, Properties, PurgeScope, PurgeSelection, Query, Reply, RoleStatus, Start, StoreOptions,
+    Stored, Trouble,
 };
 use rolecast_queue::Outcome;
 
-use crate::cluster::{CLIENT, Cluster, Event, Input};
+use crate::cluster::{Cluster, Event};
 
 /// The first batch of a sender.
 pub(crate) fn store_query(sender: u64, name: &str, messages: &[Message]) -> Query {
@@ -294,17 +294,17 @@ impl Cluster {
     ) -> Vec<Delivery> {
         let leader = self.await_leader();
         let mut taken = Vec::new();
-        self.give(leader, Input::Window(id.clone(), count + others));
+        self.set_window(leader, id, count + others);
         while taken.len() < count {
             self.events.clear();
             self.await_that("a delivery", |cluster| !cluster.events.is_empty());
             for event in self.events.drain(..) {
-                if let Event::Order(_, _, Order::Deliver(all)) = event {
+                if let Event::Handed(_, _, all) = event {
                     taken.extend(all);
                 }
             }
         }
-        self.give(leader, Input::Window(id.clone(), 0));
+        self.set_window(leader, id, 0);
         taken
     }
 
@@ -321,12 +321,7 @@ impl Cluster {
         let leader = self.await_leader();
         let before = self.status(leader).map(|status| status.commit_index);
         for delivery in taken {
-            for event in [
-                AttemptEvent::Assigned(CLIENT.into()),
-                AttemptEvent::Ended(end.clone()),
-            ] {
-                self.give(leader, Input::Attempt(id.clone(), delivery.attempt, event));
-            }
+            self.end_attempt(leader, id, delivery.terms, end.clone());
         }
         self.await_that("the commit of the ends", |cluster| {
             cluster.status(leader).map(|status| status.commit_index) > before

@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
+use crate::activity::Activity;
 use crate::messages::{ReportDetails, WorkerCounts, WorkerReport};
 use crate::retry::Restriction;
 use crate::worker_id::WorkerId;
 
 /// A grant that has led to no job within this time is revoked: its client has gone.
 pub(super) const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A worker without a job or a free slot for this long does not count as an alternative for retries.
-const IDLE_MAX: Duration = Duration::from_secs(5);
-/// Nor does a worker whose slots have been taken by the same jobs for this long, if another completes jobs. This is a guess.
-const STALLED_MAX: Duration = Duration::from_secs(60);
 /// A worker that has missed three heartbeats has gone, although its node has others.
 const UNREPORTED_MAX: Duration = Duration::from_secs(20);
 /// A worker that gets jobs is probed at this interval at most, which is about the time in which a probe finds it silent.
@@ -26,12 +23,7 @@ pub(super) struct WorkerEntry {
     pub(super) details: ReportDetails,
     reported_at: Time,
     probed_at: Time,
-    /// When the worker last reported a job or a free slot, or first reported neither.
-    active_at: Time,
-    /// When the worker last had a free slot, or ended a job.
-    progressed_at: Time,
-    /// When the worker last completed a job, unless it has failed one since.
-    pub(super) succeeded_at: Option<Time>,
+    pub(super) activity: Activity,
     /// How many jobs were granted since the worker's first report.
     granted: u64,
     /// The count of arrived jobs in the first report.
@@ -91,19 +83,15 @@ impl WorkerEntry {
             arrived >= self.granted || now.since(all.last_granted_at) >= GRANT_TIMEOUT
         };
         self.suspects_in_flight.take_if(is_over);
-        if is_first || newly_ended > 0 || self.report.free > 0 {
-            self.progressed_at = now;
+        if is_first {
+            self.activity = Activity::new(now);
         }
-        if newly_ended > 0 {
-            self.succeeded_at = (report.failed == self.report.failed).then_some(now);
-        }
-        let was_active = self.is_active();
+        let success = (newly_ended > 0).then_some(report.failed == self.report.failed);
+        self.activity
+            .on_report(now, report.free > 0, report.running > 0, success);
         self.report = report;
         self.details = details;
         self.reported_at = now;
-        if was_active || self.is_active() {
-            self.active_at = now;
-        }
         // A revoked grant has led to a job after all.
         self.granted = self.granted.max(arrived);
         newly_ended
@@ -144,20 +132,6 @@ impl WorkerEntry {
             all.count = all.count.saturating_sub(count);
             all.count == 0
         });
-    }
-
-    fn is_active(&self) -> bool {
-        self.report.free > 0 || self.report.running > 0
-    }
-
-    /// Whether it takes jobs, free or not. `succeeded_at` is the latest such time of all workers.
-    ///
-    /// A worker that may hang is waited for only as long as the others may be broken.
-    pub(super) fn is_alternative(&self, now: Time, succeeded_at: Option<Time>) -> bool {
-        let is_stalled = self.report.free == 0
-            && succeeded_at.is_some_and(|at| at >= self.progressed_at + STALLED_MAX);
-        let takes_jobs = self.is_active() || now < self.active_at + IDLE_MAX;
-        takes_jobs && !is_stalled && !self.details.is_draining
     }
 
     /// Whether the suspects that it has, or is about to get, allow a job with this restriction.

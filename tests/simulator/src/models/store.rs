@@ -95,6 +95,8 @@ enum Timer {
     Backup,
     Queue,
     Run(RunId),
+    /// The worker of the consumer with this index looks at its slots.
+    Pull(usize),
     Fault,
     Operator,
     Machines,
@@ -317,6 +319,7 @@ impl World {
                 Timer::Stop(node) => self.cluster.kill(node),
                 Timer::Backup => self.back_up(),
                 Timer::Queue => self.use_queue(),
+                Timer::Pull(index) => self.review_pull(index),
                 Timer::Run(id) => self.advance_run(id),
                 Timer::Operator | Timer::Send { .. } if self.has_jobs => {}
                 Timer::Operator => self.operate(),
@@ -335,6 +338,7 @@ impl World {
                     self.on_queue_order(node, &id, order);
                 }
                 Event::Order(node, consumer, order) => self.on_order(node, &consumer, order),
+                Event::Handed(node, consumer, all) => self.on_deliveries(node, &consumer, all),
                 Event::Expired(_) => {}
                 Event::Stopped(node) => {
                     self.feeds.retire_all(node);
@@ -376,6 +380,7 @@ impl World {
             .rng
             .random_bool(self.cluster.network.fault_rate);
         assert_ne!(reply, Some(Reply::Refused));
+        self.on_pulled(id, reply.as_ref(), is_lost);
         let reply = reply.filter(|_| !is_lost);
         if let Some(report) = self.reports.remove(&id) {
             return self.on_verdict(&report, reply);

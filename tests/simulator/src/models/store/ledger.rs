@@ -242,29 +242,6 @@ impl Ledger {
         }
     }
 
-    pub(super) fn on_retract(&self, of: Subscription, position: u64, now_ms: u64) {
-        let serial = self
-            .records
-            .number_at(of.role, position)
-            .expect("it was delivered");
-        let role = &self.roles[of.role];
-        let may_be_revived = |(at, other): (u64, usize)| {
-            !self.records.given_up(other, of.name).is_empty()
-                && role.revivals.iter().any(|range| range.contains(&at))
-        };
-        let gives_way = || {
-            of.is_in_order
-                && self
-                    .records
-                    .between(of.role, 0..position)
-                    .any(may_be_revived)
-        };
-        assert!(
-            !of.is_steady || self.may_be_gone(serial, millis(now_ms)) || gives_way(),
-            "{position} of {of:?} is retracted for no reason"
-        );
-    }
-
     /// After the drain, each consumer has finished each message, and the dead letters are listed.
     pub(super) fn audit(&self, now_ms: u64) {
         require(self.records.check_finished(millis(now_ms), self));

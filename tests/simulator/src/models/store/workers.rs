@@ -4,8 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use rolecast_kept::simulated::cluster::{CLIENT, Input};
-use rolecast_kept::{AttemptEvent, ConsumerId, Delivery, Order};
+use rolecast_kept::{ConsumerId, Delivery, Order};
 use rolecast_queue::Outcome;
 
 use super::ledger::{Subscription, result_of};
@@ -48,11 +47,9 @@ impl Feeds {
 impl World {
     pub(super) fn on_order(&mut self, node: usize, consumer: &ConsumerId, order: Order) {
         match order {
-            Order::Serve(_) => self.on_serve(node, consumer),
-            Order::Deliver(all) => self.on_deliveries(node, consumer, all),
-            Order::Retract(position) => self.on_retract(node, consumer, position),
+            Order::Serve => self.on_serve(node, consumer),
             // The worker goes on, as it may.
-            Order::Cancel(..) | Order::Detach(_) => {}
+            Order::Cancel(..) | Order::Invite { .. } => {}
             Order::Retire => self.feeds.retire(node, consumer),
         }
     }
@@ -66,11 +63,10 @@ impl World {
         let before = self.feeds.open.insert((node, consumer.clone()), feed);
         assert!(before.is_none(), "{consumer:?} is announced twice");
         let count = 1 << self.below(5);
-        self.cluster
-            .give(node, Input::Window(consumer.clone(), count));
+        self.cluster.set_window(node, consumer, count);
     }
 
-    fn on_deliveries(&mut self, node: usize, id: &ConsumerId, all: Vec<Delivery>) {
+    pub(super) fn on_deliveries(&mut self, node: usize, id: &ConsumerId, all: Vec<Delivery>) {
         for delivery in all {
             let attempt = delivery.attempt;
             let serial = self.hold(node, id, delivery.clone());
@@ -79,9 +75,6 @@ impl World {
             if attempt.number > 1 {
                 self.count("later attempts");
             }
-            let assigned = AttemptEvent::Assigned(CLIENT.into());
-            self.cluster
-                .give(node, Input::Attempt(id.clone(), attempt, assigned));
         }
     }
 
@@ -113,18 +106,6 @@ impl World {
         serial
     }
 
-    /// The worker keeps the message, as it may.
-    fn on_retract(&mut self, node: usize, consumer: &ConsumerId, position: u64) {
-        assert!(self.feeds.open.contains_key(&(node, consumer.clone())));
-        // A leader whose seat is about to be removed retracts everything.
-        if !self.has_changing_machines || self.cluster.nodes[node].seat == 1 {
-            let now_ms = self.cluster.now_ms;
-            self.ledger
-                .on_retract(Subscription::of(consumer), position, now_ms);
-        }
-        self.count("retracts");
-    }
-
     pub(super) fn end_attempt(&mut self, ended: Attempt) {
         let attempt = ended.delivery.attempt;
         let position = attempt.position;
@@ -151,8 +132,6 @@ impl World {
             &ended.delivery,
             &outcome,
         );
-        let event = AttemptEvent::Ended(outcome);
-        self.cluster
-            .give(ended.node, Input::Attempt(ended.consumer, attempt, event));
+        (self.cluster).end_attempt(ended.node, &ended.consumer, ended.delivery.terms, outcome);
     }
 }

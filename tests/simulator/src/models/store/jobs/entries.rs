@@ -131,7 +131,7 @@ impl Entries {
         attempt.unwrap_or_else(|| panic!("{id:?} is delivered, and is not committed"))
     }
 
-    pub(super) fn on_sent(&mut self, id: RunId, terms: LeaseTerms) {
+    pub(super) fn on_sent(&mut self, id: RunId, terms: LeaseTerms, is_ahead: bool) {
         let lease_ms = self.settings.lease_ms;
         let job = &self.jobs[&id.1.position];
         let is_ordered = self.chain_of(id.0, job).is_some();
@@ -142,14 +142,23 @@ impl Entries {
                 && (terms.is_recorded || !runs_once),
             "{terms:?} do not fit {job:?}"
         );
+        assert!(!is_ahead || !terms.needs_claim(), "{job:?} is prefetched");
         let attempt = self.attempt_mut(id);
-        attempt.is_sent = true;
-        attempt.leased_until_ms = attempt.opened_ms + lease_ms.min(GRACE_MS);
+        attempt.is_sent = !is_ahead;
+        if !terms.needs_claim() {
+            attempt.leased_until_ms = attempt.opened_ms + lease_ms.min(GRACE_MS);
+        }
     }
 
-    /// The leader has stopped before the worker got the grant without which it does not begin. A later grant makes a lease again.
-    pub(super) fn on_left_unclaimed(&mut self, id: RunId) {
+    /// The worker never gets the attempt, so it relies on nothing.
+    pub(super) fn on_answer_lost(&mut self, id: RunId) {
         self.attempt_mut(id).leased_until_ms = 0;
+    }
+
+    pub(super) fn on_reported(&mut self, id: RunId, now_ms: u64) {
+        let attempt = self.attempt_mut(id);
+        attempt.is_sent = true;
+        attempt.reported_ms = now_ms;
     }
 
     pub(super) fn on_begun(&mut self, id: RunId) {

@@ -1,4 +1,4 @@
-//! The leader's driver, and workers that claim, renew and end their attempts at whichever keeper leads.
+//! Workers that pull, claim, renew and end their attempts at whichever keeper leads.
 //!
 //! Some workers fall silent and bring their results late, move to another node, or ignore that they have to stop.
 
@@ -6,16 +6,20 @@ use std::collections::BTreeMap;
 
 use rolecast_kept::simulated::cluster::{CLIENT, Input, consumer};
 use rolecast_kept::{
-    AttemptEvent, ConsumerId, LeaseTerms, News, Order, Query, Reply, Report, Reports, Verdict,
+    ConsumerId, Delivery, LeaseTerms, News, Order, Pull, Query, QueryId, Reply, Report, Reports,
+    Verdict,
 };
 use rolecast_membership::NodeId;
 use rolecast_queue::{AttemptId, Outcome};
 
 use super::super::aims::Moment;
 use super::super::{Timer, World};
+use super::entries::all_work;
 use super::{CONSUMERS, MARGIN_MS, QUEUE};
 
 const WORKER: NodeId = NodeId::from_bytes([20; 32]);
+/// How often a worker looks whether it has more free slots than it has told.
+const PULL_MS: u64 = 100;
 const OTHER_WORKER: NodeId = NodeId::from_bytes([21; 32]);
 
 /// The index of a consumer, and one of its attempts.
@@ -26,12 +30,35 @@ pub(super) struct Workers {
     runs: BTreeMap<RunId, Run>,
     /// The keeper that hands over, and whose driver has stopped.
     stopping: Option<usize>,
+    pullers: [Puller; 2],
+    pulls: BTreeMap<QueryId, SentPull>,
+    pull_count: u64,
+}
+
+/// The worker of one consumer.
+#[derive(Default)]
+struct Puller {
+    /// The id of the store whose leader has invited it, while that serves the consumer.
+    store: Option<u64>,
+    has_timer: bool,
+    /// The number of its latest pull, and the slots in that, until it is answered.
+    open: Option<(u64, u32)>,
+    lost: Vec<u64>,
+    /// How often the leader has taken its node for gone.
+    departures: u64,
+}
+
+struct SentPull {
+    index: usize,
+    number: u64,
+    lost: Vec<u64>,
+    departures: u64,
 }
 
 struct Run {
     terms: LeaseTerms,
-    /// The keeper whose driver waits for the reply.
-    driver: Option<usize>,
+    /// Whether the leader has taken its node for gone.
+    has_departed: bool,
     stage: Stage,
     node: NodeId,
     takes_over: bool,
@@ -61,21 +88,6 @@ pub(in crate::models::store) struct SentReport {
     node: NodeId,
 }
 
-impl Workers {
-    /// Whether a driver holds an attempt open, whatever its lease.
-    pub(super) fn is_followed(&self, id: RunId) -> bool {
-        self.runs.get(&id).is_some_and(|run| run.driver.is_some())
-    }
-
-    /// Makes a keeper's driver forget some attempts.
-    fn detach(&mut self, node: usize, is_meant: &dyn Fn(RunId) -> bool) {
-        self.runs.retain(|id, run| {
-            let was_followed = run.driver.take_if(|own| *own == node && is_meant(*id));
-            was_followed.is_none() || run.stage != Stage::Offered
-        });
-    }
-}
-
 impl World {
     pub(in crate::models::store) fn on_queue_order(
         &mut self,
@@ -84,54 +96,145 @@ impl World {
         order: Order,
     ) {
         let index = usize::from(id.name == CONSUMERS[1]);
-        let workers = &mut self.jobs.workers;
         match order {
-            _ if workers.stopping == Some(node) => {}
-            Order::Serve(_) => {
-                let window = Input::Window(id.clone(), self.jobs.settings.window);
-                self.cluster.give(node, window);
-            }
-            Order::Deliver(all) => {
-                for delivery in all {
-                    self.offer(node, index, delivery.terms);
+            _ if self.jobs.workers.stopping == Some(node) => {}
+            Order::Serve => self.show_workers(node, index, true),
+            Order::Invite { store, .. } => {
+                let puller = &mut self.jobs.workers.pullers[index];
+                puller.store = Some(store);
+                puller.open = None;
+                if !std::mem::replace(&mut puller.has_timer, true) {
+                    self.after(PULL_MS, Timer::Pull(index));
                 }
+                self.pull_if_due(index);
             }
-            Order::Retract(position) => {
-                let mut runs = workers.runs.iter();
-                let offered = runs.find(|(id, run)| {
-                    (id.0, id.1.position) == (index, position)
-                        && run.driver == Some(node)
-                        && run.stage == Stage::Offered
-                });
-                if let Some((&id, _)) = offered {
-                    workers.runs.remove(&id);
-                    self.tell_driver(Some(node), id, AttemptEvent::Ended(Outcome::Returned));
-                }
-            }
-            Order::Detach(position) => {
-                workers.detach(node, &|id| (id.0, id.1.position) == (index, position));
-            }
-            Order::Retire => workers.detach(node, &|id| id.0 == index),
             // The worker learns of a cancellation from its next verdict.
-            Order::Cancel(..) => {}
+            Order::Cancel(..) | Order::Retire => {}
         }
     }
 
     pub(in crate::models::store) fn on_driver_stopped(&mut self, node: usize) {
-        self.jobs.workers.detach(node, &|_| true);
         self.jobs.workers.stopping.take_if(|own| *own == node);
+    }
+
+    fn show_workers(&mut self, node: usize, index: usize, has_worker: bool) {
+        let nodes = has_worker.then_some(WORKER).into_iter().collect();
+        let id = consumer(QUEUE, CONSUMERS[index]);
+        self.cluster.give(node, Input::Workers(id, nodes));
+    }
+
+    pub(in crate::models::store) fn review_pull(&mut self, index: usize) {
+        self.pull_if_due(index);
+        self.after(PULL_MS, Timer::Pull(index));
+    }
+
+    fn pull_if_due(&mut self, index: usize) {
+        let puller = &self.jobs.workers.pullers[index];
+        let is_due = (puller.open).is_none_or(|(_, free)| free < self.free_slots(index));
+        if let Some(store) = puller.store.filter(|_| is_due) {
+            self.send_reports(index, store, false, Vec::new(), true);
+        }
+    }
+
+    fn free_slots(&self, index: usize) -> u32 {
+        let all = all_work(&self.jobs.entries.view, index);
+        let open = all.filter(|(_, state)| state.open.is_some()).count();
+        self.jobs.settings.window.saturating_sub(open) as u32
+    }
+
+    fn send_reports(
+        &mut self,
+        index: usize,
+        store: u64,
+        takes_over: bool,
+        reports: Vec<Report>,
+        pulls: bool,
+    ) -> QueryId {
+        let free = self.free_slots(index);
+        let ahead = if free > 0 { self.below(4) as u32 } else { 0 };
+        let workers = &mut self.jobs.workers;
+        workers.pull_count += 1;
+        let number = workers.pull_count;
+        let puller = &mut workers.pullers[index];
+        let pull = pulls.then(|| Pull {
+            worker: 1,
+            number,
+            follows: puller
+                .open
+                .replace((number, free))
+                .map(|(earlier, _)| earlier),
+            lost: puller.lost.clone(),
+            free,
+            ahead,
+            ..Pull::default()
+        });
+        let sent = pulls.then(|| SentPull {
+            index,
+            number,
+            lost: puller.lost.clone(),
+            departures: puller.departures,
+        });
+        if pulls {
+            self.cluster.client = WORKER;
+        }
+        let query = self.transmit(Query::Report(Reports {
+            store,
+            consumer: consumer(QUEUE, CONSUMERS[index]),
+            takes_over,
+            reports,
+            pull,
+        }));
+        self.cluster.client = CLIENT;
+        self.jobs
+            .workers
+            .pulls
+            .extend(sent.map(|sent| (query, sent)));
+        query
+    }
+
+    /// Handles the answer to a query, if that had a pull.
+    pub(in crate::models::store) fn on_pulled(
+        &mut self,
+        query: QueryId,
+        reply: Option<&Reply>,
+        is_lost: bool,
+    ) {
+        let Some(sent) = self.jobs.workers.pulls.remove(&query) else {
+            return;
+        };
+        let puller = &mut self.jobs.workers.pullers[sent.index];
+        let was_latest = (puller.open)
+            .take_if(|(number, _)| *number == sent.number)
+            .is_some();
+        let has_departed = puller.departures > sent.departures;
+        let Some(Reply::Verdicts(_, handout)) = reply else {
+            return;
+        };
+        if is_lost {
+            puller.lost.push(sent.number);
+        } else {
+            puller.lost.retain(|number| !sent.lost.contains(number));
+            puller.store.take_if(|_| was_latest && !handout.is_served);
+        }
+        for delivery in &handout.deliveries {
+            let id = (sent.index, delivery.attempt);
+            (self.jobs.entries).on_sent(id, delivery.terms, delivery.is_ahead);
+            if has_departed {
+                self.jobs.entries.on_node_lost(id);
+            }
+            if is_lost {
+                self.jobs.entries.on_answer_lost(id);
+            } else {
+                self.offer(sent.index, delivery);
+            }
+        }
+        self.pull_if_due(sent.index);
     }
 
     /// Stops the leader in good order.
     pub(in crate::models::store) fn hand_over(&mut self) {
         let workers = &mut self.jobs.workers;
         if let Some(node) = self.cluster.leader().filter(|_| workers.stopping.is_none()) {
-            for (&id, run) in &workers.runs {
-                if run.driver == Some(node) && matches!(run.stage, Stage::Claiming) {
-                    self.jobs.entries.on_left_unclaimed(id);
-                }
-            }
-            workers.detach(node, &|_| true);
             workers.stopping = Some(node);
             self.cluster.give(node, Input::HandOver);
             self.after(7, Timer::Stop(node));
@@ -141,7 +244,8 @@ impl World {
         }
     }
 
-    fn offer(&mut self, node: usize, index: usize, terms: LeaseTerms) {
+    fn offer(&mut self, index: usize, delivery: &Delivery) {
+        let terms = delivery.terms;
         let id = (index, terms.attempt);
         let is_slow = !self.is_draining && self.below(8) == 0;
         let wait_ms = self.below(if is_slow { 1_000 } else { 10 });
@@ -156,7 +260,7 @@ impl World {
         };
         let run = Run {
             terms,
-            driver: Some(node),
+            has_departed: false,
             stage: Stage::Offered,
             node: WORKER,
             takes_over: false,
@@ -190,8 +294,6 @@ impl World {
         let mut pause_ms = 300 + self.below(600);
         match run.stage.clone() {
             Stage::Offered => {
-                self.tell_driver(run.driver, id, AttemptEvent::Assigned(WORKER.into()));
-                self.jobs.entries.on_sent(id, run.terms);
                 if run.terms.needs_claim() {
                     run.stage = Stage::Claiming;
                     pause_ms = 0;
@@ -212,19 +314,18 @@ impl World {
                     },
                 );
                 if self.below(30) == 0 {
-                    self.lose_request(id, &mut run);
+                    self.lose_node(id, &mut run);
                 }
             }
             Stage::Running if now_ms >= run.ends_ms => {
                 let outcome = self.draw_outcome();
-                if self.end_run(id, &mut run, outcome) {
-                    pause_ms = 0;
-                }
+                self.end_run(id, &mut run, outcome);
+                pause_ms = 0;
             }
-            Stage::Running if now_ms >= run.silent_ms => self.lose_request(id, &mut run),
+            Stage::Running if now_ms >= run.silent_ms => self.lose_node(id, &mut run),
             Stage::Running => {
                 if run.margin_ms.is_some() && run.node == WORKER && self.below(6) == 0 {
-                    self.lose_request(id, &mut run);
+                    self.lose_node(id, &mut run);
                     run.node = OTHER_WORKER;
                     run.takes_over = true;
                 }
@@ -255,27 +356,26 @@ impl World {
         }
     }
 
-    /// Returns whether only a report can bring the outcome to the leader.
-    fn end_run(&mut self, id: RunId, run: &mut Run, outcome: Outcome) -> bool {
+    fn end_run(&mut self, id: RunId, run: &mut Run, outcome: Outcome) {
         self.jobs.entries.on_ended(id, &outcome);
-        run.stage = Stage::Ended(outcome.clone());
-        self.tell_driver(run.driver, id, AttemptEvent::Ended(outcome));
-        run.driver.take().is_none()
+        run.stage = Stage::Ended(outcome);
     }
 
-    /// The driver takes the worker's node for gone.
-    fn lose_request(&mut self, id: RunId, run: &mut Run) {
-        if run.driver.is_some() {
-            self.jobs.entries.on_node_lost(id);
-            self.tell_driver(run.driver.take(), id, AttemptEvent::Ended(Outcome::Lost));
+    /// The leader takes the worker's node for gone, with all its attempts of this consumer, and then sees it return.
+    fn lose_node(&mut self, id: RunId, run: &mut Run) {
+        let leader = self.cluster.leader();
+        let Some(leader) = leader.filter(|_| !std::mem::replace(&mut run.has_departed, true))
+        else {
+            return;
+        };
+        let workers = &mut self.jobs.workers;
+        workers.pullers[id.0].departures += 1;
+        let others = workers.runs.keys().filter(|other| other.0 == id.0);
+        for each in others.copied().chain([id]) {
+            self.jobs.entries.on_node_lost(each);
         }
-    }
-
-    fn tell_driver(&mut self, driver: Option<usize>, (index, attempt): RunId, event: AttemptEvent) {
-        if let Some(node) = driver {
-            let id = consumer(QUEUE, CONSUMERS[index]);
-            self.cluster.give(node, Input::Attempt(id, attempt, event));
-        }
+        self.show_workers(leader, id.0, false);
+        self.show_workers(leader, id.0, true);
     }
 
     fn report(&mut self, id: RunId, run: &Run, news: News) {
@@ -285,15 +385,12 @@ impl World {
             news: news.clone(),
         };
         self.cluster.client = run.node;
-        let query = self.transmit(Query::Report(Reports {
-            store: run.terms.store,
-            consumer: consumer(QUEUE, CONSUMERS[id.0]),
-            takes_over: run.takes_over,
-            reports: vec![report],
-        }));
-        self.cluster.client = CLIENT;
+        let pulls = matches!(news, News::End(_))
+            && run.node == WORKER
+            && self.jobs.workers.pullers[id.0].store == Some(run.terms.store);
+        let query = self.send_reports(id.0, run.terms.store, run.takes_over, vec![report], pulls);
         let sent_ms = self.cluster.now_ms;
-        self.jobs.entries.attempt_mut(id).reported_ms = sent_ms;
+        self.jobs.entries.on_reported(id, sent_ms);
         self.reports.insert(
             query,
             SentReport {
@@ -313,7 +410,7 @@ impl World {
         let id = report.id;
         let runs = &mut self.jobs.workers.runs;
         let is_current = runs.get(&id).is_some_and(|run| run.node == report.node);
-        let Some(Reply::Verdicts(verdicts)) = reply.filter(|_| is_current) else {
+        let Some(Reply::Verdicts(verdicts, _)) = reply.filter(|_| is_current) else {
             return;
         };
         let mut run = runs.remove(&id).expect("it was just found");
@@ -333,13 +430,13 @@ impl World {
                 self.jobs.entries.on_begun(id);
                 run.stage = Stage::Running;
                 wake_ms = wake_ms.min(run.ends_ms.max(now_ms));
-                if let Some(node) = run.driver {
+                if let Some(node) = self.cluster.leader() {
                     self.aim_at(Moment::LeaseGranted, node);
                 }
             }
-            (Stage::Claiming, _) => drop(self.end_run(id, &mut run, Outcome::Returned)),
+            (Stage::Claiming, _) => self.end_run(id, &mut run, Outcome::Returned),
             // The program ignores that it has to stop, so its node gives it up.
-            (Stage::Running, Verdict::Cancelled) => self.lose_request(id, &mut run),
+            (Stage::Running, Verdict::Cancelled) => self.lose_node(id, &mut run),
             (Stage::Running, Verdict::Over) => run.ends_ms = now_ms,
             _ => {}
         }

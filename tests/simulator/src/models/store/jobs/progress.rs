@@ -1,5 +1,6 @@
 //! State checks on progress: while the keepers are calm, whatever is due gets done within a bound.
 
+use rolecast_kept::DEFAULT_LEASE;
 use rolecast_kept::simulated::cluster::EPOCH_MS;
 
 use super::super::World;
@@ -96,6 +97,8 @@ impl Jobs {
         let entries = &self.entries;
         let view = &entries.view;
         let open = all_work(view, consumer).filter(|(_, state)| state.open.is_some());
+        let has_running_suspect =
+            all_work(view, consumer).any(|(_, own)| own.open.is_some() && own.is_suspect);
         let mut taken =
             Vec::from_iter(open.map(|(at, _)| entries.chain_of(consumer, &entries.jobs[&at])));
         let is_paused = view
@@ -118,12 +121,13 @@ impl Jobs {
             if let Some(id) = state.open.map(|attempt| (consumer, attempt)) {
                 let attempt = &entries.attempts[&id];
                 let longest_ms = self.settings.lease_ms.max(GRACE_MS);
-                if self.workers.is_followed(id) {
-                    continue;
-                } else if state.is_cancelled {
+                if state.is_cancelled {
                     add("end a cancelled attempt", id.1.begun_ms, longest_ms);
                 } else if attempt.opened_ms > calm_since_ms {
-                    let wait_ms = self.settings.lease_ms + MARGIN_MS;
+                    // A first lease allows for a slow link.
+                    let is_unreported = attempt.reported_ms == 0;
+                    let first_ms = u64::from(is_unreported) * DEFAULT_LEASE.as_millis() as u64;
+                    let wait_ms = self.settings.lease_ms.max(first_ms) + MARGIN_MS;
                     add(
                         "end a silent attempt",
                         attempt.reported_ms.max(attempt.opened_ms),
@@ -133,7 +137,13 @@ impl Jobs {
             } else if state.is_pending {
                 let chain = entries.chain_of(consumer, job);
                 let is_first = chain.is_none() || !taken.contains(&chain);
-                if has_room && is_first && job.due_ms.max(state.due_ms) <= view.now_ms {
+                // The model's one node takes a suspect only while it has no other.
+                let is_held_back = state.is_suspect && has_running_suspect;
+                if has_room
+                    && is_first
+                    && !is_held_back
+                    && job.due_ms.max(state.due_ms) <= view.now_ms
+                {
                     let wait_ms = if job.id.is_empty() {
                         DONE_WITHIN_MS
                     } else {

@@ -1,0 +1,139 @@
+//! Workers that run beside a keeper, and end with its leadership. They pull as many messages as their windows take, and hold them.
+
+use std::collections::BTreeMap;
+
+use rolecast_queue::{AttemptId, Outcome};
+
+use super::{CLIENT, Cluster, Event, Input};
+use crate::{ConsumerId, LeaseTerms, News, Pull, Query, QueryId, Reply, Report, Reports};
+
+/// How often a worker renews its leases, and pulls again after a refusal.
+const WAKE_MS: u64 = 200;
+
+#[derive(Default)]
+pub(super) struct Workers {
+    all: BTreeMap<(usize, ConsumerId), Worker>,
+    /// The unanswered queries, with their workers.
+    queries: BTreeMap<QueryId, (ConsumerId, u64)>,
+}
+
+#[derive(Default)]
+struct Worker {
+    incarnation: u64,
+    window: usize,
+    held: BTreeMap<AttemptId, LeaseTerms>,
+    /// Its latest pull, until that is answered.
+    pull: Option<QueryId>,
+}
+
+impl Cluster {
+    /// Starts a worker, or changes how many messages it holds at most.
+    pub fn set_window(&mut self, node: usize, id: &ConsumerId, window: usize) {
+        let key = (node, id.clone());
+        if !self.workers.all.contains_key(&key) {
+            self.queries += 1;
+            self.send(node, Input::Wake(id.clone(), self.queries), WAKE_MS);
+        }
+        let worker = self.workers.all.entry(key).or_insert(Worker {
+            incarnation: self.queries,
+            ..Worker::default()
+        });
+        worker.window = window;
+        self.report(node, id, Vec::new(), true);
+    }
+
+    /// Reports the outcome of an attempt, and pulls the next message with it.
+    pub fn end_attempt(&mut self, node: usize, id: &ConsumerId, terms: LeaseTerms, end: Outcome) {
+        if let Some(worker) = self.workers.all.get_mut(&(node, id.clone())) {
+            worker.held.remove(&terms.attempt);
+        }
+        self.report(node, id, vec![report_of(terms, News::End(end))], true);
+    }
+
+    pub(super) fn wake_worker(&mut self, node: usize, id: &ConsumerId, incarnation: u64) {
+        let worker = self.workers.all.get(&(node, id.clone()));
+        let Some(worker) = worker.filter(|own| own.incarnation == incarnation) else {
+            return;
+        };
+        // Unlike a renewal, such a claim adds nothing to the log.
+        let claim = News::Claim {
+            margin_ms: 0,
+            is_recorded: false,
+        };
+        let held = worker.held.values();
+        let claims = Vec::from_iter(held.map(|terms| report_of(*terms, claim.clone())));
+        if worker.pull.is_none() && worker.window > 0 {
+            self.report(node, id, Vec::new(), true);
+        }
+        if !claims.is_empty() {
+            self.report(node, id, claims, false);
+        }
+        self.send(node, Input::Wake(id.clone(), incarnation), WAKE_MS);
+    }
+
+    /// Ends the workers beside a keeper: that of one consumer, or all.
+    pub(super) fn end_workers(&mut self, node: usize, only: Option<&ConsumerId>) {
+        let is_meant = |of: usize, id: &ConsumerId| of == node && only.is_none_or(|own| own == id);
+        self.workers.all.retain(|(of, id), _| !is_meant(*of, id));
+    }
+
+    /// Handles the reply to a worker's query. Returns any other as an event.
+    pub(super) fn on_reply(&mut self, node: usize, query: QueryId, reply: Option<Reply>) {
+        let Some((id, incarnation)) = self.workers.queries.remove(&query) else {
+            return self.events.push_back(Event::Reply(query, reply));
+        };
+        let worker = self.workers.all.get_mut(&(node, id.clone()));
+        let Some(worker) = worker.filter(|own| own.incarnation == incarnation) else {
+            return;
+        };
+        let was_latest = worker.pull.take_if(|own| *own == query).is_some();
+        let Some(Reply::Verdicts(_, handout)) = reply else {
+            return;
+        };
+        let deliveries = handout.deliveries;
+        (worker.held).extend(deliveries.iter().map(|one| (one.attempt, one.terms)));
+        if was_latest && handout.is_served && worker.window > 0 {
+            self.report(node, &id, Vec::new(), true);
+        }
+        if !deliveries.is_empty() {
+            self.events.push_back(Event::Handed(node, id, deliveries));
+        }
+    }
+
+    fn report(&mut self, node: usize, id: &ConsumerId, reports: Vec<Report>, pulls: bool) {
+        let Some(store) = self.status(node).and_then(|own| own.affiliation?.store) else {
+            return;
+        };
+        self.queries += 1;
+        let query = QueryId(self.queries);
+        let worker = self.workers.all.get_mut(&(node, id.clone()));
+        let incarnation = worker.as_ref().map_or(0, |own| own.incarnation);
+        let pull = worker.filter(|_| pulls).map(|worker| Pull {
+            worker: 1,
+            incarnation,
+            number: query.0,
+            follows: worker.pull.replace(query).map(|earlier| earlier.0),
+            free: worker.window.saturating_sub(worker.held.len()) as u32,
+            is_running: !worker.held.is_empty(),
+            is_leaving: worker.window == 0,
+            ..Pull::default()
+        });
+        let reports = Reports {
+            store,
+            consumer: id.clone(),
+            takes_over: false,
+            reports,
+            pull,
+        };
+        (self.workers.queries).insert(query, (id.clone(), incarnation));
+        self.give(node, Input::Query(query, CLIENT, Query::Report(reports)));
+    }
+}
+
+fn report_of(terms: LeaseTerms, news: News) -> Report {
+    Report {
+        attempt: terms.attempt,
+        secret: terms.secret,
+        news,
+    }
+}
