@@ -82,7 +82,7 @@ pub enum KeptError {
     Forgotten,
     /// The job is done, but its result was not kept.
     #[error(
-        "the job is done, but its result was not kept: it had more than 1 MiB, or the store was full"
+        "the job is done, but its result was not kept: it had more than 1 MiB or could not be encoded, or the store was full"
     )]
     ResultDropped,
     /// The consumer exists, but this node cannot be its worker.
