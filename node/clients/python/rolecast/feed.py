@@ -18,7 +18,7 @@ from typing import Generic, Literal, TypeVar
 from . import batches
 from .caller import Caller, Watched
 from .calls import Answer, Call, Steps
-from .connection import Connection, Exchange, Outcome
+from .connection import SHORT_BYTES_MAX, Connection, Exchange, Outcome
 from .errors import MayHaveArrived, RolecastError
 from .frames import Item
 from .jobs import LEAVE_WITHIN_S, BaseJob, Returned, WorkerConfig
@@ -29,6 +29,7 @@ from .retry import Retry
 
 logger = logging.getLogger("rolecast")
 
+T = TypeVar("T")
 JobT = TypeVar("JobT", bound=BaseJob)
 
 STOPPED_WITHIN_S = 3 * LEAVE_WITHIN_S
@@ -42,6 +43,11 @@ _WATCHED_AFTER_S = 0.05
 _BEGUN_WITHIN_S = (0.1, 1.0)
 _HEARTBEAT_AGAIN_AFTER_S = 0.2
 _ENDS_PER_CALL_MAX = 1_000
+# A loop runs ahead of its results while its jobs, and the gaps between them, are shorter. A guess.
+_QUICK_WITHIN_S = 0.05
+# So many results may await their confirmation without a slot, or `at_once` if that is more. It is a
+# guess: enough for the short jobs of a slow fsync.
+_UNCONFIRMED_MAX = 256
 # A coroutine that hangs is cancelled, and has this long to end.
 _CANCELLED_WITHIN_S = 0.2
 
@@ -64,7 +70,10 @@ class Feed(Watched, Generic[JobT]):
         self.is_abandoned: Callable[[], bool] = lambda: False
         """Says whether the jobs can never end, because their event loop is closed."""
         self.on_hang: Callable[[BaseJob], None] | None = None
-        """Is called in the session's turn when a schedule's job runs on well after its timeout."""
+        """Is called in the session's turn when a job hangs, and its slot has been freed.
+
+        Without it, such a job keeps its slot, because the program could not begin another one.
+        """
         self.is_draining = False
         self._caller = caller
         self._session = self.driver.session
@@ -85,6 +94,10 @@ class Feed(Watched, Generic[JobT]):
         self._are_results_posted = False
         self._is_program_blocked = False
 
+        # The program's side.
+        self._done_at = -inf
+        self._is_loop_quick = self._awaits_results = False
+
         self._held: dict[BaseJob, Exchange | None] = {}
         """The jobs in hand, each with its latest heartbeat."""
         self._finished: set[BaseJob] = set()
@@ -97,6 +110,7 @@ class Feed(Watched, Generic[JobT]):
         # It tells a node that has restarted that this worker has applied its settings.
         self._era: str | None = None
         self._is_deleting = self._is_pausing = self._is_reviewing = self._has_ended = False
+        self._is_checking_hangs = False
         self._error: Exception | None = None
 
     def start(self) -> None:
@@ -108,15 +122,22 @@ class Feed(Watched, Generic[JobT]):
 
         It raises an error that lasts, once the jobs in hand have ended.
         """
-        job = self._arrived.popleft() if self._arrived else None
-        while self._warnings:
-            logger.warning("%s", self._warnings.popleft())
+        job = _pop(self._arrived)
+        while warning := _pop(self._warnings):
+            logger.warning("%s", warning)
         self.resume()
         if job is not None or not self._has_ended:
             return job
         if self._error is not None:
             raise self._error
         return False
+
+    @property
+    def due_polls(self) -> float:
+        """How many threads have a reason to call `poll`."""
+        if self._has_ended:
+            return inf
+        return len(self._arrived) or int(bool(self._warnings) or self._is_program_blocked)
 
     def resume(self) -> bool:
         """Ask for jobs again after some have gone back unbegun, and say whether any have."""
@@ -130,12 +151,18 @@ class Feed(Watched, Generic[JobT]):
         """Give True when it is drained, and has nothing left to tell the node."""
         return self._has_ended or self.driver.is_forked or None
 
+    def poll_confirmed(self) -> bool | None:
+        """Give True when no short result is on its way."""
+        is_waiting = any(job._is_finished for job in list(self._held))
+        return not is_waiting or self.driver.is_forked or None
+
     def begin(self, job: BaseJob) -> bool:
         """Say whether the program may begin a job, and so has to `end` it. Otherwise it goes back."""
         return not self.is_draining and not job.is_lost and self._unbegun.pop(job, False)
 
     def end(self, job: BaseJob, steps: Steps[None]) -> None:
         """Tell the node of a job's end, and then free its slot."""
+        job._has_returned = True
         self.post(partial(self._end, job, steps))
 
     def finish(self, job: BaseJob, result: Returned) -> None:
@@ -143,18 +170,52 @@ class Feed(Watched, Generic[JobT]):
         body = job._encode(result)
         if not isinstance(body, Body):
             self.end(job, body)
-        elif job.has_ended or not batches.is_short(body):
+        elif not self.finish_if_short(job, body):
             self.end(job, job._send_result(body))
-        else:
-            self._results.append((job, body))
-            if not self._are_results_posted:
-                self._are_results_posted = True
-                self.post(self._send_results)
 
-    def vacate(self, job: BaseJob) -> None:
-        """Free the slot of a job that is still running. This is for `on_hang`."""
-        self._let_go(job)
-        self._advance()
+    def finish_if_short(self, job: BaseJob, result: Body) -> bool:
+        """Send a result and free its job's slot at once, if the result is short; say whether it is."""
+        if job.has_ended or not batches.is_short(result):
+            return False
+        job._has_returned = job._is_finished = True
+        self._results.append((job, result))
+        if not self._are_results_posted:
+            self._are_results_posted = True
+            self.post(self._send_results)
+        return True
+
+    def finish_ahead(self, job: BaseJob, result: Body) -> bool:
+        """Do what `finish_if_short` does for `job.done`, if a loop is running through short kept jobs.
+
+        Any other program may not come back for the next job, which has to stay in its queue.
+        """
+        self._done_at = time.monotonic()
+        self._awaits_results |= self._is_loop_quick
+        return (
+            self._is_loop_quick
+            and job.position is not None
+            and job._via is self._via
+            # A longer result may wait for the connection's window, while its slot does not.
+            and (result.length or 0) <= SHORT_BYTES_MAX
+            and self._done_at - job._taken_at < _QUICK_WITHIN_S
+            and not (job._has_returned or self.driver.is_forked)
+            and self.finish_if_short(job, result)
+        )
+
+    def poll_taken(self, job: BaseJob) -> bool | None:
+        """After `finish_ahead`, say whether the node has the result, once that is known.
+
+        The slot follows the result on the connection, so the next job shows that it has arrived.
+        """
+        if job not in self._held:
+            return job._is_taken
+        return (job.has_ended and bool(self._arrived) and job._via is self._via) or None
+
+    def move_on(self, job: BaseJob) -> None:
+        """Record that a loop has let go of a job, which fails unless it has ended."""
+        self._is_loop_quick = time.monotonic() - self._done_at < _QUICK_WITHIN_S
+        if not job._has_returned:
+            self.end(job, job._abandon())
 
     def resize(self, at_once: int) -> None:
         """Change how many jobs it keeps in hand. The slots that it has granted stay valid."""
@@ -199,7 +260,7 @@ class Feed(Watched, Generic[JobT]):
         self._session.start(stream)
 
     def _grant(self, stream: Exchange) -> None:
-        busy = len(self._held) - min(len(self._finished), self._at_once)
+        busy = len(self._held) - min(len(self._finished), max(self._at_once, _UNCONFIRMED_MAX))
         free = max(0, self._at_once - busy - self._slots)
         if self._feed is not None and (free > 0 or self._owed_bytes >= _WINDOW_BYTES // 2):
             self._session.grant(stream, self._owed_bytes, free)
@@ -251,7 +312,7 @@ class Feed(Watched, Generic[JobT]):
         for item in items:
             if item["event"] == "job":
                 job = self._make(self._config.queue, item)
-                job._attach(self, self._config.alive, via, sent)
+                job._attach(self, self._config, via, sent)
                 self._received += 1
                 self._slots -= 1
                 self._held[job], self._unbegun[job] = None, True
@@ -294,6 +355,7 @@ class Feed(Watched, Generic[JobT]):
                 if age_s >= self._begun_within_s:
                     late.append(job)
             elif heartbeat is None and age_s >= _WATCHED_AFTER_S / 2:
+                job._start_limits()
                 self._send_heartbeat(job)
         if late:
             self._is_program_blocked = True
@@ -303,6 +365,7 @@ class Feed(Watched, Generic[JobT]):
         if self.is_abandoned():
             self.drain()
         else:
+            self._check_hangs_later()
             self._review_later()
 
     def _take_back(self, jobs: list[BaseJob]) -> None:
@@ -338,24 +401,52 @@ class Feed(Watched, Generic[JobT]):
             pause = min(sent + wait - now(), _HEARTBEAT_AGAIN_AFTER_S)
             self._session.call_later(pause, partial(self._send_heartbeat, job))
         elif isinstance(outcome, RolecastError) and outcome.status in (401, 403, 404, 409):
-            job._needs_heartbeats = False
-            job._lose(outcome.detail)
-            self._expect_end(job)
+            job._give_up(outcome.detail)
+            self._check_hangs_later()
         else:
             pause = min(self._config.heartbeat_s, _HEARTBEAT_AGAIN_AFTER_S)
             self._session.call_later(pause, partial(self._send_heartbeat, job, waits=False))
 
-    def _expect_end(self, job: BaseJob) -> None:
-        if self.on_hang is not None and (limit := job._limit(None)):
-            hangs_at = job._taken_at + limit + _CANCELLED_WITHIN_S
-            self._session.call_later(hangs_at - time.monotonic(), partial(self._check_end, job))
+    def _check_hangs_later(self) -> None:
+        """Set one timer for all jobs. Timers cannot be cancelled, so it is a short one."""
+        if self.on_hang is None or self._is_checking_hangs or self.is_abandoned():
+            return
+        due_at = min((job._hangs_at for job in self._held), default=inf)
+        if due_at < inf:
+            self._is_checking_hangs = True
+            seconds = min(due_at - time.monotonic(), _CANCELLED_WITHIN_S)
+            self._session.call_later(seconds, self._check_hangs)
 
-    def _check_end(self, job: BaseJob) -> None:
-        if self.on_hang is not None and job in self._held and not job.has_ended:
-            logger.warning("a job of %s hangs, so the worker goes on without it", job.queue)
+    def _check_hangs(self) -> None:
+        self._is_checking_hangs = False
+        at = time.monotonic()
+        for job in [job for job in self._held if job._hangs_at <= at]:
+            job._hangs_at = at + _CANCELLED_WITHIN_S
+            # It waits for its node, and not for its function.
+            is_ending = job.has_ended and job._needs_heartbeats
+            if job._has_returned or not job._is_running or is_ending:
+                continue
+            interrupt, job._interrupt = job._interrupt, None
+            if interrupt is None and job._is_overdue:
+                self._leave_behind(job)
+                continue
+            job._is_overdue = True
+            job._lose("its time limit was exceeded")
+            if interrupt is not None:
+                interrupt()
+        self._check_hangs_later()
+
+    def _leave_behind(self, job: BaseJob) -> None:
+        """Free the slot of a job whose function is still running."""
+        assert self.on_hang is not None, "nothing is checked without it"
+        logger.warning("a job of %s hangs, so the worker goes on without it", job.queue)
+        if job._schedule_timeout < inf:
             # Otherwise the keepers would hold the schedule's next job back for a whole lease.
             self._session.run(job._give_reason("failed", "its function hangs"), lambda _: None)
-            self.on_hang(job)
+        job._is_left = True
+        self._let_go(job)
+        self.on_hang(job)
+        self._advance()
 
     def _send_results(self) -> None:
         self._are_results_posted = False
@@ -365,7 +456,7 @@ class Feed(Watched, Generic[JobT]):
             via = ends[0][0]._via
             while results and results[0][0]._via is via and len(ends) < _ENDS_PER_CALL_MAX:
                 ends.append(results.popleft())
-            self._finished.update(job for job, _ in ends)
+            self._finished.update(job for job, _ in ends if job in self._held)
             if len(ends) == 1:
                 self._on_results(ends, [False])
                 continue
@@ -380,6 +471,7 @@ class Feed(Watched, Generic[JobT]):
         """Send each result alone that the node has not taken, which has the retries and the errors."""
         for index, (job, body) in enumerate(ends):
             if isinstance(taken, list) and taken[index]:
+                job._is_taken = True
                 self._let_go(job)
             else:
                 job.has_ended = False
@@ -396,5 +488,16 @@ class Feed(Watched, Generic[JobT]):
         self._advance()
 
     def _let_go(self, job: BaseJob) -> None:
-        self._finished.discard(job)
         self._session.cancel(self._held.pop(job, None))
+        if job in self._finished:
+            self._finished.remove(job)
+            if self._awaits_results or self.is_draining:
+                self._notify()
+
+
+def _pop(items: deque[T]) -> T | None:
+    """Take the first item, for which several threads may compete."""
+    try:
+        return items.popleft() if items else None
+    except IndexError:
+        return None

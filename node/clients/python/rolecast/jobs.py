@@ -7,15 +7,15 @@ import logging
 import sys
 import time
 import traceback
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from math import inf
 from types import AsyncGeneratorType, GeneratorType
-from typing import Literal, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict
 from urllib.parse import unquote
 
-from . import operations, tracebacks
+from . import databases, operations, tracebacks
 from .calls import Call, Query, Steps, segment
 from .connection import Connection
 from .draining import Drainable, drained_on_sigterm
@@ -26,6 +26,9 @@ from .lease import now
 from .options import check_keywords, check_types
 from .payload import Body, Readable, body_of_result
 from .times import BackOff, Moment, Seconds, moment_of, range_of, seconds_of
+
+if TYPE_CHECKING:
+    from .feed import Feed
 
 logger = logging.getLogger("rolecast")
 
@@ -43,10 +46,12 @@ _PART_SILENT_S = 35.0
 _HEARTBEATS = 3
 _TELL_WITHIN_S = 30.0
 _REASON_CHARS_MAX = 4_000
-# A schedule's job hangs if it exceeds its timeout by that timeout again, or by this time.
+# A job hangs if it goes on for this long after its node has given it up. For a schedule's job, the
+# timeout counts instead if that is shorter.
 _HANGS_AFTER_S = 10.0
 _CAUSES_MAX = 8
 _NO_RESULT = Body(b"")
+_KEPT_RESULT_BYTES_MAX = 1 << 20
 
 
 class ConsumerSettings(TypedDict, total=False):
@@ -99,6 +104,11 @@ class WorkerConfig:
     def heartbeat_s(self) -> float:
         """How often the node is told that the job is still worked on."""
         return min(self.alive, self.time_limit or self.alive) / _HEARTBEATS
+
+    @property
+    def has_results(self) -> bool:
+        """Whether submitters can fetch its results, which those of a named consumer cannot."""
+        return self.consumer.get("kept_as") in (None, "default")
 
     def call(self, worker: str, era: str | None) -> Call:
         """Describe the stream of its jobs."""
@@ -162,6 +172,21 @@ class BaseJob(Readable):
     _has_shown_loss = False
     _needs_heartbeats = True
     _parts_read = 0
+    _hangs_at = inf
+    """When its worker gives up on its function."""
+    _interrupt: Callable[[], object] | None = None
+    """Cancels its coroutine, from any thread."""
+    _is_running = True
+    """False once its function has returned, although its end may take long to send."""
+    _has_returned = False
+    """Whether the program has let go of it, so that only its end is left to tell."""
+    _is_finished = False
+    """Whether that end is a short result."""
+    _is_overdue = False
+    _is_left = False
+    """Whether its worker has gone on without it."""
+    _is_taken = False
+    """Whether the node has confirmed its end."""
 
     def __init__(self, queue: str, item: Item) -> None:
         get = item.get
@@ -209,21 +234,33 @@ class BaseJob(Readable):
     def _path(self) -> str:
         return f"/v1/jobs/{self._number}"
 
-    def _limit(self, time_limit: float | None) -> float | None:
-        """Give the time limit, or that after which a schedule's job hangs, if that is shorter."""
+    @property
+    def _schedule_timeout(self) -> float:
         timeout_ms = self.headers.get("schedule-timeout-ms", "") if self.position else ""
-        if not timeout_ms.isdecimal():
-            return time_limit
-        timeout = int(timeout_ms) / 1_000
-        return min(time_limit or inf, timeout + min(timeout, _HANGS_AFTER_S))
+        return int(timeout_ms) / 1_000 if timeout_ms.isdecimal() else inf
 
-    def _attach(self, worker: Drainable, alive: float, via: Connection | None, sent: float) -> None:
+    def _attach(
+        self, worker: Feed[Any], config: WorkerConfig, via: Connection | None, sent: float
+    ) -> None:
         """Record that it has just arrived. Its lease counts from when the node has `sent` it."""
         self._worker = worker
-        self._alive = alive
+        self._config = config
+        self._alive = config.alive
         self._via = via
         self._taken_at = time.monotonic()
         self._extend(sent, sent, via)
+
+    def _start_limits(self) -> None:
+        """Work out when it hangs. Most jobs end before that is needed."""
+        timeout = self._schedule_timeout
+        limit = min(self._config.time_limit or inf, timeout + min(timeout, _HANGS_AFTER_S))
+        self._hangs_at = self._taken_at + limit
+
+    def _give_up(self, why: str) -> None:
+        """Record that the node has ended it, as it does at the submitter's timeout."""
+        self._needs_heartbeats = False
+        self._hangs_at = min(self._hangs_at, time.monotonic() + _HANGS_AFTER_S)
+        self._lose(why)
 
     def _extend(self, sent: float, answered: float, via: Connection | None) -> None:
         """Take a heartbeat. The node counts `alive` from its start, and renews the lease meanwhile."""
@@ -296,6 +333,7 @@ class BaseJob(Readable):
             self.has_ended = False
             raise
         self.is_lost |= not was_taken
+        self._is_taken = was_taken
         self._needs_heartbeats = False
         return was_taken
 
@@ -343,10 +381,19 @@ class BaseJob(Readable):
         is_too_large = isinstance(error, RolecastError) and error.type == "too-large"
         problem = f"is too large: {error}" if is_too_large else f"cannot be sent: {error}"
         logger.warning("the result of a job of %s %s", self.queue, problem)
+        return self._drop_result(f"its result {problem}")
+
+    def _drop_result(self, reason: str) -> Steps[None]:
+        """Have its submitter get an error. A kept job counts as done, or an operator would retry it."""
         if self.position is not None:
-            # A dead letter would invite running it again.
-            return self._deliver(_NO_RESULT)
-        return self._give_reason("reject", f"its result {problem}")
+            # The keepers drop a result that exceeds their limit, and tell the submitter so.
+            length = _KEPT_RESULT_BYTES_MAX + 1 if self._config.has_results else 0
+            try:
+                yield from self._deliver(Body(bytes(length)))
+            except RolecastError as error:
+                if error.status != 413:
+                    raise
+        yield from self._give_reason("reject", reason)
 
     def _give_reason(
         self, how: str, reason: str, error: BaseException | None = None
@@ -385,6 +432,12 @@ class BaseJob(Readable):
             logger.warning("the node could not be told %r of a job: %s", how, error)
 
 
+def check_at_once(at_once: int, function: object) -> None:
+    """Check the argument `at_once` of `Mesh.work`."""
+    if at_once < 1 or (function is None and at_once > 1):
+        raise ValueError("at_once is at least 1, and more than 1 needs a function")
+
+
 def query_of_settings(settings: ConsumerSettings) -> Query:
     """Give the parameters for a consumer's settings."""
     where, start = settings.get("where"), settings.get("start")
@@ -414,31 +467,38 @@ def is_failure(error: BaseException) -> bool:
     )
 
 
-async def await_result(job: BaseJob, result: Awaitable[object], limit: float | None) -> Returned:
-    """Await what a job's function returned, in a task of its own, which the time limit cancels."""
-    if limit is None:
-        return await result
+async def await_result(job: BaseJob, result: Awaitable[object]) -> Returned:
+    """Await what a job's function returned, in a task of its own, which is cancelled if it hangs."""
     # Most programs of the blocking client never need asyncio, which is slow to import.
     import asyncio
 
-    task = asyncio.current_task()
-    is_overdue = False
+    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    is_running, is_overdue = True, False
 
     def cancel() -> None:
         nonlocal is_overdue
         assert task is not None, "a coroutine runs in a task"
-        is_overdue = job.is_lost = True
-        task.cancel()
+        if is_running:
+            is_overdue = True
+            task.cancel()
 
-    timer = asyncio.get_running_loop().call_later(job._taken_at + limit - time.monotonic(), cancel)
+    def interrupt() -> None:
+        # The loop may be closed.
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(cancel)
+
+    job._interrupt = interrupt
     try:
-        return await result
+        if not databases.is_used():
+            return await result
+        async with databases.renewed(job):
+            return await result
     except asyncio.CancelledError as error:
         if is_overdue:
-            raise TimeoutError(f"the time limit of {limit:g} s was exceeded") from error
+            raise TimeoutError("its time limit was exceeded, or the job was lost") from error
         raise
     finally:
-        timer.cancel()
+        is_running, job._interrupt = False, None
 
 
 class Workers:

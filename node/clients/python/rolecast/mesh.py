@@ -10,7 +10,7 @@ from .batches import Batch, BatchOptions
 from .caller import Caller, can_wait, flush_outbox
 from .client import BaseMesh
 from .headers import conditions_of
-from .jobs import ConsumerOptions, WorkerConfig
+from .jobs import ConsumerOptions, WorkerConfig, check_at_once
 from .kept import Kept, keepers, readmit, recover
 from .listening import Events, Messages, Ownership
 from .operations import (
@@ -426,6 +426,7 @@ class Mesh(BaseMesh):
         queue: str,
         function: Handler,
         *,
+        at_once: int = 1,
         alive: Seconds = 30.0,
         time_limit: Seconds | None = None,
         rate: float | str | None = None,
@@ -437,12 +438,13 @@ class Mesh(BaseMesh):
         queue: str,
         function: Handler | None = None,
         *,
+        at_once: int = 1,
         alive: Seconds = 30.0,
         time_limit: Seconds | None = None,
         rate: float | str | None = None,
         **consumer: Unpack[ConsumerOptions],
     ) -> Generator[Job, None, None] | None:
-        """Do the jobs of a queue, one after the other, until SIGTERM or `drain`.
+        """Do the jobs of a queue, until SIGTERM or `drain`.
 
         With a function, which may be `async def`, it is called with each job; what it returns is the
         result, and an exception is the reason why the job has failed. A value that is no payload is
@@ -451,10 +453,12 @@ class Mesh(BaseMesh):
         next: one that is not has failed.
 
         While a job is in hand, a thread tells the node so, and if nothing is heard for `alive`
-        seconds, another worker gets the job. To do several at once, call this in several threads.
+        seconds, another worker gets the job.
 
-        - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true,
-          and an `async def` function is cancelled.
+        - `at_once`: how many jobs the function does at a time. With more than 1, each slot has a
+          thread, and for an `async def` function an event loop, of its own.
+        - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true.
+          An `async def` function is cancelled, and the worker goes on without a plain one.
         - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
         - `kept_as`: do the kept messages of the role `queue`, as the consumer with this name.
           `where`, `attempts`, `back_off`, `in_order`, `lease` and `keep_results` are its settings.
@@ -462,12 +466,13 @@ class Mesh(BaseMesh):
         - `start`, `since`: where a consumer starts that does not exist yet. `start` is a position, or
           `"new"` to skip the stored messages; `since` is an age, or a `datetime`.
         """
+        check_at_once(at_once, function)
         worker = Worker(
             self._blocking, WorkerConfig.of(queue, alive, time_limit, rate, consumer), self._workers
         )
         if function is None:
             return worker.jobs()
-        worker.run(function)
+        worker.run(function, at_once)
         return None
 
     def prefetch(

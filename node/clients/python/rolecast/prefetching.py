@@ -28,6 +28,7 @@ class Prefetcher:
         on_ready: Callable[[], object] | None,
     ) -> None:
         self._feed = Feed(caller, config, partial(Job, caller), _checked(at_once))
+        self._feed.on_hang = lambda _: None
         if on_ready is not None:
             self._feed.wakers.add(on_ready)
         self._feed.start()
@@ -42,7 +43,7 @@ class Prefetcher:
         """Give the next job; None if none has come within `timeout` seconds, or after `drain`.
 
         A job that is not taken within a second goes back to its queue, which costs no attempt.
-        No further one comes until the next call.
+        No further one comes until the next call. A job that outlasts a time limit frees its slot.
         If the node refuses the worker, this raises the error once the taken jobs have ended.
         """
         timeout_s = seconds_of(timeout)

@@ -9,14 +9,16 @@ import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, TypeAlias
 
+from . import databases
 from .caller import Caller
 from .draining import echo_wait_s, exit_without, note_hung
 from .feed import STOPPED_WITHIN_S, Feed
 from .frames import Item
+from .greenlets import Flag, native_lock, own_flag, start_thread
 from .jobs import BaseJob, Part, Returned, WorkerConfig, Workers, await_result, is_failure
 from .payload import NO_JSON, Body, Payload, body_of
 
@@ -46,9 +48,13 @@ class Job(BaseJob):
         """End it with its result; say whether the node took that.
 
         It did not if the job is lost. `NotSent` says that the result is too large, or the token
-        is wrong, and the job has not ended.
+        is wrong, and the job has not ended. In a loop that runs through short kept jobs, it returns
+        when the next job arrives, and only the loop's end waits until the keepers have the result.
         """
-        return self._caller.run(self._end("done", body_of(result, json, b"")))
+        body, feed = body_of(result, json, b""), self._worker
+        if feed.finish_ahead(self, body):
+            return bool(feed.until(partial(feed.poll_taken, self)))
+        return self._caller.run(self._end("done", body))
 
     def failed(self, reason: str) -> bool:
         """End it without a result. It is tried again, as often as its client wants."""
@@ -63,135 +69,221 @@ Handler: TypeAlias = Callable[[Job], Returned | Awaitable[Returned]]
 
 
 class Worker:
-    """Does the jobs of a feed, one after the other."""
+    """Takes the jobs of a queue, for a loop or for a function."""
 
     def __init__(self, caller: Caller, config: WorkerConfig, workers: Workers) -> None:
         self._caller = caller
         self._config = config
         self._workers = workers
-        self._feed: Feed[Job] | None = None
-        self._is_drained = False
 
-    def drain(self) -> None:
-        """Take no more jobs. Any thread may call this."""
-        self._is_drained = True
-        if self._feed is not None:
-            self._feed.drain()
-
-    def jobs(self, on_hang: Callable[[BaseJob], None] | None = None) -> Generator[Job, None, None]:
+    def jobs(self) -> Generator[Job, None, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
         while True:
-            feed = self._feed = Feed(self._caller, self._config, partial(Job, self._caller))
-            feed.on_hang = on_hang
-            if self._is_drained:
-                feed.drain()
-            in_hand: list[Job] = []
-            # A generator that is still open at the exit is closed only when no thread runs any more.
-            stop = weakref.finalize(self, _stop, feed, in_hand)
-            stop.atexit = threading.current_thread() is threading.main_thread()
-            with self._workers.running(feed):
-                try:
-                    yield from _jobs_of(feed, in_hand)
-                finally:
-                    stop()
-                if seconds := echo_wait_s():
-                    time.sleep(seconds)
+            with self._working(1) as (feed, in_hand):
+                while job := feed.poll() or feed.until(feed.poll):
+                    if feed.begin(job):
+                        in_hand.add(job)
+                        databases.renew()
+                        yield job
+                        if feed.driver.is_forked:
+                            break
+                        in_hand.remove(job)
+                        feed.move_on(job)
+                        databases.renew()
             # A forked child that asks for a job is another worker.
             if not feed.driver.is_forked:
                 return
 
-    def run(self, function: Handler) -> None:
+    def run(self, function: Handler, at_once: int) -> None:
         """Do jobs with a function, whose exceptions are failures."""
-        process = os.getpid()
-        substitute = _Substitute(
-            partial(Worker, self._caller, self._config, self._workers), function
-        )
-        jobs = self.jobs(substitute.start)
-        # The jobs are closed also after Ctrl-C, whose traceback would keep the last one in hand.
-        with closing(_Coroutines(function)) as coroutines, closing(jobs):
-            for job in jobs:
-                try:
-                    # What one job sets must not reach the next.
-                    context = contextvars.copy_context()
-                    substitute.job = job
-                    try:
-                        result = context.run(function, job)
-                        if isinstance(result, Awaitable):
-                            limited = await_result(job, result, job._limit(self._config.time_limit))
-                            result = context.run(coroutines.run, limited)
-                    finally:
-                        substitute.dismiss()
-                except BaseException as error:
-                    if not is_failure(error) or process != os.getpid():
-                        raise
-                    self._caller.run(job._fail(error))
-                else:
-                    is_unfinished = job._is_unfinished(result)
-                    body = job._end_unfinished() if is_unfinished else job._encode(result)
-                    self._caller.run(job._send_result(body) if isinstance(body, Body) else body)
-                substitute.join()
-
-
-class _Substitute:
-    """Does the jobs in another thread, for as long as a schedule's job hangs in the worker's own."""
-
-    def __init__(self, make_worker: Callable[[], Worker], function: Handler) -> None:
-        self.job: BaseJob | None = None
-        """The job whose function the worker's own thread is running."""
-        self._make_worker = make_worker
-        self._function = function
-        self._context = contextvars.copy_context()
-        self._running: tuple[Worker, threading.Thread] | None = None
-
-    def start(self, hung: BaseJob) -> None:
-        if hung is not self.job:
-            return
-        worker = self._make_worker()
-        note_hung(hung._worker, True)
-        run = partial(self._context.copy().run, self._run, worker, hung)
-        thread = threading.Thread(target=run, name="rolecast-substitute", daemon=True)
-        thread.start()
-        self._running = worker, thread
-        # The function may have returned meanwhile.
-        if hung is not self.job:
-            note_hung(hung._worker, False)
-            worker.drain()
-
-    def dismiss(self) -> None:
-        job, self.job = self.job, None
-        if self._running is not None and job is not None:
-            note_hung(job._worker, False)
-            self._running[0].drain()
-
-    def _run(self, worker: Worker, hung: BaseJob) -> None:
-        worker.run(self._function)
-        exit_without(hung._worker)
-
-    def join(self) -> None:
-        """Wait for its last job, so that the worker's next one does not overlap that."""
-        if self._running is not None:
-            self._running[1].join()
-            self._running = None
-
-
-def _jobs_of(feed: Feed[Job], in_hand: list[Job]) -> Iterator[Job]:
-    feed.start()
-    while job := feed.until(feed.poll):
-        if feed.begin(job):
-            in_hand.append(job)
-            yield job
-            if feed.driver.is_forked:
+        while True:
+            with self._working(at_once) as (feed, in_hand):
+                _Threads(self._caller, feed, function, at_once, in_hand).run()
+            if not feed.driver.is_forked:
                 return
-            feed.end(in_hand.pop(), job._abandon())
+
+    @contextmanager
+    def _working(self, at_once: int) -> Iterator[tuple[Feed[Job], set[Job]]]:
+        """Give a running feed, and a set for the jobs that fail if the block ends before they do."""
+        feed = Feed(self._caller, self._config, partial(Job, self._caller), at_once)
+        in_hand: set[Job] = set()
+        # A generator that is still open at the exit is closed only when no thread runs any more.
+        stop = weakref.finalize(self, _stop, feed, in_hand)
+        stop.atexit = threading.current_thread() is threading.main_thread()
+        with self._workers.running(feed):
+            try:
+                feed.start()
+                yield feed, in_hand
+            finally:
+                stop()
+            if seconds := echo_wait_s():
+                time.sleep(seconds)
 
 
-def _stop(feed: Feed[Job], in_hand: list[Job]) -> None:
+def _stop(feed: Feed[Job], in_hand: set[Job]) -> None:
     # A child that a job has forked passes here when it exits.
     if not feed.driver.is_forked:
         feed.drain()
-        for job in in_hand:
-            feed.end(job, job._abandon())
+        for job in [job for job in list(in_hand) if not job._is_left]:
+            # Its function may go on in another thread, while the node passes the job on.
+            job.is_lost |= not (job.has_ended or job._has_returned)
+            feed.move_on(job)
+        feed.until(feed.poll_confirmed)
         feed.until(feed.poll_ended, STOPPED_WITHIN_S)
+
+
+class _Threads:
+    """Runs a function for the jobs of a feed, in a thread for each slot.
+
+    With one slot, that is the caller's thread, to which the function may be tied. A thread that hangs
+    in a job gets a substitute until it returns.
+    """
+
+    def __init__(
+        self, caller: Caller, feed: Feed[Job], function: Handler, at_once: int, in_hand: set[Job]
+    ) -> None:
+        self._caller = caller
+        self._feed = feed
+        self._function = function
+        self._at_once = at_once
+        self._in_hand = in_hand
+        self._context = contextvars.copy_context()
+        self._process = os.getpid()
+        self._idle: dict[Flag, None] = {}
+        self._callers_job: Job | None = None
+        self._error: BaseException | None = None
+        self._lock = native_lock()
+        self._hung: set[BaseJob] = set()
+        self._surplus = 0
+        """How many threads have to end, because as many have returned from jobs that hung."""
+
+    def run(self) -> None:
+        """Work until the feed has ended."""
+        feed = self._feed
+        feed.on_hang = self._replace
+        feed.wakers.add(self._wake)
+        try:
+            if self._at_once == 1:
+                self._take_jobs(is_caller=True)
+            else:
+                for _ in range(self._at_once):
+                    threading.Thread(target=self._help, name="rolecast-worker", daemon=True).start()
+                feed.until(feed.poll_ended)
+                feed.poll()
+        finally:
+            note_hung(feed, False)
+        if self._error is not None:
+            raise self._error
+
+    def _help(self) -> None:
+        try:
+            self._context.copy().run(self._take_jobs, is_caller=False)
+        except BaseException as error:
+            if self._process != os.getpid():
+                raise
+            self._fail(error)
+        with self._lock:
+            is_stuck = self._callers_job in self._hung and bool(self._feed.poll_ended())
+            if is_stuck:
+                note_hung(self._feed, True)
+        if is_stuck:
+            exit_without(self._feed)
+
+    def _take_jobs(self, is_caller: bool) -> None:
+        feed, flag = self._feed, own_flag()
+        with closing(_Coroutines(self._function)) as coroutines:
+            while not feed.driver.is_forked and (is_caller or not self._retires()):
+                if (job := feed.poll()) is False:
+                    return
+                if job is None:
+                    self._idle[flag] = None
+                    if not feed.due_polls and (is_caller or not self._surplus):
+                        flag.wait()
+                    self._idle.pop(flag, None)
+                elif feed.begin(job):
+                    if is_caller:
+                        self._callers_job = job
+                    self._attempt(job, coroutines)
+
+    def _attempt(self, job: Job, coroutines: _Coroutines) -> None:
+        self._in_hand.add(job)
+        try:
+            result = self._call(job, coroutines)
+        except BaseException as error:
+            if self._process != os.getpid():
+                raise
+            if not is_failure(error):
+                # Before this job ends, which frees its slot and may let the caller return.
+                self._fail(error)
+                raise
+            self._caller.run(job._fail(error))
+        else:
+            body = job._end_unfinished() if job._is_unfinished(result) else job._encode(result)
+            if not isinstance(body, Body):
+                self._caller.run(body)
+            elif self._feed.driver.is_forked or not self._feed.finish_if_short(job, body):
+                # A file may belong to this thread or greenlet.
+                self._caller.run(job._send_result(body))
+        finally:
+            self._in_hand.remove(job)
+            if not (job._has_returned or self._feed.driver.is_forked):
+                self._feed.end(job, job._abandon())
+
+    def _call(self, job: Job, coroutines: _Coroutines) -> Returned:
+        # What one job sets must not reach the next.
+        context = contextvars.copy_context()
+        try:
+            result = context.run(databases.call_renewed, self._function, job)
+            if isinstance(result, Awaitable):
+                return context.run(coroutines.run, await_result(job, result))
+            return result
+        finally:
+            job._is_running = False
+            if job._is_left and self._process == os.getpid():
+                self._recover(job)
+
+    def _wake(self) -> None:
+        """Wake only as many threads as have something to do."""
+        for _ in range(int(min(len(self._idle), self._feed.due_polls))):
+            with suppress(KeyError):
+                self._idle.popitem()[0].set()
+
+    def _replace(self, job: BaseJob) -> None:
+        with self._lock:
+            # Its function may have returned just now.
+            if not job._is_running:
+                return
+            self._hung.add(job)
+        try:
+            start_thread(self._help, "rolecast-substitute")
+        except RuntimeError as error:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        self._error = self._error or error
+        self._feed.drain()
+
+    def _recover(self, job: Job) -> None:
+        with self._lock:
+            if job not in self._hung:
+                return
+            self._hung.remove(job)
+            self._surplus += 1
+            if job is self._callers_job:
+                note_hung(self._feed, False)
+        for flag in list(self._idle):
+            flag.set()
+
+    def _retires(self) -> bool:
+        """Say whether this thread is one too many, and count it out if so."""
+        if not self._surplus:
+            return False
+        with self._lock:
+            retires = self._surplus > 0
+            self._surplus -= retires
+        # It may have been woken for a job.
+        self._wake()
+        return retires
 
 
 class _Coroutines:

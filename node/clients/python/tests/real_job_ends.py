@@ -4,12 +4,13 @@ import asyncio
 import datetime
 import io
 import signal
+import sys
 import threading
 import time
 from urllib.request import urlopen
 
 import rolecast.aio
-from rolecast import JobFailed, MayHaveArrived, Mesh
+from rolecast import JobFailed, MayHaveArrived, Mesh, RolecastError
 
 from .clients import ALIVE_S, RealCase, in_thread, on_loop
 from .harness import PATIENCE_S, Node, eventually
@@ -67,6 +68,28 @@ class Ends(JobCase):
             sent = self.mesh.send(self.name, "x", keep=60, ack=True)
         self.assertEqual(sent.outcome, "taken")
 
+    def test_a_kept_result_that_cannot_be_sent_is_reported_as_dropped(self):
+        values, runs = [{"due": datetime.date.max}, Unreadable(b"x"), bytes(17 << 20)], []
+        self.work(lambda job: runs.append(job.json()) or values[job.json()])
+        for index in range(len(values)):
+            with self.assertLogs("rolecast"), self.assertRaises(RolecastError) as caught:
+                self.submit(str(index), keep=60)
+            self.assertEqual(caught.exception.type, "result-dropped")
+        self.assertEqual(runs, [0, 1, 2])
+
+    def test_plain_functions_run_at_once_and_those_that_hang_free_their_slots(self):
+        together, may_end = threading.Barrier(3), threading.Event()
+        self.addCleanup(may_end.set)
+
+        def meet(job):
+            together.wait(PATIENCE_S)
+            return job.text or may_end.wait()
+
+        self.work(meet, at_once=3, time_limit=ALIVE_S)
+        with self.assertLogs("rolecast"):
+            tickets = [self.submit(text, attempts=1, wait=False) for text in ["", "", "", *"abc"]]
+            self.assertEqual([ticket.result(PATIENCE_S).text for ticket in tickets[3:]], [*"abc"])
+
     def test_a_generator_does_not_acknowledge_what_it_has_not_processed(self):
         self.work(lambda job: (step for step in job.text), kept_as="billing", attempts=1)
         with self.assertLogs("rolecast"):
@@ -108,6 +131,31 @@ class Ends(JobCase):
         with self.assertRaisesRegex(MayHaveArrived, f"{self.name}@1") as caught:
             self.mesh.submit(self.name, "x", keep=60, timeout=5)
         self.assertEqual((caught.exception.type, caught.exception.status), ("no-answer", 504))
+
+
+class Threads(JobCase):
+    def test_the_callers_thread_takes_over_again_when_its_hung_job_returns(self):
+        may_end, threads = threading.Event(), []
+        self.addCleanup(may_end.set)
+
+        def note(job):
+            threads.append(threading.current_thread())
+            return job.text or may_end.wait()
+
+        self.work(note, time_limit=3)
+        with self.assertLogs("rolecast"):
+            self.submit("", attempts=1, wait=False)
+            self.submit("beside")
+            may_end.set()
+            eventually(lambda: not threads[1].is_alive())
+        self.submit("after")
+        self.assertIs(threads[-1], threads[0])
+
+    def test_an_exit_in_one_of_several_threads_ends_the_worker(self):
+        returned = in_thread(self.mesh.work, self.name, lambda _: sys.exit(3), at_once=2)
+        with self.assertLogs("rolecast"), self.assertRaises(JobFailed):
+            self.submit("x", attempts=1)
+        self.assertRaises(SystemExit, returned)
 
 
 class AioEnds(Ends):

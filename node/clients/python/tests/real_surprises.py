@@ -3,7 +3,7 @@
 import contextvars
 import signal
 
-from rolecast import JobFailed
+from rolecast import JobFailed, MayHaveArrived
 
 from .clients import RealCase
 from .harness import PATIENCE_S, eventually
@@ -32,8 +32,8 @@ class Jobs(JobCase):
 
     def test_a_finished_job_whose_result_cannot_be_encoded_is_no_dead_letter(self):
         self.work(lambda _: object())
-        with self.assertLogs("rolecast"):
-            self.assertEqual(self.submit("x", keep=60).payload, b"")
+        with self.assertLogs("rolecast"), self.assertRaisesRegex(MayHaveArrived, "not kept"):
+            self.submit("x", keep=60)
         self.assertEqual(list(self.mesh.kept(self.name).dead()), [])
 
     def test_a_publish_to_a_pattern_that_reaches_no_listener_is_warned_of(self):

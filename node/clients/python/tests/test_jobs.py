@@ -1,15 +1,18 @@
 """Queues: submitting jobs, and doing them."""
 
 import asyncio
+import inspect
 import itertools
 import threading
 from contextlib import closing
+from math import inf
 from unittest import mock
 from unittest.mock import ANY
 
 from rolecast import Mesh, NotSent, aio, lease
 
 from .case import NodeCase
+from .clients import in_thread
 from .harness import PATIENCE_S, eventually
 from .mock_node import (
     CONNECT,
@@ -220,30 +223,91 @@ class Jobs(NodeCase):
                 taken.append(current.reject("no photo"))
         self.assertEqual(taken, [True, False, False])
 
-    def test_an_asyncio_worker_takes_one_job_ahead_of_its_unconfirmed_results(self):
-        async def main():
-            async with aio.Mesh(self.node.url) as mesh:
-                worker = asyncio.create_task(mesh.work("resize", lambda job: job.text))
-                await asyncio.to_thread(self.node.wait_for, "POST /v1/jobs/2/done")
-                await mesh.node()
-                (feed,) = [call for call in self.node.peers[0]._calls.values() if call.granted]
-                self.assertEqual(feed.granted, 2)
-                may_answer.set()
-                mesh.drain()
-                await worker
+    # No delay makes a job or a loop count as slow.
+    @mock.patch("rolecast.feed._QUICK_WITHIN_S", inf)
+    def check_runs_ahead(self, work):
+        """Withhold the confirmations after the first, until the worker has sent nine results."""
+        may_answer = threading.Event()
+        self.addCleanup(may_answer.set)
 
         class Held(Respond):
             def send(self, call):
-                may_answer.wait(PATIENCE_S)
+                may_answer.wait()
                 super().send(call)
 
-        may_answer = threading.Event()
-        self.node.on(WORK, Feed(job(1), job(2)))
-        self.node.on("GET /v1/node", Respond(body=b"{}"))
-        for number in (1, 2):
+        self.node.on(WORK, Feed(*(job(number, position=number) for number in range(1, 10))))
+        for number in range(2, 10):
             self.node.on(f"POST /v1/jobs/{number}/done", Held(204))
+        self.accept(*range(1, 10))
+        mesh = (aio.Mesh if inspect.iscoroutinefunction(work) else Mesh)(self.node.url)
+        ended = []
+
+        def run():
+            asyncio.run(work(mesh)) if isinstance(mesh, aio.Mesh) else work(mesh)
+            ended.append(may_answer.is_set())
+
+        returned = in_thread(run)
+        self.node.wait_for("POST /v1/jobs/9/done")
+        mesh.drain()
+        self.node.wait_for("DELETE /v1/feeds/9")
+        may_answer.set()
+        returned()
+        self.assertEqual(ended, [True])
+        self.assertEqual([self.ended(number, "done") for number in range(1, 10)], [[b"x"]] * 9)
+
+    def test_a_function_runs_ahead_of_its_unconfirmed_results(self):
+        self.check_runs_ahead(lambda mesh: mesh.work("resize", lambda _: "x"))
+
+    def test_a_loop_runs_ahead_of_its_unconfirmed_results(self):
+        def work(mesh):
+            for current in mesh.work("resize"):
+                self.assertTrue(current.done("x"))
+
+        self.check_runs_ahead(work)
+
+    def test_an_asyncio_function_runs_ahead_of_its_unconfirmed_results(self):
+        async def work(mesh):
+            await mesh.work("resize", lambda _: "x")
+
+        self.check_runs_ahead(work)
+
+    def test_an_asyncio_loop_runs_ahead_of_its_unconfirmed_results(self):
+        async def work(mesh):
+            async for current in mesh.work("resize"):
+                self.assertTrue(await current.done("x"))
+
+        self.check_runs_ahead(work)
+
+    @mock.patch("rolecast.feed._QUICK_WITHIN_S", inf)
+    @mock.patch("rolecast.working.STOPPED_WITHIN_S", 0)
+    def test_a_loop_that_breaks_waits_for_its_unconfirmed_result(self):
+        self.node.on(WORK, Feed(*(job(number, position=number) for number in (1, 2, 3))))
+        self.node.on("POST /v1/jobs/2/done", *[problem(503, "busy")] * 3)
+        self.node.on("POST /v1/jobs/3/back", Respond(204))
         self.accept(1, 2)
-        asyncio.run(main())
+        with closing(self.mesh.work("resize", alive=600)) as jobs:
+            next(jobs).done()
+            next(jobs).done()
+        self.assertEqual(len(self.ended(2, "done")), 4)
+
+    def test_a_loop_learns_that_its_result_was_refused(self):
+        self.node.on(WORK, Feed(job(1, position=1), job(2, position=2)))
+        self.node.on("POST /v1/jobs/2/done", problem(404, "gone"))
+        self.node.on("POST /v1/jobs/2/alive", Respond(204))
+        self.accept(1)
+        with self.assertLogs("rolecast"), closing(self.mesh.work("resize")) as jobs:
+            self.assertEqual([next(jobs).done(), next(jobs).done()], [True, False])
+
+    def test_a_prefetched_job_frees_its_slot_at_its_time_limit(self):
+        self.node.on(WORK, Feed(job(1), job(2, b"next")))
+        self.accept(1, 2)
+        with (
+            mock.patch("rolecast.feed._BEGUN_WITHIN_S", (PATIENCE_S, PATIENCE_S)),
+            self.assertLogs("rolecast"),
+            self.mesh.prefetch("resize", 1, time_limit=1) as worker,
+        ):
+            hung = worker.take(PATIENCE_S)
+            self.assertEqual((worker.take(PATIENCE_S).text, hung.is_lost), ("next", True))
 
     def test_a_cancelled_asyncio_worker_tells_its_thread_before_the_node(self):
         running, lost_when_told = [], []

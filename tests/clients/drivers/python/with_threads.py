@@ -87,14 +87,8 @@ class Driver:
             source = self._messages.setdefault(source, source.messages())
         return next((event for event in source if steps.is_wanted(event, name)), None)
 
-    def _work(self, at_once: int = 1, echo: bool = False, **options: Any) -> None:
-        work = partial(self._mesh.work, function=_echo if echo else _obey, **options)
-        others = [threading.Thread(target=work, daemon=True) for _ in range(at_once - 1)]
-        for thread in others:
-            thread.start()
-        work()
-        for thread in others:
-            thread.join()
+    def _work(self, echo: bool = False, **options: Any) -> None:
+        self._mesh.work(function=_echo if echo else _obey, **options)
 
 
 def _read(events: rolecast.Events, count: int) -> list[Any]:

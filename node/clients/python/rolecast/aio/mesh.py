@@ -13,7 +13,7 @@ from ..claimant import Claimant
 from ..client import BaseMesh
 from ..events import RoleParser, mesh_event
 from ..headers import conditions_of
-from ..jobs import ConsumerOptions, WorkerConfig
+from ..jobs import ConsumerOptions, WorkerConfig, check_at_once
 from ..kept import keepers, readmit, recover
 from ..operations import (
     Addressing,
@@ -338,11 +338,10 @@ class Mesh(BaseMesh):
 
         With a function, await this: it does up to `at_once` jobs at a time. A plain function runs in
         a thread, and gets a `rolecast.Job`. Without a function, this gives the jobs to `async for`.
-        A coroutine is cancelled at its `time_limit`; a thread or a loop has to watch `job.is_lost`.
+        When a time limit has expired, a coroutine is cancelled, and a thread is left behind.
         Cancelling it fails the jobs in hand, so that they are tried again.
         """
-        if at_once < 1 or (function is None and at_once > 1):
-            raise ValueError("at_once is at least 1, and more than 1 needs a function")
+        check_at_once(at_once, function)
         config = WorkerConfig.of(queue, alive, time_limit, rate, consumer)
         worker = Worker(self._caller, config, self._workers, at_once)
         return worker.jobs() if function is None else worker.run(function)

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from functools import cached_property, partial
 from typing import Any, TypeAlias
 
+from .. import databases
 from .. import working as blocking_working
 from ..draining import echo_wait_s
 from ..feed import STOPPED_WITHIN_S, Feed, JobT
@@ -24,7 +25,7 @@ from ..jobs import (
 )
 from ..payload import NO_JSON, Payload, body_of
 from .caller import Caller
-from .threads import Background
+from .threads import Background, Pool
 
 
 class Job(BaseJob):
@@ -46,7 +47,10 @@ class Job(BaseJob):
 
     async def done(self, result: Payload | None = None, *, json: Any = NO_JSON) -> bool:
         """End it with its result; say whether the node took that, as `rolecast.Job.done` does."""
-        return await self._caller.run(self._end("done", body_of(result, json, b"")))
+        body, feed = body_of(result, json, b""), self._worker
+        if feed.finish_ahead(self, body):
+            return bool(await self._caller.until(feed, partial(feed.poll_taken, self)))
+        return await self._caller.run(self._end("done", body))
 
     async def failed(self, reason: str) -> bool:
         """End it without a result. It is tried again, as often as its client wants."""
@@ -75,22 +79,24 @@ class Worker:
         self._workers = workers
         self._at_once = at_once
         self._tasks: dict[BaseJob, asyncio.Task[None]] = {}
+        self._pool = Pool()
         self._is_leaving = False
         self._error: BaseException | None = None
 
     async def jobs(self) -> AsyncGenerator[Job, None]:
         """Give jobs, one after the other, for as long as they are wanted."""
         async with self._working(partial(Job, self._caller)) as feed:
-            while job := await self._caller.until(feed, feed.poll):
+            while job := feed.poll() or await self._caller.until(feed, feed.poll):
                 if not feed.begin(job):
                     continue
                 try:
-                    yield job
+                    async with databases.renewed(job):
+                        yield job
                 except BaseException:
                     feed.drain()
                     raise
                 finally:
-                    feed.end(job, job._abandon())
+                    feed.move_on(job)
 
     async def run(self, function: Callable[[Any], Any]) -> None:
         """Do jobs with a function. A plain one runs in a thread, and gets a job with plain methods."""
@@ -102,7 +108,7 @@ class Worker:
         )
         loop = asyncio.get_running_loop()
         async with self._working(make) as feed:
-            feed.on_hang = feed.vacate
+            feed.on_hang = lambda _: None
             while job := feed.poll() or await self._caller.until(feed, feed.poll):
                 # A task gives each job its own context and its own cancellation.
                 task = loop.create_task(self._attempt(job, function, is_async))
@@ -130,19 +136,25 @@ class Worker:
         self._feed.drain()
         for task in self._tasks.values():
             task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks.values())
+        self._pool.close()
+        if awaited := [task for job, task in self._tasks.items() if not job._is_left]:
+            await asyncio.wait(awaited)
+        await self._caller.until(self._feed, self._feed.poll_confirmed)
         await self._caller.until(self._feed, self._feed.poll_ended, STOPPED_WITHIN_S)
 
     async def _attempt(self, job: BaseJob, function: Callable[[Any], Any], is_async: bool) -> None:
         """Run the function, and end its job before another one can block the loop."""
-        limit = job._limit(self._config.time_limit)
         try:
             if not self._feed.begin(job):
                 return
-            result = function(job) if is_async else await Background(partial(function, job))
+            if is_async:
+                result = function(job)
+            else:
+                result = await Background(
+                    partial(databases.call_renewed, function, job), self._pool
+                )
             if is_async or inspect.isawaitable(result):
-                result = await (result if limit is None else await_result(job, result, limit))
+                result = await await_result(job, result)
         except GeneratorExit:
             raise
         except BaseException as error:
